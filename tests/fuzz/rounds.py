@@ -1,4 +1,4 @@
-"""How much each parser is fed: the same bytes in each run, and more where FUZZ_SECONDS asks for it."""
+"""The fuzzing budget: the same inputs in every run, and more of them if FUZZ_SECONDS is set."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _AT_LEAST: Final = 2000
 
 
 def rounds() -> Iterator[Random]:
-    """One randomness for each round, of which there are so many, and until it has computed that long."""
+    """Yield the random generator once per round, for at least _AT_LEAST rounds and FUZZ_SECONDS of CPU."""
     end, random = time.process_time() + _SECONDS, Random(_SEED)
     for number in count():
         if number >= _AT_LEAST and time.process_time() >= end:

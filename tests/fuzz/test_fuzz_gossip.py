@@ -1,7 +1,7 @@
-"""Hostile bytes at every parser of gossip: datagram, stream frame, table entry, signature.
+"""Fuzz every gossip parser: datagrams, sync messages, table entries and signatures.
 
-Any bytes whatsoever leave the state as it was, cost at most one decryption, and are counted by their reason.
-`make fuzz SECONDS=600` has each target run for so long.
+Junk must leave the state unchanged, cost at most one decryption, and be counted by its reason. `make fuzz
+SECONDS=600` runs each target for that long.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, EpochSecret
 CHALLENGE = bytes(16)
 
 
-class Opened:
-    """Counts decryptions: a cipher in place of the real one."""
+class DecryptionCounter:
+    """Wraps the real ciphers to count decryptions."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -52,11 +52,11 @@ class Opened:
 
 
 class Target:
-    """A node n000 among others, what they said to it, and how much it has opened."""
+    """Node n000 in a running cluster, with the datagrams it received and a count of its decryptions."""
 
     def __init__(self) -> None:
         self.recorded: list[bytes] = []
-        self.opened = Opened()
+        self.opened = DecryptionCounter()
         cluster = Cluster(1, 3)
         cluster.on_datagram = lambda source, target, payload: self._record(target, payload)
         self.core = cluster.nodes["n000"].core
@@ -86,20 +86,20 @@ class Target:
     def dropped(self) -> int:
         return sum(value for name, value in self.core.counters().items() if name.startswith("dropped_"))
 
-    def ask(self, scope: str) -> int:
-        """The ticket of a sync that it has begun with n002."""
+    def start_sync(self, scope: str) -> int:
+        """Start a sync with n002 and return its ticket."""
         self.core._exchange.start(scope, "n002")
         (request,) = self.core.take().syncs
         assert self.core.sync_begun(request.ticket, CHALLENGE) is not None
         return request.ticket
 
-    def hang_up(self) -> None:
-        """Nobody answers the syncs that it would begin by itself."""
+    def fail_syncs(self) -> None:
+        """Fail all syncs that the node has requested."""
         for request in self.core.take().syncs:
             self.core.sync_answered(request.ticket, None, 10.0)
 
     def insider(self, name: str = "n002") -> Sealer:
-        """A worker that has turned bad: it holds the keys of all scopes, and so any other's, too."""
+        """Return the sealer of a malicious worker, which has all keys and can impersonate any node."""
         bad = Sealer(name, self.boots[name])
         bad._counter = 1 << 40
         for scope in (GOSSIP_SCOPE, NETWORK):
@@ -113,7 +113,7 @@ def target() -> Target:
 
 
 def mutated(random: Random, samples: list[bytes]) -> bytes:
-    """Junk, or something that was real, changed in one of the usual ways."""
+    """Return random bytes, or a sample with a few random mutations."""
     if random.random() < 0.2:
         return random.randbytes(random.randrange(MAX_DATAGRAM_BYTES + 1))
     data = bytearray(random.choice(samples))
@@ -136,7 +136,7 @@ def mutated(random: Random, samples: list[bytes]) -> bytes:
     return bytes(data)
 
 
-def test_datagrams_that_nobody_sealed() -> None:
+def test_unauthenticated_datagrams_change_nothing() -> None:
     node, count = target(), 0
     before, samples = node.state(), node.recorded
     for random in rounds():
@@ -150,7 +150,7 @@ def test_datagrams_that_nobody_sealed() -> None:
     assert count > 100
 
 
-def test_streams_that_nobody_sealed() -> None:
+def test_unauthenticated_sync_requests_change_nothing() -> None:
     node, count = target(), 0
     request = node.insider().seal_request(GOSSIP_SCOPE, b"", "n000", CHALLENGE)
     reply = node.insider().seal_reply(NETWORK, b"", receiver("n000", 1), CHALLENGE)
@@ -168,7 +168,7 @@ def test_streams_that_nobody_sealed() -> None:
     assert count > 100
 
 
-def test_replies_that_nobody_sealed() -> None:
+def test_unauthenticated_sync_replies_change_nothing() -> None:
     node, count = target(), 0
     boot = node.boots["n000"]
     replies = [
@@ -180,7 +180,7 @@ def test_replies_that_nobody_sealed() -> None:
         junk = mutated(random, replies)
         if junk in replies:
             continue
-        ticket = node.ask(random.choice([GOSSIP_SCOPE, NETWORK]))
+        ticket = node.start_sync(random.choice([GOSSIP_SCOPE, NETWORK]))
         dropped, opened = node.dropped(), node.opened.count
         node.core.sync_answered(ticket, junk, 10.0)
         assert node.dropped() == dropped + 1, junk
@@ -190,8 +190,8 @@ def test_replies_that_nobody_sealed() -> None:
     assert count > 100
 
 
-def test_bodies_that_an_insider_has_sealed() -> None:
-    """They are opened; none raises, and none plants an endpoint or kills anybody."""
+def test_authenticated_junk_from_a_member_is_harmless() -> None:
+    """The bodies are decrypted, but none raises, adds an endpoint or takes the node down."""
     node, count = Target(), 0
     delta, vector = _delta(*signed("n001", "10.0.1.3")), pb.Vector(owners=[1, 2], times=[3, 4], answer=True)
     rumors = b"".join(map(messages.rumor_frame, node.core.members()))
@@ -207,12 +207,12 @@ def test_bodies_that_an_insider_has_sealed() -> None:
         body, scope = mutated(random, samples), random.choice([GOSSIP_SCOPE, NETWORK])
         node.core.receive(bad.seal(scope, body, to), 10.0)
         node.core.receive_sync(bad.seal_request(scope, body, "n000", CHALLENGE), CHALLENGE, 10.0)
-        node.hang_up()
-        ticket = node.ask(scope)
+        node.fail_syncs()
+        ticket = node.start_sync(scope)
         cluster = scope == GOSSIP_SCOPE
         reply = sync.cluster_body(ticket, 3, [body]) if cluster else sync.network_body(ticket, vector, [body])
         node.core.sync_answered(ticket, bad.seal_reply(scope, reply, to, CHALLENGE), 10.0)
-        node.hang_up()
+        node.fail_syncs()
         count += 1
     assert {each.ip.compressed for each in node.core.endpoints(NETWORK)} <= {"10.0.1.3"}
     assert node.core.members()[0].state is State.ALIVE
@@ -220,7 +220,7 @@ def test_bodies_that_an_insider_has_sealed() -> None:
     assert count > 100
 
 
-def test_table_entries_and_signatures() -> None:
+def test_mutated_deltas_never_verify_with_another_endpoint() -> None:
     endpoint, signature = signed("n001", "10.0.1.3")
     verifier, key, real = Verifier(), public_key(MANAGERS_KEY), _delta(endpoint, signature)
     verifier.set_key(key)
@@ -228,17 +228,17 @@ def test_table_entries_and_signatures() -> None:
     for random in rounds():
         raw = mutated(random, [real])
         try:
-            told = messages.delta(NETWORK, raw)
+            parsed = messages.delta(NETWORK, raw)
         except Malformed:
             continue
-        for entry in told.entries:
+        for entry in parsed.entries:
             if entry.endpoint is not None and verifier.believes(entry.endpoint, entry.signature):
                 assert (entry.endpoint, entry.signature) == (endpoint, signature), raw
                 accepted += 1
     assert accepted
 
 
-def test_signatures_in_any_form() -> None:
+def test_mutated_signatures_never_verify() -> None:
     endpoint, signature = signed("n001", "10.0.1.3")
     key = public_key(MANAGERS_KEY)
     for random in rounds():
@@ -273,6 +273,6 @@ PARSERS: list[Callable[[bytes], object]] = [
 
 @pytest.mark.parametrize("parser", PARSERS)
 @given(junk=st.binary(max_size=200))
-def test_a_parser_says_malformed_and_nothing_else(parser: Callable[[bytes], object], junk: bytes) -> None:
+def test_parsers_raise_only_malformed(parser: Callable[[bytes], object], junk: bytes) -> None:
     with contextlib.suppress(Malformed):
         parser(junk)

@@ -1,4 +1,4 @@
-"""Whatever is written into a pipeline: each call is answered once, or the stream ends and says why."""
+"""Fuzz the Pipeline stream: each call is answered once, or the stream ends with an error."""
 
 from __future__ import annotations
 
@@ -48,36 +48,38 @@ async def channel(tmp_path: Path) -> AsyncIterator[grpc.aio.Channel]:
 
 @settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(messages=st.lists(MESSAGE, max_size=3))
-async def test_any_messages(messages: list[bytes], channel: grpc.aio.Channel) -> None:
+async def test_each_call_is_answered_once_or_the_stream_fails(
+    messages: list[bytes], channel: grpc.aio.Channel
+) -> None:
     open_stream: Any = channel.stream_stream(PIPELINE)
     stream: Any = open_stream(timeout=TIMEOUT_S)
-    said_ids, heard_ids = _ids(messages), Counter[int]()
-    overtaken, ended = False, None
+    sent_ids, answered_ids = _ids(messages), Counter[int]()
+    write_failed, ended = False, None
     try:
         for message in messages:
             await stream.write(message)
         await stream.done_writing()
     except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-        overtaken = True  # the stream ended meanwhile; grpc's client may then call that INTERNAL by itself
+        write_failed = True  # the stream has ended; grpc's client may report that as INTERNAL
     try:
         while (raw := await stream.read()) is not grpc.aio.EOF:
             for answer in control.PipelineResponse.FromString(raw).answers:
-                heard_ids[answer.id] += 1
+                answered_ids[answer.id] += 1
                 if answer.HasField("error"):
                     assert decode(answer.error) is not None
     except grpc.aio.AioRpcError as error:
         ended = said(error)
-    code = await stream.code()  # a read may return before the status has come, and raise nothing
+    code = await stream.code()  # a read may return without raising before the status has arrived
     if code is grpc.StatusCode.OK:
-        assert heard_ids == said_ids
-    elif not (overtaken and code is grpc.StatusCode.INTERNAL):
+        assert answered_ids == sent_ids
+    elif not (write_failed and code is grpc.StatusCode.INTERNAL):
         assert code is grpc.StatusCode.INVALID_ARGUMENT
         assert ended is None or isinstance(ended, InvalidArgument)
-    assert heard_ids <= said_ids
+    assert answered_ids <= sent_ids
 
 
 def _ids(messages: list[bytes]) -> Counter[int]:
-    """Of the calls before the first message that is none."""
+    """Count the call ids in the messages before the first invalid one."""
     ids = Counter[int]()
     for message in messages:
         try:

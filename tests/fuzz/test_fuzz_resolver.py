@@ -1,4 +1,4 @@
-"""Hostile bytes at the resolver that each task has: they are answered or ignored, and that is all."""
+"""Fuzz the embedded DNS resolver: any query is either answered or ignored."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ VIEW = View("web.1", (), (Zone("net", ("10.0.1.0/24",), {"web": (ADDRESS,)}, {AD
 
 
 def damaged(raw: bytes, rng: Random) -> bytes:
-    """With up to five bytes changed, taken out or put in."""
+    """Return `raw` with up to five short runs of bytes replaced, removed or inserted."""
     out = bytearray(raw)
     for _ in range(rng.randrange(6)):
         at = rng.randrange(len(out) + 1)

@@ -1,16 +1,16 @@
-"""Gossip scenarios as text: a command, a line of dashes, what came of it, an empty line.
+"""Gossip scenarios in text files. Each step is a command, a line of dashes, its trace and an empty line.
 
-    start NODE...            the nodes come up, each knowing those before it
-    publish NODE [IP...]     the whole of the node's endpoints
-    crash NODE               without a word
-    leave NODE               with a goodbye
-    cut NODE... | NODE...    no message passes between the two groups
-    heal                     it does again
-    keys NODE... EPOCH...    those nodes get these epochs of the network; the one with a * is current
-    run SECONDS              lets time pass
+  start NODE...            start the nodes, with the earlier ones as seeds
+  publish NODE [IP...]     replace the node's endpoints
+  crash NODE               stop the node without an announcement
+  leave NODE               announce a leave, then stop the node
+  cut NODE... | NODE...    partition the two groups
+  heal                     end the partition
+  keys NODE... EPOCH...    give the nodes these epochs of the network; * marks the current one
+  run SECONDS              advance the clock
 
-What came of it: the events at each node, then what the nodes see where that has changed.
-`SCENARIOS=rewrite pytest tests/scenarios` writes the traces anew: read the difference before you commit it.
+A trace lists each node's events, then each node's view if it changed. `SCENARIOS=rewrite pytest
+tests/scenarios` regenerates the traces: review the diff before you commit it.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ def describe(event: Event) -> str:
 
 
 class Scenario:
-    """A cluster that is told what to do in words."""
+    """A simulated cluster driven by text commands."""
 
     def __init__(self, nodes: frozenset[str]) -> None:
         self._cluster = Cluster(1)
         self._cluster.peers = nodes
-        self._told: dict[str, int] = {}
+        self._events_shown: dict[str, int] = {}
         self._seen: dict[str, str] = {}
 
     def do(self, command: str) -> str:
@@ -58,7 +58,7 @@ class Scenario:
 
     def _start(self, *names: str) -> None:
         for name in names:
-            self._told.pop(name, None)
+            self._events_shown.pop(name, None)
             self._cluster.start(name)
         self._cluster.run(0.5)
 
@@ -98,8 +98,8 @@ class Scenario:
 
     def _events(self) -> Iterator[str]:
         for name, node in sorted(self._cluster.nodes.items()):
-            fresh = [describe(event) for _, event in node.events[self._told.get(name, 0) :]]
-            self._told[name] = len(node.events)
+            fresh = [describe(event) for _, event in node.events[self._events_shown.get(name, 0) :]]
+            self._events_shown[name] = len(node.events)
             if fresh:
                 yield f"{name}: {', '.join(dict.fromkeys(fresh))}"
 
@@ -118,7 +118,7 @@ class Scenario:
 
 
 def parse(text: str) -> tuple[str, list[tuple[str, str]]]:
-    """(title, [(command, trace)])."""
+    """Return a scenario's title and its (command, trace) steps."""
     title, *blocks = [block.strip("\n") for block in text.split("\n\n") if block.strip()]
     steps = []
     for block in blocks:

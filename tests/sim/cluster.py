@@ -1,4 +1,4 @@
-"""A cluster of gossip cores in memory: fake clocks, and a wire that loses, doubles, reorders and cuts."""
+"""An in-memory gossip cluster with fake clocks, on a network that drops, duplicates, reorders and splits."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def voucher(name: str) -> bytes:
 
 
 def paired_epochs(*numbers: int, unpaired: Iterable[str] = (), since: int = 1, current: int = 0) -> Epochs:
-    """As `scope_epochs`, of gossip; from epoch `since` on with pairs, of all nodes but `unpaired`."""
+    """Return epochs of the scope "gossip" that pair all nodes except `unpaired`, from epoch `since` on."""
     made = scope_epochs(GOSSIP_SCOPE, *numbers, current=current or None)
 
     def paired(secret: EpochSecret) -> EpochSecret:
@@ -64,7 +64,7 @@ def paired_epochs(*numbers: int, unpaired: Iterable[str] = (), since: int = 1, c
 
 
 def scope_epochs(scope: str, *numbers: int, current: int | None = None) -> Epochs:
-    """Epochs of made-up secrets; the last one is current unless told otherwise."""
+    """Return epochs with fixed test secrets. The last one is current unless `current` is given."""
     using = numbers[-1] if current is None else current
 
     def role(number: int) -> Role:
@@ -79,7 +79,7 @@ def _signed(endpoint: Endpoint) -> bytes:
 
 
 def signed(node_id: str, ip: str, network_id: str = NETWORK, task_id: str = "") -> tuple[Endpoint, bytes]:
-    """An endpoint as the managers would hand it to its node."""
+    """Return an endpoint with the managers' signature."""
     endpoint = Endpoint(network_id, task_id or f"task-{ip}", ip_address(ip), mac_of(ip), node_id)
     return endpoint, _signed(endpoint)
 
@@ -88,7 +88,7 @@ _ciphers: dict[tuple[str, int, str], AESGCM] = {}
 
 
 def shared_cipher(secret: EpochSecret, sender: str) -> AESGCM:
-    """All nodes of a process share what each would derive for itself."""
+    """Return a sender's common cipher from a cache that all simulated nodes share."""
     key = (secret.scope, secret.epoch, sender)
     if (cipher := _ciphers.get(key)) is None:
         cipher = _ciphers[key] = gossip_cipher(secret, sender)
@@ -96,15 +96,15 @@ def shared_cipher(secret: EpochSecret, sender: str) -> AESGCM:
 
 
 def read(payload: bytes, sender: str, target: Node) -> messages.Question | None:
-    """What a datagram asks or answers, as its receiver will read it; None if it brings news only."""
+    """Decrypt a datagram for `target` and return its probe message, or None if it has none."""
     if payload[2:8] != scope_tag(GOSSIP_SCOPE):
         return None
     me = target.core.members()[0]
     header, nonce = payload[:HEADER_BYTES], payload[16:HEADER_BYTES]
     cipher = shared_cipher(_epoch_secret(GOSSIP_SCOPE, payload[1]), sender)
     body = cipher.decrypt(nonce, payload[HEADER_BYTES:], header + receiver(me.node_id, me.boot))
-    said = (messages.question(*each) for each in messages.split(body) if each[0] <= messages.PING_REQUEST)
-    return next(said, None)
+    probes = (messages.question(*each) for each in messages.split(body) if each[0] <= messages.PING_REQUEST)
+    return next(probes, None)
 
 
 shared_verifier = Verifier()
@@ -113,7 +113,7 @@ shared_verifier.set_key(public_key(MANAGERS_KEY))
 
 @dataclass
 class Clock:
-    """A node's own: it starts anywhere and goes at its own speed; the wall clock is off by so much."""
+    """A node's own clock, with an arbitrary offset and rate, and an error in its wall-clock time."""
 
     offset_s: float = 0.0
     rate: float = 1.0
@@ -138,8 +138,10 @@ class Node:
 
 
 class Cluster:
-    """All randomness comes from the seed: the same seed gives the same run. `gossip`: the epochs of that
-    scope with which nodes start; `unpaired`: nodes that are as those of releases without pair keys."""
+    """A simulated cluster. The same seed gives the same run.
+
+    Nodes start with the epochs `gossip` for that scope. `unpaired` nodes have no pair key, as in 0.1.0.
+    """
 
     def __init__(
         self,
@@ -160,7 +162,7 @@ class Cluster:
         self.sent_bytes = 0
         self.on_datagram: Callable[[str, str, bytes], None] | None = None
         self.speaker = ""
-        """Whose message is being handled; empty while a node does something by itself."""
+        """The sender of the message being handled, or empty while a timer is being handled."""
         self.on_event: Callable[[Node, Event], None] = lambda node, event: node.events.append(
             (self.now, event)
         )
@@ -177,7 +179,7 @@ class Cluster:
             self.start(name)
 
     def start(self, name: str, *, published: tuple[tuple[Endpoint, bytes], ...] = ()) -> Node:
-        """Start a node, or start it again after a crash: nothing of its earlier boot is left."""
+        """Start or restart a node, without any state from an earlier boot."""
         number = int(name[1:])
         address = f"10.{9 + number // 62500}.{number // 250 % 250}.{number % 250 + 1}:7946"
         clock = self.clocks.get(name, Clock())
@@ -193,7 +195,7 @@ class Cluster:
             pair_key=None if name in self._unpaired else pair_key(name),
         )
         self.nodes.pop(name, None)
-        seeds = [(other, self.nodes[other].address) for other in self._some_names()]
+        seeds = [(other, self.nodes[other].address) for other in self._seed_names()]
         node = self.nodes[name] = self._at[address] = Node(name, core, address, clock, published)
         if self._vouched and name not in self._unpaired:
             known = {each for each, _ in seeds} - self._unpaired
@@ -208,18 +210,17 @@ class Cluster:
         return node
 
     def acquaint(self) -> None:
-        """From now on all know each other, as if they had told it long ago: that takes a thousand of them
-        seconds of their time, and minutes of ours."""
-        everybody = [node.core.members()[0] for node in self.nodes.values()]
+        """Fill all member lists directly. Simulating the joins of a thousand nodes would take minutes."""
+        rumors = [node.core.members()[0] for node in self.nodes.values()]
         for node in self.nodes.values():
-            for rumor in everybody:
+            for rumor in rumors:
                 node.core._swim.on_rumor(rumor, node.clock.read(self.now))
             node.core._swim.rumors.clear()
             for request in node.core.take().syncs:
                 self._sync(node, request)
 
-    def _some_names(self) -> list[str]:
-        """The seeds of who starts now: the first ones, and for the first ones those that come after."""
+    def _seed_names(self) -> list[str]:
+        """Return the seeds for a starting node: the first running nodes by name."""
         return sorted(self.nodes)[: self._seeds]
 
     def crash(self, name: str) -> None:
@@ -233,7 +234,7 @@ class Cluster:
         self.settle(node)
 
     def settle(self, node: Node) -> None:
-        """After an input: send what came of it, and see to it that the node is woken in time."""
+        """Tick a node after an input, send its output and schedule its next wakeup."""
         core = node.core
         core.tick(node.clock.read(self.now))
         out = core.take()
@@ -252,7 +253,7 @@ class Cluster:
             heapq.heappush(self._heap, (wake_at, next(self._order), node, None))
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
-        """Let time pass; True as soon as `until` holds (asked whenever something happened)."""
+        """Advance the clock. Return True as soon as `until`, which is checked after each event, holds."""
         end = self.now + seconds
         heap = self._heap
         while heap and heap[0][0] <= end:
@@ -272,7 +273,7 @@ class Cluster:
         return until is None or until()
 
     def converges(self, within_s: float) -> bool:
-        """Looks every 50 ms only: in a large cluster looking is the expensive part."""
+        """Report whether all nodes agree in time. Check every 50 ms, as checks are expensive."""
         end = self.now + within_s
         while not self.agree():
             if self.now >= end:
@@ -280,15 +281,15 @@ class Cluster:
             self.run(0.05)
         return True
 
-    # -- what a test asks ----------------------------------------------------------------------------------
+    # Queries
 
     def alive(self, name: str) -> set[str]:
-        """Who is alive as that node sees it, itself included."""
+        """Return the nodes that this node considers alive, including itself."""
         return {rumor.node_id for rumor in self.nodes[name].core.members() if rumor.state is State.ALIVE}
 
     def agree_on_members(self) -> bool:
-        there = set(self.nodes)
-        return all(self.alive(name) == there for name in self.nodes)
+        running = set(self.nodes)
+        return all(self.alive(name) == running for name in self.nodes)
 
     def agree_on_endpoints(self) -> bool:
         everything = {each[0] for node in self.nodes.values() for each in node.published}
@@ -301,18 +302,18 @@ class Cluster:
     def agree(self) -> bool:
         return self.agree_on_members() and self.agree_on_endpoints()
 
-    # -- the wire ------------------------------------------------------------------------------------------
+    # Network
 
     def at(self, when: float, action: Callable[[], None]) -> None:
         heapq.heappush(self._heap, (when, next(self._order), None, action))
 
     def deliver(self, node: Node, payload: bytes) -> None:
-        """At once, whoever sent it."""
+        """Deliver a datagram to a node immediately."""
         node.core.receive(payload, node.clock.read(self.now))
         self.settle(node)
 
     def _wake(self, node: Node, at: float) -> None:
-        """Most often for nothing: the answer for which a timer was set has come."""
+        """Run a node's timers if any is due. Most wakeups are stale, because the awaited ack has arrived."""
         if node.wake_at == at:
             node.wake_at = inf
             if self._at.get(node.address) is not node:
@@ -343,7 +344,7 @@ class Cluster:
             heapq.heappush(self._heap, (when, next(self._order), target, (source.name, payload)))
 
     def _sync(self, source: Node, request: SyncRequest) -> None:
-        """TCP: whole or not at all; a loss on the way costs time."""
+        """Simulate a sync over TCP, which completes or fails as a whole. Packet loss only adds delay."""
         target = self._at.get(request.address)
         challenge = self.random.randbytes(CHALLENGE_BYTES)
         trips = [self.random.uniform(*self.wire.delay) for _ in SEGMENTS_S]
@@ -382,7 +383,7 @@ class Cluster:
 
 
 def settled(size: int, seed: int) -> Cluster:
-    """Nodes that know each other, and are done with what they say at their start."""
+    """Return a cluster whose nodes know each other and have finished their startup traffic."""
     cluster = Cluster(seed, size)
     cluster.acquaint()
     cluster.run(8.0)

@@ -1,7 +1,7 @@
-"""A host's kernel in memory, for the data path as it is: XFRM by its netlink messages, links by their names.
+"""An in-memory kernel for the real data path: XFRM driven by netlink messages, and links by name.
 
-It takes the messages byte for byte, keeps what they say, and gives it back in a dump. `before` is called
-ahead of every change: a test may look there, or end the worker.
+It stores the messages unchanged and returns them in dumps. `before` is called ahead of every change, so that
+a test can check invariants or kill the worker.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _REPLAY_ESN: Final = 23
 
 @lru_cache(maxsize=1024)
 def _sa_of(body: bytes) -> Sa | None:
-    """Kept, since the invariants look at all SAs before each change."""
+    """Decode an SA. Results are cached because the invariants read all SAs before each change."""
     decoded = xfrm.read_sa(memoryview(body))
     return decoded[0] if decoded is not None else None
 
@@ -42,15 +42,15 @@ def _policy_of(body: bytes) -> Policy | None:
     return xfrm.read_policy(memoryview(body))
 
 
-def _count_on(sa: bytearray, packets: int, used: dict[bytes, list[range]]) -> None:
-    """What xfrm_replay_overflow_esn does for each packet. AssertionError for a number sent before."""
+def _advance_sequence(sa: bytearray, packets: int, used: dict[bytes, list[range]]) -> None:
+    """Advance an SA's sequence number like xfrm_replay_overflow_esn. Fail if a number is reused."""
     fields = attributes(memoryview(sa)[xfrm.SA_INFO_BYTES :])
     key, numbers = bytes(fields[_AEAD]), fields[_REPLAY_ESN]
     low, _, high = struct.unpack_from("=III", numbers, 4)
     sent = high << 32 | low
     runs, now = used.setdefault(key, []), range(sent + 1, sent + packets + 1)
     is_new = all(run.stop <= now.start or now.stop <= run.start for run in runs)
-    assert is_new, f"sequence number {sent + 1} comes twice under one key"
+    assert is_new, f"sequence number {sent + 1} is reused under one key"
     if runs and runs[-1].stop == now.start:
         now = range(runs.pop().start, now.stop)
     runs.append(now)
@@ -60,12 +60,12 @@ def _count_on(sa: bytearray, packets: int, used: dict[bytes, list[range]]) -> No
 
 @dataclass
 class FakeKernel:
-    """What survives the worker's process; `wipe` is the host's reboot."""
+    """The kernel state that survives a worker's process. `wipe` simulates a reboot."""
 
     before: Callable[[str], None] = lambda what: None
     sas: dict[tuple[bytes, bytes], bytearray] = field(default_factory=dict)
     _put: dict[tuple[bytes, bytes], bytes] = field(default_factory=dict)
-    """The same SAs as they came, without what was counted since."""
+    """The same SAs as they were installed, without their advanced sequence numbers."""
     policies: dict[tuple[int, bytes], bytes] = field(default_factory=dict)
     networks: dict[str, tuple[NetworkLinks, dict[str, Forward]]] = field(default_factory=dict)
     sandboxes: dict[str, tuple[Interface, ...]] = field(default_factory=dict)
@@ -73,25 +73,28 @@ class FakeKernel:
     balancers: dict[str, Balancer] = field(default_factory=dict)
 
     def transmit(self, packets: int, used: dict[bytes, list[range]]) -> None:
-        """So many packets leave by each policy. `used`: the sequence numbers sent by each key, in runs: where
-        nobody knows how far a key was used, an SA begins at a random number (ledger.py)."""
+        """Send `packets` packets through each outbound policy.
+
+        `used` records the ranges of sequence numbers sent with each key. There can be several, because an SA
+        starts at a random number if the key's earlier use is unknown (ledger.py).
+        """
         for policy in self.seen_policies():
             sa = next(
                 (sa for (_, spi), sa in self.sas.items() if policy.spi and spi == policy.spi.to_bytes(4)),
                 None,
             )
             if sa is not None and policy.direction is Direction.OUT:
-                _count_on(sa, packets, used)
+                _advance_sequence(sa, packets, used)
 
     def wipe(self) -> None:
         for table in (self.sas, self._put, self.policies, self.networks, self.sandboxes, self.balancers):
             table.clear()
         self.egress = None
 
-    # As the data path's XFRM socket
+    # The data path's XFRM socket
 
     def batch(self, messages: Sequence[Message]) -> list[NetlinkError | None]:
-        return [self._take(message) for message in messages]
+        return [self._apply(message) for message in messages]
 
     def dump(self, kind: int, body: bytes) -> list[memoryview]:
         bodies: Iterable[bytes | bytearray] = (
@@ -100,13 +103,13 @@ class FakeKernel:
         return [memoryview(each) for each in bodies]
 
     def ask(self, kind: int, body: bytes) -> list[memoryview]:
-        """The SA with that id."""
+        """Return the SA with the id in `body`."""
         assert kind == xfrm.GET_SA
         if (sa := self.sas.get((body[:16], body[16:20]))) is None:
             raise NetlinkError(errno.ESRCH)
         return [memoryview(sa)]
 
-    def _take(self, message: Message) -> NetlinkError | None:
+    def _apply(self, message: Message) -> NetlinkError | None:
         body = message.body
         match message.type:
             case xfrm.NEW_SA:
@@ -137,7 +140,7 @@ class FakeKernel:
     def seen_policies(self) -> list[Policy]:
         return [policy for each in self.policies.values() if (policy := _policy_of(each)) is not None]
 
-    # As the data path's links
+    # The data path's links
 
     def underlay_mtu(self, address: str) -> int | None:
         return _MTU
@@ -153,11 +156,11 @@ class FakeKernel:
         return self.egress, NetworkState(None, {}, {})
 
     def build_egress(self, wanted: Gateway) -> None:
-        self.before("build way out")
+        self.before("build egress")
         self.egress = wanted
 
     def remove_egress(self) -> None:
-        self.before("remove way out")
+        self.before("remove egress")
         self.egress = None
 
     def read_sandbox(self, name: str, networks: object) -> tuple[Interface, ...]:
@@ -189,7 +192,7 @@ class FakeKernel:
         self.sandboxes.pop(name, None)
         self.balancers.pop(name, None)
 
-    # As the data path's balancers
+    # The data path's load balancers
 
     def put(self, task: str, balancer: Balancer) -> None:
         self.balancers[task] = balancer

@@ -1,4 +1,4 @@
-"""What happens to messages under way between simulated gossip nodes."""
+"""The simulated network between gossip nodes."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Node
 
 SEGMENTS_S: Final = (1.0, 1.0, 0.2, 0.2, 0.2)
-"""What the loss of each segment of a sync costs TCP: the two that make the connection, challenge, request,
-reply (RFC 6298, and the least that Linux waits)."""
+"""The retransmission delay for each lost segment of a sync: SYN, SYN-ACK, challenge, request, reply.
+
+The values are RFC 6298's initial timeout and Linux's minimum timeout.
+"""
 
 
 @dataclass
 class Wire:
-    """Delays are seconds. `cut(source, target)`: nothing passes that way."""
+    """A network's faults. `delay` is a range in seconds, and `cut(source, target)` blocks that direction."""
 
     loss: float = 0.0
     duplication: float = 0.0
@@ -28,11 +30,11 @@ class Wire:
         return random.random() < self.loss
 
     def segments(self, random: Random, source: Node, target: Node) -> Sequence[bool]:
-        """Which segments of that sync are lost at first."""
+        """Return, for each TCP segment of a sync, whether its first transmission is lost."""
         return [random.random() < self.loss for _ in SEGMENTS_S]
 
 
 def groups(*parts: Iterable[str]) -> Callable[[str, str], bool]:
-    """A cut between the groups, for Wire.cut; who is in none of them still reaches everybody."""
+    """Return a partition between the groups, for Wire.cut. Nodes in no group still reach all others."""
     of = {name: index for index, part in enumerate(parts) for name in part}
     return lambda source, target: source in of and target in of and of[source] != of[target]

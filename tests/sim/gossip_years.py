@@ -1,16 +1,16 @@
-"""Years of a gossip cluster in minutes: what may go wrong is simulated, the quiet between is skipped.
+"""Simulate years of a gossip cluster in minutes, by skipping the time between failed probes.
 
-Nobody is ever given up unless a probe came to nothing first: all pings, all helpers and the sync by TCP, each
-for a datagram that was lost. With few losses that is rare, and until then nothing changes. So the number of
-probes until the next one that fails is drawn (geometric), and their time counts as simulated. Then a cluster
-of real cores, which has been running under the same losses all along, sees its next probe fail, and runs
-until all is quiet again.
+A node is declared dead only after a probe has failed completely: every ping, every indirect probe and the TCP
+sync each lost a packet. At low loss this is rare, and nothing changes until it happens. So the number of
+probes before the next failure is drawn from a geometric distribution, and their time counts as simulated.
+Then a cluster of real nodes, which has been running under the same loss, has its next probe fail, and runs
+until it is quiet again.
 
-That failure comes from the wire alone. On each way to an answer some datagram has to be lost; of the r that
-are left on a way, the next one is lost with the probability p / (1 - (1 - p)^r), and thus every way of
-failing comes as often as it does by itself. No core is touched, and all else is lost as always.
+Only the network causes that failure. Each path to an ack must lose a packet: with r packets left on a path,
+the next one is lost with probability p / (1 - (1 - p)^r), so each way of failing has its natural frequency.
+The nodes are not modified, and all other packets are lost at the usual rate.
 
-test_gossip_years.py compares it with a cluster of which nothing is skipped.
+test_gossip_years.py compares the results with a simulation that skips nothing.
 """
 
 from __future__ import annotations
@@ -28,30 +28,32 @@ from swarmnet.core.network.gossip.outbox import Event, MemberDown
 from swarmnet.core.network.gossip.timing import Timing
 
 PROBED_S: Final = 0.6
-"""In so much time a probe that was begun has come to nothing, and who was suspected has mostly refuted."""
+"""The time within which a probe fails and, in most cases, the suspect refutes."""
 REST_NODE_S: Final = 60.0
-"""Seconds until the next one, times the nodes. Two nodes are a little more patient than usual for some
-seconds after a suspicion: the fewer there are, the more that counts."""
+"""The pause after a failed probe in seconds, multiplied by the node count.
+
+A suspicion raises two nodes' health scores for a few seconds, which matters more in small clusters.
+"""
 _TO_TARGET, _TO_HELPER = 2, 4
-"""Datagrams from a ping, or from the request for one, to its ack."""
+"""The number of datagrams in a direct and in an indirect probe."""
 _PINGS: Final = 3
 _WARM_S: Final = 8.0
 
 
 def failing(loss: float, datagrams: int) -> float:
-    """The probability that one of so many is lost."""
+    """Return the probability that at least one of the datagrams is lost."""
     return float(1 - (1 - loss) ** datagrams)
 
 
 def probe_fails(loss: float, nodes: int, timing: Timing) -> float:
-    """The probability that a probe comes to nothing by losses alone."""
+    """Return the probability that a probe fails through packet loss alone."""
     helpers = min(timing.indirect_probes, nodes - 2)
     pings = failing(loss, _TO_TARGET) ** _PINGS
     return pings * failing(loss, _TO_HELPER) ** helpers * failing(loss, len(SEGMENTS_S))
 
 
 class Years:
-    """A settled cluster under losses, and what happened in `node_hours` of it."""
+    """A converged cluster under packet loss, with statistics over `node_hours` of simulated time."""
 
     def __init__(
         self,
@@ -64,34 +66,34 @@ class Years:
         self.cluster = Cluster(seed, nodes, timing)
         self.cluster.acquaint()
         self.cluster.run(_WARM_S)
-        self.cluster.on_event = self._saw
+        self.cluster.on_event = self._on_event
         self.cluster.wire = self._wire = Wire(loss)
         self.cluster.run(_WARM_S)
         self.node_hours = 0.0
         self.deaths = 0
-        """How often a node held a live one for dead."""
+        """The number of times that a node declared a live member dead."""
         self._run = run
         self._timing = timing or Timing()
         self._refuted = self._incarnations()
 
     @property
     def refutations(self) -> int:
-        """How often a node had to say that it is there."""
+        """Return the number of suspicions that nodes have refuted."""
         return self._incarnations() - self._refuted
 
     def live(self, seconds: float) -> None:
-        """Plainly: everything simulated."""
+        """Simulate the given time without skipping."""
         self._run(self.cluster, seconds)
         self.node_hours += seconds * len(self.cluster.nodes) / 3600
 
     def skip(self) -> None:
-        """To the next probe that comes to nothing, and through all that comes of it."""
+        """Skip to the next failed probe, and simulate it and its consequences."""
         nodes = len(self.cluster.nodes)
         chance = probe_fails(self._wire.loss, nodes, self._timing)
         probes = int(log(1 - self.cluster.random.random()) / log(1 - chance))
         self.node_hours += probes * self._timing.probe_period_s / 3600
-        self.cluster.wire = unlucky = Unlucky(self._wire.loss, self.cluster)
-        while not unlucky.begun:
+        self.cluster.wire = failing_wire = FailingProbeWire(self._wire.loss, self.cluster)
+        while not failing_wire.begun:
             self.live(0.05)
         self.live(PROBED_S)
         self.cluster.wire = self._wire
@@ -100,15 +102,15 @@ class Years:
         self.live(REST_NODE_S / nodes)
 
     def _incarnations(self) -> int:
-        """Each refutation is one more."""
+        """Return the sum of all incarnations, which each refutation raises by one."""
         return sum(node.core.members()[0].incarnation for node in self.cluster.nodes.values())
 
-    def _saw(self, _: Node, event: Event) -> None:
+    def _on_event(self, _: Node, event: Event) -> None:
         self.deaths += isinstance(event, MemberDown)
 
 
-class Unlucky(Wire):
-    """On this wire the next probe comes to nothing, whosever it is."""
+class FailingProbeWire(Wire):
+    """A network on which the next probe by any node fails."""
 
     def __init__(self, loss: float, cluster: Cluster) -> None:
         super().__init__(loss)
@@ -117,11 +119,11 @@ class Unlucky(Wire):
         self._target = ""
         self._sequence = 0
         self._helpers: dict[str, int] = {}
-        """And the sequence number of each one's own ping; 0 until it is sent."""
+        """The sequence number of each relay's own ping, or 0 until it is sent."""
 
     @property
     def begun(self) -> bool:
-        """Whether that probe is under way."""
+        """Report whether the failing probe has started."""
         return bool(self._prober)
 
     def loses(self, random: Random, source: Node, target: Node, payload: bytes) -> bool:
@@ -139,7 +141,7 @@ class Unlucky(Wire):
         return lost
 
     def _left(self, source: str, to: str, payload: bytes, target: Node) -> int:
-        """How many datagrams there are from here to the answer; 0: this one has nothing to do with it."""
+        """Return the number of datagrams from this one to the probe's ack, or 0 if this one is unrelated."""
         match read(payload, source, target):
             case Ping(sequence=sequence) if not self._prober and not self._cluster.speaker:
                 self._prober, self._target, self._sequence = source, to, sequence

@@ -1,6 +1,6 @@
-"""`make sim-years`: a million node-hours of gossip under losses, and how often a live node was held for dead.
+"""`make sim-years`: count false deaths in a million node-hours of gossip under packet loss.
 
-Each seed is a piece by itself, so a long run can be made in parts: `SEEDS=5 FIRST=6`.
+Seeds are independent, so a long run can be split into parts: `SEEDS=5 FIRST=6`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _STEP_S: Final = 10.0
 
 
 class Span(NamedTuple):
-    """So many node-hours of a cluster; `plainly`: without skipping anything."""
+    """The parameters of one simulation. `plainly` disables the skipping of quiet time."""
 
     seed: int
     nodes: int
@@ -29,9 +29,8 @@ class Span(NamedTuple):
     plainly: bool = False
 
 
-class Lived(NamedTuple):
-    """`refutations`: how often a live node was suspected, and said that it is there; `deaths`: how often
-    another one held it for dead."""
+class Result(NamedTuple):
+    """The result of one simulation: the suspicions that live nodes refuted, and the false deaths."""
 
     span: Span
     node_hours: float
@@ -39,7 +38,7 @@ class Lived(NamedTuple):
     deaths: int
 
 
-def live(span: Span) -> Lived:
+def live(span: Span) -> Result:
     gc.disable()
     years = Years(span.seed, span.nodes, span.loss)
     gc.freeze()
@@ -49,11 +48,11 @@ def live(span: Span) -> Lived:
             years.live(_STEP_S)
         else:
             years.skip()
-    return Lived(span, years.node_hours, years.refutations, years.deaths)
+    return Result(span, years.node_hours, years.refutations, years.deaths)
 
 
-def live_all(spans: Sequence[Span], processes: int | None = None) -> Iterable[Lived]:
-    """On all cores; each span by itself is the same wherever it runs."""
+def live_all(spans: Sequence[Span], processes: int | None = None) -> Iterable[Result]:
+    """Run the simulations on all cores. A result does not depend on the process that runs it."""
     with multiprocessing.get_context("spawn").Pool(processes or os.cpu_count(), maxtasksperchild=1) as pool:
         yield from pool.imap_unordered(live, spans)
 
@@ -62,25 +61,25 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="sim-years")
     parser.add_argument("--nodes", type=int, default=25)
     parser.add_argument("--loss", type=float, default=0.05)
-    parser.add_argument("--node-hours", type=float, default=50_000, help="of each seed")
+    parser.add_argument("--node-hours", type=float, default=50_000, help="node-hours per seed")
     parser.add_argument("--first", type=int, default=1)
     parser.add_argument("--seeds", type=int, default=20)
-    parser.add_argument("--plainly", action="store_true", help="skip nothing")
+    parser.add_argument("--plainly", action="store_true", help="do not skip quiet time")
     chosen = parser.parse_args(arguments)
     shape = (chosen.nodes, chosen.loss, chosen.node_hours, chosen.plainly)
-    started, all_lived = time.monotonic(), []
-    for lived in live_all([Span(chosen.first + index, *shape) for index in range(chosen.seeds)]):
-        print(f"seed {lived.span.seed}: {_said([lived])}", flush=True)
-        all_lived.append(lived)
+    started, results = time.monotonic(), []
+    for result in live_all([Span(chosen.first + index, *shape) for index in range(chosen.seeds)]):
+        print(f"seed {result.span.seed}: {_summary([result])}", flush=True)
+        results.append(result)
     took = time.monotonic() - started
-    print(f"{chosen.nodes} nodes, {chosen.loss:.0%} loss: {_said(all_lived)}; {took:.0f} s here")
-    return 1 if any(lived.deaths for lived in all_lived) else 0
+    print(f"{chosen.nodes} nodes, {chosen.loss:.0%} loss: {_summary(results)}; {took:.0f} s real time")
+    return 1 if any(result.deaths for result in results) else 0
 
 
-def _said(all_lived: Sequence[Lived]) -> str:
-    hours = sum(lived.node_hours for lived in all_lived)
-    refutations = sum(lived.refutations for lived in all_lived)
-    deaths = sum(lived.deaths for lived in all_lived)
+def _summary(results: Sequence[Result]) -> str:
+    hours = sum(result.node_hours for result in results)
+    refutations = sum(result.refutations for result in results)
+    deaths = sum(result.deaths for result in results)
     return f"{hours:,.0f} node-hours, {refutations} suspicions refuted, {deaths} false deaths"
 
 

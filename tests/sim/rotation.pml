@@ -1,8 +1,9 @@
-/* A model of key rotation in one scope: core/network/keys/rotation.py, core/network/keys/epochs.py and worker/network/keys/retired_epochs.py.
+/* A model of key rotation in one scope: core/network/keys/rotation.py, core/network/keys/epochs.py and
+ * worker/network/keys/retired_epochs.py.
  *
- * Workers 0 and 1 are honest and arbitrarily slow. Worker 2 is hostile: at each look of the leader it reports
- * anything. Workers crash and are marked down, the leader changes, and the managers' state is rolled back.
- * An epoch's number stands for its key. A tick is as long as a final wait; the deadline is two, the grace one.
+ * Workers 0 and 1 are honest and arbitrarily slow. Worker 2 is hostile: at each pass of the leader (`look`) it
+ * reports anything. Workers crash and are marked down, the leader changes, and the managers' state is rolled back.
+ * An epoch's number stands for its key. The final wait and the grace period last one tick, the deadline two.
  * The rate limit is not modelled: the hostile worker may cause every rotation.
  *
  * Each property is an assertion, and each switch restores a fault that violates one:
@@ -16,7 +17,7 @@
 #ifndef ROTATIONS
 #define ROTATIONS 2
 #endif
-#ifdef FAULTS           /* random runs limit the faults, or no rotation would get far; a search does not */
+#ifdef FAULTS           /* random runs limit faults so that rotations progress; a search has no limit */
 byte faults;
 #define MAY_FAIL (faults < FAULTS && phase != STABLE)
 #define FAIL faults++
@@ -30,26 +31,26 @@ byte faults;
 #define SWITCH 2
 #define RETIRE 3
 
-#define NO_REPORT 0     /* what the hostile worker says */
+#define NO_REPORT 0     /* the hostile worker's possible reports */
 #define OLD_EPOCH 1
 #define ACKNOWLEDGE 2
 #define RETIRED_ALL 3
 #define DOWN 4
 
-#define NOT_BEGUN 0     /* the final wait */
+#define NOT_BEGUN 0     /* states of the final wait, after which silent workers are fenced */
 #define RUNNING 1
 #define OVER 2
 
 #define SKIP 5          /* the k-th rotation past retired epochs creates epoch k * SKIP */
 #ifdef RESTART_STEP
-#define MAX_TICKS 12    /* more than three steps need with a deadline each, so only a loop exceeds it */
+#define MAX_TICKS 12    /* exceeds three steps with a deadline each, so only a loop reaches it */
 #else
-#define MAX_TICKS 6     /* deadline, two final waits, grace, and the wait for a laggard's last packets */
+#define MAX_TICKS 6     /* deadline, two final waits, grace period, and a slow worker's last packets */
 #endif
 
 /* The replicated state. `older` equals `newest` while the phase is STABLE. */
 byte phase = STABLE, older = 1, newest = 1;
-bit rotation_aged, phase_aged;          /* a tick has passed since it began */
+bit rotation_aged, phase_aged;          /* a tick has passed since the rotation or phase began */
 byte up = 3;                            /* a set of workers */
 #define BIT(n) (1 << (n))
 #define CURRENT (phase == PREPARE -> older : newest)
@@ -58,10 +59,10 @@ byte up = 3;                            /* a set of workers */
 /* The leader's memory. */
 byte final_wait, silent;
 bit lagging, draining;
-bit settled;                            /* it has nothing to do before the next tick or input */
-byte reported;                          /* workers whose latest report it has */
+bit settled;                            /* the leader is idle until the next tick or input */
+byte reported;                          /* workers whose latest report the leader has */
 
-/* Honest workers. The kernel has `installed` and `sending`, the disk `oldest`: lower epochs are retired. */
+/* Honest workers. `installed` and `sending` are kernel state. `oldest` is on disk; lower epochs are retired. */
 int installed[2] = 2;
 byte sending[2] = 1, oldest[2] = 1;
 bit running[2] = 1;                     /* the process still has the keys of its last assignment */
@@ -147,7 +148,7 @@ inline advance() {
   fi
 }
 
-/* With -DUNTIMED a tick may come at any moment, and no wait holds a step back but that for acknowledgements.
+/* With -DUNTIMED a tick may come at any moment, and a step waits only for acknowledgements.
  * This allows more runs in far fewer states. */
 inline abstract_time() {
 #ifdef UNTIMED
@@ -176,7 +177,7 @@ inline apply(w) {
   refusing[w] = older < oldest[w];
 #endif
   if
-  :: refusing[w] ->                     /* the keys that the process holds stand in for retired ones */
+  :: refusing[w] ->                     /* keep the held keys instead of installing retired ones */
      if :: !running[w] -> installed[w] = 0; sending[w] = 0 :: else fi;
      if :: newest >= oldest[w] -> installed[w] = installed[w] | BIT(newest) :: else fi;
      if :: CURRENT >= oldest[w] -> sending[w] = CURRENT :: else fi
@@ -192,7 +193,7 @@ inline apply(w) {
 
 inline new_leader() { reported = 0; forget_timers(); ticks = 0 }
 
-/* After a crash the kernel and the disk are as before. Only a refusal needs the keys that the process had. */
+/* A crash leaves the kernel and the disk unchanged. The process's keys matter only when refusing epochs. */
 inline crash(w) {
   reported = reported & ~BIT(w); settled = 0;
   if

@@ -1,7 +1,7 @@
-"""What happens in the rotation's simulation: a script, its interruptions, and random stories.
+"""Event sequences for the key rotation simulation: a fixed script, its faults, and random runs.
 
-make sim-rotation SEEDS=2000    random stories; a failing one names its seed
-make sim-rotation SEED=7        tells that one
+make sim-rotation SEEDS=2000    random runs; a failing one prints its seed
+make sim-rotation SEED=7        run that seed, and print its events if it fails
 """
 
 from __future__ import annotations
@@ -24,59 +24,59 @@ from tests.sim.rotation_world import World
 from swarmnet.core.limits import RETIRE_GRACE_S, SHORT_RETIRE_GRACE_S
 
 Event = tuple[str, ...]
-"""The name of what happens, and to whom or how."""
+"""An event's name and its arguments."""
 
 NAMES: Final = ("w1", "w2", "w3")
 _MEMORY: Final = Path("/dev/shm")
 LONGEST_PASS: Final = 16
-"""Changes of a kernel in one pass, of three nodes and one that was away."""
+"""The most kernel changes in one reconcile pass, with three nodes of which one was away."""
 LONGEST_STEP: Final = 4
-"""In one step of a rotation between two nodes: two SAs or a policy; and one more."""
+"""One more than the kernel changes in a rotation step between two nodes: two SAs or a policy."""
 
 
 async def happen(world: World, event: Event) -> None:
-    """One event, and the invariants after it."""
+    """Apply one event and check the invariants."""
     what, *how = event
     match what:
         case "deliver":
             await world.deliver(how[0])
         case "deliver twice":
             await world.deliver(how[0], twice=True)
-        case "hear twice":
-            world.hear(how[0], twice=True)
+        case "report twice":
+            world.receive_report(how[0], twice=True)
         case "kill in":
             await world.deliver(how[0], killed_after=int(how[1]))
         case "time":
             world.pass_time(float(how[0]))
-        case "exchange":  # one turn of everything that goes well
+        case "exchange":  # one fault-free round trip for each worker
             for name in how:
                 world.push(name)
                 await world.deliver(name)
-                world.hear(name)
+                world.receive_report(name)
         case _:
             getattr(world, what.replace(" ", "_"))(*how)
     world.check()
 
 
 def rotation(names: Sequence[str]) -> list[Event]:
-    """One rotation without a fault, in its smallest steps: each gap between two is a place for one."""
+    """Return one fault-free rotation in its smallest steps. A fault can be inserted between any two."""
     steps: list[Event] = [("rotate",)]
     for _ in range(3):  # prepare, switch, retire
         steps.append(("plan",))
-        for step in ("push", "deliver", "hear"):
+        for step in ("push", "deliver", "receive report"):
             steps += [(step, name) for name in names]
     return [*steps, ("plan",), ("time", str(RETIRE_GRACE_S)), ("plan",), *(("push", n) for n in names),
             *(("deliver", n) for n in names)]  # fmt: skip
 
 
 def interruptions(names: Sequence[str]) -> Iterator[list[Event]]:
-    """What can go wrong between two steps, each by itself."""
+    """Yield each single fault that can occur between two steps."""
     yield [("leader dies",)]
     yield [("plan and die",)]
     yield [("rotate",)]
     yield [("rotate",), ("rotate",), ("plan",)]
     yield [("time", "301"), ("plan",)]
-    yield [("time", "301"), ("plan",), ("time", "60"), ("plan",)]  # whoever has not answered is fenced
+    yield [("time", "301"), ("plan",), ("time", "60"), ("plan",)]  # workers that have not answered are fenced
     yield [("time", str(SHORT_RETIRE_GRACE_S))]
     for name in names:
         yield [("breaks", name)]
@@ -89,31 +89,31 @@ def interruptions(names: Sequence[str]) -> Iterator[list[Event]]:
         yield [("reboot", name)]
         yield [("reboot", name), ("register", name), ("plan",)]
         yield [("deliver twice", name)]
-        yield [("hear twice", name)]
+        yield [("report twice", name)]
         yield [("task ends", name), ("plan",)]
         yield [("task ends", name), ("push", name), ("deliver", name), ("task comes", name), ("plan",)]
 
 
 def with_a_late_message(script: Sequence[Event]) -> Iterator[list[Event]]:
-    """Each assignment and each report, after each later decision of the managers."""
+    """Yield the script with each assignment or report delayed past each later decision of the managers."""
     for at, event in enumerate(script):
-        if event[0] in ("deliver", "hear"):
+        if event[0] in ("deliver", "receive report"):
             for later in range(at + 1, len(script)):
                 if script[later] == ("plan",):
                     yield [*script[:at], *script[at + 1 : later + 1], event, *script[later + 1 :]]
 
 
-_GO_ON: Final[list[Event]] = [
+_CONTINUE: Final[list[Event]] = [
     *[("plan",), ("exchange", "w1")] * 3,
     ("time", str(RETIRE_GRACE_S)),
     ("plan",),
     ("exchange", "w1"),
 ]
 LAGGARDS: Final[Sequence[list[Event]]] = (
-    [("rotate",), ("plan",), ("exchange", "w1", "w2"), *_GO_ON],  # w2 is slow to switch
+    [("rotate",), ("plan",), ("exchange", "w1", "w2"), *_CONTINUE],  # w2 is slow to switch
     [
-        *[("rotate",), ("plan",), ("exchange", "w1", "w2"), ("breaks", "w2"), ("silent", "w2"), *_GO_ON],
-        *[("rotate",), *_GO_ON, ("rotate",), ("plan",), ("exchange", "w1")],  # w2 misses that
+        *[("rotate",), ("plan",), ("exchange", "w1", "w2"), ("breaks", "w2"), ("silent", "w2"), *_CONTINUE],
+        *[("rotate",), *_CONTINUE, ("rotate",), ("plan",), ("exchange", "w1")],  # w2 misses that
         *[("register", "w2"), ("exchange", "w2")],
     ],
 )
@@ -132,7 +132,7 @@ def named(fault: list[Event]) -> str:
 async def world(
     names: Sequence[str], keyless: frozenset[str] = frozenset(), *, upgraded: bool = True
 ) -> AsyncIterator[World]:
-    """At rest, with epoch 1 in use."""
+    """Yield a stable world in which epoch 1 is current."""
     with tempfile.TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as folder:
         made = World(Path(folder), tuple(names), keyless, upgraded=upgraded)
         await made.settles()
@@ -140,7 +140,7 @@ async def world(
 
 
 async def interrupted(script: Sequence[Event], at: int, fault: Sequence[Event]) -> None:
-    """The script with the fault before its step `at`; then all of it has to come to its end."""
+    """Run the script with the fault inserted before step `at`, and check that the rotation completes."""
     async with world(NAMES[:2]) as made:
         try:
             for event in (*script[:at], *fault, *script[at:]):
@@ -152,10 +152,10 @@ async def interrupted(script: Sequence[Event], at: int, fault: Sequence[Event]) 
 
 @dataclass
 class Story:
-    """Random events of one seed; `told` are those that happened."""
+    """A random run for one seed. `events` lists the events applied so far."""
 
     seed: int
-    told: list[Event] = field(default_factory=list)
+    events: list[Event] = field(default_factory=list)
 
     async def run(self, length: int = 80) -> None:
         random = Random(self.seed)
@@ -164,7 +164,7 @@ class Story:
         async with world(names, keyless, upgraded=random.random() < 0.75) as made:
             for _ in range(length):
                 event = _any_event(random, names)
-                self.told.append(event)
+                self.events.append(event)
                 await happen(made, event)
             await made.settles()
 
@@ -177,7 +177,7 @@ def _any_event(random: Random, names: Sequence[str]) -> Event:
             *[("plan",)] * 6,
             *[("push", name)] * 4,
             *[("deliver", name)] * 6,
-            *[("hear", name)] * 6,
+            *[("receive report", name)] * 6,
             *[("register", name)] * 4,
             *[("time", random.choice(["0.1", "2", "10", "301"]))] * 2,
             ("rotate",),
@@ -207,19 +207,19 @@ def main() -> None:
     asked = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     seeds = range(1, asked.seeds + 1) if asked.seed is None else [asked.seed]
-    failed = [seed for seed in seeds if not _holds(seed, tell=asked.seed is not None)]
-    print(f"{len(seeds)} stories, {len(failed)} failed: {failed[:20]}")
+    failed = [seed for seed in seeds if not _passes(seed, verbose=asked.seed is not None)]
+    print(f"{len(seeds)} runs, {len(failed)} failed: {failed[:20]}")
     sys.exit(bool(failed))
 
 
-def _holds(seed: int, *, tell: bool) -> bool:
+def _passes(seed: int, *, verbose: bool) -> bool:
     story = Story(seed)
     try:
         asyncio.run(story.run())
     except AssertionError as error:
         print(f"SEED={seed}: {error}")
-        if tell:
-            print(*story.told, sep="\n")
+        if verbose:
+            print(*story.events, sep="\n")
         return False
     return True
 

@@ -1,4 +1,4 @@
-"""A worker of the simulation: the real agent, data path, ledger and sealer over a kernel in memory."""
+"""A simulated worker: the real agent, data path, ledger and sealer on an in-memory kernel."""
 
 from __future__ import annotations
 
@@ -34,22 +34,22 @@ from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 
 
 class Killed(BaseException):
-    """SIGKILL, or the power: nothing catches it."""
+    """Simulates SIGKILL or a power loss. The worker's code does not catch it."""
 
 
 class SimGateway(EgressGateway):
-    """A way out that is open from the start."""
+    """An egress gateway that is ready from the start."""
 
     def __init__(self) -> None:
         self.firewall, self.isolation, self.refusal, self.shadowed = None, None, "", {}
         self.subnets = ("172.18.0.0/16", "fd73:6e65:1::/64")
 
     async def update(self, desired: Desired, beside: Firewall | None) -> None:
-        """All its subnets are free."""
+        """Do nothing: the subnets never conflict."""
 
 
 class SimDatapath(Datapath):
-    """On the calling task instead of a thread of its own."""
+    """A data path that runs on the calling task instead of its own thread."""
 
     def __init__(self, kernel: FakeKernel, folder: Path) -> None:
         super().__init__(folder / "run", folder / "state")
@@ -69,7 +69,7 @@ class SimDatapath(Datapath):
 
 
 class SimGossip:
-    """Gossip as far as keys go; nobody speaks."""
+    """A gossip stub that only tracks keys and sends nothing."""
 
     def __init__(self, node_id: str, boot: int) -> None:
         self.sealer = Sealer(node_id, boot)
@@ -137,7 +137,7 @@ class SimTasks:
 
 
 class SimWorker:
-    """One host. `said` is what its process last wanted to tell the managers; None: nothing yet."""
+    """One simulated host. `report` is the process's latest key report, or None before the first."""
 
     def __init__(self, name: str, index: int, folder: Path) -> None:
         self.name, self.node_id, self.address = name, f"node-{name}", f"192.0.2.{index}"
@@ -158,14 +158,14 @@ class SimWorker:
         return pair_keys_in(self._key_folder, network_id)
 
     def replace_pair_key(self) -> None:
-        """For the next process."""
+        """Generate a new pair key and restart the process with it."""
         self.pair_key = PairKey(SecretBytes(sha256(f"{self.name} {self._boot}".encode()).digest()))
         self.start()
 
     def start(self) -> None:
-        """A new process over whatever kernel there is."""
+        """Start a new process on the existing kernel state."""
         self._boot += 1
-        self.said: dispatcher.KeyReport | None = None
+        self.report: dispatcher.KeyReport | None = None
         self.applied: dispatcher.Assignment | None = None
         self.gossip = SimGossip(self.node_id, self._boot)
         network = NetworkReconciler(
@@ -177,7 +177,7 @@ class SimWorker:
             pair_key=self.pair_key,
             pair_keys_dir=self._key_folder,
         )
-        self.agent = Agent(network, TaskReconciler(self.tasks), self._tell)
+        self.agent = Agent(network, TaskReconciler(self.tasks), self._on_report)
 
     def reboot(self) -> None:
         self.kernel.wipe()
@@ -186,7 +186,7 @@ class SimWorker:
         self.start()
 
     async def take(self, assignment: dispatcher.Assignment) -> None:
-        """One pass of the agent, to its end. Killed in it, this is a new process."""
+        """Run one reconcile pass for the assignment. If the pass is killed, start a new process."""
         self.agent.assign(assignment)
         try:
             await self.agent.reconcile(asyncio.get_running_loop().time())
@@ -195,5 +195,5 @@ class SimWorker:
             raise
         self.applied = assignment
 
-    def _tell(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
-        self.said = keys
+    def _on_report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
+        self.report = keys

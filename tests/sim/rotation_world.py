@@ -1,18 +1,18 @@
-"""One network on a few workers, a leader that may die, and a wire: the real code of all three, step by step.
+"""A stepwise simulation of key rotation on one network, with a few workers and a leader that may die.
 
-What is real: the key manager on a State, acknowledgements, assignments, registration; a worker's agent, data
-path, ledger and sealer, over a kernel that takes netlink messages (fake_kernel.py). What is not: Raft (a
-commit is one step), gRPC (a session is two queues, which a break empties), the orchestrator.
+The real code runs for the key manager on a State, acknowledgements, assignments and registration, and for
+each worker's agent, data path, ledger and sealer, on a fake kernel (fake_kernel.py). Simulated are Raft (a
+commit is one step), gRPC (a session is two queues, emptied when it breaks) and the orchestrator.
 
-Checked after every event, and before every single change of any kernel:
+These invariants are checked after every event and before every change to any kernel:
 
-    epochs      at most three live, ascending, exactly one current; at most three in any kernel
-    switch      an epoch becomes current only when every holder that is up can receive it: kernel and gossip
-    sending     nobody sends with an SA that its peer does not have; no policy names an SA that is not there
-    nonces      no sequence number is sent twice under one key, whatever restarts
-    pairs       every SA's key has the pair secret in it, if the epoch and both nodes say so; no pair key
-                changes under traffic; at rest, a worker has the pair keys of no other epoch
-    secrets     the managers keep exactly those of live epochs, and never two of one
+  epochs      at most three are live, ascending, exactly one current; at most three in any kernel
+  switch      an epoch becomes current only when every holder that is up can receive it, in ESP and gossip
+  sending     no worker sends with an SA that its peer lacks; no policy refers to a missing SA
+  nonces      no sequence number is sent twice under one key, across any restarts
+  pairs       an SA's key includes the pair secret if the epoch and both nodes support it; no pair key
+              changes under traffic; when stable, a worker has no pair keys of other epochs
+  secrets     the managers keep exactly one secret for each live epoch, and no others
 """
 
 from __future__ import annotations
@@ -52,38 +52,38 @@ INDEX, PORT = 1, 20001
 _ROUNDS = 400
 _NEVER = 1 << 62
 _TICK_S = 1e-6
-"""A clock goes on, also when what is left to wait for is less than a float of this size can tell."""
+"""The least step of the clock, so that it advances even if the remaining wait is below float precision."""
 _PACKETS = 1000
-"""That leave by each policy between any two changes of a kernel."""
+"""The number of packets sent through each policy between any two kernel changes."""
 
 
 class Violated(AssertionError):
     """An invariant does not hold."""
 
 
-def _demand(holds: object, what: str) -> None:
+def _require(holds: object, what: str) -> None:
     if not holds:
         raise Violated(what)
 
 
 @dataclass
 class Session:
-    """What is under way: assignments down, each with the index of its state, and reports up.
+    """The messages in flight on a worker's session: assignments with their state index, and reports.
 
-    `told` and `said` are what was handed to it last.
+    `last_assignment` and `last_report` are the latest ones sent.
     """
 
     down: deque[tuple[int, dispatcher.Assignment]] = field(default_factory=deque)
     up: deque[dispatcher.KeyReport] = field(default_factory=deque)
-    told: dispatcher.Assignment | None = None
-    said: dispatcher.KeyReport | None = None
+    last_assignment: dispatcher.Assignment | None = None
+    last_report: dispatcher.KeyReport | None = None
 
 
 class World:
-    """Every public method is one event.
+    """The simulated swarm. Each public method is one event.
 
-    A node that just came back, or is entitled again, is `catching_up` until it has applied what the managers
-    have decided by then: the others went on without it.
+    A node that has just come back or regained its entitlement is `catching_up` until it has applied the
+    managers' decisions up to that point, because the others continued without it.
     """
 
     def __init__(
@@ -94,22 +94,24 @@ class World:
         *,
         upgraded: bool = True,
     ) -> None:
-        """`keyless`: workers of release 0.1.0, which has no pair keys. Without them, and if `upgraded`,
-        the cluster version is the current one from the start."""
+        """Create the swarm. `keyless` workers run release 0.1.0, which has no pair keys.
+
+        If there are none and `upgraded` is set, the cluster version is current from the start.
+        """
         self.state, self.now = new_state(), local.NOW
         self.workers = {name: SimWorker(name, n, folder / name) for n, name in enumerate(names, 1)}
         self.sessions: dict[str, Session] = {}
         self.returned_at: dict[str, int] = {}
         self.catching_up: dict[str, int] = {}
-        """Name -> index of the state of which it has to have applied the assignment."""
-        self.acquainted: set[tuple[str, str]] = set()
-        """(a, b): a has carried out an assignment that names b as its peer, and neither was away since."""
-        self.forgetful: set[str] = set()
-        """Names whose process is new: gossip knows nothing until the next assignment."""
+        """For each worker, the state index whose assignment it must apply to have caught up."""
+        self.known_peers: set[tuple[str, str]] = set()
+        """Pairs (a, b) where a has applied an assignment with b as its peer, and neither was away since."""
+        self.restarted: set[str] = set()
+        """The workers that restarted, whose gossip has no keys until the next assignment."""
         self.replaced: set[str] = set()
-        """Names of those that got another pair key: who has not heard of it cannot speak with them."""
+        """The workers with a new pair key. Peers cannot talk to them until they learn it."""
         self._rejoined: set[str] = set()
-        """Likewise, of those that got another key for a live epoch."""
+        """The workers whose key for a live epoch changed, with the same effect."""
         self._secrets: dict[int, bytes] = {}
         self._used: dict[bytes, list[range]] = {}
         for name in self.workers.keys() - keyless:
@@ -139,15 +141,15 @@ class World:
         self.sessions.clear()
 
     def leader_dies(self) -> None:
-        """What it knew of reports is lost with it, and so are all sessions."""
+        """Replace the leader. All sessions and received reports are lost."""
         self._new_leader()
 
     def plan(self) -> float | None:
-        """One pass of the key manager, committed."""
+        """Run and commit one pass of the key manager."""
         return self._commit(lambda t: self.keys.plan(t, self.now))
 
     def plan_and_die(self) -> None:
-        """The pass was made, and never committed."""
+        """Run a pass of the key manager, and replace the leader before it is committed."""
         self.keys.plan(Transaction(self.state), self.now)
         self.leader_dies()
 
@@ -166,7 +168,7 @@ class World:
         self.now += seconds
 
     def silent(self, name: str) -> None:
-        """Three heartbeats were missed: without a session that is so."""
+        """Mark a worker without a session as down, as after three missed heartbeats."""
         if name not in self.sessions:
             local.edit(
                 self.state, types.Node, _id(name), lambda n: setattr(n, "state", types.NODE_STATE_DOWN)
@@ -175,18 +177,18 @@ class World:
 
     def _went_away(self, name: str) -> None:
         self.catching_up[name] = _NEVER
-        self.acquainted = {pair for pair in self.acquainted if name not in pair}
+        self.known_peers = {pair for pair in self.known_peers if name not in pair}
 
-    def _meets(self, name: str, index: int, assignment: dispatcher.Assignment) -> None:
+    def _add_peers(self, name: str, index: int, assignment: dispatcher.Assignment) -> None:
         ids = {peer.node_id for each in assignment.networks for peer in each.peers}
         for other in self.workers:
             if _id(other) in ids and index >= self.returned_at.get(other, 0):
-                self.acquainted.add((name, other))
+                self.known_peers.add((name, other))
 
-    def _parts(self, name: str, assignment: dispatcher.Assignment) -> None:
-        """Before it is carried out."""
+    def _drop_peers(self, name: str, assignment: dispatcher.Assignment) -> None:
+        """Forget the worker's peers that an assignment omits. Call this before applying the assignment."""
         ids = {peer.node_id for each in assignment.networks for peer in each.peers}
-        self.acquainted -= {(name, other) for other in self.workers if _id(other) not in ids}
+        self.known_peers -= {(name, other) for other in self.workers if _id(other) not in ids}
 
     def task_ends(self, name: str) -> None:
         local.report(self.state, f"task-{name}", types.TASK_STATE_SHUTDOWN)
@@ -224,9 +226,11 @@ class World:
         return {(number, names[index - 1]): key for number, table in tables for index, key in table.items()}
 
     def _changes_key(self, name: str) -> None:
-        """A live epoch has another key for the worker. Peers meet it again, so no task may depend on it."""
+        """Handle a change of a worker's key in a live epoch, which is allowed only if it has no traffic."""
         has_lost_keys = name in self.replaced
-        _demand(has_lost_keys or not self.workers[name].tasks.known, f"a key of {name} changes under traffic")
+        _require(
+            has_lost_keys or not self.workers[name].tasks.known, f"a key of {name} changes under traffic"
+        )
         self._rejoined.add(name)
         self._went_away(name)
         if name in self.sessions:
@@ -234,7 +238,7 @@ class World:
         self.returned_at[name] = self.state.index
 
     def _is_joining(self, name: str) -> bool:
-        """Whether the worker waits for its keys to be published. It has no traffic yet."""
+        """Report whether the worker is waiting for its keys to be published, and so has no traffic yet."""
         worker, published = self.workers[name], self._published()
         mine = worker.epoch_pair_keys(NET)
         numbers = (each.number for each in self.scope().epochs if each.number in mine)
@@ -256,7 +260,7 @@ class World:
             pair_key=worker.public_key,
             signing_key=worker.pair_key.signing_key if worker.pair_key else b"",
         )
-        _demand(local.commit(self.state, lambda t: register(t, worker.node_id, hello)), "registered")
+        _require(local.commit(self.state, lambda t: register(t, worker.node_id, hello)), "registered")
         self.sessions[name] = Session()
         if name in self.catching_up:
             self._comes_back(name)
@@ -266,7 +270,7 @@ class World:
         self.sessions.pop(name, None)
 
     def push(self, name: str) -> None:
-        """As the dispatcher does: the newest assignment, if it says something new."""
+        """Send the latest assignment if it changed, as the dispatcher does."""
         session = self.sessions.get(name)
         node = self.state.get(types.Node, _id(name))
         if session is None or node is None:
@@ -275,12 +279,12 @@ class World:
             self.breaks(name)
             return
         assignment = message_of(Assignments(self.state, ()).of(node)).assignment
-        if assignment != session.told:
-            session.told = assignment
+        if assignment != session.last_assignment:
+            session.last_assignment = assignment
             session.down.append((self.state.index, assignment))
 
-    def hear(self, name: str, *, twice: bool = False) -> None:
-        """The oldest report under way arrives."""
+    def receive_report(self, name: str, *, twice: bool = False) -> None:
+        """Deliver the worker's oldest report in flight to the leader."""
         session = self.sessions.get(name)
         if session is not None and session.up:
             for report in [session.up.popleft()] * (1 + twice):
@@ -289,24 +293,26 @@ class World:
     # Workers
 
     async def deliver(self, name: str, *, killed_after: int | None = None, twice: bool = False) -> None:
-        """The oldest assignment under way arrives, and is carried out; or the worker is killed after so many
-        changes of the kernel."""
+        """Deliver and apply the oldest assignment in flight.
+
+        If `killed_after` is given, kill the worker after that many kernel changes.
+        """
         session = self.sessions.get(name)
         if session is None or not session.down:
             return
         index, assignment = session.down.popleft()
         worker = self.workers[name]
         worker.kernel.before = self._counting(killed_after)
-        self._parts(name, assignment)
+        self._drop_peers(name, assignment)
         try:
             for _ in range(1 + twice):
                 await worker.take(assignment)
         except Killed:
-            self.forgetful.add(name)
+            self.restarted.add(name)
             self.breaks(name)
         else:
-            self.forgetful.discard(name)
-            self._meets(name, index, assignment)
+            self.restarted.discard(name)
+            self._add_peers(name, index, assignment)
             if index >= self.catching_up.get(name, 0):
                 self.catching_up.pop(name, None)
             self._report(name)
@@ -326,39 +332,39 @@ class World:
         return before
 
     def restart(self, name: str) -> None:
-        """SIGKILL between two assignments."""
+        """Kill and restart the worker between two assignments."""
         self.workers[name].start()
-        self.forgetful.add(name)
+        self.restarted.add(name)
         self.breaks(name)
 
     def reboot(self, name: str) -> None:
         self.workers[name].reboot()
-        self.forgetful.add(name)
+        self.restarted.add(name)
         self._went_away(name)
         self.breaks(name)
 
     def upgrade(self, name: str) -> None:
-        """The next process of this worker is of the release that has pair keys."""
+        """Restart a 0.1.0 worker as a release that has pair keys."""
         if not self.workers[name].public_key:
             self.workers[name].replace_pair_key()
             self.restart(name)
 
     def lose_key(self, name: str) -> None:
-        """Its file is gone: peers hear of another key."""
+        """Restart the worker without its pair key file, so that it generates a new key."""
         if self.workers[name].public_key:
             self.workers[name].replace_pair_key()
             self.restart(name)
             self._went_away(name)
             self.replaced.add(name)
-            self.returned_at[name] = _NEVER  # until it registers, others are told its former key
+            self.returned_at[name] = _NEVER  # until it registers, peers are given its old key
 
     def _report(self, name: str) -> None:
-        session, said = self.sessions.get(name), self.workers[name].said
-        if session is not None and said is not None and said != session.said:
-            session.said = said
-            session.up.append(said)
+        session, report = self.sessions.get(name), self.workers[name].report
+        if session is not None and report is not None and report != session.last_report:
+            session.last_report = report
+            session.up.append(report)
 
-    # What is to hold
+    # Invariants
 
     def scope(self) -> types.KeyScope:
         scope = self.state.get(types.KeyScope, NET)
@@ -375,18 +381,18 @@ class World:
     def _check_state(self) -> None:
         scope = self.scope()
         numbers = [each.number for each in scope.epochs]
-        _demand(len(numbers) <= MAX_LIVE_EPOCHS, f"{numbers} are live")
-        _demand(numbers == sorted(set(numbers)), f"{numbers} do not ascend")
+        _require(len(numbers) <= MAX_LIVE_EPOCHS, f"{numbers} are live")
+        _require(numbers == sorted(set(numbers)), f"{numbers} do not ascend")
         roles = [each.role for each in scope.epochs]
-        _demand(roles.count(types.EPOCH_ROLE_CURRENT) == 1, f"roles {roles}")
+        _require(roles.count(types.EPOCH_ROLE_CURRENT) == 1, f"roles {roles}")
         held = self.state.get(store.ScopeSecrets, NET)
         assert held is not None
-        _demand(set(held.secrets) == set(numbers), f"secrets of {set(held.secrets)} are kept for {numbers}")
+        _require(set(held.secrets) == set(numbers), f"secrets of {set(held.secrets)} are kept for {numbers}")
         for number, secret in held.secrets.items():
-            _demand(self._secrets.setdefault(number, secret) == secret, f"epoch {number} has two secrets")
+            _require(self._secrets.setdefault(number, secret) == secret, f"epoch {number} has two secrets")
 
     def holders(self) -> list[str]:
-        """Names of those that are waited for."""
+        """Return the entitled workers that are up, which a rotation waits for."""
         ids = entitled(self.state, NET) & up(self.state.all(types.Node))
         return [name for name in self.workers if _id(name) in ids]
 
@@ -396,37 +402,37 @@ class World:
             if name in self.catching_up or self._is_joining(name):
                 continue
             worker = self.workers[name]
-            if name not in self.forgetful:
-                _demand(number in worker.gossip.installed(NET)[0], f"{name} cannot hear epoch {number}")
+            if name not in self.restarted:
+                _require(number in worker.gossip.installed(NET)[0], f"{name} cannot decrypt epoch {number}")
             for other in self.holders():
-                if other != name and (name, other) in self.acquainted and not self._is_joining(other):
+                if other != name and (name, other) in self.known_peers and not self._is_joining(other):
                     received = self._inbound(name, other, number)
-                    _demand(received is not None, f"{name} cannot receive epoch {number} of {other}")
+                    _require(received is not None, f"{name} cannot receive epoch {number} of {other}")
 
     def check_kernels(self) -> None:
         for name, worker in self.workers.items():
             worker.kernel.transmit(_PACKETS, self._used)
             live = {split_spi(sa.spi)[2] for sa in worker.kernel.seen_sas()}
-            _demand(len(live) <= MAX_LIVE_EPOCHS, f"{name} has SAs of epochs {sorted(live)} (mod 16)")
+            _require(len(live) <= MAX_LIVE_EPOCHS, f"{name} has SAs of epochs {sorted(live)} (mod 16)")
         steady = [name for name in self.holders() if name not in self.catching_up]
         for sender, receiver in permutations(steady, 2):
             self._check_pair(sender, receiver)
 
     def _check_pair(self, sender: str, receiver: str) -> None:
         policy = self._policy(sender, receiver)
-        if policy is None or (receiver, sender) not in self.acquainted:
-            return  # nothing leaves, or they are only getting to know each other
+        if policy is None or (receiver, sender) not in self.known_peers:
+            return  # no traffic yet, or the receiver has not learned of the sender
         if (self.replaced | self._rejoined) & {sender, receiver} and (
             sender,
             receiver,
-        ) not in self.acquainted:
+        ) not in self.known_peers:
             return
         outbound = self._sas(sender).get(SaId(self.workers[receiver].address, policy.spi))
-        _demand(outbound is not None, f"{sender} has no SA for what it sends to {receiver}")
+        _require(outbound is not None, f"{sender} has no SA for what it sends to {receiver}")
         inbound = self._sas(receiver).get(SaId(self.workers[receiver].address, policy.spi))
         same = outbound is not None and inbound is not None and outbound.fingerprint == inbound.fingerprint
         same = same or self._is_joining(sender) or self._is_joining(receiver)
-        _demand(same, f"{sender} sends to {receiver} with an SA that it does not have: {policy.spi:#010x}")
+        _require(same, f"{sender} sends to {receiver} with an SA that it does not have: {policy.spi:#010x}")
 
     def _sas(self, name: str) -> dict[SaId, Sa]:
         return {sa.id: sa for sa in self.workers[name].kernel.seen_sas()}
@@ -439,7 +445,7 @@ class World:
         return None
 
     def _inbound(self, name: str, other: str, number: int) -> Sa | None:
-        """The SA from the other with the key of that epoch."""
+        """Return the worker's inbound SA from `other` if it has the epoch's key, or else None."""
         index = list(self.workers).index(other) + 1
         sa = self._sas(name).get(SaId(self.workers[name].address, spi(INDEX, index, number)))
         secret = EpochSecret(NET, number, SecretBytes(self._secrets[number]))
@@ -461,10 +467,10 @@ class World:
     def _private(self, name: str) -> dict[bytes, PairKey]:
         return {each.public: each for each in self.workers[name].epoch_pair_keys(NET).values()}
 
-    # To the end
+    # Convergence
 
     async def settles(self) -> None:
-        """All faults are over: everybody comes back, and every rotation comes to its end."""
+        """Run without faults until all workers are registered and every rotation has finished."""
         for _ in range(_ROUNDS):
             before = self.state.index
             for name in self.workers:
@@ -472,7 +478,7 @@ class World:
                     self.register(name)
                 self.push(name)
                 await self.deliver(name)
-                self.hear(name)
+                self.receive_report(name)
             due = self.plan()
             self.check()
             if self.state.index == before and not any(s.down or s.up for s in self.sessions.values()):
@@ -486,26 +492,30 @@ class World:
                     self.check_at_rest()
                     return
                 self.now = max(self.now, due or self.now) + _TICK_S
-        raise Violated(f"no end: {self.scope()}")
+        raise Violated(f"rotation never finished: {self.scope()}")
 
     def check_at_rest(self) -> None:
-        """One epoch everywhere: one SA in each direction between any two, and every policy names it."""
-        _demand(
+        """Check the stable state: one epoch, one SA per direction and pair, and policies that use it."""
+        _require(
             [each.number for each in self.scope().epochs] == [self.current()], "more than one epoch is live"
         )
         ids = entitled(self.state, NET)
         for name, worker in self.workers.items():
             others = [each for each in self.workers if each != name and _id(each) in ids]
             pairs = 2 * len(others) if _id(name) in ids else 0
-            _demand(len(worker.kernel.sas) == pairs, f"{name} has {len(worker.kernel.sas)} SAs, not {pairs}")
+            _require(len(worker.kernel.sas) == pairs, f"{name} has {len(worker.kernel.sas)} SAs, not {pairs}")
             kept = worker.epoch_pair_keys(NET).keys()
-            _demand(kept <= ({0, self.current()} if _id(name) in ids else set()), f"{name} keeps keys {kept}")
-            _demand(bool(worker.tasks.known) == (_id(name) in ids), f"{name} runs {list(worker.tasks.known)}")
+            _require(
+                kept <= ({0, self.current()} if _id(name) in ids else set()), f"{name} keeps keys {kept}"
+            )
+            _require(
+                bool(worker.tasks.known) == (_id(name) in ids), f"{name} runs {list(worker.tasks.known)}"
+            )
             for other in others if pairs else ():
-                _demand(self._inbound(name, other, self.current()) is not None, f"{name} hears {other}")
+                _require(self._inbound(name, other, self.current()) is not None, f"{name} lacks {other}'s SA")
                 policy = self._policy(name, other)
                 used = split_spi(policy.spi)[2] if policy is not None else None
-                _demand(used == self.current() % 16, f"{name} sends to {other} with epoch {used}")
+                _require(used == self.current() % 16, f"{name} sends to {other} with epoch {used}")
 
 
 def _id(name: str) -> str:

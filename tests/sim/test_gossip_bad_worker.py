@@ -1,8 +1,8 @@
-"""A worker that holds all keys and has turned bad. It tries twenty forgeries; it harms nobody but itself.
+"""A malicious worker with all keys tries twenty forgeries, and harms only itself.
 
-n002 is the bad one, n001 runs a task and is the victim, n000, n003 and n004 look on. After each forgery, and
-the few seconds in which the victim sets it right, everybody but n002 sees exactly what is true, nobody has
-been given up, and no endpoint was ever believed that the managers did not sign for that very node.
+n002 is the attacker, n001 has an endpoint and is the victim, and n000, n003 and n004 observe. A few seconds
+after each forgery, all honest nodes see the true state. No honest node is declared down, and none ever
+accepts an endpoint that the managers did not sign for its node.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ HONEST = ("n000", "n001", "n003", "n004")
 AHEAD_MS = 1_000_000
 
 
-class Bad:
-    """What n002 can do with its keys: say anything, in anybody's name, to anybody, as often as it likes."""
+class Attacker:
+    """The attacker n002, which can send any message in any node's name."""
 
     def __init__(self) -> None:
         self.cluster = Cluster(7, 5)
@@ -54,160 +54,175 @@ class Bad:
                 made.set_epochs(scope_epochs(scope, 1))
         return self._sealers[name]
 
-    def says(self, scope: str, body: bytes, *targets: str, name: str = "n002") -> None:
+    def send(self, scope: str, body: bytes, *targets: str, name: str = "n002") -> None:
         for target in targets or ("n000", "n003"):
             node = self.cluster.nodes[target]
             to = receiver(target, self.member(target).boot)
             self.cluster.deliver(node, self.sealer(name).seal(scope, body, to))
 
     def rumors(self, *rumors: Rumor, name: str = "n002") -> None:
-        self.says(GOSSIP_SCOPE, b"".join(map(messages.rumor_frame, rumors)), name=name)
+        self.send(GOSSIP_SCOPE, b"".join(map(messages.rumor_frame, rumors)), name=name)
 
     def deltas(self, *deltas: Delta, name: str = "n002", targets: tuple[str, ...] = ()) -> None:
         for delta in deltas:
             for _, frame in messages.delta_frames(delta):
-                self.says(NETWORK, frame, *targets, name=name)
+                self.send(NETWORK, frame, *targets, name=name)
 
     def entry(self, owner: str, endpoint: Endpoint, ahead_ms: int = AHEAD_MS) -> Delta:
         until = self.now_ms + ahead_ms
         return Delta(owner, 0, until, (Entry(owner, endpoint.id, until, endpoint, self.signature),))
 
 
-# -- the twenty forgeries ----------------------------------------------------------------------------------
+# The twenty forgeries
 
 
-def takes_over_an_address(bad: Bad) -> None:
-    bad.deltas(bad.entry("n002", replace(bad.endpoint, id="mine", node_id="n002")))
+def takes_over_an_address(attacker: Attacker) -> None:
+    attacker.deltas(attacker.entry("n002", replace(attacker.endpoint, id="mine", node_id="n002")))
 
 
-def takes_over_a_task(bad: Bad) -> None:
-    bad.deltas(bad.entry("n002", replace(bad.endpoint, node_id="n002")))
+def takes_over_a_task(attacker: Attacker) -> None:
+    attacker.deltas(attacker.entry("n002", replace(attacker.endpoint, node_id="n002")))
 
 
-def moves_an_endpoint_to_another_address(bad: Bad) -> None:
-    bad.deltas(bad.entry("n001", replace(bad.endpoint, ip=ip_address("10.0.1.66"), mac="02:42:0a:00:01:42")))
+def moves_an_endpoint_to_another_address(attacker: Attacker) -> None:
+    attacker.deltas(
+        attacker.entry(
+            "n001", replace(attacker.endpoint, ip=ip_address("10.0.1.66"), mac="02:42:0a:00:01:42")
+        )
+    )
 
 
-def moves_an_endpoint_to_another_network(bad: Bad) -> None:
-    endpoint, bad.signature = signed("n002", "10.0.1.3", network_id="another")
-    bad.deltas(bad.entry("n002", replace(endpoint, network_id=NETWORK)))
+def moves_an_endpoint_to_another_network(attacker: Attacker) -> None:
+    endpoint, attacker.signature = signed("n002", "10.0.1.3", network_id="another")
+    attacker.deltas(attacker.entry("n002", replace(endpoint, network_id=NETWORK)))
 
 
-def bends_a_mac(bad: Bad) -> None:
-    bad.deltas(bad.entry("n001", replace(bad.endpoint, mac="02:42:0a:00:01:66")))
+def changes_a_mac(attacker: Attacker) -> None:
+    attacker.deltas(attacker.entry("n001", replace(attacker.endpoint, mac="02:42:0a:00:01:66")))
 
 
-def deletes_anothers_endpoint(bad: Bad) -> None:
-    until = bad.now_ms + AHEAD_MS
-    bad.deltas(Delta("n001", 0, until, (Entry("n001", bad.endpoint.id, until),)))
+def deletes_anothers_endpoint(attacker: Attacker) -> None:
+    until = attacker.now_ms + AHEAD_MS
+    attacker.deltas(Delta("n001", 0, until, (Entry("n001", attacker.endpoint.id, until),)))
 
 
-def says_that_another_has_nothing(bad: Bad) -> None:
-    bad.deltas(Delta("n001", 0, bad.now_ms + AHEAD_MS, ()), name="n001")
+def sends_an_empty_row_for_another(attacker: Attacker) -> None:
+    attacker.deltas(Delta("n001", 0, attacker.now_ms + AHEAD_MS, ()), name="n001")
 
 
-def revives_an_endpoint_that_was_withdrawn(bad: Bad) -> None:
-    bad.cluster.publish("n001")
-    bad.cluster.run(1.0)
-    bad.deltas(bad.entry("n001", bad.endpoint))
+def revives_an_endpoint_that_was_withdrawn(attacker: Attacker) -> None:
+    attacker.cluster.publish("n001")
+    attacker.cluster.run(1.0)
+    attacker.deltas(attacker.entry("n001", attacker.endpoint))
 
 
-def tells_an_old_time_again(bad: Bad) -> None:
-    bad.deltas(bad.entry("n001", bad.endpoint, -AHEAD_MS), Delta("n001", 0, 1, ()))
+def replays_an_old_time(attacker: Attacker) -> None:
+    attacker.deltas(attacker.entry("n001", attacker.endpoint, -AHEAD_MS), Delta("n001", 0, 1, ()))
 
 
-def pushes_a_clock_to_its_end(bad: Bad) -> None:
-    bad.deltas(Delta("n001", 0, (1 << 63) - 1, ()), Delta("n003", 0, bad.now_ms + MAX_JUMP * 2, ()))
-    bad.rumors(bad.member("n001")._replace(incarnation=(1 << 63) - 1))
+def exhausts_a_clock(attacker: Attacker) -> None:
+    attacker.deltas(Delta("n001", 0, (1 << 63) - 1, ()), Delta("n003", 0, attacker.now_ms + MAX_JUMP * 2, ()))
+    attacker.rumors(attacker.member("n001")._replace(incarnation=(1 << 63) - 1))
 
 
-def floods_with_tombstones(bad: Bad) -> None:
-    until = bad.now_ms + AHEAD_MS
+def floods_with_tombstones(attacker: Attacker) -> None:
+    until = attacker.now_ms + AHEAD_MS
     entries = tuple(Entry("n001", f"t{n}", until - n) for n in range(MAX_ENTRIES_PER_OWNER + 100))
-    bad.deltas(Delta("n001", until - len(entries), until, entries), targets=("n000",))
+    attacker.deltas(Delta("n001", until - len(entries), until, entries), targets=("n000",))
 
 
-def floods_with_owners(bad: Bad) -> None:
-    bad.deltas(*(Delta(f"ghost{n}", 0, bad.now_ms + n + 1, ()) for n in range(500)))
+def floods_with_owners(attacker: Attacker) -> None:
+    attacker.deltas(*(Delta(f"ghost{n}", 0, attacker.now_ms + n + 1, ()) for n in range(500)))
 
 
-def leaves_gaps(bad: Bad) -> None:
-    bad.deltas(*(Delta("n001", bad.now_ms + 10 * n, bad.now_ms + 10 * n + 1, ()) for n in range(1000, 1500)))
+def leaves_gaps(attacker: Attacker) -> None:
+    attacker.deltas(
+        *(
+            Delta("n001", attacker.now_ms + 10 * n, attacker.now_ms + 10 * n + 1, ())
+            for n in range(1000, 1500)
+        )
+    )
 
 
-def talks_another_dead(bad: Bad) -> None:
+def declares_another_dead(attacker: Attacker) -> None:
     for number, state in enumerate((State.SUSPECT, State.DEAD, State.LEFT)):
-        said = bad.member("n001")._replace(incarnation=bad.now_ms + AHEAD_MS + 10 * number, state=state)
-        bad.rumors(said._replace(suspected_by="n003"))
-        bad.rumors(said._replace(suspected_by="n004"), name="n003")
-        bad.cluster.run(0.5)
+        forged = attacker.member("n001")._replace(
+            incarnation=attacker.now_ms + AHEAD_MS + 10 * number, state=state
+        )
+        attacker.rumors(forged._replace(suspected_by="n003"))
+        attacker.rumors(forged._replace(suspected_by="n004"), name="n003")
+        attacker.cluster.run(0.5)
 
 
-def lets_another_say_goodbye(bad: Bad) -> None:
-    bad.rumors(bad.member("n001")._replace(state=State.LEFT), name="n001")
+def forges_a_leave(attacker: Attacker) -> None:
+    attacker.rumors(attacker.member("n001")._replace(state=State.LEFT), name="n001")
 
 
-def bends_an_address(bad: Bad) -> None:
-    bad.rumors(bad.member("n001")._replace(incarnation=bad.now_ms + AHEAD_MS, address="10.66.66.66:7946"))
+def changes_an_address(attacker: Attacker) -> None:
+    attacker.rumors(
+        attacker.member("n001")._replace(incarnation=attacker.now_ms + AHEAD_MS, address="10.66.66.66:7946")
+    )
 
 
-def bends_a_boot(bad: Bad) -> None:
-    bad.rumors(bad.member("n001")._replace(incarnation=bad.now_ms + AHEAD_MS, boot=666))
+def changes_a_boot(attacker: Attacker) -> None:
+    attacker.rumors(attacker.member("n001")._replace(incarnation=attacker.now_ms + AHEAD_MS, boot=666))
 
 
-def invents_members(bad: Bad) -> None:
-    """They are taken in, suspected because they do not answer, given up, and forgotten."""
+def invents_members(attacker: Attacker) -> None:
+    """The fake members are added, suspected because they do not answer, declared dead and forgotten."""
     ghosts = [Rumor(f"ghost{n}", f"10.66.{n}.1:7946", 1, State.ALIVE, boot=n) for n in range(20)]
-    bad.rumors(*ghosts)
-    assert all(len(node.core.members()) < MAX_MEMBERS for node in bad.cluster.nodes.values())
+    attacker.rumors(*ghosts)
+    assert all(len(node.core.members()) < MAX_MEMBERS for node in attacker.cluster.nodes.values())
 
 
-def uses_up_anothers_counters(bad: Bad) -> None:
-    """So that n001 itself is not heard any more by n000 and n003."""
-    bad.sealer("n001")._counter = 1 << 50
-    bad.says(GOSSIP_SCOPE, b"", name="n001")
-    bad.says(NETWORK, b"", name="n001")
+def uses_up_anothers_counters(attacker: Attacker) -> None:
+    """This makes n000 and n003 drop n001's own datagrams as replays."""
+    attacker.sealer("n001")._counter = 1 << 50
+    attacker.send(GOSSIP_SCOPE, b"", name="n001")
+    attacker.send(NETWORK, b"", name="n001")
 
 
-def floods_with_junk_replays_vectors_and_huge_messages(bad: Bad) -> None:
-    node = bad.cluster.nodes["n000"]
-    now = node.clock.read(bad.cluster.now)
+def floods_with_junk_replays_vectors_and_huge_messages(attacker: Attacker) -> None:
+    node = attacker.cluster.nodes["n000"]
+    now = node.clock.read(attacker.cluster.now)
     for number in range(2000):
         node.core.receive(bytes(1400), now)
         node.core.receive_sync(number.to_bytes(4, "big") * 500, bytes(16), now)
     assert node.core.receive_sync(bytes(4_000_000), bytes(16), now) is None
-    vector = pb.Vector(owners=[handle_number("n000")], times=[bad.now_ms + AHEAD_MS], answer=True, whole=True)
+    vector = pb.Vector(
+        owners=[handle_number("n000")], times=[attacker.now_ms + AHEAD_MS], answer=True, whole=True
+    )
     for _ in range(200):
-        bad.says(NETWORK, messages.vector_frame(vector), "n000")
+        attacker.send(NETWORK, messages.vector_frame(vector), "n000")
 
 
-FORGERIES: list[Callable[[Bad], None]] = [
+FORGERIES: list[Callable[[Attacker], None]] = [
     takes_over_an_address,
     takes_over_a_task,
     moves_an_endpoint_to_another_address,
     moves_an_endpoint_to_another_network,
-    bends_a_mac,
+    changes_a_mac,
     deletes_anothers_endpoint,
-    says_that_another_has_nothing,
+    sends_an_empty_row_for_another,
     revives_an_endpoint_that_was_withdrawn,
-    tells_an_old_time_again,
-    pushes_a_clock_to_its_end,
+    replays_an_old_time,
+    exhausts_a_clock,
     floods_with_tombstones,
     floods_with_owners,
     leaves_gaps,
-    talks_another_dead,
-    lets_another_say_goodbye,
-    bends_an_address,
-    bends_a_boot,
+    declares_another_dead,
+    forges_a_leave,
+    changes_an_address,
+    changes_a_boot,
     invents_members,
     uses_up_anothers_counters,
     floods_with_junk_replays_vectors_and_huge_messages,
 ]
 
 
-def settled(bad: Bad) -> bool:
-    """Everybody honest sees everybody, at the true addresses and boots, and exactly the true endpoints."""
-    nodes = bad.cluster.nodes
+def settled(attacker: Attacker) -> bool:
+    """Report whether all honest nodes see all members with their true addresses, boots and endpoints."""
+    nodes = attacker.cluster.nodes
     true = {name: next(iter(node.core.members())) for name, node in nodes.items()}
     endpoints = {each[0] for node in nodes.values() for each in node.published}
     for name in HONEST:
@@ -225,43 +240,43 @@ def settled(bad: Bad) -> bool:
     return True
 
 
-def test_there_are_twenty() -> None:
+def test_there_are_twenty_forgeries() -> None:
     assert len(set(FORGERIES)) == 20
 
 
 @pytest.mark.parametrize("forge", FORGERIES, ids=lambda each: each.__name__)
-def test_it_harms_nobody_but_itself(forge: Callable[[Bad], None]) -> None:
-    bad = Bad()
+def test_forgery_does_not_harm_honest_nodes(forge: Callable[[Attacker], None]) -> None:
+    attacker = Attacker()
     genuine = {signed("n001", "10.0.1.3")[0], signed("n003", "10.0.3.3")[0]}
-    believed: set[Endpoint] = set()
+    accepted: set[Endpoint] = set()
 
     def look() -> bool:
         for name in HONEST:
-            believed.update(bad.cluster.nodes[name].core.endpoints(NETWORK))
+            accepted.update(attacker.cluster.nodes[name].core.endpoints(NETWORK))
         return False
 
-    forge(bad)
+    forge(attacker)
     look()
-    bad.cluster.run(0.3, look)
-    assert bad.cluster.run(10.0, lambda: settled(bad)), forge.__doc__
-    bad.cluster.run(3.0)
-    assert settled(bad)
-    assert believed <= genuine
+    attacker.cluster.run(0.3, look)
+    assert attacker.cluster.run(10.0, lambda: settled(attacker)), forge.__doc__
+    attacker.cluster.run(3.0)
+    assert settled(attacker)
+    assert accepted <= genuine
     down = {
         event.node_id
         for name in HONEST
-        for _, event in bad.cluster.nodes[name].events
+        for _, event in attacker.cluster.nodes[name].events
         if isinstance(event, MemberDown)
     }
     assert not down & set(HONEST)
-    # And the victim is still heard by all: what it says next arrives.
-    bad.cluster.publish("n001", "10.0.1.4")
-    assert bad.cluster.run(3.0, lambda: settled(bad))
+    # The victim's next update must still arrive.
+    attacker.cluster.publish("n001", "10.0.1.4")
+    assert attacker.cluster.run(3.0, lambda: settled(attacker))
 
 
-def test_a_forgery_that_works_would_be_seen() -> None:
-    """These tests can fail: with the managers' signature the first forgery takes the address over."""
-    bad = Bad()
-    _, bad.signature = signed("n002", "10.0.1.3", task_id="mine")
-    takes_over_an_address(bad)
-    assert not settled(bad)
+def test_successful_forgery_is_detected() -> None:
+    """The checks can fail: with the managers' signature, the first forgery takes over the address."""
+    attacker = Attacker()
+    _, attacker.signature = signed("n002", "10.0.1.3", task_id="mine")
+    takes_over_an_address(attacker)
+    assert not settled(attacker)

@@ -1,6 +1,6 @@
-"""A member that holds all keys of the network, and speaks for another one. It gets nothing, at no moment.
+"""With pair keys, a member that has all of a network's keys cannot impersonate another, even briefly.
 
-n002 forges, n001 runs a task and is the victim, n000 and n003 look on.
+n002 is the forger, n001 has an endpoint and is the victim, and n000 and n003 observe.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Forger:
         return self.cluster.nodes[name].core.members()[0]
 
     def sealer(self, name: str, key: PairKey | None) -> Sealer:
-        """Of a node with that name, and the keys of the network; `key` as its pair key."""
+        """Return a sealer for the named node, with the network's keys and `key` as its pair key."""
         made = Sealer(name, self.member(name).boot, pair_key=key)
         made._counter = 100_000
         made.set_epochs(scope_epochs(GOSSIP_SCOPE, 1) if key is None else paired_epochs(1))
@@ -50,29 +50,29 @@ class Forger:
             made.introduce(other, pair_key(other).public)
         return made
 
-    def says(self, scope: str, body: bytes, sealer: Sealer) -> None:
+    def send(self, scope: str, body: bytes, sealer: Sealer) -> None:
         for name in ("n000", "n003"):
             node, to = self.cluster.nodes[name], receiver(name, self.member(name).boot)
             self.cluster.deliver(node, sealer.seal(scope, body, to))
 
-    def tells(self, *rumors: Rumor) -> None:
-        """As what it is: a member that passes on what it has heard."""
+    def send_rumors(self, *rumors: Rumor) -> None:
+        """Send rumors under the forger's own identity, as if relaying them."""
         body = b"".join(map(messages.rumor_frame, rumors))
-        self.says(GOSSIP_SCOPE, body, self.cluster.nodes["n002"].core._sealer)
+        self.send(GOSSIP_SCOPE, body, self.cluster.nodes["n002"].core._sealer)
 
     def deltas(self, *deltas: Delta) -> None:
-        """Likewise, of endpoints."""
-        body = b"".join(told for each in deltas for _, told in messages.delta_frames(each))
-        self.says(NETWORK, body, self.cluster.nodes["n002"].core._sealer)
+        """Send deltas under the forger's own identity, as if relaying them."""
+        body = b"".join(encoded for each in deltas for _, encoded in messages.delta_frames(each))
+        self.send(NETWORK, body, self.cluster.nodes["n002"].core._sealer)
 
     def row(self) -> Row:
-        """What the victim has said of its endpoints, as the forger knows it."""
+        """Return the forger's copy of the victim's row."""
         row = self.cluster.nodes["n002"].core._networks[NETWORK]._table.row("n001")
         assert row is not None
         return row
 
     def seen(self) -> list[object]:
-        """All that the honest know of the victim, and of each other."""
+        """Return the honest nodes' views of each other and of the endpoints."""
         cores = [self.cluster.nodes[name].core for name in HONEST]
         members = [
             {
@@ -85,68 +85,68 @@ class Forger:
         return [members, [core.endpoints(NETWORK) for core in cores]]
 
 
-def in_its_name_with_the_common_key(forger: Forger) -> None:
+def impersonation_with_the_common_key(forger: Forger) -> None:
     sealer = forger.sealer("n001", None)
     dead = forger.member("n003").in_state(State.SUSPECT, by="n001")
     for body in (Ack(1, 1).frame(), Ping(1, 1).frame(), messages.rumor_frame(dead)):
-        forger.says(GOSSIP_SCOPE, body, sealer)
-    forger.says(NETWORK, b"", sealer)
+        forger.send(GOSSIP_SCOPE, body, sealer)
+    forger.send(NETWORK, b"", sealer)
 
 
-def in_its_name_with_the_forgers_pair_key(forger: Forger) -> None:
-    forger.says(GOSSIP_SCOPE, Ack(1, 1).frame(), forger.sealer("n001", pair_key("n002")))
+def impersonation_with_the_forgers_pair_key(forger: Forger) -> None:
+    forger.send(GOSSIP_SCOPE, Ack(1, 1).frame(), forger.sealer("n001", pair_key("n002")))
 
 
 def another_boot(forger: Forger) -> None:
     victim = forger.member("n001")
-    forger.tells(victim._replace(incarnation=victim.incarnation + 1, boot=666))
+    forger.send_rumors(victim._replace(incarnation=victim.incarnation + 1, boot=666))
 
 
 def another_address_without_a_signature(forger: Forger) -> None:
     victim = forger.member("n001")
-    said = victim._replace(incarnation=victim.incarnation + 1, address="10.66.66.66:7946")
-    forger.tells(said._replace(voucher=b"", signature=b""))
+    forged = victim._replace(incarnation=victim.incarnation + 1, address="10.66.66.66:7946")
+    forger.send_rumors(forged._replace(voucher=b"", signature=b""))
 
 
 def another_address_signed_by_the_forger(forger: Forger) -> None:
     victim = forger.member("n001")
-    said = victim._replace(incarnation=victim.incarnation + 1, address="10.66.66.66:7946")
-    signature = pair_key("n002").sign(statement(said, left=False))
-    forger.tells(
-        said._replace(signature=signature), said._replace(voucher=voucher("n002"), signature=signature)
+    forged = victim._replace(incarnation=victim.incarnation + 1, address="10.66.66.66:7946")
+    signature = pair_key("n002").sign(statement(forged, left=False))
+    forger.send_rumors(
+        forged._replace(signature=signature), forged._replace(voucher=voucher("n002"), signature=signature)
     )
 
 
 def a_refutation(forger: Forger) -> None:
     victim = forger.member("n001")
-    forger.tells(victim._replace(incarnation=victim.incarnation + 1))
+    forger.send_rumors(victim._replace(incarnation=victim.incarnation + 1))
 
 
-def a_goodbye(forger: Forger) -> None:
+def a_leave(forger: Forger) -> None:
     victim = forger.member("n001")
-    forger.tells(
+    forger.send_rumors(
         victim.in_state(State.LEFT), victim._replace(state=State.LEFT, incarnation=victim.incarnation + 1)
     )
 
 
-def a_suspicion_of_a_time_to_come(forger: Forger) -> None:
+def a_suspicion_at_a_future_incarnation(forger: Forger) -> None:
     victim = forger.member("n001")
-    forger.tells(
+    forger.send_rumors(
         victim._replace(state=State.SUSPECT, incarnation=victim.incarnation + 5, suspected_by="n003")
     )
 
 
-def that_its_endpoint_is_gone(forger: Forger) -> None:
+def a_tombstone(forger: Forger) -> None:
     row = forger.row()
     gone = tuple(Entry("n001", task_id, row.known + 1) for task_id in row.entries)
     forger.deltas(Delta("n001", row.known, row.known + 1, gone))
 
 
-def that_it_has_nothing(forger: Forger) -> None:
+def an_empty_row(forger: Forger) -> None:
     forger.deltas(Delta("n001", 0, forger.row().known + 5, ()))
 
 
-def that_its_task_takes_no_connections(forger: Forger) -> None:
+def an_idle_endpoint(forger: Forger) -> None:
     row = forger.row()
     (held,) = row.entries.values()
     assert held.endpoint is not None
@@ -154,31 +154,31 @@ def that_its_task_takes_no_connections(forger: Forger) -> None:
     forger.deltas(Delta("n001", row.known, row.known + 1, (idle,)))
 
 
-def with_a_signature_of_the_forgers(forger: Forger) -> None:
-    ((_, told),) = messages.delta_frames(Delta("n001", 0, forger.row().known + 5, ()))
-    raw = told[FRAME_HEAD_BYTES:]
+def a_delta_signed_by_the_forger(forger: Forger) -> None:
+    ((_, encoded),) = messages.delta_frames(Delta("n001", 0, forger.row().known + 5, ()))
+    raw = encoded[FRAME_HEAD_BYTES:]
     signed = messages.with_signature(raw, pair_key("n002").sign(delta_statement(NETWORK, raw)))
-    forger.says(NETWORK, frame(DELTA, signed), forger.cluster.nodes["n002"].core._sealer)
+    forger.send(NETWORK, frame(DELTA, signed), forger.cluster.nodes["n002"].core._sealer)
 
 
 FORGERIES: list[Callable[[Forger], None]] = [
-    in_its_name_with_the_common_key,
-    in_its_name_with_the_forgers_pair_key,
+    impersonation_with_the_common_key,
+    impersonation_with_the_forgers_pair_key,
     another_boot,
     another_address_without_a_signature,
     another_address_signed_by_the_forger,
     a_refutation,
-    a_goodbye,
-    a_suspicion_of_a_time_to_come,
-    that_its_endpoint_is_gone,
-    that_it_has_nothing,
-    that_its_task_takes_no_connections,
-    with_a_signature_of_the_forgers,
+    a_leave,
+    a_suspicion_at_a_future_incarnation,
+    a_tombstone,
+    an_empty_row,
+    an_idle_endpoint,
+    a_delta_signed_by_the_forger,
 ]
 
 
 @pytest.mark.parametrize("forge", FORGERIES, ids=lambda each: each.__name__)
-def test_who_speaks_for_another_gets_nothing(forge: Callable[[Forger], None]) -> None:
+def test_impersonation_has_no_effect(forge: Callable[[Forger], None]) -> None:
     forger = Forger()
     before = forger.seen()
     forge(forger)
@@ -188,32 +188,30 @@ def test_who_speaks_for_another_gets_nothing(forge: Callable[[Forger], None]) ->
     assert not any(forger.cluster.nodes[name].events for name in HONEST)
 
 
-@pytest.mark.parametrize(
-    "forge", [another_boot, a_refutation, that_its_endpoint_is_gone, that_it_has_nothing]
-)
-def test_that_would_be_seen(forge: Callable[[Forger], None]) -> None:
-    """These tests can fail: among nodes without pair keys the forgeries work for a moment."""
+@pytest.mark.parametrize("forge", [another_boot, a_refutation, a_tombstone, an_empty_row])
+def test_forgery_is_detected_without_pair_keys(forge: Callable[[Forger], None]) -> None:
+    """The checks can fail: without pair keys, the forgeries work briefly."""
     forger = Forger(paired=False)
     before = forger.seen()
     forge(forger)
     assert forger.seen() != before
 
 
-def test_a_member_invented_by_another_is_not_taken_in() -> None:
+def test_invented_member_is_not_added() -> None:
     forger = Forger()
     ghost = Rumor("ghost", "10.66.1.1:7946", 1, State.ALIVE, boot=1)
     key = PairKey(SecretBytes(b"g" * 32))
     signed = ghost._replace(
         voucher=key.public + key.signing_key + bytes(64), signature=key.sign(statement(ghost, left=False))
     )
-    forger.tells(ghost, signed)
+    forger.send_rumors(ghost, signed)
     assert {m.node_id for m in forger.cluster.nodes["n000"].core.members()} == {*HONEST, "n002"}
 
 
-def test_one_accuser_is_one_however_many_names_he_gives() -> None:
+def test_one_sender_counts_as_one_accuser() -> None:
     forger = Forger()
     victim = forger.member("n001")
-    forger.tells(
+    forger.send_rumors(
         *(victim.in_state(State.SUSPECT, by=name) for name in ("n003", "n000", "n002", "n009", "n010"))
     )
     member = forger.cluster.nodes["n000"].core._swim.members.get("n001")
@@ -223,51 +221,51 @@ def test_one_accuser_is_one_however_many_names_he_gives() -> None:
 
 
 @pytest.mark.sources
-def test_who_floods_with_false_signatures_is_not_read_for_a_while() -> None:
+def test_sender_of_many_invalid_rumors_is_ignored() -> None:
     forger = Forger()
     victim = forger.member("n001")
     core = forger.cluster.nodes["n000"].core
     verified = []
-    believes = core._verifier.is_signed_by_member
+    verify = core._verifier.is_signed_by_member
     core._statements._verifier = SimpleNamespace(
-        is_signed_by_member=lambda rumor: verified.append(rumor) or believes(rumor)
+        is_signed_by_member=lambda rumor: verified.append(rumor) or verify(rumor)
     )  # type: ignore[assignment]
     for number in range(3 * MAX_FALSE_RUMORS):
-        forger.tells(victim._replace(incarnation=victim.incarnation + 1 + number))
+        forger.send_rumors(victim._replace(incarnation=victim.incarnation + 1 + number))
     assert len(verified) == MAX_FALSE_RUMORS
 
 
 @pytest.mark.sources
-def test_who_floods_with_endpoints_that_others_did_not_sign_is_not_read_for_a_while(
+def test_sender_of_many_invalid_deltas_is_ignored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(signatures, "MAX_FALSE_DELTAS", 20)
     verified = []
     monkeypatch.setattr(
-        signatures, "holds", lambda key, claim: verified.append(claim) or verify_claim(key, claim)
+        signatures, "verify_claim", lambda key, claim: verified.append(claim) or verify_claim(key, claim)
     )
     forger = Forger()
     forger.cluster.run(10.0)
     network, row = forger.cluster.nodes["n000"].core._networks[NETWORK], forger.row()
     verified.clear()
     for number in range(60):
-        ((_, told),) = messages.delta_frames(Delta("n001", row.known, row.known + 1 + number, ()))
-        forged = messages.with_signature(told[FRAME_HEAD_BYTES:], bytes(64))
+        ((_, encoded),) = messages.delta_frames(Delta("n001", row.known, row.known + 1 + number, ()))
+        forged = messages.with_signature(encoded[FRAME_HEAD_BYTES:], bytes(64))
         network.apply_deltas((forged,), 0.0, "n002")
     assert len(verified) == 20
     assert network.counters["dropped_not_the_owners"] == 60
 
 
-def test_a_third_member_cannot_read_what_two_say() -> None:
+def test_third_member_cannot_decrypt_paired_messages() -> None:
     forger = Forger()
-    heard: list[bytes] = []
+    captured: list[bytes] = []
     forger.cluster.on_datagram = lambda source, target, payload: (
-        heard.append(payload) if (source, target) == ("n001", "n000") else None
+        captured.append(payload) if (source, target) == ("n001", "n000") else None
     )
     forger.cluster.run(5.0)
-    assert heard
+    assert captured
     boot, secret = forger.member("n000").boot, forger.cluster.gossip.live[0].secret
-    for payload in heard:
+    for payload in captured:
         pairing = Sealer("n000", boot, pair_key=pair_key("n002")).pairing
         pairing.set_peer_key("n001", pair_key("n001").public)
         cipher = pairing.inbound(payload[0] >> 4, secret, "n001")

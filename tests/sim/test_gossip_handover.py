@@ -1,4 +1,4 @@
-"""Whatever news a node has heard so far, a service that has a task has a target there."""
+"""A service with a running task has a backend on every node, whichever updates have arrived there."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from swarmnet.core.network.gossip.limits import MAX_ORIGINALS
 WEB = make_id(b"w" * 16)
 
 
-def test_an_old_task_is_the_target_until_its_successor_is_heard_of():
+def test_old_task_stays_the_backend_until_its_replacement_is_known():
     cluster = settled(3, seed=1)
     old, new, caller = cluster.nodes.values()
 
@@ -35,21 +35,21 @@ def test_an_old_task_is_the_target_until_its_successor_is_heard_of():
     assert targets_after(new, "10.1.0.2") == ["10.1.0.2"]
 
 
-def test_no_endpoint_is_missing_while_its_node_tells_all_anew_in_several_datagrams():
+def test_no_endpoint_disappears_while_a_full_row_arrives_in_pieces():
     cluster = settled(4, seed=1)
     cluster.wire = Wire(loss=0.05)
-    owner, hearer, *_ = cluster.nodes
+    owner, observer, *_ = cluster.nodes
     staying = [f"10.1.0.{number}" for number in range(1, 31)]
     cluster.publish(owner, *staying)
     assert cluster.converges(5.0)
     missing = []
 
     def look(*_):
-        heard = {str(each.ip) for each in cluster.nodes[hearer].core.endpoints(NETWORK)}
-        missing.extend(set(staying) - heard)
+        known = {str(each.ip) for each in cluster.nodes[observer].core.endpoints(NETWORK)}
+        missing.extend(set(staying) - known)
 
     cluster.on_event = look
     for number in range(1, 3 * MAX_ORIGINALS):
         cluster.publish(owner, *staying, f"10.1.1.{number}")
-        assert cluster.converges(30.0), "the one before is gone, too"
+        assert cluster.converges(30.0), "the previous endpoint must be removed"
     assert not missing

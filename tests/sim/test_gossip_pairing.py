@@ -1,5 +1,4 @@
-"""Gossip goes over to keys of each pair, and nobody is lost on the way; nodes of earlier releases go on
-beside it."""
+"""Gossip switches to pair keys without losing members, and keeps working with 0.1.0 nodes."""
 
 from __future__ import annotations
 
@@ -11,8 +10,8 @@ from swarmnet.core.network.gossip.pairing import COMMON, PAIRED
 from swarmnet.core.network.keys.epochs import Epochs
 
 
-def tell(cluster: Cluster, epochs: Epochs) -> None:
-    """One after the other, as the managers' streams do it."""
+def set_epochs(cluster: Cluster, epochs: Epochs) -> None:
+    """Give the nodes new epochs one by one, as the managers' streams do."""
     cluster.gossip = epochs
     for name in sorted(cluster.nodes):
         node = cluster.nodes[name]
@@ -22,7 +21,7 @@ def tell(cluster: Cluster, epochs: Epochs) -> None:
 
 
 def forms(cluster: Cluster, seconds: float) -> dict[int, int]:
-    """How many datagrams there are of each form."""
+    """Run the cluster and count its datagrams by form."""
     counts = {COMMON: 0, PAIRED: 0}
 
     def count(source: str, target: str, payload: bytes) -> None:
@@ -41,17 +40,17 @@ def losses(cluster: Cluster) -> list[object]:
     ]
 
 
-def test_a_cluster_goes_over_with_a_rotation_and_loses_nobody() -> None:
+def test_rotation_to_pair_keys_loses_no_member() -> None:
     cluster = Cluster(3, 8, gossip=paired_epochs(1, since=2))
     cluster.publish("n001", "10.0.1.3")
     assert cluster.converges(3.0)
     assert forms(cluster, 3.0)[PAIRED] == 0
-    tell(cluster, paired_epochs(1, 2, since=2, current=1))
+    set_epochs(cluster, paired_epochs(1, 2, since=2, current=1))
     cluster.run(2.0)
     assert forms(cluster, 2.0)[PAIRED] == 0
-    tell(cluster, paired_epochs(1, 2, since=2))
+    set_epochs(cluster, paired_epochs(1, 2, since=2))
     assert forms(cluster, 3.0)[COMMON] == 0
-    tell(cluster, paired_epochs(2, since=2))
+    set_epochs(cluster, paired_epochs(2, since=2))
     cluster.publish("n002", "10.0.2.3")
     assert cluster.converges(1.0)
     cluster.crash("n003")
@@ -61,14 +60,14 @@ def test_a_cluster_goes_over_with_a_rotation_and_loses_nobody() -> None:
     assert losses(cluster) == []
 
 
-def test_a_node_of_an_earlier_release_goes_on_beside_the_others() -> None:
+def test_node_without_a_pair_key_works_with_paired_nodes() -> None:
     cluster = Cluster(3, 6, gossip=paired_epochs(1, unpaired=["n002"]), unpaired=["n002"])
     cluster.publish("n002", "10.0.2.3")
     cluster.publish("n001", "10.0.1.3")
     assert cluster.converges(3.0)
-    said = forms(cluster, 5.0)
-    assert said[COMMON]
-    assert said[PAIRED]
+    counts = forms(cluster, 5.0)
+    assert counts[COMMON]
+    assert counts[PAIRED]
     cluster.crash("n002")
     cluster.start("n002")
     assert cluster.converges(5.0)
@@ -79,8 +78,8 @@ def test_a_node_of_an_earlier_release_goes_on_beside_the_others() -> None:
     assert losses(cluster) == []
 
 
-def test_what_an_owner_said_reaches_who_comes_late_from_others() -> None:
-    """In its own words, of which nobody keeps more than it takes."""
+def test_signed_deltas_reach_a_late_joiner_through_other_nodes() -> None:
+    """The number of signed deltas that each node keeps stays bounded."""
     cluster = Cluster(6, 5, gossip=paired_epochs(1))
     assert cluster.converges(3.0)
     for number in range(120):
@@ -96,7 +95,7 @@ def test_what_an_owner_said_reaches_who_comes_late_from_others() -> None:
     assert max(kept) < 3 * MAX_ORIGINALS
 
 
-def test_who_leaves_is_believed_wherever_it_is_heard() -> None:
+def test_relayed_leave_is_accepted_by_all() -> None:
     cluster = Cluster(4, 8, gossip=paired_epochs(1))
     assert cluster.converges(3.0)
     node = cluster.nodes["n005"]
@@ -110,14 +109,14 @@ def test_who_leaves_is_believed_wherever_it_is_heard() -> None:
     assert cluster.converges(3.0)
 
 
-def test_who_fails_is_given_up_by_all() -> None:
+def test_failed_node_is_declared_dead_by_all() -> None:
     cluster = Cluster(4, 8, gossip=paired_epochs(1))
     assert cluster.converges(3.0)
     cluster.crash("n005")
     assert cluster.run(5.0, lambda: losses(cluster) == [MemberDown("n005", left=False)] * 7)
 
 
-def test_what_a_paired_network_says_is_heard_under_losses() -> None:
+def test_paired_cluster_converges_under_packet_loss() -> None:
     cluster = Cluster(5, 12, gossip=paired_epochs(1))
     cluster.wire.loss = 0.1
     for number in range(12):

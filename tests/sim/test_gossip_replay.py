@@ -1,4 +1,4 @@
-"""What was captured is worth nothing: however often it is sent, and also after any restart."""
+"""Captured datagrams are never accepted again, even after a restart."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from tests.sim.cluster import NETWORK, Cluster
 TIMES = 20_000
 
 
-def test_a_captured_message_is_never_accepted_again_also_after_the_receivers_restart() -> None:
+def test_captured_messages_are_rejected_before_and_after_restarts() -> None:
     cluster = Cluster(1, 3)
     captured: list[tuple[str, bytes]] = []
-    cluster.run(2.0)  # by then everybody knows everybody, and hears what is said
+    cluster.run(2.0)  # until all nodes know each other and accept each other's datagrams
     cluster.on_datagram = lambda source, target, payload: captured.append((target, payload))
     cluster.publish("n001", "10.0.1.3")
     cluster.run(3.0)
@@ -28,7 +28,7 @@ def test_a_captured_message_is_never_accepted_again_also_after_the_receivers_res
 
 
 def replay(cluster: Cluster, captured: list[tuple[str, bytes]], times: int) -> None:
-    """To its receiver and, each tenth time, reflected to somebody else."""
+    """Replay captured datagrams to their receivers, and every tenth one to an arbitrary node."""
     before = {name: node.core.members() for name, node in cluster.nodes.items()}
     dropped = {name: refused(cluster, name) for name in before}
     names, sent = sorted(before), dict.fromkeys(before, 0)

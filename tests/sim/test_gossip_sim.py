@@ -1,6 +1,6 @@
-"""Whole clusters on fake clocks, random faults, and what has to hold of all of them.
+"""Simulations of whole gossip clusters with fake clocks and random faults.
 
-A failing story names its seed; `make sim SEED=<it>` tells it again, exactly.
+A failing run prints its seed, and `make sim SEED=<seed>` reproduces it.
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ from swarmnet.core.network.gossip.outbox import MemberDown
 from swarmnet.core.network.gossip.timing import Timing
 
 SEEDS = [int(os.environ["SEED"])] if "SEED" in os.environ else list(range(1, 9))
-STORIES = range(1, 31)
+SIMULATION_SEEDS = range(1, 31)
 
 
-def all_hold_dead(cluster: Cluster, name: str) -> bool:
+def all_declared_dead(cluster: Cluster, name: str) -> bool:
     down = MemberDown(name, left=False)
     return all(down in (event for _, event in node.events) for node in cluster.nodes.values())
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.slow
-def test_after_any_faults_all_see_the_same_and_nothing_is_left_over() -> None:
-    """See gossip_story for the faults, and for what has to hold. `make sim` tells more stories."""
-    outcomes = [each for some in run_all(25, STORIES) for each in some]
+def test_cluster_converges_without_leaks_after_random_faults() -> None:
+    """gossip_simulation.py defines the faults and invariants. `make sim` runs more seeds."""
+    outcomes = [each for some in run_all(25, SIMULATION_SEEDS) for each in some]
     bad = [f"make sim NODES=25 SEED={each.seed}: {each.violation}" for each in outcomes if each.violation]
-    assert len(outcomes) == len(STORIES)
+    assert len(outcomes) == len(SIMULATION_SEEDS)
     assert bad == []
 
 
-def test_a_story_told_twice_is_the_same() -> None:
+def test_simulation_is_reproducible() -> None:
     assert run(7, 10) == run(7, 10) != run(8, 10)
 
 
 @pytest.mark.parametrize("seed", SEEDS[:2])
 @pytest.mark.slow
-def test_100_that_start_at_once_each_with_a_few_seeds_soon_know_all(seed: int) -> None:
+def test_hundred_nodes_started_together_converge_quickly(seed: int) -> None:
     cluster = Cluster(seed, seeds=0)
     names = [f"n{number:03}" for number in range(100)]
     for name in names:
@@ -53,14 +53,14 @@ def test_100_that_start_at_once_each_with_a_few_seeds_soon_know_all(seed: int) -
     assert cluster.converges(2.5), f"SEED={seed}"
 
 
-def test_under_load_tables_are_compared_only_now_and_then() -> None:
+def test_table_comparisons_are_rate_limited_under_load() -> None:
     cluster = Cluster(1, 10)
     cluster.run(4.0)
     before = compared(cluster)
     for number in range(300):
         cluster.publish(f"n{number % 10:03}", f"10.0.{number // 250}.{number % 250 + 1}")
         cluster.run(0.01)
-    assert compared(cluster) - before <= 10  # each once in these 3 s, in which it was pinged three times
+    assert compared(cluster) - before <= 10  # once per node in these 3 s, despite three pings each
     assert cluster.converges(1.0)
 
 
@@ -69,7 +69,7 @@ def compared(cluster: Cluster) -> int:
 
 
 @pytest.mark.parametrize("seed", SEEDS[:2])
-def test_on_a_sound_lan_nobody_is_ever_suspected_and_the_wire_is_quiet(seed: int) -> None:
+def test_healthy_lan_has_no_failures_and_little_traffic(seed: int) -> None:
     cluster = Cluster(seed, 30)
     assert cluster.converges(1.0), f"SEED={seed}"
     cluster.run(5.0)
@@ -82,7 +82,7 @@ def test_on_a_sound_lan_nobody_is_ever_suspected_and_the_wire_is_quiet(seed: int
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_an_endpoint_is_known_at_once_a_failure_in_seconds(seed: int) -> None:
+def test_endpoint_spreads_in_milliseconds_and_failure_in_seconds(seed: int) -> None:
     cluster = Cluster(seed, 5)
     assert cluster.converges(1.0)
     cluster.run(3.0)
@@ -92,13 +92,13 @@ def test_an_endpoint_is_known_at_once_a_failure_in_seconds(seed: int) -> None:
     assert cluster.now - started < 0.05, f"SEED={seed}"
     started = cluster.now
     cluster.crash("n001")
-    assert cluster.run(15.0, lambda: all_hold_dead(cluster, "n001")), f"SEED={seed}"
+    assert cluster.run(15.0, lambda: all_declared_dead(cluster, "n001")), f"SEED={seed}"
     assert cluster.now - started < 4.0, f"SEED={seed}: {cluster.now - started:.1f} s"
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_restarted_node_is_back_at_once(seed: int) -> None:
-    """Both before anybody has noticed, and after it was given up."""
+def test_restarted_node_rejoins_quickly(seed: int) -> None:
+    """This holds both before and after the node was declared dead."""
     for away_s in (0.05, 20.0):
         cluster = Cluster(seed, 5)
         cluster.publish("n002", "10.0.1.3", "10.0.1.4")
@@ -124,7 +124,7 @@ def test_a_lost_update_is_repaired_by_the_vectors(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS[:2])
 def test_a_key_rotation_loses_nothing(seed: int) -> None:
-    """Nodes get each step of it at different times, as they do, while endpoints come and go."""
+    """Nodes get each rotation step at different times, while endpoints keep changing."""
     cluster = Cluster(seed, 6)
     assert cluster.converges(1.0)
     steps = (
@@ -143,19 +143,19 @@ def test_a_key_rotation_loses_nothing(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_sixty_nodes_hear_of_an_endpoint_at_once_and_of_a_failure_in_seconds() -> None:
+def test_sixty_nodes_learn_of_an_endpoint_and_a_failure_quickly() -> None:
     cluster = Cluster(SEEDS[0], 60)
     assert cluster.converges(5.0)
     cluster.run(3.0)
     cluster.publish("n007", "10.0.1.3")
     assert cluster.run(0.2, cluster.agree_on_endpoints)
     cluster.crash("n007")
-    assert cluster.run(3.5, lambda: all_hold_dead(cluster, "n007"))
+    assert cluster.run(3.5, lambda: all_declared_dead(cluster, "n007"))
 
 
 @pytest.mark.slow
-def test_nobody_is_held_for_dead_on_a_bad_wire() -> None:
-    """A tenth of all datagrams is lost, for as long as it takes each node to probe each other ten times."""
+def test_no_false_deaths_under_packet_loss() -> None:
+    """10% of datagrams are lost, for long enough that each node probes every other one ten times."""
     cluster = Cluster(SEEDS[0], 20)
     assert cluster.converges(5.0)
     cluster.wire.loss = 0.1
@@ -164,8 +164,8 @@ def test_nobody_is_held_for_dead_on_a_bad_wire() -> None:
     assert down == []
 
 
-def test_two_halves_that_have_forgotten_each_other_are_one_again() -> None:
-    """Longer than the dead are remembered: the seeds, by the managers' word, are still tried."""
+def test_partition_heals_after_dead_members_were_forgotten() -> None:
+    """The seeds from the managers are still retried after the dead members have expired."""
     timing = Timing(dead_keep_s=5.0, house_period_s=1.0)
     cluster = Cluster(SEEDS[0], 10, timing)
     cluster.publish("n001", "10.0.1.1")
@@ -180,7 +180,7 @@ def test_two_halves_that_have_forgotten_each_other_are_one_again() -> None:
     assert cluster.converges(30.0)
 
 
-def test_clocks_that_differ_by_hours_and_run_at_other_speeds_do_no_harm() -> None:
+def test_clock_offsets_and_drift_do_no_harm() -> None:
     cluster = Cluster(SEEDS[0])
     random = Random(1)
     cluster.peers = frozenset(f"n{index:03}" for index in range(12))
@@ -198,7 +198,7 @@ def test_clocks_that_differ_by_hours_and_run_at_other_speeds_do_no_harm() -> Non
 
 
 @pytest.mark.slow
-def test_who_joins_a_network_of_many_endpoints_has_them_at_once() -> None:
+def test_joining_node_gets_a_large_table_immediately() -> None:
     cluster = Cluster(SEEDS[0], 4)
     for number, name in enumerate(sorted(cluster.nodes)):
         cluster.publish(name, *(f"10.0.{number}.{last}" for last in range(1, 250)))

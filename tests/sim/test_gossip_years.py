@@ -1,6 +1,6 @@
-"""Skipping what is quiet changes nothing of what happens: the same cluster with and without it.
+"""Skipping quiet time does not change the simulation's statistics.
 
-At 20% loss there is enough to compare, and with hardly any time to refute, live nodes are held for dead.
+20% loss gives enough events to compare, and a tiny suspicion timeout causes false deaths.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SIGMAS = 3.0
 
 
 class Seen:
-    """`lasted`: of each time in which anybody suspected anybody, the seconds."""
+    """`lasted` holds the length in seconds of each period in which any node was suspected."""
 
     def __init__(self) -> None:
         self.lasted: list[float] = []
@@ -55,7 +55,7 @@ def test_skipping_finds_the_same_suspicions_refutations_and_deaths() -> None:
     assert apart < SIGMAS * sqrt(sum(stdev(each.lasted) ** 2 / len(each.lasted) for each in seen))
 
 
-def test_the_wire_alone_makes_a_probe_come_to_nothing() -> None:
+def test_packet_loss_alone_fails_the_chosen_probe() -> None:
     years = Years(1, 25, 0.05)
     for _ in range(40):
         years.skip()
@@ -64,7 +64,7 @@ def test_the_wire_alone_makes_a_probe_come_to_nothing() -> None:
 
 
 def alike(counts: list[int], years: tuple[Years, ...]) -> bool:
-    """Whether rare events that were counted in so many node-hours may well be of one rate (Poisson)."""
+    """Report whether two event counts are consistent with one Poisson rate per node-hour."""
     rates = [count / each.node_hours for count, each in zip(counts, years, strict=True)]
     errors = [count / each.node_hours**2 for count, each in zip(counts, years, strict=True)]
     return abs(rates[0] - rates[1]) < SIGMAS * sqrt(sum(errors))

@@ -1,4 +1,4 @@
-"""The code does what rotation.pml does: spin's random runs are replayed against the pure rotation core."""
+"""The rotation code conforms to rotation.pml: spin's random runs are replayed against the pure core."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ class Replay:
 
     async def look(self, lie: int, requested: int, *expected: int) -> None:
         numbers = [each.number for each in self._scope.epochs]
-        said = {
+        hostile_acks = {
             _OLD_EPOCH: Ack(frozenset(numbers[:1]), numbers[0]),
             _ACKNOWLEDGE: Ack(frozenset(numbers), numbers[-1]),
             _RETIRED_ALL: Ack(retired=numbers[-1]),
         }
-        acks = self._acks | ({_HOSTILE: said[lie]} if lie in said else {})
+        acks = self._acks | ({_HOSTILE: hostile_acks[lie]} if lie in hostile_acks else {})
         up = frozenset(self._up if lie == _DOWN else {*self._up, _HOSTILE})
         self._scope.again = bool(requested)
         self._scope.ClearField("budget_full_at")
@@ -128,7 +128,7 @@ def _members(bits: int) -> Iterator[int]:
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> list[list[str]]:
-    """The events of one random run for each seed."""
+    """Return the events of one random run for each seed."""
     folder: Path = tmp_path_factory.mktemp("spin")
     command = ["spin", "-T", "-u4000", "-DROTATIONS=3"]
     outputs = (
@@ -150,11 +150,11 @@ async def _replay(runs: list[list[str]]) -> Counter[str]:
     return seen
 
 
-async def test_the_code_takes_the_steps_of_the_model(runs: list[list[str]]) -> None:
+async def test_code_follows_the_model(runs: list[list[str]]) -> None:
     assert (await _replay(runs)).keys() == {"fence", "skip", "laggard", "passed over", "refusal"}
 
 
-async def test_code_that_differs_from_the_model_is_noticed(
+async def test_deviation_from_the_model_is_detected(
     runs: list[list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rotation, "FINAL_WAIT_S", 2 * FINAL_WAIT_S)

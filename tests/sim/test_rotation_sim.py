@@ -1,6 +1,6 @@
-"""Rotations under every single fault at every step, and under random ones: rotation_world.py's invariants.
+"""Check rotation_world.py's invariants with every single fault at every step, and with random faults.
 
-A failing story names its seed: `make sim-rotation SEED=<it>` tells that one.
+A failing run prints its seed, and `make sim-rotation SEED=<seed>` reproduces it.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ SCRIPT = stories.rotation(TWO)
 
 @pytest.fixture(autouse=True)
 def quiet() -> Iterator[None]:
-    """Thousands of passes have nothing to tell."""
+    """Silence the logs of thousands of reconcile passes."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     yield
     structlog.reset_defaults()
 
 
-async def test_a_rotation_without_faults_takes_the_steps_of_the_script() -> None:
+async def test_fault_free_rotation_goes_through_all_phases() -> None:
     async with stories.world(TWO) as world:
         phases: list[int] = []
         for event in SCRIPT:
@@ -56,18 +56,18 @@ async def test_a_rotation_without_faults_takes_the_steps_of_the_script() -> None
 
 @pytest.mark.parametrize("fault", list(stories.interruptions(TWO)), ids=stories.named)
 @pytest.mark.slow
-async def test_a_fault_at_any_step_breaks_nothing_and_ends(fault: list[stories.Event]) -> None:
+async def test_rotation_survives_a_fault_at_any_step(fault: list[stories.Event]) -> None:
     for at in range(len(SCRIPT) + 1):
         await stories.interrupted(SCRIPT, at, fault)
 
 
 @pytest.mark.slow
-async def test_a_late_message_breaks_nothing() -> None:
+async def test_rotation_survives_a_delayed_message() -> None:
     for script in stories.with_a_late_message(SCRIPT):
         await stories.interrupted(script, 0, [])
 
 
-async def test_a_laggard_is_waited_for_and_one_that_was_away_catches_up() -> None:
+async def test_rotation_waits_for_a_slow_worker_and_an_absent_one_catches_up() -> None:
     for script in stories.LAGGARDS:
         await stories.interrupted(script, 0, [])
 
@@ -75,9 +75,7 @@ async def test_a_laggard_is_waited_for_and_one_that_was_away_catches_up() -> Non
 @pytest.mark.parametrize("name", TWO)
 @pytest.mark.parametrize("then", stories.AFTER_A_KILL, ids=stories.named)
 @pytest.mark.slow
-async def test_a_worker_killed_at_any_change_of_its_kernel_goes_on(
-    name: str, then: list[stories.Event]
-) -> None:
+async def test_rotation_survives_a_kill_at_any_kernel_change(name: str, then: list[stories.Event]) -> None:
     for at, event in enumerate(SCRIPT):
         if event == ("deliver", name):
             for changes in range(stories.LONGEST_STEP):
@@ -94,7 +92,7 @@ async def _rotated(world: World) -> None:
     await world.settles()
 
 
-async def test_pair_secrets_count_from_the_first_epoch_after_all_holders_have_keys() -> None:
+async def test_pair_secrets_are_used_from_the_first_epoch_after_all_holders_have_keys() -> None:
     async with stories.world(TWO, keyless=frozenset(TWO)) as world:
         assert _derivations(world) == [types.KEY_DERIVATION_EPOCH]
         for name in TWO:
@@ -109,7 +107,7 @@ async def test_pair_secrets_count_from_the_first_epoch_after_all_holders_have_ke
 
 
 async def _a_late_worker_is_upgraded() -> None:
-    """w2, of the release before, comes to a network whose keys have pair secrets, and gets its own key."""
+    """Join w2, a 0.1.0 worker, to a network that uses pair secrets, and then upgrade it."""
     async with stories.world(TWO, keyless=frozenset({"w2"})) as world:
         await stories.happen(world, ("task ends", "w2"))
         await _rotated(world)
@@ -127,19 +125,21 @@ async def _a_late_worker_is_upgraded() -> None:
         assert _derivations(world) == [types.KEY_DERIVATION_PAIRS]
 
 
-async def test_a_node_without_a_pair_key_is_heard_and_loses_nothing_when_it_gets_one() -> None:
+async def test_worker_without_a_pair_key_loses_no_traffic_when_upgraded() -> None:
     await _a_late_worker_is_upgraded()
 
 
-async def test_without_the_note_of_it_something_would_be_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So the one above can fail."""
+async def test_upgrade_loses_traffic_unless_the_worker_stays_marked_unpaired(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """This shows that the previous test can fail."""
     monkeypatch.setattr(registration, "keep_unpaired", lambda transaction, node_id: None)
     with pytest.raises(AssertionError, match="with an SA that it does not have"):
         await _a_late_worker_is_upgraded()
 
 
 def _pair_keys(world: World) -> set[bytes]:
-    """Return the public halves of the pair keys that the workers have for the current epoch."""
+    """Return the workers' public pair keys for the current epoch."""
     kept = (worker.epoch_pair_keys(NET).get(world.current()) for worker in world.workers.values())
     return {each.public for each in kept if each is not None}
 
@@ -177,7 +177,7 @@ async def test_no_retired_key_returns_when_the_managers_are_rolled_back(restarte
             world.restart("w1")
         for name in TWO:
             world.register(name)
-        if restarted:  # it has no keys to go on with, so its traffic stops until the new epoch
+        if restarted:  # it has no usable keys, so its traffic stops until the new epoch
             world.catching_up["w1"] = 1 << 62
         for event in [("exchange", *TWO), ("exchange", *TWO), ("plan",)] * 3:
             await stories.happen(world, event)
@@ -189,7 +189,7 @@ async def test_no_retired_key_returns_when_the_managers_are_rolled_back(restarte
 
 @pytest.fixture
 def no_collector() -> Iterator[None]:
-    """What is part of a cycle of objects stays."""
+    """Disable the garbage collector, so that objects in reference cycles stay visible."""
     gc.collect()
     gc.disable()
     yield
@@ -197,7 +197,7 @@ def no_collector() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("no_collector")
-async def test_a_withdrawn_key_is_part_of_nothing_any_more() -> None:
+async def test_withdrawn_key_is_freed() -> None:
     async with stories.world(TWO) as world:
         for event in SCRIPT:
             await stories.happen(world, event)
@@ -209,20 +209,20 @@ async def test_a_withdrawn_key_is_part_of_nothing_any_more() -> None:
 
 
 def _scopes_of_keys() -> set[str]:
-    """Of all that there are in this process."""
+    """Return the scopes of all epoch secrets and SAs that exist in this process."""
     return {each.scope for each in gc.get_objects() if isinstance(each, EpochSecret | Sa)}
 
 
 @pytest.mark.parametrize("seed", range(1, 31))
-async def test_a_random_story_ends_well(seed: int) -> None:
+async def test_random_run_keeps_the_invariants(seed: int) -> None:
     await stories.Story(seed).run()
 
 
-def _nobody(*_: object) -> frozenset[str]:
+def _waits_for_none(*_: object) -> frozenset[str]:
     return frozenset()
 
 
-def _nobody_sends(scope: Any, up: Any, reports: Any) -> frozenset[str]:
+def _waits_only_to_prepare(scope: Any, up: Any, reports: Any) -> frozenset[str]:
     return _waiting_for(scope, up, reports) if scope.phase == rotation.PREPARE else frozenset()
 
 
@@ -235,7 +235,7 @@ def _from_0(_: object, sas: Any) -> dict[str, int]:
 
 
 def _keeps_all(scope: Any, held: Any, create: int, fresh: bytes) -> dict[int, bytes]:
-    """As rotation.kept_secrets, but also the secrets of epochs that are over."""
+    """Replace rotation.kept_secrets with a version that also keeps the secrets of retired epochs."""
     return {**held, **_kept_secrets(scope, held, create, fresh)}
 
 
@@ -246,12 +246,12 @@ _kept_secrets = rotation.kept_secrets
 @pytest.mark.parametrize(
     ("where", "name", "broken", "noticed"),
     [
-        (rotation, "waiting_for", _nobody, "cannot receive epoch|cannot hear epoch"),
-        (rotation, "waiting_for", _nobody_sends, "sends to w. with an SA that it does not have"),
+        (rotation, "waiting_for", _waits_for_none, "cannot receive epoch|cannot decrypt epoch"),
+        (rotation, "waiting_for", _waits_only_to_prepare, "sends to w. with an SA that it does not have"),
         (plan_module, "_secure", _policies_first, "has no SA for what it sends"),
         (plan_module, "_outlived", lambda wanted, actual: {}, r"has SAs of epochs \[.*, .*, .*, .*\]"),
         (rotation, "kept_secrets", _keeps_all, "secrets of .* are kept"),
-        (Ledger, "begin", _from_0, "comes twice under one key"),
+        (Ledger, "begin", _from_0, "is reused under one key"),
     ],
     ids=[
         "switch too early",
@@ -262,10 +262,10 @@ _kept_secrets = rotation.kept_secrets
         "nonce again",
     ],
 )
-async def test_a_broken_rule_is_noticed(
+async def test_broken_rule_is_detected(
     where: Any, name: str, broken: Callable[..., Any], noticed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So the checks can fail."""
+    """This shows that the invariant checks can fail."""
     monkeypatch.setattr(where, name, broken)
     with pytest.raises(AssertionError, match=noticed):
         await _until_it_fails()

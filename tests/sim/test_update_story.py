@@ -1,7 +1,7 @@
-"""Rolling updates while leaders change at every step: each decision may be lost, or be made twice.
+"""Rolling updates with a leader change at every step, so that any decision may be lost or made twice.
 
-The loops have no memory, so a new leader is simply the next pass. What this looks for is a step whose commit
-is not the whole truth: two tasks at once in a place, more places open than allowed, an update without end.
+The control loops are stateless, so a new leader is simply the next pass. The test looks for steps that are
+not atomic: two tasks in one slot, more slots down than allowed, or an update that never ends.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _STEPS = 4000
 
 
 def _one_pass(state: State, plan: Plan, now: float, chance: random.Random) -> None:
-    """A leader plans; it may die before the commit, or find that another one was faster."""
+    """Run one planning pass. The leader may die before the commit, or race with another leader."""
     transaction = Transaction(state)
     plan(transaction, now)
     other = Transaction(state) if chance.random() < 0.2 else None
@@ -44,13 +44,13 @@ def _check(state: State, parallelism: int) -> None:
     held: dict[int, int] = {}
     for task in local.tasks(state):
         held[task.slot] = held.get(task.slot, 0) + is_on_node(task)
-    assert max(held.values(), default=0) <= 1, "two tasks in one place, stop-first"
-    assert len(running(state)) >= _REPLICAS - parallelism, "more places open than allowed"
+    assert max(held.values(), default=0) <= 1, "two tasks in one slot despite stop-first"
+    assert len(running(state)) >= _REPLICAS - parallelism, "more slots are down than allowed"
 
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("ends", ["COMPLETED", "ROLLBACK_COMPLETED"])
-def test_an_update_ends_the_same_whoever_leads(seed: int, ends: str) -> None:
+def test_update_result_is_independent_of_leader_changes(seed: int, ends: str) -> None:
     chance = random.Random(f"{seed} {ends}")
     parallelism = chance.choice((1, 2))
     state = new_state()

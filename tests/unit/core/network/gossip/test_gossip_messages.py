@@ -26,13 +26,13 @@ def raw(frame: bytes) -> bytes:
     return only
 
 
-def test_what_is_written_is_read() -> None:
+def test_rumors_and_deltas_round_trip() -> None:
     assert messages.cluster(messages.rumor_frame(RUMOR)) == (None, [RUMOR])
     ((_, frame),) = delta_frames(DELTA)
     assert messages.delta(NETWORK, raw(frame)) == DELTA
 
 
-def test_frames_one_behind_the_other_are_one_message() -> None:
+def test_concatenated_frames_form_one_message() -> None:
     other = RUMOR._replace(node_id="c")
     together = Ack(3).frame() + messages.rumor_frame(RUMOR) + messages.rumor_frame(other)
     assert messages.cluster(together) == (Ack(3), [RUMOR, other])
@@ -44,12 +44,12 @@ def test_frames_one_behind_the_other_are_one_message() -> None:
         messages.network(together)
 
 
-@pytest.mark.parametrize("said", [Ping(1, 2, 3, 4), Ack(5, 6), Nack(7), PingRequest(8, "a")])
-def test_questions_and_answers_are_read_as_they_were_written(said: Question) -> None:
-    assert messages.cluster(said.frame()) == (said, [])
+@pytest.mark.parametrize("probe", [Ping(1, 2, 3, 4), Ack(5, 6), Nack(7), PingRequest(8, "a")])
+def test_probe_messages_round_trip(probe: Question) -> None:
+    assert messages.cluster(probe.frame()) == (probe, [])
 
 
-def test_a_long_delta_goes_in_pieces_that_fit_and_follow_each_other() -> None:
+def test_long_delta_is_split_into_consecutive_pieces_that_fit() -> None:
     entries = [
         Entry("a", endpoint.id, 41 + number, endpoint, signature)
         for number, (endpoint, signature) in enumerate(signed("a", f"10.0.2.{last}") for last in range(1, 60))
@@ -64,19 +64,19 @@ def test_a_long_delta_goes_in_pieces_that_fit_and_follow_each_other() -> None:
 
 
 @given(st.binary(min_size=16, max_size=16))
-def test_an_id_of_ours_takes_seventeen_bytes(random: bytes) -> None:
+def test_swarmnet_id_packs_into_seventeen_bytes(random: bytes) -> None:
     node_id = make_id(random)
     assert len(pack_id(node_id)) == 17
     assert unpack_id(pack_id(node_id)) == node_id
 
 
 @pytest.mark.parametrize("node_id", ["n001", "x" * 64, "z" * 25, "a.b-c_d"])
-def test_other_ids_stay_as_they_are(node_id: str) -> None:
+def test_other_ids_round_trip(node_id: str) -> None:
     assert unpack_id(pack_id(node_id)) == node_id
 
 
 @pytest.mark.parametrize("packed", [b"", b"x" * 65, b"a\nb", "ä".encode(), b"\0" * 16, b"\0" * 18])
-def test_what_is_no_id_is_malformed(packed: bytes) -> None:
+def test_invalid_id_is_malformed(packed: bytes) -> None:
     with pytest.raises(Malformed):
         unpack_id(packed)
 
@@ -97,7 +97,7 @@ def test_what_is_no_id_is_malformed(packed: bytes) -> None:
         {"meta": bytes(MAX_META_BYTES + 1)},
     ],
 )
-def test_a_rumor_of_no_possible_member_is_malformed(change: dict[str, object]) -> None:
+def test_rumor_with_invalid_field_is_malformed(change: dict[str, object]) -> None:
     message = pb.Rumor.FromString(split(messages.rumor_frame(RUMOR))[0][1])
     for name, value in change.items():
         setattr(message, name, value)
@@ -116,7 +116,7 @@ def test_a_rumor_of_no_possible_member_is_malformed(change: dict[str, object]) -
         {"rest": (1 << 63) - 1},
     ],
 )
-def test_a_delta_that_cannot_be_is_malformed(change: dict[str, object]) -> None:
+def test_delta_with_invalid_field_is_malformed(change: dict[str, object]) -> None:
     ((_, frame),) = delta_frames(DELTA)
     message = pb.TableDelta.FromString(raw(frame))
     for name, value in change.items():
@@ -136,7 +136,7 @@ def test_a_delta_that_cannot_be_is_malformed(change: dict[str, object]) -> None:
         {"signature": bytes(9999)},
     ],
 )
-def test_an_entry_that_cannot_be_is_malformed(change: dict[str, object]) -> None:
+def test_entry_with_invalid_field_is_malformed(change: dict[str, object]) -> None:
     ((_, frame),) = delta_frames(DELTA)
     message = pb.TableDelta.FromString(raw(frame))
     for name, value in change.items():
@@ -145,22 +145,22 @@ def test_an_entry_that_cannot_be_is_malformed(change: dict[str, object]) -> None
         messages.delta(NETWORK, message.SerializeToString())
 
 
-def test_an_ipv6_address_is_one() -> None:
+def test_ipv6_address_is_accepted() -> None:
     assert wire_ids.check_address("[fd00::1]:7946") == "[fd00::1]:7946"
 
 
-def test_bytes_that_are_no_message_are_malformed() -> None:
+def test_invalid_protobuf_is_malformed() -> None:
     for read in (messages.rumor, lambda junk: messages.delta(NETWORK, junk)):
         with pytest.raises(Malformed):
             read(b"\xff\xff\xff")
 
 
-def test_only_what_the_managers_signed_is_believed() -> None:
+def test_only_endpoints_signed_by_the_managers_are_accepted() -> None:
     verifier = Verifier()
     assert not verifier.believes(ENDPOINT, SIGNATURE)
     verifier.set_key(public_key(MANAGERS_KEY))
     other, _ = signed("b", "10.0.1.3")
-    for _ in range(2):  # the second time from memory
+    for _ in range(2):  # the second pass hits the cache
         assert verifier.believes(ENDPOINT, SIGNATURE)
         assert not verifier.believes(other, SIGNATURE)
     verifier.set_key(bytes(32))

@@ -1,4 +1,4 @@
-"""What owners have said of their endpoints, passed on in their own words."""
+"""Owners' signed deltas are stored and relayed unchanged."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ LATER_KEY = SecretBytes(b"later" + bytes(27))
 NAMES = ("a", "b", "c")
 
 
-def test_the_pieces_take_everybody_to_the_end() -> None:
-    said = Originals()
+def test_deltas_cover_any_range_up_to_the_end() -> None:
+    deltas = Originals()
     for since, until in ((0, 5), (5, 7), (9, 12), (7, 9)):
-        said.add(since, until, bytes([since, until]))
-    assert said.between(0, 12) == [b"\0\5", b"\5\7", b"\7\t", b"\t\f"]
-    assert said.between(6, 12) == [b"\5\7", b"\7\t", b"\t\f"]
-    assert said.between(12, 12) == []
-    assert said.between(0, 13) is None
+        deltas.add(since, until, bytes([since, until]))
+    assert deltas.between(0, 12) == [b"\0\5", b"\5\7", b"\7\t", b"\t\f"]
+    assert deltas.between(6, 12) == [b"\5\7", b"\7\t", b"\t\f"]
+    assert deltas.between(12, 12) == []
+    assert deltas.between(0, 13) is None
 
 
-def test_what_is_missing_is_not_passed_over() -> None:
-    said = Originals()
-    said.add(0, 5, b"")
-    said.add(6, 8, b"")
-    assert said.between(0, 8) is None
+def test_range_with_a_gap_is_unavailable() -> None:
+    deltas = Originals()
+    deltas.add(0, 5, b"")
+    deltas.add(6, 8, b"")
+    assert deltas.between(0, 8) is None
 
 
-def test_a_whole_takes_the_place_of_all_before_it() -> None:
-    said = Originals()
+def test_full_row_replaces_earlier_deltas() -> None:
+    deltas = Originals()
     for since, until in ((0, 5), (5, 7), (0, 9), (9, 10)):
-        said.add(since, until, bytes([until]))
-    assert (len(said), said.between(5, 10)) == (2, [b"\t", b"\n"])
+        deltas.add(since, until, bytes([until]))
+    assert (len(deltas), deltas.between(5, 10)) == (2, [b"\t", b"\n"])
 
 
 class Trio:
-    """Three nodes, each with what it believes itself."""
+    """Three nodes, each with its own signature verifier."""
 
     def __init__(self) -> None:
         self.cores: dict[str, Gossip] = {}
@@ -98,7 +98,7 @@ class Trio:
                     core.sync_answered(sync.ticket, reply, self.now)
 
 
-def test_who_comes_after_the_managers_key_was_replaced_hears_all() -> None:
+def test_node_that_joins_after_a_signing_key_rotation_gets_all_endpoints() -> None:
     trio = Trio()
     for name in ("a", "b"):
         trio.start(name, "10.0.0.1", "10.0.0.2")
@@ -112,7 +112,7 @@ def test_who_comes_after_the_managers_key_was_replaced_hears_all() -> None:
     for name in ("a", "b"):
         trio.vouch(name)
     trio.run(1.0)
-    trio.publish("a", "10.0.0.2")  # the managers sign endpoints anew one after the other
+    trio.publish("a", "10.0.0.2")  # the managers re-sign endpoints one by one
     trio.run(1.0)
     for core in trio.cores.values():
         core.set_endpoint_key(public_key(LATER_KEY))
@@ -125,8 +125,8 @@ def test_who_comes_after_the_managers_key_was_replaced_hears_all() -> None:
     assert len(digests) == 1
 
 
-def test_what_a_node_said_before_its_host_booted_is_gone_with_the_first_sync() -> None:
-    """It had another key then."""
+def test_endpoints_from_before_a_reboot_are_removed_by_the_first_sync() -> None:
+    """The node signed them with the pair key of its previous boot."""
     trio = Trio()
     trio.start("a", "10.0.0.1")
     trio.start("b")

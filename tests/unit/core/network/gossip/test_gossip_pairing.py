@@ -1,4 +1,4 @@
-"""Who is known by name, with or without a pair key."""
+"""Pairing's record of peers, and its refusal to fall back to common keys."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
 
 
-def test_who_calls_itself_by_ever_other_names_takes_no_more_memory_than_a_full_cluster() -> None:
-    """A member of an earlier release can: its key is made of the name that it gives."""
+def test_number_of_recorded_names_is_bounded() -> None:
+    """A 0.1.0 member can use any name, because its key is derived from the name that it gives."""
     pairing = Pairing("me", gossip_cipher, None)
     for number in range(2 * MAX_MEMBERS + 100):
         pairing.set_peer_key(f"n{number}", b"")
     assert len(pairing._names) == 2 * MAX_MEMBERS
 
 
-def test_a_worker_that_refuses_all_epochs_of_gossip_does_not_fall_back_to_common_keys() -> None:
+def test_worker_without_gossip_epochs_does_not_fall_back_to_common_keys() -> None:
     pairing = Pairing("me", gossip_cipher, PairKey(SecretBytes(bytes(32))))
     pairing.set_epochs(Epochs(GOSSIP_SCOPE, ()))
     of_network = EpochSecret("net", 1, SecretBytes(bytes(32)))

@@ -1,4 +1,4 @@
-"""The protocol as its user meets it: networks joined and left, the managers' word on peers, syncs."""
+"""The gossip protocol through its public interface: joining and leaving networks, peers and syncs."""
 
 from __future__ import annotations
 
@@ -33,25 +33,25 @@ def address(name: str) -> str:
     return f"10.9.0.{ord(name[-1])}:7946"
 
 
-def ask(asker: Gossip, target: str) -> SyncRequest:
-    asker.join([(target, address(target))])
-    (request,) = asker.take().syncs
+def ask(caller: Gossip, target: str) -> SyncRequest:
+    caller.join([(target, address(target))])
+    (request,) = caller.take().syncs
     return request
 
 
-def sync(asker: Gossip, request: SyncRequest, asked: Gossip, now: float = 0.0) -> bytes | None:
-    """The reply, which the asker has yet to hear of."""
-    payload = asker.sync_begun(request.ticket, CHALLENGE)
+def sync(caller: Gossip, request: SyncRequest, listener: Gossip, now: float = 0.0) -> bytes | None:
+    """Deliver a sync request and return the reply, without passing it to the caller."""
+    payload = caller.sync_begun(request.ticket, CHALLENGE)
     assert payload is not None
-    return asked.receive_sync(payload, CHALLENGE, now)
+    return listener.receive_sync(payload, CHALLENGE, now)
 
 
-def meet(asker: Gossip, asked: Gossip) -> None:
-    request = ask(asker, asked.node_id)
-    asker.sync_answered(request.ticket, sync(asker, request, asked), 0.0)
+def introduce(caller: Gossip, listener: Gossip) -> None:
+    request = ask(caller, listener.node_id)
+    caller.sync_answered(request.ticket, sync(caller, request, listener), 0.0)
 
 
-def who(core: Gossip) -> set[str]:
+def member_ids(core: Gossip) -> set[str]:
     return {member.node_id for member in core.members()}
 
 
@@ -64,53 +64,53 @@ def cluster() -> Cluster:
     return made
 
 
-def test_a_sync_shows_both_who_is_there() -> None:
+def test_sync_introduces_both_nodes() -> None:
     a, b = node("a"), node("b")
-    meet(a, b)
-    assert who(a) == who(b) == {"a", "b"}
+    introduce(a, b)
+    assert member_ids(a) == member_ids(b) == {"a", "b"}
 
 
 @pytest.mark.parametrize(("former", "holder"), [("a", "b"), ("b", "a")])
-def test_an_old_signature_takes_no_address_back(former: str, holder: str) -> None:
-    """Of a worker that turned bad, and tells of an address that once was its task's."""
-    asker = node("c")
+def test_old_signature_cannot_reclaim_an_address(former: str, holder: str) -> None:
+    """A malicious worker announces an address that one of its endpoints used to have."""
+    caller = node("c")
     for name, number in ((former, 3), (holder, 4)):
-        teller = node(name)
-        for member in (asker, teller):
+        owner = node(name)
+        for member in (caller, owner):
             member.set_epochs(scope_epochs(NETWORK, 1))
             member.set_peers(NETWORK, frozenset({"a", "b", "c"}))
             member.publish(NETWORK, [], 0.0)
         endpoint = replace(signed(name, "10.0.1.3", task_id=f"task{number}")[0], number=number)
-        teller.publish(NETWORK, [(endpoint, sign(MANAGERS_KEY, endpoint))], 0.0)
-        meet(asker, teller)
-        exchange(asker, teller)
-    assert [each.node_id for each in asker.endpoints(NETWORK)] == [holder]
+        owner.publish(NETWORK, [(endpoint, sign(MANAGERS_KEY, endpoint))], 0.0)
+        introduce(caller, owner)
+        sync_table(caller, owner)
+    assert [each.node_id for each in caller.endpoints(NETWORK)] == [holder]
 
 
-def exchange(asker: Gossip, asked: Gossip) -> None:
-    """The asker takes what the other one knows of the network."""
-    asker._exchange.start(NETWORK, asked.node_id)
-    (request,) = (each for each in asker.take().syncs)
-    asker.sync_answered(request.ticket, sync(asker, request, asked), 0.0)
-    asker.tick(0.0)
+def sync_table(caller: Gossip, listener: Gossip) -> None:
+    """Sync the network's table from `listener` to `caller`."""
+    caller._exchange.start(NETWORK, listener.node_id)
+    (request,) = (each for each in caller.take().syncs)
+    caller.sync_answered(request.ticket, sync(caller, request, listener), 0.0)
+    caller.tick(0.0)
 
 
-def test_what_a_key_signed_that_the_managers_replaced_is_believed_no_more() -> None:
+def test_endpoints_signed_by_a_retired_key_are_dropped() -> None:
     a, b = node("a"), node("b")
     for member in (a, b):
         member.set_epochs(scope_epochs(NETWORK, 1))
         member.set_peers(NETWORK, frozenset({"a", "b"}))
         member.publish(NETWORK, [], 0.0)
     b.publish(NETWORK, [signed("b", "10.0.1.3")], 0.0)
-    meet(a, b)
-    exchange(a, b)
+    introduce(a, b)
+    sync_table(a, b)
     old, new = public_key(MANAGERS_KEY), public_key(SecretBytes(bytes(32)))
     for keys, count in (((old, new), 1), ((new, old), 1), ((new,), 0)):
         a.set_endpoint_key(*keys)
         assert len(a.endpoints(NETWORK)) == count
 
 
-def test_only_the_one_that_was_asked_may_answer() -> None:
+def test_only_the_addressed_node_can_answer_a_sync() -> None:
     a, c = node("a"), node("c")
     request = ask(a, "b")
     payload = a.sync_begun(request.ticket, CHALLENGE)
@@ -119,7 +119,7 @@ def test_only_the_one_that_was_asked_may_answer() -> None:
     assert c.counters()["dropped_forged"] == 1
 
 
-def test_the_reply_to_another_request_is_none() -> None:
+def test_reply_to_another_request_is_rejected() -> None:
     a, b = node("a"), node("b")
     first = ask(a, "b")
     reply = sync(a, first, b)
@@ -127,11 +127,11 @@ def test_the_reply_to_another_request_is_none() -> None:
     second = ask(a, "b")
     a.sync_begun(second.ticket, CHALLENGE)
     a.sync_answered(second.ticket, reply, 0.0)
-    assert who(a) == {"a"}
+    assert member_ids(a) == {"a"}
     assert a.counters()["dropped_malformed"] == 1
 
 
-def test_a_request_is_no_reply_and_a_reply_no_request() -> None:
+def test_requests_and_replies_are_not_interchangeable() -> None:
     a, b = node("a"), node("b")
     request = ask(a, "b")
     payload = a.sync_begun(request.ticket, CHALLENGE)
@@ -140,10 +140,10 @@ def test_a_request_is_no_reply_and_a_reply_no_request() -> None:
     assert reply is not None
     assert a.receive_sync(reply, CHALLENGE, 0.0) is None
     a.sync_answered(request.ticket, payload, 0.0)
-    assert who(a) == {"a"}
+    assert member_ids(a) == {"a"}
 
 
-def test_who_has_the_same_says_little_and_who_lacks_something_gets_it(cluster: Cluster) -> None:
+def test_sync_is_small_between_equal_nodes_and_complete_for_a_new_one(cluster: Cluster) -> None:
     one, other = cluster.nodes["n000"], cluster.nodes["n001"]
     now = one.clock.read(cluster.now)
     one.core._exchange.start(GOSSIP_SCOPE, "n001")
@@ -155,21 +155,21 @@ def test_who_has_the_same_says_little_and_who_lacks_something_gets_it(cluster: C
     assert reply is not None
     assert len(reply) < 150
     fresh = node("x")
-    meet(fresh, one.core)
-    assert who(fresh) == {"x", "n000", "n001", "n002"}
+    introduce(fresh, one.core)
+    assert member_ids(fresh) == {"x", "n000", "n001", "n002"}
 
 
-def test_what_came_before_its_sender_was_known_is_heard_then() -> None:
+def test_early_datagram_is_processed_once_its_sender_is_known() -> None:
     a, b, c = node("a"), node("b"), node("c")
-    meet(a, b)
-    meet(c, a)
+    introduce(a, b)
+    introduce(c, a)
     b_knows_c = Rumor("c", address("c"), 1000, State.ALIVE, boot=1)
     c.tick(0.0)
     to_b = [payload for to, payload in c.take().datagrams if to == address("b")]
     assert to_b
     for payload in to_b:
         b.receive(payload, 0.0)
-    assert (who(b), b.counters()["dropped_stranger"]) == ({"a", "b"}, len(to_b))
+    assert (member_ids(b), b.counters()["dropped_stranger"]) == ({"a", "b"}, len(to_b))
     c.set_meta(b"rack 7", 0.1)
     c.tick(0.1)
     early = next(payload for to, payload in c.take().datagrams if to == address("b"))
@@ -181,27 +181,27 @@ def test_what_came_before_its_sender_was_known_is_heard_then() -> None:
     assert b.counters()["dropped_replayed"] == 1
 
 
-def test_who_has_just_started_asks_once_more_when_news_has_ceased() -> None:
-    a, asked = node("a"), list[str]()
-    meet(a, node("b"))
+def test_new_node_syncs_again_after_membership_settles() -> None:
+    a, synced = node("a"), list[str]()
+    introduce(a, node("b"))
     contacts, timing = a._contacts, Timing()
-    contacts._start_sync = lambda node_id, address: asked.append(node_id)
+    contacts._start_sync = lambda node_id, address: synced.append(node_id)
     calm_at = contacts.settle(1.0, -inf)
-    assert (calm_at, asked) == (1.0 + timing.calm_s, [])
+    assert (calm_at, synced) == (1.0 + timing.calm_s, [])
     again_at = contacts.settle(calm_at, -inf)
-    assert asked == ["b"]
+    assert synced == ["b"]
     assert contacts.settle(again_at, again_at) < inf
     assert contacts.settle(1.1 + timing.settled_s, again_at) == inf
-    assert asked == ["b"]
+    assert synced == ["b"]
 
 
-def test_who_leaves_a_network_says_so_even_right_after_other_news() -> None:
+def test_leaving_a_network_is_announced_right_after_other_updates() -> None:
     a, b = node("a"), node("b")
     for member in (a, b):
         member.set_epochs(scope_epochs(NETWORK, 1))
         member.set_peers(NETWORK, frozenset("ab"))
         member.publish(NETWORK, (), 0.0)
-    meet(a, b)
+    introduce(a, b)
     endpoints = [signed("a", f"10.0.1.{last}") for last in range(3, 83)]  # more than one datagram holds
     a.publish(NETWORK, endpoints, 1.0)
     for now in (1.0, 1.1, 1.2):
@@ -213,19 +213,19 @@ def test_who_leaves_a_network_says_so_even_right_after_other_news() -> None:
     assert b.endpoints(NETWORK) == ()
 
 
-def test_what_a_member_says_of_itself_is_known_to_all(cluster: Cluster) -> None:
-    speaker = cluster.nodes["n001"]
-    speaker.core.set_meta(b"rack 7", speaker.clock.read(cluster.now))
-    cluster.settle(speaker)
+def test_metadata_reaches_all_members(cluster: Cluster) -> None:
+    sender = cluster.nodes["n001"]
+    sender.core.set_meta(b"rack 7", sender.clock.read(cluster.now))
+    cluster.settle(sender)
     cluster.run(0.1)
     for node in cluster.nodes.values():
         assert b"rack 7" in {m.meta for m in node.core.members() if m.node_id == "n001"}
     assert MemberChanged("n001") in [event for _, event in cluster.nodes["n000"].events]
     with pytest.raises(ValueError, match="256"):
-        speaker.core.set_meta(bytes(257), 0.0)
+        sender.core.set_meta(bytes(257), 0.0)
 
 
-def test_a_path_that_carries_less_makes_all_datagrams_shorter(cluster: Cluster) -> None:
+def test_smaller_path_mtu_shrinks_all_datagrams(cluster: Cluster) -> None:
     longest = 0
 
     def measure(source: str, target: str, payload: bytes) -> None:
@@ -240,44 +240,44 @@ def test_a_path_that_carries_less_makes_all_datagrams_shorter(cluster: Cluster) 
     assert cluster.converges(3.0)
     assert longest <= 1300
     for node in cluster.nodes.values():
-        node.core.limit_datagrams(68)  # no path of IP's carries less than this, and nobody can use it
+        node.core.limit_datagrams(68)  # IPv4's minimum MTU, which is too small for gossip
     cluster.publish("n001", *(f"10.0.2.{index + 1}" for index in range(100)))
     assert cluster.converges(3.0)
 
 
-def test_without_keys_nothing_is_said() -> None:
-    mute = Gossip("a", "10.9.0.97:7946", boot=1, started_ms=1, randomness=Random(1))
-    mute.start(0.0)
-    mute.join([("b", "10.9.0.98:7946")])
-    mute.publish(NETWORK, [signed("a", "10.0.1.3")], 0.0)
+def test_nothing_is_sent_without_keys() -> None:
+    keyless = Gossip("a", "10.9.0.97:7946", boot=1, started_ms=1, randomness=Random(1))
+    keyless.start(0.0)
+    keyless.join([("b", "10.9.0.98:7946")])
+    keyless.publish(NETWORK, [signed("a", "10.0.1.3")], 0.0)
     for now in range(20):
-        mute.tick(float(now))
-    out = mute.take()
+        keyless.tick(float(now))
+    out = keyless.take()
     assert (out.datagrams, out.syncs) == ([], [])
 
 
-def test_the_seeds_are_tried_as_soon_as_the_key_is_there() -> None:
+def test_seeds_are_contacted_as_soon_as_the_key_arrives() -> None:
     late = Gossip("a", "10.9.0.97:7946", boot=1, started_ms=1, randomness=Random(1))
     late.join([("b", "10.9.0.98:7946")])
     late.set_epochs(scope_epochs(GOSSIP_SCOPE, 1))
     assert [request.address for request in late.take().syncs] == ["10.9.0.98:7946"]
 
 
-def test_a_seed_that_does_not_answer_is_asked_again_and_again() -> None:
+def test_unresponsive_seed_is_retried() -> None:
     a = node("a")
     a.start(0.0)
-    unanswered, now, asked = [ask(a, "b")], 0.0, 0
-    while asked < 5:
+    unanswered, now, listener = [ask(a, "b")], 0.0, 0
+    while listener < 5:
         for request in unanswered:
             a.sync_answered(request.ticket, None, now)
         now = a.next_deadline()
         a.tick(now)
         unanswered = a.take().syncs
-        asked += len(unanswered)
+        listener += len(unanswered)
     assert now < 4.0
 
 
-def test_leaving_a_network_withdraws_its_endpoints_at_once(cluster: Cluster) -> None:
+def test_leaving_a_network_withdraws_its_endpoints_immediately(cluster: Cluster) -> None:
     node = cluster.nodes["n000"]
     node.published = ()
     node.core.leave_network(NETWORK, node.clock.read(cluster.now))
@@ -286,14 +286,14 @@ def test_leaving_a_network_withdraws_its_endpoints_at_once(cluster: Cluster) -> 
     assert cluster.nodes["n000"].core.endpoints(NETWORK) == ()
 
 
-def test_a_node_that_the_managers_take_off_the_network_loses_its_endpoints_there(cluster: Cluster) -> None:
-    """Even when its goodbye was lost."""
+def test_endpoints_of_a_removed_peer_are_dropped(cluster: Cluster) -> None:
+    """This holds even if the peer's own withdrawal was lost."""
     core = cluster.nodes["n001"].core
     core.set_peers(NETWORK, frozenset({"n002"}))
     assert core.endpoints(NETWORK) == ()
 
 
-def test_nothing_of_a_network_goes_to_nodes_that_are_not_on_it(cluster: Cluster) -> None:
+def test_network_updates_go_only_to_its_peers(cluster: Cluster) -> None:
     sent: list[tuple[str, bytes]] = []
     cluster.nodes["n000"].core.set_peers(NETWORK, frozenset({"n001"}))
     cluster.settle(cluster.nodes["n000"])
@@ -303,7 +303,7 @@ def test_nothing_of_a_network_goes_to_nodes_that_are_not_on_it(cluster: Cluster)
     assert [target for target, _ in sent] == ["n001"]
 
 
-def test_a_forgotten_network_is_not_known_any_more(cluster: Cluster) -> None:
+def test_forgetting_a_network_drops_its_table_and_keys(cluster: Cluster) -> None:
     core = cluster.nodes["n001"].core
     core.forget(NETWORK)
     assert core.endpoints(NETWORK) == ()
@@ -313,7 +313,7 @@ def test_a_forgotten_network_is_not_known_any_more(cluster: Cluster) -> None:
     assert core.counters()["dropped_unknown_scope"] > 0
 
 
-def test_no_datagram_is_longer_than_allowed() -> None:
+def test_datagrams_do_not_exceed_the_size_limit() -> None:
     cluster = Cluster(5)
     cluster.peers = frozenset(f"n{index:03}" for index in range(30))
     longest = 0
@@ -330,7 +330,7 @@ def test_no_datagram_is_longer_than_allowed() -> None:
     assert MAX_DATAGRAM_BYTES - 450 < longest <= MAX_DATAGRAM_BYTES
 
 
-def test_one_node_is_asked_once_at_a_time_and_few_at_once() -> None:
+def test_concurrent_syncs_are_limited_per_peer_and_scope() -> None:
     core = node("a")
     core.set_epochs(scope_epochs(NETWORK, 1))
 
@@ -347,15 +347,15 @@ def test_one_node_is_asked_once_at_a_time_and_few_at_once() -> None:
     assert start(NETWORK, "b")
 
 
-def test_a_sync_carries_what_fits() -> None:
+def test_sync_body_is_truncated_to_the_frames_that_fit() -> None:
     a, b, c = (each * (MAX_SYNC_BYTES // 5 * 2) for each in (b"a", b"b", b"c"))
     assert syncs.fitting([a, b, c]) == a + b
     assert syncs.fitting([a, b, c], taken=MAX_SYNC_BYTES // 4) == a
 
 
-def test_a_large_table_is_taken_in_by_and_by_and_told_of_once() -> None:
+def test_large_table_is_applied_in_batches_with_one_event() -> None:
     a, b = node("a"), node("b")
-    meet(a, b)
+    introduce(a, b)
     for core in (a, b):
         core.set_epochs(scope_epochs(NETWORK, 1))
         core.set_peers(NETWORK, frozenset("ab"))
@@ -364,7 +364,7 @@ def test_a_large_table_is_taken_in_by_and_by_and_told_of_once() -> None:
     (request,) = (each for each in b.take().syncs if each.address == address("a"))
     b.sync_answered(request.ticket, sync(b, request, a), 0.0)
     known = []
-    while b.next_deadline() <= 0.0:  # others have their turn in between
+    while b.next_deadline() <= 0.0:  # other work can run between batches
         b.tick(0.0)
         known.append(len(b.endpoints(NETWORK)))
     assert len(known) > 1

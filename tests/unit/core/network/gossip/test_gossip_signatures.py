@@ -1,4 +1,4 @@
-"""Which signatures are remembered."""
+"""The cache of verified signatures."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from swarmnet.core.network.gossip.signatures import Verifier
 from swarmnet.core.secret import SecretBytes
 
 
-def test_when_a_key_goes_only_what_it_has_signed_is_verified_again() -> None:
-    """A node that knows 1,000 endpoints would be busy with the others for 100 ms."""
+def test_removing_a_key_evicts_only_its_signatures() -> None:
+    """Verifying all others again would take 100 ms on a node that knows 1,000 endpoints."""
     former, present = (SecretBytes(bytes([each]) * 32) for each in (1, 2))
     verifier = Verifier()
     verifier.set_key(public_key(former), public_key(present))
@@ -25,7 +25,7 @@ def test_when_a_key_goes_only_what_it_has_signed_is_verified_again() -> None:
     assert verifier.believes(other, sign(present, other))
 
 
-def test_signatures_of_tasks_that_came_and_went_are_forgotten() -> None:
+def test_unused_signatures_are_evicted() -> None:
     key = SecretBytes(bytes(32))
     verifier = Verifier()
     verifier.set_key(public_key(key))

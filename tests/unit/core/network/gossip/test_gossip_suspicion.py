@@ -18,23 +18,23 @@ def deadlines(members: int, accusers: str) -> list[float]:
     return deadlines
 
 
-def test_each_confirmation_shortens_the_wait_the_first_ones_most() -> None:
+def test_confirmations_shorten_the_timeout_logarithmically() -> None:
     assert deadlines(10, "abcd") == [2.4, 1.5, 0.974, 0.6]
 
 
-def test_the_same_accuser_counts_once_and_more_than_needed_do_nothing() -> None:
+def test_repeated_and_surplus_confirmations_are_ignored() -> None:
     assert deadlines(10, "aaab") == [2.4, 2.4, 2.4, 1.5]
     suspicion = Suspicion(10, TIMING, now=0.0)
     assert [suspicion.confirm(each) for each in "abcdef"] == [True, True, True, True, False, False]
 
 
 @pytest.mark.parametrize(("members", "first"), [(2, 0.6), (3, 2.4), (1000, 3.6)])
-def test_the_wait_fits_the_number_of_members(members: int, first: float) -> None:
-    """Of two members nobody else can confirm; a rumor needs longer among many."""
+def test_timeout_depends_on_the_member_count(members: int, first: float) -> None:
+    """With two members there are no confirmations, and with many a rumor takes longer to spread."""
     assert deadlines(members, "a") == [first]
 
 
-def test_answers_that_take_long_are_waited_for() -> None:
+def test_ack_timeout_follows_the_round_trip_time() -> None:
     awareness = Awareness(max_score=2)
     for _ in range(50):
         awareness.record_rtt(0.3)
@@ -43,7 +43,7 @@ def test_answers_that_take_long_are_waited_for() -> None:
     assert awareness.patience(0.2) == pytest.approx(1.8, rel=0.01)
 
 
-def test_bad_health_makes_patient_within_bounds() -> None:
+def test_health_score_scales_timeouts_within_bounds() -> None:
     awareness = Awareness(max_score=2)
     assert awareness.scale(0.5) == 0.5
     for _ in range(5):

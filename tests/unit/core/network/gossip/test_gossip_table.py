@@ -23,60 +23,60 @@ def wanted(*ips: str, owner: str = "me") -> dict[str, tuple[Endpoint, bytes]]:
     return {each[0].id: each for each in (signed(owner, ip) for ip in ips)}
 
 
-def tasks(found: Table) -> set[str]:
+def endpoint_ids(found: Table) -> set[str]:
     return {entry.endpoint_id for entry in found.visible()}
 
 
-def made(owner: Table, *ips: str) -> Delta:
+def publish(owner: Table, *ips: str) -> Delta:
     delta = owner.publish(wanted(*ips), 0.0)
     assert delta is not None
     return delta
 
 
-def test_publishing_makes_deltas_of_what_changed_and_the_first_one_is_the_whole() -> None:
+def test_publish_returns_a_full_row_first_then_only_changes() -> None:
     mine = table()
-    first = made(mine, "10.0.1.3", "10.0.1.4")
+    first = publish(mine, "10.0.1.3", "10.0.1.4")
     assert (first.since, [e.deleted for e in first.entries]) == (0, [False, False])
     assert mine.publish(wanted("10.0.1.3", "10.0.1.4"), 0.0) is None
-    second = made(mine, "10.0.1.4")
+    second = publish(mine, "10.0.1.4")
     assert second.since == first.until
     assert [(e.endpoint_id, e.deleted) for e in second.entries] == [("task-10.0.1.3", True)]
 
 
-def test_who_has_nothing_says_nothing_until_others_remember_something() -> None:
+def test_empty_owner_is_silent_until_it_must_refute_stale_entries() -> None:
     mine, others = table(), table("other")
-    others.apply(made(table(), "10.0.1.3"), 0.0)
+    others.apply(publish(table(), "10.0.1.3"), 0.0)
     assert mine.publish({}, 0.0) is None
     assert mine.apply(Delta("me", 0, START + 1, ()), 0.0) is Outcome.DISPUTED
     assert others.apply(mine.anew(0.0), 0.0) is Outcome.APPLIED
-    assert tasks(others) == set()
+    assert endpoint_ids(others) == set()
 
 
-def test_deltas_in_order_and_each_once() -> None:
+def test_in_order_deltas_apply_exactly_once() -> None:
     mine, other = table(), table("other")
     for ips in (["10.0.1.3"], ["10.0.1.3", "10.0.1.4"], ["10.0.1.4"]):
-        delta = made(mine, *ips)
+        delta = publish(mine, *ips)
         assert other.apply(delta, 0.0) is Outcome.APPLIED
         assert other.apply(delta, 0.0) is Outcome.STALE
-        assert tasks(other) == {f"task-{ip}" for ip in ips}
+        assert endpoint_ids(other) == {f"task-{ip}" for ip in ips}
         assert other.digest == mine.digest
 
 
-def test_a_gap_holds_what_came_and_waits_for_what_did_not() -> None:
+def test_out_of_order_delta_applies_and_its_gap_is_filled_later() -> None:
     mine, other = table(), table("other")
-    deltas = [made(mine, "10.0.1.3"), made(mine, "10.0.1.3", "10.0.1.4"), made(mine, "10.0.1.4")]
+    deltas = [publish(mine, "10.0.1.3"), publish(mine, "10.0.1.3", "10.0.1.4"), publish(mine, "10.0.1.4")]
     assert other.apply(deltas[2], 0.0) is Outcome.APPLIED
     assert other.apply(deltas[2], 0.0) is Outcome.STALE
     assert other.known("me") == 0
     assert other.apply(deltas[0], 0.0) is Outcome.APPLIED
-    assert tasks(other) == set()  # deleted since
+    assert endpoint_ids(other) == set()  # deleted since
     assert other.apply(deltas[1], 0.0) is Outcome.APPLIED
-    assert (tasks(other), other.digest) == ({"task-10.0.1.4"}, mine.digest)
+    assert (endpoint_ids(other), other.digest) == ({"task-10.0.1.4"}, mine.digest)
 
 
-def test_who_lacks_something_is_told_exactly_that() -> None:
+def test_repair_contains_exactly_the_missing_changes() -> None:
     mine, other = table(), table("other")
-    other.apply(made(mine, "10.0.1.3", "10.0.1.4"), 0.0)
+    other.apply(publish(mine, "10.0.1.3", "10.0.1.4"), 0.0)
     known = other.known("me")
     for ips in (["10.0.1.4"], ["10.0.1.4", "10.0.1.5"]):
         mine.publish(wanted(*ips), 0.0)
@@ -88,12 +88,12 @@ def test_who_lacks_something_is_told_exactly_that() -> None:
         ("task-10.0.1.5", False),
     }
     other.apply(repair, 0.0)
-    assert (tasks(other), other.digest) == (tasks(mine), mine.digest)
+    assert (endpoint_ids(other), other.digest) == (endpoint_ids(mine), mine.digest)
 
 
-def test_who_knows_less_than_the_tombstones_tell_gets_the_whole() -> None:
+def test_peer_behind_the_reaped_tombstones_gets_the_full_row() -> None:
     mine, late = table(), table("late")
-    late.apply(made(mine, "10.0.1.3", "10.0.1.4"), 0.0)
+    late.apply(publish(mine, "10.0.1.3", "10.0.1.4"), 0.0)
     mine.publish(wanted("10.0.1.4"), 5.0)
     mine.reap(before=5.0)
     assert len(mine) == 2
@@ -104,12 +104,12 @@ def test_who_knows_less_than_the_tombstones_tell_gets_the_whole() -> None:
     repair = row.since(late.known("me"))
     assert (repair.since, len(repair.entries)) == (0, 1)
     late.apply(repair, 6.0)
-    assert (tasks(late), late.digest) == (tasks(mine), mine.digest)
+    assert (endpoint_ids(late), late.digest) == (endpoint_ids(mine), mine.digest)
 
 
-def test_a_gap_that_outlives_its_tombstone_has_to_be_told_again() -> None:
+def test_gap_that_outlives_its_tombstone_needs_a_repair() -> None:
     mine, other = table(), table("other")
-    first, second = made(mine, "10.0.1.3"), made(mine)
+    first, second = publish(mine, "10.0.1.3"), publish(mine)
     other.apply(second, 0.0)
     other.reap(before=1.0)
     other.apply(first, 1.0)
@@ -117,21 +117,21 @@ def test_a_gap_that_outlives_its_tombstone_has_to_be_told_again() -> None:
     row = mine.row("me")
     assert row is not None
     other.apply(row.since(other.known("me")), 2.0)
-    assert (tasks(other), other.digest) == (set(), mine.digest)
+    assert (endpoint_ids(other), other.digest) == (set(), mine.digest)
 
 
-def test_what_an_earlier_boot_has_left_goes_with_the_first_word_of_the_next() -> None:
+def test_first_delta_after_a_restart_removes_old_entries() -> None:
     other = table("other")
-    other.apply(made(table(), "10.0.1.3", "10.0.1.4"), 0.0)
+    other.apply(publish(table(), "10.0.1.3", "10.0.1.4"), 0.0)
     again = table(start=START + 60_000)
-    other.apply(made(again, "10.0.1.4"), 1.0)
-    assert (tasks(other), other.digest) == ({"task-10.0.1.4"}, again.digest)
+    other.apply(publish(again, "10.0.1.4"), 1.0)
+    assert (endpoint_ids(other), other.digest) == ({"task-10.0.1.4"}, again.digest)
 
 
-def test_a_whole_in_pieces_is_the_same_whole() -> None:
+def test_full_row_in_pieces_converges_in_either_order() -> None:
     mine, other, late = table(), table("other"), table("late")
-    late.apply(made(mine, "10.0.9.1"), 0.0)
-    whole = made(mine, *(f"10.0.1.{last}" for last in range(3, 43)))
+    late.apply(publish(mine, "10.0.9.1"), 0.0)
+    full = publish(mine, *(f"10.0.1.{last}" for last in range(3, 43)))
     row = mine.row("me")
     assert row is not None
     mine.reap(before=1.0)
@@ -142,37 +142,37 @@ def test_a_whole_in_pieces_is_the_same_whole() -> None:
     for piece in reversed(pieces):
         late.apply(piece, 0.0)
     assert other.digest == late.digest == mine.digest
-    assert tasks(other) == tasks(late) == tasks(mine)
-    assert len(tasks(mine)) == 40
-    assert whole.until == pieces[-1].until
+    assert endpoint_ids(other) == endpoint_ids(late) == endpoint_ids(mine)
+    assert len(endpoint_ids(mine)) == 40
+    assert full.until == pieces[-1].until
 
 
-def test_what_the_owner_did_not_say_is_disputed_and_its_answer_is_newer_and_whole() -> None:
+def test_forged_delta_is_refuted_with_a_newer_full_row() -> None:
     mine, other = table(), table("other")
-    other.apply(made(mine, "10.0.1.3"), 0.0)
+    other.apply(publish(mine, "10.0.1.3"), 0.0)
     forged = Delta("me", 0, START + 500, (Entry("me", "ghost", START + 400),))
     assert other.apply(forged, 0.0) is Outcome.APPLIED
-    assert tasks(other) == set()
+    assert endpoint_ids(other) == set()
     assert mine.apply(forged, 0.0) is Outcome.DISPUTED
     answer = mine.anew(0.0)
     assert answer.until > forged.until
     other.apply(answer, 0.0)
-    assert (tasks(other), other.digest) == (tasks(mine), mine.digest)
-    assert tasks(mine) == {"task-10.0.1.3"}
+    assert (endpoint_ids(other), other.digest) == (endpoint_ids(mine), mine.digest)
+    assert endpoint_ids(mine) == {"task-10.0.1.3"}
 
 
-def test_old_copies_of_own_deltas_are_left_alone() -> None:
+def test_echo_of_own_delta_is_stale() -> None:
     mine = table()
-    assert mine.apply(made(mine, "10.0.1.3"), 0.0) is Outcome.STALE
+    assert mine.apply(publish(mine, "10.0.1.3"), 0.0) is Outcome.STALE
 
 
-def test_a_time_that_nobody_can_have_is_not_believed() -> None:
+def test_implausibly_late_time_is_rejected() -> None:
     others = table()
     assert others.apply(Delta("other", 0, START + MAX_JUMP + 1, ()), 0.0) is Outcome.STALE
-    assert made(others, "10.0.1.3").until == START + 1
+    assert publish(others, "10.0.1.3").until == START + 1
 
 
-def test_rows_of_gone_owners_are_hidden_and_come_back() -> None:
+def test_rows_can_be_hidden_and_shown_again() -> None:
     others = table()
     others.apply(Delta("dead", 0, START, ()), 0.0)
     before = others.digest
@@ -187,16 +187,16 @@ def test_rows_of_gone_owners_are_hidden_and_come_back() -> None:
     assert [entry.owner for entry in others.visible()] == ["alive"]
 
 
-def test_lost_owners_are_forgotten() -> None:
+def test_forget_drops_the_owners_rows() -> None:
     others = table()
     empty = others.digest
-    others.apply(made(table("a"), "10.0.1.3"), 0.0)
+    others.apply(publish(table("a"), "10.0.1.3"), 0.0)
     assert others.forget(["a", "b"])
     assert not others.forget(["a"])
     assert (len(others), others.digest) == (0, empty)
 
 
-def test_a_full_row_takes_no_more() -> None:
+def test_row_at_its_limit_rejects_more_entries() -> None:
     full = table()
     many = tuple(Entry("other", str(number), START) for number in range(MAX_ENTRIES_PER_OWNER))
     assert full.apply(Delta("other", 0, START, many), 0.0) is Outcome.APPLIED
@@ -212,13 +212,13 @@ def test_gaps_are_bounded() -> None:
     assert others.apply(Delta("other", 0, 10, ()), 0.0) is Outcome.APPLIED
 
 
-def test_what_came_before_its_time_makes_room_for_what_goes_on() -> None:
+def test_in_order_delta_evicts_out_of_order_entries() -> None:
     mine, other = table(), table("other")
     other.apply(Delta("me", 0, START, ()), 0.0)
     junk = tuple(Entry("me", str(number), START + 100) for number in range(MAX_ENTRIES_PER_OWNER))
     assert other.apply(Delta("me", START + 50, START + 100, junk), 0.0) is Outcome.APPLIED
-    assert other.apply(made(mine, "10.0.1.3"), 0.0) is Outcome.APPLIED
-    assert tasks(other) == {"task-10.0.1.3"}
+    assert other.apply(publish(mine, "10.0.1.3"), 0.0) is Outcome.APPLIED
+    assert endpoint_ids(other) == {"task-10.0.1.3"}
     assert len(other) == 1
 
 
@@ -227,26 +227,26 @@ def test_what_came_before_its_time_makes_room_for_what_goes_on() -> None:
     st.randoms(use_true_random=False),
 )
 def test_the_order_of_arrival_does_not_matter(history: list[set[str]], shuffle: object) -> None:
-    """Deltas and repairs, in any order, some of them twice, and the last whole once."""
+    """Deltas and repairs arrive shuffled, so some changes arrive twice."""
     mine, other = table(), table("other")
-    told = []
+    deltas = []
     for ips in history:
         if (delta := mine.publish(wanted(*sorted(ips)), 0.0)) is not None:
             row = mine.row("me")
             assert row is not None
-            told += [delta, row.since(shuffle.choice([0, delta.since]))]  # type: ignore[attr-defined]
-    shuffle.shuffle(told)  # type: ignore[attr-defined]
-    for delta in told:
+            deltas += [delta, row.since(shuffle.choice([0, delta.since]))]  # type: ignore[attr-defined]
+    shuffle.shuffle(deltas)  # type: ignore[attr-defined]
+    for delta in deltas:
         other.apply(delta, 0.0)
     assert other.digest == mine.digest
-    assert tasks(other) == tasks(mine)
+    assert endpoint_ids(other) == endpoint_ids(mine)
 
 
-def test_a_later_piece_of_a_whole_says_what_was_deleted() -> None:
-    """Somebody may hear it in the place of the ordinary delta with the tombstone."""
+def test_later_piece_of_a_full_row_keeps_tombstones() -> None:
+    """A receiver may apply that piece in place of the incremental delta with the tombstone."""
     mine, others, late = table(), table("other"), table("late")
-    first = made(mine, "10.0.0.2")
-    second = made(mine, *(f"10.0.0.{last}" for last in range(3, 30)))
+    first = publish(mine, "10.0.0.2")
+    second = publish(mine, *(f"10.0.0.{last}" for last in range(3, 30)))
     for delta in (first, second):
         others.apply(delta, 0.0)
     late.apply(first, 0.0)
@@ -257,30 +257,30 @@ def test_a_later_piece_of_a_whole_says_what_was_deleted() -> None:
     for piece, _ in delta_frames(row.since(0))[1:]:
         late.apply(piece, 0.0)
     assert late.known("me") == second.until
-    assert tasks(late) == tasks(others)
+    assert endpoint_ids(late) == endpoint_ids(others)
 
 
 def renewed() -> tuple[Table, Table, list[Delta]]:
-    """An owner, somebody who has missed the end of one of its tasks, and the pieces of its whole."""
+    """Return an owner's table, a peer that missed one deletion, and the pieces of the owner's full row."""
     mine, other = table(), table("other")
     ips = [f"10.0.1.{number}" for number in range(2, 22)]
-    other.apply(made(mine, *ips), 0.0)
-    made(mine, *ips[1:])
+    other.apply(publish(mine, *ips), 0.0)
+    publish(mine, *ips[1:])
     return mine, other, [piece for piece, _ in delta_frames(mine.anew(0.0))]
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
-def test_a_whole_in_pieces_takes_away_only_what_has_ended(order: tuple[int, ...]) -> None:
+def test_full_row_in_pieces_removes_only_deleted_entries(order: tuple[int, ...]) -> None:
     mine, other, pieces = renewed()
     for index in order:
         other.apply(pieces[index], 0.0)
-        assert tasks(other) >= tasks(mine)
-        assert len(other.visible()) == len(tasks(other))
-    assert tasks(other) == tasks(mine)
+        assert endpoint_ids(other) >= endpoint_ids(mine)
+        assert len(other.visible()) == len(endpoint_ids(other))
+    assert endpoint_ids(other) == endpoint_ids(mine)
 
 
-def test_what_waits_for_a_piece_goes_with_the_key_that_signed_it() -> None:
+def test_awaited_entries_are_dropped_with_their_signing_key() -> None:
     _, other, pieces = renewed()
     other.apply(pieces[0], 0.0)
     assert other.drop_unless(lambda *_: False)
-    assert (tasks(other), len(other)) == (set(), 0)
+    assert (endpoint_ids(other), len(other)) == (set(), 0)

@@ -5,7 +5,7 @@ from math import inf
 from swarmnet.core.network.gossip.timers import Due, Timers
 
 
-def test_they_are_due_in_the_order_of_deadlines_then_of_setting() -> None:
+def test_timers_expire_by_deadline_then_insertion_order() -> None:
     timers: Timers[str] = Timers()
     for at, value in ((2.0, "c"), (1.0, "a"), (1.0, "b")):
         timers.set(at, value)
@@ -18,7 +18,7 @@ def test_they_are_due_in_the_order_of_deadlines_then_of_setting() -> None:
     assert timers.next_deadline() == 2.0
 
 
-def test_a_dropped_one_wakes_nobody() -> None:
+def test_dropped_timer_does_not_set_the_deadline() -> None:
     timers: Timers[str] = Timers()
     first, second = timers.set(1.0, "a"), timers.set(2.0, "b")
     timers.set(3.0, "c")
@@ -30,7 +30,7 @@ def test_a_dropped_one_wakes_nobody() -> None:
     assert timers.next_deadline() == inf
 
 
-def test_dropping_one_that_was_taken_changes_nothing() -> None:
+def test_dropping_an_expired_timer_has_no_effect() -> None:
     timers: Timers[str] = Timers()
     taken = timers.set(1.0, "a")
     assert timers.due(1.0) is not None

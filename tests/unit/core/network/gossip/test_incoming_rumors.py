@@ -1,4 +1,4 @@
-"""A node that starts among many hears of them in turns: each new member takes signatures to verify."""
+"""A sync's rumors are applied in batches, because each new member has signatures to verify."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ def member(number: int, managers_key: SecretBytes = MANAGERS_KEY) -> Rumor:
     name = f"m{number:04}"
     keys = pair_key(name).public, pair_key(name).signing_key
     voucher = vouch(managers_key, name, *keys)
-    said = Rumor(name, f"10.9.{number >> 8}.{number & 255}:7946", 5, State.ALIVE, boot=1, voucher=voucher)
-    return said._replace(signature=pair_key(name).sign(statement(said, left=False)))
+    message = Rumor(name, f"10.9.{number >> 8}.{number & 255}:7946", 5, State.ALIVE, boot=1, voucher=voucher)
+    return message._replace(signature=pair_key(name).sign(statement(message, left=False)))
 
 
-def test_what_a_sync_brings_is_heard_a_few_at_a_time_and_whole() -> None:
+def test_all_rumors_of_a_sync_are_applied_in_batches() -> None:
     cluster = Cluster(1, 2, gossip=paired_epochs(1))
     assert cluster.converges(3.0)
     node = cluster.nodes["n001"]
@@ -34,9 +34,9 @@ def test_what_a_sync_brings_is_heard_a_few_at_a_time_and_whole() -> None:
     before = len(core.members())
     core._exchange.start("gossip", "n000")
     (request,) = core.take().syncs
-    said = core.sync_begun(request.ticket, bytes(16))
-    assert said is not None
-    core.sync_answered(request.ticket, cluster.nodes["n000"].core.receive_sync(said, bytes(16), 0.0), now)
+    message = core.sync_begun(request.ticket, bytes(16))
+    assert message is not None
+    core.sync_answered(request.ticket, cluster.nodes["n000"].core.receive_sync(message, bytes(16), 0.0), now)
     known = [before, len(core.members())]
     while core.next_deadline() == -inf:
         core.tick(now)
@@ -46,11 +46,11 @@ def test_what_a_sync_brings_is_heard_a_few_at_a_time_and_whole() -> None:
     assert core.counters().get("dropped_rumor", 0) == 0
 
 
-def test_nobody_is_a_liar_who_remembers_the_dead_of_before_the_managers_replaced_their_key() -> None:
+def test_dead_rumors_signed_under_a_retired_key_do_not_penalize_the_sender() -> None:
     cluster = Cluster(1, 2, gossip=paired_epochs(1))
     assert cluster.converges(3.0)
-    hearsay, now = cluster.nodes["n001"].core._incoming_rumors, cluster.now
+    incoming, now = cluster.nodes["n001"].core._incoming_rumors, cluster.now
     former = SecretBytes(b"former".ljust(32))
-    hearsay.apply([member(n, former).in_state(State.DEAD) for n in range(2 * MAX_FALSE_RUMORS)], now, "n000")
-    hearsay.apply([member(9999)], now, "n000")
+    incoming.apply([member(n, former).in_state(State.DEAD) for n in range(2 * MAX_FALSE_RUMORS)], now, "n000")
+    incoming.apply([member(9999)], now, "n000")
     assert "m9999" in cluster.alive("n001")

@@ -1,5 +1,4 @@
-"""From the managers' assignments to gossip by keys of each pair: what they send is enough, from the first
-epoch on."""
+"""The managers' assignments contain everything needed for paired gossip from the first epoch on."""
 
 from __future__ import annotations
 
@@ -51,7 +50,7 @@ def swarm() -> State:
 
 
 def worker(name: str, assignment: dispatcher.Assignment) -> Gossip:
-    """Told in the order in which the agent does it."""
+    """Return a gossip node configured from its assignment, in the same order as the agent does it."""
     core = Gossip(
         f"node-{name}",
         address(name),
@@ -69,12 +68,12 @@ def worker(name: str, assignment: dispatcher.Assignment) -> Gossip:
     return core
 
 
-def test_workers_meet_by_what_the_managers_sent() -> None:
+def test_workers_form_a_cluster_from_their_assignments() -> None:
     state = swarm()
     assignments = Assignments(state, ())
     nodes = {each.meta.id: each for each in state.all(types.Node)}
-    told = {name: message_of(assignments.of(nodes[f"node-{name}"])).assignment for name in KEYS}
-    cores = {address(name): worker(name, assignment) for name, assignment in told.items()}
+    assigned = {name: message_of(assignments.of(nodes[f"node-{name}"])).assignment for name in KEYS}
+    cores = {address(name): worker(name, assignment) for name, assignment in assigned.items()}
     forms = set()
     for step in range(40):
         now = step / 10

@@ -1,4 +1,4 @@
-"""The shell on real sockets: three workers on the loopback, and strangers."""
+"""The gossip I/O shell on real sockets: three workers and unauthenticated clients on loopback."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from swarmnet.worker.session.host_health import read_health
 
 
 class Changes:
-    """Calls of `changed`, as something to wait for."""
+    """A `changed` callback that a test can wait on."""
 
     def __init__(self) -> None:
         self.networks: list[str] = []
@@ -84,7 +84,7 @@ async def trio() -> AsyncIterator[Trio]:
         await node.stop()
 
 
-async def test_an_endpoint_reaches_the_others_and_goes_when_it_is_withdrawn(trio: Trio) -> None:
+async def test_endpoint_is_propagated_and_withdrawn(trio: Trio) -> None:
     trio.nodes["a"].publish(NETWORK, [signed("a", "10.0.1.3")])
     for name in "bc":
         await trio.changes[name].until(lambda name=name: trio.knows(name, "10.0.1.3"))  # type: ignore[misc]
@@ -94,7 +94,7 @@ async def test_an_endpoint_reaches_the_others_and_goes_when_it_is_withdrawn(trio
     assert trio.knows("a")
 
 
-async def test_who_leaves_is_known_to_have_left(trio: Trio) -> None:
+async def test_leaving_node_is_not_declared_dead(trio: Trio) -> None:
     trio.nodes["a"].publish(NETWORK, [signed("a", "10.0.1.3")])
     await trio.changes["b"].until(lambda: trio.knows("b", "10.0.1.3"))
     await trio.nodes["a"].leave()
@@ -102,7 +102,7 @@ async def test_who_leaves_is_known_to_have_left(trio: Trio) -> None:
     assert State.DEAD not in {member.state for member in trio.nodes["b"].members()}
 
 
-async def test_others_can_say_which_version_a_worker_runs(trio: Trio, tmp_path: Path) -> None:
+async def test_health_reports_each_members_version(trio: Trio, tmp_path: Path) -> None:
     trio.nodes["a"].publish(NETWORK, [signed("a", "10.0.1.3")])
     await trio.changes["b"].until(lambda: trio.knows("b", "10.0.1.3"))
     seen = (await read_health(tmp_path, trio.nodes["b"].members())).members
@@ -111,7 +111,7 @@ async def test_others_can_say_which_version_a_worker_runs(trio: Trio, tmp_path: 
     assert [each.version for each in (await read_health(tmp_path, [strange])).members] == [""]
 
 
-async def test_it_reports_the_epochs_that_it_holds() -> None:
+async def test_installed_reports_the_held_epochs() -> None:
     node = Gossip("a", "127.0.0.1:0", "127.0.0.1:7946", lambda _: None)
     node.set_epochs(scope_epochs(NETWORK, 4, 5, current=4))
     assert node.installed(NETWORK) == ((4, 5), 4)
@@ -119,11 +119,11 @@ async def test_it_reports_the_epochs_that_it_holds() -> None:
     assert node.installed(NETWORK) == ((), 0)
 
 
-async def test_junk_by_udp_is_dropped_and_counted(trio: Trio) -> None:
+async def test_junk_over_udp_is_dropped_and_counted(trio: Trio) -> None:
     before = trio.nodes["b"].members()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         for junk in (b"", b"x", bytes(1400), bytes(1401), bytes(60_000)):
-            stranger.sendto(junk, split_address(trio.addresses["b"]))
+            client.sendto(junk, split_address(trio.addresses["b"]))
     trio.nodes["a"].publish(NETWORK, [signed("a", "10.0.1.3")])
     await trio.changes["b"].until(lambda: trio.knows("b", "10.0.1.3"))
     counters = trio.nodes["b"].counters()
@@ -142,7 +142,7 @@ async def test_junk_by_udp_is_dropped_and_counted(trio: Trio) -> None:
         (b"GET", "dropped_connections"),
     ],
 )
-async def test_junk_by_tcp_gets_a_closed_connection(trio: Trio, junk: bytes, counter: str) -> None:
+async def test_junk_over_tcp_closes_the_connection(trio: Trio, junk: bytes, counter: str) -> None:
     reader, writer = await asyncio.open_connection(*split_address(trio.addresses["b"]))
     writer.write(junk)
     writer.write_eof()
@@ -152,7 +152,7 @@ async def test_junk_by_tcp_gets_a_closed_connection(trio: Trio, junk: bytes, cou
     writer.close()
 
 
-async def test_a_silent_connection_is_closed_in_time(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connection_times_out(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(syncs, "SYNC_TIMEOUT_S", 0.05)
     reader, writer = await asyncio.open_connection(*split_address(trio.addresses["b"]))
     async with asyncio.timeout(TIMEOUT_S):
@@ -183,9 +183,7 @@ async def test_one_host_cannot_take_all_connections(trio: Trio) -> None:
         connection.close()
 
 
-async def test_a_connection_without_a_free_descriptor_waits_and_keeps_nobody_busy(
-    trio: Trio, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_accept_backs_off_without_file_descriptors(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
     tries = []
 
     def accept(listening: socket.socket) -> None:
@@ -203,7 +201,7 @@ async def test_a_connection_without_a_free_descriptor_waits_and_keeps_nobody_bus
     writer.close()
 
 
-async def test_an_address_in_use_is_named_with_the_flag(trio: Trio) -> None:
+async def test_address_in_use_error_names_the_address_and_flag(trio: Trio) -> None:
     other = Gossip("d", trio.addresses["a"], trio.addresses["a"], lambda _: None)
     with pytest.raises(FailedPrecondition, match=trio.addresses["a"]) as refused:
         await other.start()
