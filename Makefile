@@ -353,7 +353,7 @@ sim-raft: setup
 	@$(BIN)/python -m tests.sim.raft_runner $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),10000))
 
 sim-rotation: setup
-	@$(BIN)/python -m tests.sim.rotation_stories $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),2000))
+	@$(BIN)/python -m tests.sim.rotation_scenarios $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),2000))
 
 chaos-raft: setup
 	@$(BIN)/python -m tests.chaos.run --minutes $(or $(MINUTES),10) --seed $(or $(SEED),1) $(ARGS)

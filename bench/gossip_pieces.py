@@ -118,10 +118,10 @@ class Friend:
         """To a sync: these members, or these endpoints."""
         opened = self.sealer.open_request(request, challenge)
         if opened.scope == GOSSIP_SCOPE:
-            asked, _ = sync.read(pb.ClusterSync, opened.body)
+            asked, _ = sync.parse_body(pb.ClusterSync, opened.body)
             body = sync.cluster_body(asked.ticket, asked.members, map(rumor_frame, rumors))
         else:
-            body = sync.network_body(sync.read(pb.NetworkSync, opened.body)[0].ticket, None, frames)
+            body = sync.network_body(sync.parse_body(pb.NetworkSync, opened.body)[0].ticket, None, frames)
         return self.sealer.seal_reply(opened.scope, body, opened.to, challenge)
 
 
@@ -186,7 +186,7 @@ async def pipeline(pings: int) -> Answer:
     server = await join(node, [friend], [friend.rumor], [])
     me = node.members()[0]
     to = receiver(me.node_id, me.boot)
-    friend.sealer.meet(me.node_id, me.boot, pair_key(me.voucher))
+    friend.sealer.add_member(me.node_id, me.boot, pair_key(me.voucher))
     sealed = [friend.sealer.seal(GOSSIP_SCOPE, _ping(number, friend.rumor), to) for number in range(1, pings)]
     spawned = multiprocessing.get_context("spawn")
     ready, go = spawned.Event(), spawned.Event()

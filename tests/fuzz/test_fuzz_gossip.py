@@ -88,7 +88,7 @@ class Target:
 
     def start_sync(self, scope: str) -> int:
         """Start a sync with n002 and return its ticket."""
-        self.core._exchange.start(scope, "n002")
+        self.core._syncer.start(scope, "n002")
         (request,) = self.core.take().syncs
         assert self.core.sync_begun(request.ticket, CHALLENGE) is not None
         return request.ticket
@@ -228,11 +228,11 @@ def test_mutated_deltas_never_verify_with_another_endpoint() -> None:
     for random in rounds():
         raw = mutated(random, [real])
         try:
-            parsed = messages.delta(NETWORK, raw)
+            parsed = messages.parse_delta(NETWORK, raw)
         except Malformed:
             continue
         for entry in parsed.entries:
-            if entry.endpoint is not None and verifier.believes(entry.endpoint, entry.signature):
+            if entry.endpoint is not None and verifier.verify_endpoint(entry.endpoint, entry.signature):
                 assert (entry.endpoint, entry.signature) == (endpoint, signature), raw
                 accepted += 1
     assert accepted
@@ -262,12 +262,12 @@ def test_junk_changes_nothing_and_is_counted(junk: bytes) -> None:
 
 
 PARSERS: list[Callable[[bytes], object]] = [
-    messages.rumor,
-    lambda junk: messages.delta(NETWORK, junk),
-    messages.cluster,
-    messages.network,
-    lambda junk: sync.read(pb.ClusterSync, junk),
-    lambda junk: sync.read(pb.NetworkSync, junk),
+    messages.parse_rumor,
+    lambda junk: messages.parse_delta(NETWORK, junk),
+    messages.parse_cluster,
+    messages.parse_network,
+    lambda junk: sync.parse_body(pb.ClusterSync, junk),
+    lambda junk: sync.parse_body(pb.NetworkSync, junk),
 ]
 
 

@@ -95,7 +95,7 @@ def shared_cipher(secret: EpochSecret, sender: str) -> AESGCM:
     return cipher
 
 
-def read(payload: bytes, sender: str, target: Node) -> messages.Question | None:
+def read(payload: bytes, sender: str, target: Node) -> messages.ProbeMessage | None:
     """Decrypt a datagram for `target` and return its probe message, or None if it has none."""
     if payload[2:8] != scope_tag(GOSSIP_SCOPE):
         return None
@@ -103,7 +103,11 @@ def read(payload: bytes, sender: str, target: Node) -> messages.Question | None:
     header, nonce = payload[:HEADER_BYTES], payload[16:HEADER_BYTES]
     cipher = shared_cipher(_epoch_secret(GOSSIP_SCOPE, payload[1]), sender)
     body = cipher.decrypt(nonce, payload[HEADER_BYTES:], header + receiver(me.node_id, me.boot))
-    probes = (messages.question(*each) for each in messages.split(body) if each[0] <= messages.PING_REQUEST)
+    probes = (
+        messages.parse_probe(*each)
+        for each in messages.split_frames(body)
+        if each[0] <= messages.PING_REQUEST
+    )
     return next(probes, None)
 
 
@@ -209,7 +213,7 @@ class Cluster:
         self.settle(node)
         return node
 
-    def acquaint(self) -> None:
+    def prejoin(self) -> None:
         """Fill all member lists directly. Simulating the joins of a thousand nodes would take minutes."""
         rumors = [node.core.members()[0] for node in self.nodes.values()]
         for node in self.nodes.values():
@@ -385,6 +389,6 @@ class Cluster:
 def settled(size: int, seed: int) -> Cluster:
     """Return a cluster whose nodes know each other and have finished their startup traffic."""
     cluster = Cluster(seed, size)
-    cluster.acquaint()
+    cluster.prejoin()
     cluster.run(8.0)
     return cluster

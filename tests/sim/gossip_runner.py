@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from tests.sim.gossip_story import Outcome, run
+from tests.sim.gossip_simulation import Outcome, run
 
 _CHUNK: Final = 5
 

@@ -64,7 +64,7 @@ class Years:
         run: Callable[[Cluster, float], object] = Cluster.run,
     ) -> None:
         self.cluster = Cluster(seed, nodes, timing)
-        self.cluster.acquaint()
+        self.cluster.prejoin()
         self.cluster.run(_WARM_S)
         self.cluster.on_event = self._on_event
         self.cluster.wire = self._wire = Wire(loss)

@@ -15,7 +15,7 @@ from tests.sim.cluster import NETWORK, Cluster, pair_key, paired_epochs, scope_e
 
 from swarmnet.core.network.endpoints import verify_claim
 from swarmnet.core.network.gossip import messages, signatures
-from swarmnet.core.network.gossip.limits import MAX_FALSE_RUMORS
+from swarmnet.core.network.gossip.limits import MAX_INVALID_RUMORS
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.messages import DELTA, FRAME_HEAD_BYTES, Ack, Ping, frame
 from swarmnet.core.network.gossip.seal import Sealer, receiver
@@ -47,7 +47,7 @@ class Forger:
         made.set_epochs(scope_epochs(GOSSIP_SCOPE, 1) if key is None else paired_epochs(1))
         made.set_epochs(scope_epochs(NETWORK, 1))
         for other in HONEST:
-            made.introduce(other, pair_key(other).public)
+            made.set_peer_key(other, pair_key(other).public)
         return made
 
     def send(self, scope: str, body: bytes, sealer: Sealer) -> None:
@@ -230,9 +230,9 @@ def test_sender_of_many_invalid_rumors_is_ignored() -> None:
     core._statements._verifier = SimpleNamespace(
         is_signed_by_member=lambda rumor: verified.append(rumor) or verify(rumor)
     )  # type: ignore[assignment]
-    for number in range(3 * MAX_FALSE_RUMORS):
+    for number in range(3 * MAX_INVALID_RUMORS):
         forger.send_rumors(victim._replace(incarnation=victim.incarnation + 1 + number))
-    assert len(verified) == MAX_FALSE_RUMORS
+    assert len(verified) == MAX_INVALID_RUMORS
 
 
 @pytest.mark.sources

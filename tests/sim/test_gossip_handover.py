@@ -9,7 +9,7 @@ from tests.sim.gossip_wire import Wire
 
 from swarmnet.core.ids import make_id, make_task_id, service_mark
 from swarmnet.core.network.dns_names import select_backends
-from swarmnet.core.network.gossip.limits import MAX_ORIGINALS
+from swarmnet.core.network.gossip.limits import MAX_OWN_DELTAS
 
 WEB = make_id(b"w" * 16)
 
@@ -49,7 +49,7 @@ def test_no_endpoint_disappears_while_a_full_row_arrives_in_pieces():
         missing.extend(set(staying) - known)
 
     cluster.on_event = look
-    for number in range(1, 3 * MAX_ORIGINALS):
+    for number in range(1, 3 * MAX_OWN_DELTAS):
         cluster.publish(owner, *staying, f"10.1.1.{number}")
         assert cluster.converges(30.0), "the previous endpoint must be removed"
     assert not missing

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.sim.cluster import NETWORK, Cluster, paired_epochs
 
-from swarmnet.core.network.gossip.limits import MAX_ORIGINALS
+from swarmnet.core.network.gossip.limits import MAX_OWN_DELTAS
 from swarmnet.core.network.gossip.outbox import MemberDown
 from swarmnet.core.network.gossip.pairing import COMMON, PAIRED
 from swarmnet.core.network.keys.epochs import Epochs
@@ -91,8 +91,8 @@ def test_signed_deltas_reach_a_late_joiner_through_other_nodes() -> None:
     cluster.crash("n004")
     cluster.start("n004")
     assert cluster.run(5.0, lambda: len(cluster.nodes["n004"].core.endpoints(NETWORK)) == 2)
-    kept = [len(node.core._networks[NETWORK]._originals["n001"]) for node in cluster.nodes.values()]
-    assert max(kept) < 3 * MAX_ORIGINALS
+    kept = [len(node.core._networks[NETWORK]._signed_deltas["n001"]) for node in cluster.nodes.values()]
+    assert max(kept) < 3 * MAX_OWN_DELTAS
 
 
 def test_relayed_leave_is_accepted_by_all() -> None:

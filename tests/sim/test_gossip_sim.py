@@ -11,7 +11,7 @@ from random import Random
 import pytest
 from tests.sim.cluster import NETWORK, Clock, Cluster, scope_epochs, signed
 from tests.sim.gossip_runner import run_all
-from tests.sim.gossip_story import run
+from tests.sim.gossip_simulation import run
 
 from swarmnet.core.network.gossip.outbox import MemberDown
 from swarmnet.core.network.gossip.timing import Timing
@@ -166,7 +166,7 @@ def test_no_false_deaths_under_packet_loss() -> None:
 
 def test_partition_heals_after_dead_members_were_forgotten() -> None:
     """The seeds from the managers are still retried after the dead members have expired."""
-    timing = Timing(dead_keep_s=5.0, house_period_s=1.0)
+    timing = Timing(dead_keep_s=5.0, cleanup_period_s=1.0)
     cluster = Cluster(SEEDS[0], 10, timing)
     cluster.publish("n001", "10.0.1.1")
     cluster.publish("n008", "10.0.1.8")

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import structlog
-from tests.sim import rotation_stories as stories
+from tests.sim import rotation_scenarios as scenarios
 from tests.sim.rotation_world import NET, World
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -25,8 +25,8 @@ from swarmnet.manager.dispatcher import registration
 from swarmnet.manager.store import join_yielding_gil
 from swarmnet.worker.network.ipsec.ledger import Ledger
 
-TWO = stories.NAMES[:2]
-SCRIPT = stories.rotation(TWO)
+TWO = scenarios.NAMES[:2]
+SCRIPT = scenarios.rotation(TWO)
 
 
 @pytest.fixture(autouse=True)
@@ -38,10 +38,10 @@ def quiet() -> Iterator[None]:
 
 
 async def test_fault_free_rotation_goes_through_all_phases() -> None:
-    async with stories.world(TWO) as world:
+    async with scenarios.world(TWO) as world:
         phases: list[int] = []
         for event in SCRIPT:
-            await stories.happen(world, event)
+            await scenarios.apply_event(world, event)
             if world.scope().phase not in phases[-1:]:
                 phases.append(world.scope().phase)
         assert phases == [
@@ -54,33 +54,33 @@ async def test_fault_free_rotation_goes_through_all_phases() -> None:
         world.check_at_rest()
 
 
-@pytest.mark.parametrize("fault", list(stories.interruptions(TWO)), ids=stories.named)
+@pytest.mark.parametrize("fault", list(scenarios.interruptions(TWO)), ids=scenarios.named)
 @pytest.mark.slow
-async def test_rotation_survives_a_fault_at_any_step(fault: list[stories.Event]) -> None:
+async def test_rotation_survives_a_fault_at_any_step(fault: list[scenarios.Event]) -> None:
     for at in range(len(SCRIPT) + 1):
-        await stories.interrupted(SCRIPT, at, fault)
+        await scenarios.interrupted(SCRIPT, at, fault)
 
 
 @pytest.mark.slow
 async def test_rotation_survives_a_delayed_message() -> None:
-    for script in stories.with_a_late_message(SCRIPT):
-        await stories.interrupted(script, 0, [])
+    for script in scenarios.with_a_late_message(SCRIPT):
+        await scenarios.interrupted(script, 0, [])
 
 
 async def test_rotation_waits_for_a_slow_worker_and_an_absent_one_catches_up() -> None:
-    for script in stories.LAGGARDS:
-        await stories.interrupted(script, 0, [])
+    for script in scenarios.LAGGARDS:
+        await scenarios.interrupted(script, 0, [])
 
 
 @pytest.mark.parametrize("name", TWO)
-@pytest.mark.parametrize("then", stories.AFTER_A_KILL, ids=stories.named)
+@pytest.mark.parametrize("then", scenarios.AFTER_A_KILL, ids=scenarios.named)
 @pytest.mark.slow
-async def test_rotation_survives_a_kill_at_any_kernel_change(name: str, then: list[stories.Event]) -> None:
+async def test_rotation_survives_a_kill_at_any_kernel_change(name: str, then: list[scenarios.Event]) -> None:
     for at, event in enumerate(SCRIPT):
         if event == ("deliver", name):
-            for changes in range(stories.LONGEST_STEP):
+            for changes in range(scenarios.LONGEST_STEP):
                 after = [(each[0], name) if len(each) > 1 else each for each in then]
-                await stories.interrupted(SCRIPT, at, [("kill in", name, str(changes)), *after])
+                await scenarios.interrupted(SCRIPT, at, [("kill in", name, str(changes)), *after])
 
 
 def _derivations(world: World) -> list[int]:
@@ -88,18 +88,18 @@ def _derivations(world: World) -> list[int]:
 
 
 async def _rotated(world: World) -> None:
-    await stories.happen(world, ("rotate",))
+    await scenarios.apply_event(world, ("rotate",))
     await world.settles()
 
 
 async def test_pair_secrets_are_used_from_the_first_epoch_after_all_holders_have_keys() -> None:
-    async with stories.world(TWO, keyless=frozenset(TWO)) as world:
+    async with scenarios.world(TWO, keyless=frozenset(TWO)) as world:
         assert _derivations(world) == [types.KEY_DERIVATION_EPOCH]
         for name in TWO:
             await _rotated(world)
             assert _derivations(world) == [types.KEY_DERIVATION_EPOCH]
             for event in (("upgrade", name), ("register", name), ("exchange", *TWO), ("exchange", *TWO)):
-                await stories.happen(world, event)
+                await scenarios.apply_event(world, event)
             await world.settles()
         assert _derivations(world) == [types.KEY_DERIVATION_EPOCH]
         await _rotated(world)
@@ -108,16 +108,16 @@ async def test_pair_secrets_are_used_from_the_first_epoch_after_all_holders_have
 
 async def _a_late_worker_is_upgraded() -> None:
     """Join w2, a 0.1.0 worker, to a network that uses pair secrets, and then upgrade it."""
-    async with stories.world(TWO, keyless=frozenset({"w2"})) as world:
-        await stories.happen(world, ("task ends", "w2"))
+    async with scenarios.world(TWO, keyless=frozenset({"w2"})) as world:
+        await scenarios.apply_event(world, ("task ends", "w2"))
         await _rotated(world)
         assert _derivations(world) == [types.KEY_DERIVATION_PAIRS]
-        await stories.happen(world, ("task comes", "w2"))
+        await scenarios.apply_event(world, ("task comes", "w2"))
         await world.settles()
         for event in (("upgrade", "w2"), ("register", "w2"), *[("push", n) for n in TWO]):
-            await stories.happen(world, event)
+            await scenarios.apply_event(world, event)
         for name in ("w2", "w1"):
-            await stories.happen(world, ("deliver", name))
+            await scenarios.apply_event(world, ("deliver", name))
         await world.settles()
         assert world.scope().epochs[0].unpaired == ["node-w2"]
         await _rotated(world)
@@ -146,7 +146,7 @@ def _pair_keys(world: World) -> set[bytes]:
 
 async def test_each_epoch_has_fresh_pair_keys() -> None:
     """`settles` checks that the SAs are derived from them, and that the earlier ones are erased."""
-    async with stories.world(TWO) as world:
+    async with scenarios.world(TWO) as world:
         seen = _pair_keys(world)
         for epochs in (1, 2, 3):
             assert len(seen) == epochs * len(TWO)
@@ -157,7 +157,7 @@ async def test_each_epoch_has_fresh_pair_keys() -> None:
 
 
 async def test_an_upgraded_swarm_gets_fresh_pair_keys_with_its_next_epoch() -> None:
-    async with stories.world(TWO, upgraded=False) as world:
+    async with scenarios.world(TWO, upgraded=False) as world:
         world.raise_version()
         await world.settles()
         assert not _pair_keys(world)
@@ -167,7 +167,7 @@ async def test_an_upgraded_swarm_gets_fresh_pair_keys_with_its_next_epoch() -> N
 
 @pytest.mark.parametrize("restarted", [False, True], ids=["running", "restarted"])
 async def test_no_retired_key_returns_when_the_managers_are_rolled_back(restarted: bool) -> None:
-    async with stories.world(TWO) as world:
+    async with scenarios.world(TWO) as world:
         kernel, snapshot = world.workers["w1"].kernel, world.state.freeze(join_yielding_gil)()
         retired = {sa.fingerprint for sa in kernel.seen_sas()}
         for _ in range(2):
@@ -180,7 +180,7 @@ async def test_no_retired_key_returns_when_the_managers_are_rolled_back(restarte
         if restarted:  # it has no usable keys, so its traffic stops until the new epoch
             world.catching_up["w1"] = 1 << 62
         for event in [("exchange", *TWO), ("exchange", *TWO), ("plan",)] * 3:
-            await stories.happen(world, event)
+            await scenarios.apply_event(world, event)
             assert retired.isdisjoint(sa.fingerprint for sa in kernel.seen_sas())
         world.catching_up.clear()
         await world.settles()
@@ -198,13 +198,13 @@ def no_collector() -> Iterator[None]:
 
 @pytest.mark.usefixtures("no_collector")
 async def test_withdrawn_key_is_freed() -> None:
-    async with stories.world(TWO) as world:
+    async with scenarios.world(TWO) as world:
         for event in SCRIPT:
-            await stories.happen(world, event)
+            await scenarios.apply_event(world, event)
         assert NET in _scopes_of_keys()
         for name in TWO:
-            await stories.happen(world, ("task ends", name))
-        await stories.happen(world, ("exchange", *TWO))
+            await scenarios.apply_event(world, ("task ends", name))
+        await scenarios.apply_event(world, ("exchange", *TWO))
         assert NET not in _scopes_of_keys()
 
 
@@ -215,7 +215,7 @@ def _scopes_of_keys() -> set[str]:
 
 @pytest.mark.parametrize("seed", range(1, 31))
 async def test_random_run_keeps_the_invariants(seed: int) -> None:
-    await stories.Story(seed).run()
+    await scenarios.RandomRun(seed).run()
 
 
 def _waits_for_none(*_: object) -> frozenset[str]:
@@ -272,7 +272,7 @@ async def test_broken_rule_is_detected(
 
 
 async def _until_it_fails() -> None:
-    for script in stories.LAGGARDS:
-        await stories.interrupted(script, 0, [])
+    for script in scenarios.LAGGARDS:
+        await scenarios.interrupted(script, 0, [])
     for seed in range(1, 400):
-        await stories.Story(seed).run()
+        await scenarios.RandomRun(seed).run()

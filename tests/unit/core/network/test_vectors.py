@@ -124,7 +124,7 @@ def test_gossip_datagrams(v: dict[str, Any]) -> None:
     assert sealed.hex() == v["message"]
     receiver = Sealer(v["receiver"], boot)
     receiver.set_epochs(held)
-    receiver.meet(v["sender"], int(v["boot"], 16))
+    receiver.add_member(v["sender"], int(v["boot"], 16))
     opened = receiver.open(bytes.fromhex(v["message"]))
     assert (opened.scope, opened.sender, opened.body.hex()) == (v["scope"], v["sender"], v["body"])
 
@@ -170,7 +170,7 @@ def test_gossip_datagrams_of_pairs(v: dict[str, Any]) -> None:
             held = derivation.EpochSecret(scope, v["epoch"], secret(v, "secret"), derivation.Derivation.PAIRS)
             sealer.set_epochs(epochs(scope, [Epoch(held, Role.CURRENT)]))
         for name, key in ends.items():
-            sealer.meet(name, boots[name], key.public)
+            sealer.add_member(name, boots[name], key.public)
     sender, receiver = sealers[v["sender"]], sealers[v["receiver"]]
     sender._counter = v["counter"] - 1
     to = seal.receiver(v["receiver"], boots[v["receiver"]])

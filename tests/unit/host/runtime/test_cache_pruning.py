@@ -29,4 +29,4 @@ def test_cache_is_cleared_only_when_it_outgrows_its_working_set() -> None:
 
 
 def test_all_lru_caches_of_the_product_are_found() -> None:
-    assert {wire_ids.pack_id, messages.delta} <= set(caches())
+    assert {wire_ids.pack_id, messages.parse_delta} <= set(caches())

@@ -21,7 +21,7 @@ class Awareness:
         """Add a sample to the round-trip time estimate, which is smoothed as in TCP (RFC 6298)."""
         self._rtt_s += (seconds - self._rtt_s) / 8
 
-    def patience(self, seconds: float) -> float:
+    def timeout(self, seconds: float) -> float:
         """Return the ack timeout: the longer of `seconds` and three round trips, scaled by the score."""
         return self.scale(max(seconds, 3 * self._rtt_s))
 

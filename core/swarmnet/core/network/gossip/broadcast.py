@@ -93,7 +93,7 @@ class Broadcast:
         return key in self._items
 
     @property
-    def untold(self) -> bool:
+    def has_unsent(self) -> bool:
         """Report whether any queued frame has never been sent."""
         return any(not item.transmits for item in self._items.values())
 
@@ -105,7 +105,7 @@ class Broadcast:
         self._items[key] = _Item(frame, now)
         self.due = min(self.due, self._pace.ready(now))
 
-    def heard(self, key: Hashable) -> None:
+    def mark_duplicate(self, key: Hashable) -> None:
         """Note that the update also arrived from another member, so a busy node need not retransmit it."""
         if (item := self._items.get(key)) is not None:
             item.duplicated = True

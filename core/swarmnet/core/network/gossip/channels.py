@@ -71,7 +71,7 @@ class Channels:
         self._channels: dict[bytes, Channel] = {}
         self.get = self._channels.get
 
-    def meet(self, node_id: str, boot: int) -> None:
+    def add_member(self, node_id: str, boot: int) -> None:
         key = handle(node_id)
         sender = self._senders.get(key)
         if sender is None:
@@ -80,7 +80,7 @@ class Channels:
             sender = self._senders[key] = Sender(node_id)
         sender.set_boot(boot)
 
-    def part(self, node_id: str) -> None:
+    def remove_member(self, node_id: str) -> None:
         if (sender := self._senders.get(handle(node_id))) is not None:
             sender.boot = _NO_BOOT
 

@@ -7,7 +7,7 @@ from typing import Final
 _MASK: Final = (1 << 64) - 1
 
 
-def mark(handle_number: int, time: int) -> int:
+def hash_version(handle_number: int, time: int) -> int:
     """Return a 32-bit hash of a node's handle and a version. A set's digest is the XOR of these hashes.
 
     This is the finalizer of SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).

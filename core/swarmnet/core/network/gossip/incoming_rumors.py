@@ -9,7 +9,7 @@ from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from math import inf
 
-from swarmnet.core.network.gossip.limits import MAX_MEMBERS, SYNCED_AT_ONCE
+from swarmnet.core.network.gossip.limits import MAX_MEMBERS, SYNC_BATCH_SIZE
 from swarmnet.core.network.gossip.members import Rumor
 from swarmnet.core.network.gossip.signatures import Statements
 from swarmnet.core.network.gossip.swim import Swim
@@ -36,12 +36,12 @@ class IncomingRumors:
 
         Rumors beyond the queue's limit are dropped; the next sync brings them again.
         """
-        if len(rumors) <= SYNCED_AT_ONCE:
+        if len(rumors) <= SYNC_BATCH_SIZE:
             self.apply(rumors, now, sender)
             return True
         room = MAX_MEMBERS - len(self._waiting)
         self._waiting.extend((rumor, sender) for rumor in rumors[:room])
-        self.go_on(now)
+        self.process_backlog(now)
         return not self._waiting
 
     @property
@@ -49,10 +49,10 @@ class IncomingRumors:
         """Return -inf while rumors are queued for `process_backlog`, and inf otherwise."""
         return -inf if self._waiting else inf
 
-    def go_on(self, now: float) -> None:
+    def process_backlog(self, now: float) -> None:
         """Apply one batch of queued rumors."""
         new_count = 0
-        while self._waiting and new_count < SYNCED_AT_ONCE:
+        while self._waiting and new_count < SYNC_BATCH_SIZE:
             rumor, sender = self._waiting.popleft()
             known = self._swim.known(rumor.node_id)
             new_count += known is None or rumor.incarnation > known.incarnation

@@ -47,12 +47,12 @@ MAX_PROBES: Final = 4096
 MAX_RELAYS: Final = 1024
 """The most pings sent for other members that may await an ack. Further requests are dropped."""
 
-MAX_FALSE_RUMORS: Final = 64
+MAX_INVALID_RUMORS: Final = 64
 """The most rumors with invalid signatures that are checked per sender and Timing.cleanup_period_s.
 
 After that, the sender's rumors that need a signature check are dropped.
 """
-MAX_FALSE_DELTAS: Final = 1000
+MAX_INVALID_DELTAS: Final = 1000
 """The most deltas with invalid signatures that are checked per sender and Timing.cleanup_period_s.
 
 Checking this many takes 1% of a CPU. Honest members send some too, when an owner's new key is not known here
@@ -64,15 +64,15 @@ MAX_OWNERS: Final = 8192
 MAX_ENTRIES: Final = 20_000
 """The most entries in a network's table, including tombstones. They all fit in one sync."""
 MAX_ENTRIES_PER_OWNER: Final = 4096
-SYNCED_AT_ONCE: Final = 32
+SYNC_BATCH_SIZE: Final = 32
 """The number of a sync's deltas or rumors applied before yielding to other work: a few milliseconds."""
-MAX_ORIGINALS: Final = 32
+MAX_OWN_DELTAS: Final = 32
 """The number of incremental deltas after which a node broadcasts its full row instead."""
-MAX_ORIGINALS_OF_ONE: Final = 4096
+MAX_SIGNED_DELTAS_PER_OWNER: Final = 4096
 """The most signed deltas kept for another owner. An owner that observes MAX_OWN_DELTAS never has more."""
 MAX_GAPS: Final = 64
 """The most out-of-order deltas kept per owner. Further ones are left to anti-entropy."""
-MAX_REMEMBERED_SIGNATURES: Final = 50_000
+MAX_CACHED_SIGNATURES: Final = 50_000
 
 # Queues.
 MAX_QUEUED: Final = 4096

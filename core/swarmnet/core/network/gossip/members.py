@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import NamedTuple
 
-from swarmnet.core.network.gossip.digests import mark
+from swarmnet.core.network.gossip.digests import hash_version
 from swarmnet.core.network.gossip.suspicion import Suspicion
 from swarmnet.core.network.gossip.wire_ids import handle, handle_number
 
@@ -153,4 +153,4 @@ class Members:
     def _toggle_digest(self, member: Member) -> None:
         """Toggle a reachable member in the digest. Call this before and after changing the member."""
         if member.reachable:
-            self.digest ^= mark(handle_number(member.node_id), member.rumor.incarnation)
+            self.digest ^= hash_version(handle_number(member.node_id), member.rumor.incarnation)

@@ -57,7 +57,7 @@ _DELTA_OVERHEAD_BYTES: Final = 96 + _TRAILER_BYTES
 """The largest size of a delta without its entries."""
 
 
-class Question(ABC):
+class ProbeMessage(ABC):
     """A failure detector message: ping, ack, nack or ping request. Equality compares the encoding."""
 
     @abstractmethod
@@ -65,17 +65,17 @@ class Question(ABC):
         """Return this message encoded as a frame."""
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Question) and self.frame() == other.frame()
+        return isinstance(other, ProbeMessage) and self.frame() == other.frame()
 
     def __hash__(self) -> int:
         return hash(self.frame())
 
 
-class Ping(Question):
+class Ping(ProbeMessage):
     """A request for an ack with the same sequence number.
 
     It also carries the sender's digests: `members` for its member list, and `table` for the network whose
-    short tag is `network`. 0 means none.
+    short tag is `parse_network`. 0 means none.
     """
 
     def __init__(self, sequence: int, members: int = 0, network: int = 0, table: int = 0) -> None:
@@ -88,7 +88,7 @@ class Ping(Question):
         return _PING_FRAME.pack(PING, _PING.size, self.sequence, self.members, self.network, self.table)
 
 
-class Ack(Question):
+class Ack(ProbeMessage):
     def __init__(self, sequence: int, members: int = 0) -> None:
         self.sequence = sequence
         self.members = members
@@ -97,7 +97,7 @@ class Ack(Question):
         return ack_frame(self.sequence, self.members)
 
 
-class Nack(Question):
+class Nack(ProbeMessage):
     """A reply to a ping request: the relay is healthy, but the target did not answer it (Lifeguard)."""
 
     def __init__(self, sequence: int) -> None:
@@ -107,7 +107,7 @@ class Nack(Question):
         return frame(NACK, _NUMBER.pack(self.sequence))
 
 
-class PingRequest(Question):
+class PingRequest(ProbeMessage):
     """A request to ping `target` for the sender and to relay the ack: SWIM's indirect probe."""
 
     def __init__(self, sequence: int, target: str) -> None:
@@ -127,7 +127,7 @@ def ack_frame(sequence: int, members: int) -> bytes:
     return _ACK_FRAME.pack(ACK, _ACK.size, sequence, members)
 
 
-def question(kind: int, content: bytes) -> Question:
+def parse_probe(kind: int, content: bytes) -> ProbeMessage:
     """Parse a ping, ack, nack or ping request. Raise Malformed if the frame is not a valid one."""
     try:
         if kind == PING:
@@ -145,7 +145,7 @@ def question(kind: int, content: bytes) -> Question:
     raise Malformed("kind")
 
 
-def packed(frames: Iterable[bytes], room: int) -> Iterator[bytes]:
+def pack_frames(frames: Iterable[bytes], room: int) -> Iterator[bytes]:
     """Concatenate frames into message bodies of at most `room` bytes."""
     parts, size = list[bytes](), 0
     for piece in frames:
@@ -158,7 +158,7 @@ def packed(frames: Iterable[bytes], room: int) -> Iterator[bytes]:
         yield b"".join(parts)
 
 
-def split(body: bytes, start: int = 0) -> list[tuple[int, bytes]]:
+def split_frames(body: bytes, start: int = 0) -> list[tuple[int, bytes]]:
     """Return (kind, content) for each frame in a body. Raise Malformed if the last frame is truncated."""
     frames, end = [], len(body)
     while start < end:
@@ -180,23 +180,23 @@ def parse(kind: type[M], body: bytes) -> M:
         raise Malformed(kind.DESCRIPTOR.name) from error
 
 
-def cluster(body: bytes) -> tuple[Question | None, list[Rumor]]:
+def parse_cluster(body: bytes) -> tuple[ProbeMessage | None, list[Rumor]]:
     """Parse a body of the membership scope into its probe message, if any, and its rumors."""
     probe, rumors = None, []
-    for kind, content in split(body):
+    for kind, content in split_frames(body):
         if kind == RUMOR:
-            rumors.append(rumor(content))
+            rumors.append(parse_rumor(content))
         elif probe is None:
-            probe = question(kind, content)
+            probe = parse_probe(kind, content)
         else:
             raise Malformed("two probe messages")
     return probe, rumors
 
 
-def network(body: bytes) -> tuple[list[bytes], pb.Vector | None]:
+def parse_network(body: bytes) -> tuple[list[bytes], pb.Vector | None]:
     """Parse a body of a network's scope into its still encoded deltas and its version vector, if any."""
     deltas, vector = [], None
-    for kind, content in split(body):
+    for kind, content in split_frames(body):
         if kind == DELTA:
             deltas.append(content)
         elif kind == VECTOR and vector is None:
@@ -207,7 +207,7 @@ def network(body: bytes) -> tuple[list[bytes], pb.Vector | None]:
 
 
 @lru_cache(MAX_DECODED)
-def rumor(raw: bytes) -> Rumor:
+def parse_rumor(raw: bytes) -> Rumor:
     """Parse a rumor, or raise Malformed. Results are cached because the same rumor arrives many times."""
     message = parse(pb.Rumor, raw)
     if not State.ALIVE <= message.state <= State.LEFT or message.incarnation >= _MAX_COUNTER:
@@ -247,7 +247,7 @@ def rumor_frame(rumor: Rumor) -> bytes:
 
 
 @lru_cache(MAX_DECODED)
-def delta(network_id: str, raw: bytes) -> Delta:
+def parse_delta(network_id: str, raw: bytes) -> Delta:
     """Parse a table delta, or raise Malformed. The caller must verify its signatures."""
     message = parse(pb.TableDelta, raw)
     if not 0 < message.until < _MAX_COUNTER or not 0 < message.span <= message.until:

@@ -12,22 +12,22 @@ from swarmnet.core.network.endpoints import Endpoint, latest
 from swarmnet.core.network.gossip.broadcast import Broadcast, Fanout
 from swarmnet.core.network.gossip.limits import (
     MAX_ENTRIES,
-    MAX_ORIGINALS,
-    MAX_ORIGINALS_OF_ONE,
+    MAX_OWN_DELTAS,
     MAX_REPAIR_DATAGRAMS,
-    SYNCED_AT_ONCE,
+    MAX_SIGNED_DELTAS_PER_OWNER,
+    SYNC_BATCH_SIZE,
 )
 from swarmnet.core.network.gossip.members import Member, Members
 from swarmnet.core.network.gossip.messages import (
     DELTA,
     FRAME_HEAD_BYTES,
-    delta,
     delta_frames,
     frame,
+    parse_delta,
     split_signature,
 )
 from swarmnet.core.network.gossip.signatures import Statements, Verifier
-from swarmnet.core.network.gossip.table import Delta, LamportClock, Originals, Outcome, Row, Table
+from swarmnet.core.network.gossip.table import Delta, LamportClock, Outcome, Row, SignedDeltas, Table
 from swarmnet.core.network.gossip.wire_ids import handle_number, short_tag
 
 IsGone: TypeAlias = Callable[[str], bool]
@@ -69,7 +69,7 @@ class Network:
         self._me = me
         self._verifier = verifier
         self._statements = statements
-        self._originals: dict[str, Originals] = {}
+        self._signed_deltas: dict[str, SignedDeltas] = {}
         self._own_pieces = 0
         """The number of pieces in the last broadcast of this node's full row."""
         self._is_gone = is_gone
@@ -83,15 +83,15 @@ class Network:
         wanted: Mapping[str, tuple[Endpoint, bytes]] = {each[0].id: each for each in endpoints}
         if (change := self._table.publish(wanted, now)) is None:
             return
-        own_deltas = len(self._originals.get(self._me, ()))
-        if own_deltas > MAX_ORIGINALS + 2 * self._own_pieces:
-            change = self._table.anew(now)
+        own_deltas = len(self._signed_deltas.get(self._me, ()))
+        if own_deltas > MAX_OWN_DELTAS + 2 * self._own_pieces:
+            change = self._table.reissue(now)
         self._broadcast_own(change, now)
 
-    def tell_anew(self, now: float) -> None:
+    def republish(self, now: float) -> None:
         """Broadcast this node's full row with new times, if it has ever published an endpoint."""
         if self._table.known(self._me):
-            self._broadcast_own(self._table.anew(now), now)
+            self._broadcast_own(self._table.reissue(now), now)
 
     def apply_deltas(self, raws: Iterable[bytes], now: float, sender: str) -> bool:
         """Verify and apply encoded deltas. Return True if other nodes' endpoints changed.
@@ -100,9 +100,9 @@ class Network:
         """
         changed = False
         for raw in raws:
-            change = delta(self.id, raw)
+            change = parse_delta(self.id, raw)
             if change.until <= self._table.known(change.owner):
-                self.broadcast.heard((change.owner, change.until))
+                self.broadcast.mark_duplicate((change.owner, change.until))
             elif self._apply(change, raw, now, sender):
                 changed = True
         return changed
@@ -117,14 +117,14 @@ class Network:
         """Return the time at which the sync backlog or the broadcast queue next needs processing."""
         return -inf if self._backlog else self.broadcast.due
 
-    def go_on(self, now: float) -> bool:
+    def process_backlog(self, now: float) -> bool:
         """Apply one batch of the deltas queued by syncs, or raise Malformed.
 
         Return True only after the last batch, and only if endpoints changed, so that a sync causes one event.
         """
         if not self._backlog:
             return False
-        for _ in range(min(len(self._backlog), SYNCED_AT_ONCE)):
+        for _ in range(min(len(self._backlog), SYNC_BATCH_SIZE)):
             raw, sender = self._backlog.popleft()
             self._changed = self.apply_deltas((raw,), now, sender) or self._changed
         if self._backlog or not self._changed:
@@ -154,7 +154,7 @@ class Network:
 
     def keys_changed(self) -> bool:
         """Drop endpoints whose signing key the managers have retired. Return True if there were any."""
-        return self._table.drop_unless(self._verifier.believes)
+        return self._table.drop_unless(self._verifier.verify_endpoint)
 
     # Anti-entropy
 
@@ -201,13 +201,13 @@ class Network:
 
         They are the owner's signed deltas if all are available, and otherwise are built from the row.
         """
-        originals = self._originals.get(row.owner)
-        signed = originals.between(known, row.known) if originals is not None else None
+        kept = self._signed_deltas.get(row.owner)
+        signed = kept.between(known, row.known) if kept is not None else None
         if signed is None:
             return [encoded for _, encoded in delta_frames(row.since(known))]
         return [frame(DELTA, raw) for raw in signed]
 
-    def disputes(self, vector: pb.Vector, now: float) -> bool:
+    def refute_vector(self, vector: pb.Vector, now: float) -> bool:
         """Republish this node's row if `vector` has a later time for it than this node. Return True if so."""
         me, known = handle_number(self._me), self._table.known(self._me)
         for owner, time in zip(vector.owners, vector.times, strict=False):
@@ -224,7 +224,7 @@ class Network:
         """Set the other nodes on the network, as assigned by the managers. Return True if endpoints went."""
         removed, self.peers = self.peers - peers, peers
         for each in removed:
-            self._originals.pop(each, None)
+            self._signed_deltas.pop(each, None)
         return self._table.forget(removed)
 
     def targets(self, members: Members) -> list[Member]:
@@ -242,17 +242,17 @@ class Network:
         """Report whether the table holds a row for the node that is hidden because the node is down."""
         return (row := self._table.row(node_id)) is not None and row.hidden
 
-    def came_or_went(self, node_id: str) -> bool:
+    def update_visibility(self, node_id: str) -> bool:
         """Hide or show a node's endpoints after it went down or came up. Return True if that affected any."""
         return self._table.hide(node_id, hidden=self._is_gone(node_id))
 
-    def keep_house(self, known: Callable[[str], bool], tombstones_before: float) -> bool:
+    def prune(self, known: Callable[[str], bool], tombstones_before: float) -> bool:
         """Drop old tombstones and the rows of unknown nodes and non-peers. Return True if endpoints went."""
         self._table.reap(tombstones_before)
         owners = {row.owner for row in self._table.rows()} - {self._me}
         removed = {each for each in owners if not known(each) or each not in self.peers}
         for each in removed:
-            self._originals.pop(each, None)
+            self._signed_deltas.pop(each, None)
         return self._table.forget(removed)
 
     # Verification
@@ -264,7 +264,9 @@ class Network:
         match self._table.apply(change, now):
             case Outcome.APPLIED:
                 if split_signature(raw)[1]:
-                    self._originals.setdefault(change.owner, Originals()).add(change.since, change.until, raw)
+                    self._signed_deltas.setdefault(change.owner, SignedDeltas()).add(
+                        change.since, change.until, raw
+                    )
                 self.broadcast.put((change.owner, change.until), frame(DELTA, raw), now)
                 return bool(change.entries) or len(self._table) != size
             case Outcome.DISPUTED:
@@ -277,7 +279,7 @@ class Network:
         if self._table.apply(change, now) is not Outcome.DISPUTED:
             return False  # the time is implausibly far ahead
         self.counters["entries_refuted"] += 1
-        self._broadcast_own(self._table.anew(now), now)
+        self._broadcast_own(self._table.reissue(now), now)
         return True
 
     def _verify(self, change: Delta, raw: bytes, sender: str) -> bool:
@@ -285,7 +287,9 @@ class Network:
             return True  # refute it without a signature check: this node had another key at its last boot
         if self._is_gone(change.owner):
             return False
-        too_many = change.since > 0 and len(self._originals.get(change.owner, ())) >= MAX_ORIGINALS_OF_ONE
+        too_many = (
+            change.since > 0 and len(self._signed_deltas.get(change.owner, ())) >= MAX_SIGNED_DELTAS_PER_OWNER
+        )
         if too_many or not self._statements.is_signed_by_owner(self.id, change.owner, raw, sender):
             self.counters["dropped_not_the_owners"] += 1
             return False
@@ -294,7 +298,7 @@ class Network:
             self.counters["dropped_not_a_peer"] += 1
             return False
         for entry in live:
-            if entry.endpoint is None or not self._verifier.believes(entry.endpoint, entry.signature):
+            if entry.endpoint is None or not self._verifier.verify_endpoint(entry.endpoint, entry.signature):
                 self.counters["dropped_unsigned_endpoint"] += 1
                 return self._statements.refuse_delta(sender)
         return True
@@ -306,7 +310,7 @@ class Network:
         """
         pieces = delta_frames(change)
         self._own_pieces = self._own_pieces if change.since else len(pieces)
-        signed = self._originals.setdefault(self._me, Originals())
+        signed = self._signed_deltas.setdefault(self._me, SignedDeltas())
         for index, (piece, message) in enumerate(pieces):
             raw = self._statements.sign_delta(self.id, message[FRAME_HEAD_BYTES:])
             signed.add(piece.since, piece.until, raw)

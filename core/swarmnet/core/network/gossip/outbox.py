@@ -10,7 +10,7 @@ from typing import TypeAlias
 from swarmnet.core.network.gossip.broadcast import Broadcast, Fanout
 from swarmnet.core.network.gossip.limits import MAX_DATAGRAM_BYTES, MIN_DATAGRAM_BYTES
 from swarmnet.core.network.gossip.members import Member
-from swarmnet.core.network.gossip.randomness import Randomness, some
+from swarmnet.core.network.gossip.randomness import Randomness, sample_up_to
 from swarmnet.core.network.gossip.seal import OVERHEAD_BYTES, Refused, Sealer
 
 Datagram: TypeAlias = tuple[str, bytes]
@@ -119,5 +119,5 @@ class Outbox:
             return
         for body in queue.round(self.room, len(members), now):
             planned = body.first and fanout.of(members, body.fanout)
-            for member in planned or some(self._randomness, members, body.fanout):
+            for member in planned or sample_up_to(self._randomness, members, body.fanout):
                 self.send(scope, member, body.frames)

@@ -64,7 +64,7 @@ class Pairing:
         self._suspended = self._pair_key is not None and self._current is None
 
     @property
-    def expected(self) -> bool:
+    def has_paired_epoch(self) -> bool:
         """Report whether any live epoch pairs this node, in which case all peers need its public keys."""
         return any(each.pairs(self._me) for each in self._live)
 
@@ -76,7 +76,7 @@ class Pairing:
             and self._current.pairs(self._me, node_id)
         )
 
-    def only(self, *node_ids: str) -> bool:
+    def requires_pair_keys(self, *node_ids: str) -> bool:
         """Report whether all live epochs pair these nodes, so that unpaired or unsigned input is refused."""
         return (
             self._pair_key is not None
@@ -113,7 +113,7 @@ class Pairing:
         """
         if form == PAIRED:
             return self._cipher(secret, sender, self._me, public or self._public_keys.get(sender, b""))
-        if self._suspended or self.only(self._me, sender):
+        if self._suspended or self.requires_pair_keys(self._me, sender):
             raise Unpaired(sender)
         return self._derive(secret, sender)
 

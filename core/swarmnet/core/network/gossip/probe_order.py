@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable
 
-from swarmnet.core.network.gossip.digests import mark
+from swarmnet.core.network.gossip.digests import hash_version
 from swarmnet.core.network.gossip.wire_ids import handle_number
 
 
@@ -47,7 +47,7 @@ class ProbeOrder:
         if not self._ring:
             return None
         size = len(self._ring) + 1
-        step = 1 + mark(period, size) % (size - 1)
+        step = 1 + hash_version(period, size) % (size - 1)
         place = bisect_left(self._ring, self._me)
         target = (place + step) % size
         return self._ring[target - (target > place)]

@@ -18,22 +18,22 @@ from math import inf
 
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.gossip import messages
+from swarmnet.core.network.gossip.anti_entropy import AntiEntropy
 from swarmnet.core.network.gossip.broadcast import Broadcast, Fanout, Pace
-from swarmnet.core.network.gossip.contacts import Contacts
-from swarmnet.core.network.gossip.differences import Differences
-from swarmnet.core.network.gossip.early import Early
+from swarmnet.core.network.gossip.early_datagrams import EarlyDatagrams
 from swarmnet.core.network.gossip.incoming_rumors import IncomingRumors
+from swarmnet.core.network.gossip.join import Joiner
 from swarmnet.core.network.gossip.limits import MAX_META_BYTES
 from swarmnet.core.network.gossip.members import Member, Rumor, State
 from swarmnet.core.network.gossip.messages import Ack, Nack, Ping, PingRequest
 from swarmnet.core.network.gossip.network import Network
 from swarmnet.core.network.gossip.outbox import EndpointsChanged, Event, MemberDown, MemberUp, Outbox, Output
 from swarmnet.core.network.gossip.pairing import Derive, gossip_cipher
-from swarmnet.core.network.gossip.randomness import Randomness, some
+from swarmnet.core.network.gossip.randomness import Randomness, sample_up_to
 from swarmnet.core.network.gossip.seal import Opened, Refusal, Refused, Sealer
 from swarmnet.core.network.gossip.signatures import Statements, Verifier
 from swarmnet.core.network.gossip.swim import Swim, SwimCallbacks
-from swarmnet.core.network.gossip.sync import Exchange
+from swarmnet.core.network.gossip.sync import Syncer
 from swarmnet.core.network.gossip.table import LamportClock
 from swarmnet.core.network.gossip.timers import Timers
 from swarmnet.core.network.gossip.timing import Timing
@@ -81,7 +81,7 @@ class Gossip:
         self._verifier = verifier or Verifier()
         self._sealer = Sealer(node_id, boot, derive, pair_key=pair_key, vouched=self._verifier.vouched)
         self._statements = Statements(pair_key, self._sealer, self._verifier)
-        self._early = Early()
+        self._early = EarlyDatagrams()
         self._counters: Counter[str] = Counter()
         self._received = 0
         self._periodic: Timers[_Periodic] = Timers()
@@ -94,7 +94,7 @@ class Gossip:
         self._out = Outbox(self._sealer, randomness, self._counters)
         callbacks = SwimCallbacks(
             self._send_cluster,
-            lambda member: self._exchange.start(GOSSIP_SCOPE, member.node_id),
+            lambda member: self._syncer.start(GOSSIP_SCOPE, member.node_id),
             self._on_event,
             self._on_member,
             self._make_ping,
@@ -104,7 +104,7 @@ class Gossip:
         self._swim = Swim(me, self._timing, randomness, Broadcast(self._timing, self._pace), callbacks)
         self._statements.known = self._swim.known
         self._incoming_rumors = IncomingRumors(self._statements, self._swim, self._counters)
-        self._exchange = Exchange(
+        self._syncer = Syncer(
             sealer=self._sealer,
             swim=self._swim,
             networks=self._networks,
@@ -112,20 +112,20 @@ class Gossip:
             counters=self._counters,
             out=self._out,
         )
-        sync_members = partial(self._exchange.start, GOSSIP_SCOPE)
-        self._contacts = Contacts(self._swim, self._timing, randomness, sync_members)
-        self._differences = Differences(
+        sync_members = partial(self._syncer.start, GOSSIP_SCOPE)
+        self._joiner = Joiner(self._swim, self._timing, randomness, sync_members)
+        self._anti_entropy = AntiEntropy(
             swim=self._swim,
             networks=self._networks,
             timing=self._timing,
             out=self._out,
-            start_sync=self._exchange.start,
+            start_sync=self._syncer.start,
         )
 
     # Network input and timers
 
     def start(self, now: float) -> None:
-        self._differences.start(now)
+        self._anti_entropy.start(now)
         self._swim.start(now)
         for job in _Periodic:
             self._periodic.set(now + self._timing.join_retry_s * self._randomness.random(), job)
@@ -145,7 +145,7 @@ class Gossip:
             if retry:
                 return  # already counted on arrival
             self._count_drop(refused)
-            if isinstance(refused, Refused) and refused.why in (Refusal.STRANGER, Refusal.ANOTHER_BOOT):
+            if isinstance(refused, Refused) and refused.why in (Refusal.UNKNOWN_SENDER, Refusal.ANOTHER_BOOT):
                 self._early.keep(datagram, now)
 
     def receive_sync(self, request: bytes, challenge: bytes, now: float) -> bytes | None:
@@ -154,7 +154,7 @@ class Gossip:
         None means that the request was rejected: close the connection.
         """
         try:
-            sender, reply = self._exchange.handle_request(request, challenge, now)
+            sender, reply = self._syncer.handle_request(request, challenge, now)
         except (Malformed, Refused) as refused:
             self._count_drop(refused)
             return None
@@ -163,12 +163,12 @@ class Gossip:
 
     def sync_begun(self, ticket: int, challenge: bytes) -> bytes | None:
         """Return the sync request for a listener that sent `challenge`, or None to close the connection."""
-        return self._exchange.build_request(ticket, challenge)
+        return self._syncer.build_request(ticket, challenge)
 
     def sync_answered(self, ticket: int, reply: bytes | None, now: float) -> None:
         """Process the reply to the SyncRequest with this ticket. None means that the sync failed."""
         try:
-            sender = self._exchange.handle_reply(ticket, reply, now)
+            sender = self._syncer.handle_reply(ticket, reply, now)
         except (Malformed, Refused) as refused:
             self._count_drop(refused)
         else:
@@ -177,10 +177,10 @@ class Gossip:
 
     def tick(self, now: float) -> None:
         if self._statements.take_due():
-            self._swim.say(now)
+            self._swim.announce(now)
             for network in self._networks.values():
-                network.tell_anew(now)
-        self._incoming_rumors.go_on(now)
+                network.republish(now)
+        self._incoming_rumors.process_backlog(now)
         for datagram in self._early.take(now):
             self._handle_datagram(datagram, now, retry=True)
         while (due := self._periodic.due(now)) is not None:
@@ -217,7 +217,7 @@ class Gossip:
         self._sealer.set_epochs(epochs)
         self._statements.epochs_changed()
         if had_no_keys and epochs.scope == GOSSIP_SCOPE:
-            self._contacts.try_some()
+            self._joiner.contact_some()
         elif had_no_keys and (network := self._networks.get(epochs.scope)) is not None:
             self._sync_with_any_peer(network)
 
@@ -230,7 +230,7 @@ class Gossip:
         """Set this node's voucher (its public keys, signed by the managers) and the seeds' pair keys."""
         self._statements.set_voucher(voucher)
         for node_id, public in others.items():
-            self._sealer.introduce(node_id, public)
+            self._sealer.set_peer_key(node_id, public)
 
     def set_endpoint_key(self, *public_keys: bytes) -> None:
         if self._verifier.set_key(*public_keys):
@@ -242,16 +242,16 @@ class Gossip:
         """Set and announce this node's metadata. Raise ValueError if it exceeds MAX_META_BYTES."""
         if len(meta) > MAX_META_BYTES:
             raise ValueError(f"gossip metadata is longer than {MAX_META_BYTES} bytes")
-        self._swim.say(now, meta=meta)
+        self._swim.announce(now, meta=meta)
 
     def rebind(self, boot: int, now: float) -> None:
         """Switch to a new boot id without restarting. Messages bound to the old one are rejected."""
         self._sealer.rebind(boot)
-        self._swim.say(now, boot=boot)
+        self._swim.announce(now, boot=boot)
 
     def join(self, seeds: Iterable[tuple[str, str]]) -> None:
         """Set the seeds, as (node id, IP:port). They are contacted now, and again while they are absent."""
-        self._contacts.join(seeds)
+        self._joiner.join(seeds)
 
     def set_peers(self, network_id: str, peers: frozenset[str]) -> None:
         """Set the nodes on a network, as assigned by the managers. Only they are sent its endpoints."""
@@ -269,7 +269,7 @@ class Gossip:
         """Withdraw this node's endpoints from a network and drop the network's table."""
         if (network := self._networks.get(network_id)) is not None:
             network.publish((), now)
-            while network.broadcast.untold:
+            while network.broadcast.has_unsent:
                 self._send_deltas(network, now)
             self._drop_network(network_id)
         self._peers.pop(network_id, None)
@@ -289,7 +289,7 @@ class Gossip:
 
     def members(self) -> tuple[Rumor, ...]:
         """Return the latest rumor about every known member, this node first, including recently dead ones."""
-        return tuple(self._swim.everything())
+        return tuple(self._swim.all_rumors())
 
     def counters(self) -> dict[str, int]:
         total = Counter(received=self._received, sent=self._out.sent) + self._counters
@@ -302,8 +302,8 @@ class Gossip:
         networks = self._networks.values()
         return {
             "members": len(self._swim.members),
-            "probes": self._swim.load(),
-            "syncs": len(self._exchange),
+            "probes": self._swim.pending_pings(),
+            "syncs": len(self._syncer),
             "queued": len(self._swim.rumors) + sum(len(network.broadcast) for network in networks),
             "entries": sum(network.size() for network in networks),
         }
@@ -318,26 +318,26 @@ class Gossip:
         self._counters[(refused.why if isinstance(refused, Refused) else Refusal.MALFORMED).value] += 1
 
     def _handle_cluster(self, opened: Opened, now: float) -> None:
-        probe, rumors = messages.cluster(opened.body)
+        probe, rumors = messages.parse_cluster(opened.body)
         self._incoming_rumors.apply(rumors, now, opened.sender)
         if probe is None or (member := self._swim.members.get(opened.sender)) is None:
             return
         match probe:
             case Ping():
                 self._swim.on_ping(member, probe)
-                self._differences.compare_members(member, probe.members, now)
+                self._anti_entropy.compare_members(member, probe.members, now)
                 if (network := self._by_tag.get(probe.network)) is not None:
-                    self._differences.compare_table(network, member, probe.table, now)
+                    self._anti_entropy.compare_table(network, member, probe.table, now)
             case Ack():
                 self._swim.on_ack(member, probe, now)
-                self._differences.compare_members(member, probe.members, now)
+                self._anti_entropy.compare_members(member, probe.members, now)
             case Nack():
                 self._swim.on_nack(probe)
             case PingRequest():
                 self._swim.on_ping_request(member, probe, now)
 
     def _handle_network(self, opened: Opened, now: float) -> None:
-        deltas, vector = messages.network(opened.body)
+        deltas, vector = messages.parse_network(opened.body)
         network = self._networks.get(opened.scope)
         if network is None:
             self._counters["dropped_not_joined"] += 1
@@ -345,11 +345,11 @@ class Gossip:
         if network.apply_deltas(deltas, now, opened.sender):
             self._emit_endpoints_changed(network)
         if vector is not None and (member := self._swim.members.get(opened.sender)) is not None:
-            self._differences.answer_vector(network, member, vector, now)
+            self._anti_entropy.answer_vector(network, member, vector, now)
 
     def _tick_network(self, network: Network, now: float) -> None:
         try:
-            if network.go_on(now):
+            if network.process_backlog(now):
                 self._emit_endpoints_changed(network)
         except Malformed as refused:
             self._count_drop(refused)
@@ -365,15 +365,15 @@ class Gossip:
         If the sync also revealed that another node used the sender's key, change this node's boot id, which
         resets the replay windows.
         """
-        self._swim.spoke(sender)
-        if self._sealer.usurped:
+        self._swim.on_tcp_contact(sender)
+        if self._sealer.key_reused:
             self._counters["rebound"] += 1
             self.rebind(self._swim.me.boot + 1 & 0xFFFF_FFFF, now)
 
     # Outgoing messages
 
     def _make_ping(self, target: str, sequence: int) -> Ping:
-        return self._differences.ping(target, sequence, self._sealer.can_seal)
+        return self._anti_entropy.ping(target, sequence, self._sealer.can_seal)
 
     def _send_cluster(self, member: Member, body: bytes) -> None:
         """Send a body in the membership scope, with as many queued rumors piggybacked as fit."""
@@ -389,33 +389,33 @@ class Gossip:
     def _run_periodic(self, job: _Periodic, now: float) -> None:
         match job:
             case _Periodic.JOIN:
-                self._periodic.set(now + self._contacts.try_again(), job)
+                self._periodic.set(now + self._joiner.retry_join(), job)
             case _Periodic.SETTLE:
-                if (next_at := self._contacts.settle(now, self._exchange.agreed_at)) < inf:
+                if (next_at := self._joiner.settle(now, self._syncer.agreed_at)) < inf:
                     self._periodic.set(next_at, job)
             case _Periodic.RECONNECT:
-                self._contacts.try_some(1)
+                self._joiner.contact_some(1)
                 self._periodic.set(now + self._timing.reconnect_period_s, job)
             case _Periodic.CLEANUP:
                 self._clean_up(now)
-                self._periodic.set(now + self._timing.house_period_s, job)
+                self._periodic.set(now + self._timing.cleanup_period_s, job)
 
     def _sync_with_any_peer(self, network: Network) -> None:
         """Start a sync of the network's table with a random reachable peer."""
-        for member in some(self._randomness, network.targets(self._swim.members), 1):
-            self._exchange.start(network.id, member.node_id)
+        for member in sample_up_to(self._randomness, network.targets(self._swim.members), 1):
+            self._syncer.start(network.id, member.node_id)
 
     def _start_first_sync(self, network: Network, node_id: str) -> None:
         """Start the first sync of the network's table with `node_id`, unless one is running or done."""
-        if not network.agreed_at and not self._exchange.in_progress(network.id):
-            self._exchange.start(network.id, node_id)
+        if not network.agreed_at and not self._syncer.in_progress(network.id):
+            self._syncer.start(network.id, node_id)
 
     def _clean_up(self, now: float) -> None:
-        self._statements.forgive()
+        self._statements.reset_penalties()
         for node_id in self._swim.members.forget_gone(now - self._timing.dead_keep_s):
-            self._sealer.part(node_id)
+            self._sealer.remove_member(node_id)
         for network in self._networks.values():
-            if network.keep_house(self._swim.members.knows, now - self._timing.tombstone_keep_s):
+            if network.prune(self._swim.members.knows, now - self._timing.tombstone_keep_s):
                 self._emit_endpoints_changed(network)
         self._verifier.forget_oldest(
             len(self._swim.members) + sum(map(Network.size, self._networks.values()))
@@ -443,8 +443,8 @@ class Gossip:
             self._by_tag.pop(network.tag, None)
 
     def _on_member(self, rumor: Rumor) -> None:
-        self._sealer.meet(rumor.node_id, rumor.boot, pair_key_of(rumor.voucher))
-        self._early.met(rumor.node_id)
+        self._sealer.add_member(rumor.node_id, rumor.boot, pair_key_of(rumor.voucher))
+        self._early.mark_known(rumor.node_id)
 
     def _on_event(self, event: Event) -> None:
         """Emit a membership event, and hide or show the member's endpoints accordingly.
@@ -456,8 +456,8 @@ class Gossip:
             return
         for network in self._networks.values():
             if isinstance(event, MemberUp) and network.hides(event.node_id):
-                self._differences.catch_up(network, event.node_id)
-            if network.came_or_went(event.node_id):
+                self._anti_entropy.catch_up(network, event.node_id)
+            if network.update_visibility(event.node_id):
                 self._emit_endpoints_changed(network)
             if isinstance(event, MemberUp) and event.node_id in network.peers:
                 self._start_first_sync(network, event.node_id)

@@ -18,6 +18,6 @@ class Randomness(Protocol):
     def sample(self, population: Sequence[T], k: int) -> list[T]: ...
 
 
-def some(randomness: Randomness, population: Sequence[T], limit: int) -> list[T]:
+def sample_up_to(randomness: Randomness, population: Sequence[T], limit: int) -> list[T]:
     """Return a random sample of `limit` items, or of all items if there are fewer."""
     return randomness.sample(population, min(limit, len(population)))

@@ -70,7 +70,7 @@ class Refusal(Enum):
     MALFORMED = "dropped_malformed"
     UNKNOWN_SCOPE = "dropped_unknown_scope"
     UNKNOWN_EPOCH = "dropped_unknown_epoch"
-    STRANGER = "dropped_stranger"
+    UNKNOWN_SENDER = "dropped_stranger"
     ANOTHER_BOOT = "dropped_another_boot"
     REFLECTED = "dropped_reflected"
     FORGED = "dropped_forged"
@@ -137,7 +137,7 @@ class Sealer:
         self._outbound_ciphers: dict[str, dict[bytes, tuple[bytes, Cipher]]] = {}
         """The cached header prefix and cipher, by scope and receiver."""
         self._channels = Channels()
-        self.usurped = False
+        self.key_reused = False
         """True if a key holder impersonated a peer and advanced its replay window. Call `rebind` to recover.
         """
 
@@ -174,26 +174,26 @@ class Sealer:
     def can_seal(self, scope: str) -> bool:
         return scope in self._outbound_ciphers
 
-    def meet(self, node_id: str, boot: int, pair_key: bytes = b"") -> None:
+    def add_member(self, node_id: str, boot: int, pair_key: bytes = b"") -> None:
         """Accept datagrams from the member with this boot id only, and record its pair key if given."""
-        self.introduce(node_id, pair_key)
-        self._channels.meet(node_id, boot)
+        self.set_peer_key(node_id, pair_key)
+        self._channels.add_member(node_id, boot)
 
-    def introduce(self, node_id: str, pair_key: bytes) -> None:
+    def set_peer_key(self, node_id: str, pair_key: bytes) -> None:
         """Record a node's public pair key, which the managers have vouched for."""
         if self.pairing.set_peer_key(node_id, pair_key):
             self._drop_ciphers()
 
-    def part(self, node_id: str) -> None:
+    def remove_member(self, node_id: str) -> None:
         """Reject the member's datagrams until it is added again."""
-        self._channels.part(node_id)
+        self._channels.remove_member(node_id)
 
     def rebind(self, boot: int) -> None:
         """Switch to a new boot id and reset the replay windows. Messages bound to the old id are rejected."""
         self._boot = boot
         self._me = receiver(self._node_id, boot)
         self._channels.forget_windows()
-        self.usurped = False
+        self.key_reused = False
 
     # Datagrams
 
@@ -231,7 +231,7 @@ class Sealer:
 
     def seal_request(self, scope: str, body: bytes, to_id: str, challenge: bytes) -> bytes:
         packed, to = pack_id(self._node_id), handle(to_id)
-        self.introduce(to_id, b"")
+        self.set_peer_key(to_id, b"")
         header, sealed = self._seal_stream(scope, Kind.SYNC_REQUEST, body, to, to + challenge)
         return bytes([len(packed)]) + packed + header + sealed
 
@@ -293,9 +293,9 @@ class Sealer:
             raise Refused(Refusal.UNVOUCHED) from None
         except InvalidTag as error:
             raise Refused(Refusal.FORGED) from error
-        self.introduce(sender, public)
+        self.set_peer_key(sender, public)
         boot, counter = _NONCE.unpack(message[16:HEADER_BYTES])
-        self.usurped = self.usurped or self._channels.is_key_reused(sender, boot, counter)
+        self.key_reused = self.key_reused or self._channels.is_key_reused(sender, boot, counter)
         return Opened(epochs.scope, sender, body, handle(sender) + message[16:20])
 
     # Lazily created state
@@ -313,7 +313,7 @@ class Sealer:
             raise Refused(Refusal.REFLECTED)
         channel = self._channels.make(message[2:16], epochs.scope)
         if channel is None:
-            raise Refused(Refusal.STRANGER)
+            raise Refused(Refusal.UNKNOWN_SENDER)
         return channel
 
     def _cipher(self, channel: Channel, start: bytes) -> Cipher:

@@ -15,7 +15,7 @@ from hashlib import sha256
 from typing import Final
 
 from swarmnet.core.network.endpoints import Claim, Endpoint, claim, verify_claim
-from swarmnet.core.network.gossip.limits import MAX_FALSE_DELTAS, MAX_FALSE_RUMORS, MAX_REMEMBERED_SIGNATURES
+from swarmnet.core.network.gossip.limits import MAX_CACHED_SIGNATURES, MAX_INVALID_DELTAS, MAX_INVALID_RUMORS
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.messages import split_signature, with_signature
 from swarmnet.core.network.gossip.seal import Sealer
@@ -59,7 +59,7 @@ class Verifier:
 
     def __init__(self) -> None:
         self._public_keys: frozenset[bytes] = frozenset()
-        self._genuine: OrderedDict[bytes, bytes] = OrderedDict()
+        self._verified: OrderedDict[bytes, bytes] = OrderedDict()
         """The signing key of each verified signature, by a hash of the signature and its message."""
 
     def set_key(self, *public_keys: bytes) -> bool:
@@ -69,12 +69,12 @@ class Verifier:
         """
         removed = self._public_keys - set(public_keys)
         if removed:
-            for digest in [digest for digest, key in self._genuine.items() if key in removed]:
-                del self._genuine[digest]
+            for digest in [digest for digest, key in self._verified.items() if key in removed]:
+                del self._verified[digest]
         self._public_keys = frozenset(filter(None, public_keys))
         return bool(removed)
 
-    def believes(self, endpoint: Endpoint, signature: bytes) -> bool:
+    def verify_endpoint(self, endpoint: Endpoint, signature: bytes) -> bool:
         signed = claim(endpoint, signature)
         return signed is not None and self._verify(signed)
 
@@ -97,20 +97,20 @@ class Verifier:
 
     def forget_oldest(self, in_use: int) -> None:
         """Trim the cache to about twice `in_use` signatures. Those of removed endpoints are never reused."""
-        for _ in range(len(self._genuine) - 2 * in_use - _MIN_CACHED):
-            self._genuine.popitem(last=False)
+        for _ in range(len(self._verified) - 2 * in_use - _MIN_CACHED):
+            self._verified.popitem(last=False)
 
     def _verify(self, signed: Claim) -> bool:
         digest = sha256(signed.ed25519 + signed.message).digest()
-        if digest in self._genuine:
-            self._genuine.move_to_end(digest)
+        if digest in self._verified:
+            self._verified.move_to_end(digest)
             return True
         key = next((each for each in self._public_keys if verify_claim(each, signed)), None)
         if key is None:
             return False
-        self._genuine[digest] = key
-        if len(self._genuine) > MAX_REMEMBERED_SIGNATURES:
-            self._genuine.popitem(last=False)
+        self._verified[digest] = key
+        if len(self._verified) > MAX_CACHED_SIGNATURES:
+            self._verified.popitem(last=False)
         return True
 
 
@@ -140,9 +140,11 @@ class Statements:
         All peers need this node's keys before that epoch is used, and a 0.1.0 worker may have stripped them
         from earlier rumors.
         """
-        expected = self._sealer.pairing.expected
-        self._due = self._due or (expected and not self._had_paired_epoch and bool(self._sealer.voucher))
-        self._had_paired_epoch = expected
+        has_paired_epoch = self._sealer.pairing.has_paired_epoch
+        self._due = self._due or (
+            has_paired_epoch and not self._had_paired_epoch and bool(self._sealer.voucher)
+        )
+        self._had_paired_epoch = has_paired_epoch
 
     def repeat(self) -> None:
         """Schedule an announcement, because peers now reject updates signed under the managers' old key."""
@@ -175,8 +177,8 @@ class Statements:
         content, signature = split_signature(raw)
         known = self.known(owner)
         if not signature or known is None or not known.voucher:
-            return not self._sealer.pairing.only(owner)
-        if self._invalid_deltas[sender] >= MAX_FALSE_DELTAS:
+            return not self._sealer.pairing.requires_pair_keys(owner)
+        if self._invalid_deltas[sender] >= MAX_INVALID_DELTAS:
             return False
         signed = Claim(delta_statement(network_id, content), signature)
         return verify_claim(vouchers.signing_key(known.voucher), signed) or self.refuse_delta(sender)
@@ -186,7 +188,7 @@ class Statements:
         self._invalid_deltas[sender] += 1
         return False
 
-    def forgive(self) -> None:
+    def reset_penalties(self) -> None:
         """Reset all senders' counts of invalid signatures."""
         self._invalid_rumors.clear()
         self._invalid_deltas.clear()
@@ -205,9 +207,9 @@ class Statements:
             if not announces_leave or rumor.incarnation < known.incarnation:
                 return True
         if rumor.signature:
-            if self._invalid_rumors[sender] >= MAX_FALSE_RUMORS:
+            if self._invalid_rumors[sender] >= MAX_INVALID_RUMORS:
                 return False
             valid = self._verifier.is_signed_by_member(rumor)
             self._invalid_rumors[sender] += not valid
             return valid
-        return not self._sealer.pairing.only(rumor.node_id)
+        return not self._sealer.pairing.requires_pair_keys(rumor.node_id)

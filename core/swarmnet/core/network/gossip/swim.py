@@ -25,13 +25,13 @@ from typing import TypeAlias
 
 from swarmnet.core.network.gossip.awareness import Awareness
 from swarmnet.core.network.gossip.broadcast import Broadcast
-from swarmnet.core.network.gossip.digests import mark
+from swarmnet.core.network.gossip.digests import hash_version
 from swarmnet.core.network.gossip.limits import MAX_JUMP, MAX_MEMBERS, MAX_PROBES, MAX_RELAYS
 from swarmnet.core.network.gossip.members import Member, Members, Rumor, State
 from swarmnet.core.network.gossip.messages import Ack, Nack, Ping, PingRequest, ack_frame, rumor_frame
 from swarmnet.core.network.gossip.outbox import Event, MemberChanged, MemberDown, MemberUp
 from swarmnet.core.network.gossip.probe_order import ProbeOrder
-from swarmnet.core.network.gossip.randomness import Randomness, some
+from swarmnet.core.network.gossip.randomness import Randomness, sample_up_to
 from swarmnet.core.network.gossip.suspicion import Suspicion
 from swarmnet.core.network.gossip.timers import Handle, Timers
 from swarmnet.core.network.gossip.timing import Timing
@@ -196,10 +196,10 @@ class Swim:
             return self.members.digest
         if self._hashed_rumor is not self.me:
             self._hashed_rumor = self.me
-            self._own_hash = mark(handle_number(self.me.node_id), self.me.incarnation)
+            self._own_hash = hash_version(handle_number(self.me.node_id), self.me.incarnation)
         return self.members.digest ^ self._own_hash
 
-    def load(self) -> int:
+    def pending_pings(self) -> int:
         """Return the number of own and relayed pings that await an ack."""
         return len(self._probes) + len(self._relays)
 
@@ -238,7 +238,7 @@ class Swim:
             self._send_ping(target, sequence)
             self.timers.set(now + 0.8 * self._timing.probe_timeout_s, RelayLate(sequence))
 
-    def spoke(self, node_id: str) -> None:
+    def on_tcp_contact(self, node_id: str) -> None:
         """Complete all probes of a node that has just proved over TCP that it is alive."""
         for sequence in [s for s, probe in self._probes.items() if probe.target == node_id]:
             self.timers.drop(self._probes.pop(sequence).timer)
@@ -276,7 +276,7 @@ class Swim:
         """Announce that this node leaves the cluster, and stop answering pings."""
         self._announce(self.me.in_state(State.LEFT), now)
 
-    def say(self, now: float, *, boot: int | None = None, meta: bytes | None = None) -> None:
+    def announce(self, now: float, *, boot: int | None = None, meta: bytes | None = None) -> None:
         """Broadcast this node's rumor with the next incarnation, and a new boot id or metadata if given."""
         updated = self.me._replace(incarnation=self.me.incarnation + 1)
         updated = updated if boot is None else updated._replace(boot=boot)
@@ -287,7 +287,7 @@ class Swim:
         member = self.members.get(node_id)
         return member.rumor if member is not None else self.me if node_id == self.me.node_id else None
 
-    def everything(self) -> list[Rumor]:
+    def all_rumors(self) -> list[Rumor]:
         """Return the latest rumor about this node, then about every other member."""
         return [self.me, *(member.rumor for member in self.members)]
 
@@ -295,7 +295,7 @@ class Swim:
         """Return the encoded rumors about this node and all other members, for a sync."""
         return [rumor_frame(self.me), *(rumor_frame(member.rumor) for member in self.members)]
 
-    def untold(self, known: Container[str]) -> list[bytes]:
+    def missing_frames(self, known: Container[str]) -> list[bytes]:
         """Return the encoded rumors about members that are neither in `known` nor queued for broadcast."""
         skip = self.rumors
         return [rumor_frame(m.rumor) for m in self.members if not (m.node_id in known or m.node_id in skip)]
@@ -388,7 +388,7 @@ class Swim:
             self._ping_suspected(member, now)
 
     def _ping_suspected(self, member: Member, now: float) -> None:
-        wait_s = self.awareness.patience(self._timing.probe_timeout_s)
+        wait_s = self.awareness.timeout(self._timing.probe_timeout_s)
         self._probe(member, 3 * wait_s, PingLost, now)
         self.timers.set(now + wait_s, PingSuspect(member.node_id, member.rumor.incarnation))
 
@@ -421,7 +421,7 @@ class Swim:
         self.timers.set(next_at, ProbeDue())
         member = self.members.get(target) if target is not None else None
         if member is not None and member.suspicion is None:
-            self._probe(member, self.awareness.patience(self._timing.probe_timeout_s) / 2, PingAgain, now)
+            self._probe(member, self.awareness.timeout(self._timing.probe_timeout_s) / 2, PingAgain, now)
 
     def _probe(self, member: Member, wait_s: float, then: type[PingAgain | PingLost], now: float) -> None:
         """Ping a member and set the timer `then` for a missing ack. Do nothing at MAX_PROBES."""
@@ -441,7 +441,7 @@ class Swim:
         probe = self._probes.get(sequence)
         target = self.members.get(probe.target) if probe else None
         if probe is not None and target is not None:
-            late = now + self.awareness.patience(self._timing.probe_timeout_s) / 2
+            late = now + self.awareness.timeout(self._timing.probe_timeout_s) / 2
             probe.timer = self.timers.set(late, AckLate(sequence))
             self._send_ping(target, sequence)
 
@@ -451,14 +451,14 @@ class Swim:
         if probe is None or target is None:
             return
         others = [m for m in self.members.reachable() if m.state is State.ALIVE and m is not target]
-        chosen = some(self._randomness, others, self._timing.indirect_probes)
+        chosen = sample_up_to(self._randomness, others, self._timing.indirect_probes)
         probe.nacks_expected = len(chosen)
         request = PingRequest(sequence, target.node_id).frame()
         for member in chosen:
             self._callbacks.send(member, request)
         self._send_ping(target, sequence)
         self._callbacks.probe_tcp(target)
-        over = now + self.awareness.patience(self._timing.probe_timeout_s)
+        over = now + self.awareness.timeout(self._timing.probe_timeout_s)
         probe.timer = self.timers.set(over, ProbeOver(sequence))
 
     def _relay_late(self, sequence: int) -> None:

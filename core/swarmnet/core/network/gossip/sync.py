@@ -29,7 +29,7 @@ from swarmnet.core.network.gossip.limits import (
     MIN_DATAGRAM_BYTES,
 )
 from swarmnet.core.network.gossip.members import Rumor, State
-from swarmnet.core.network.gossip.messages import packed, parse, rumor_frame
+from swarmnet.core.network.gossip.messages import pack_frames, parse, rumor_frame
 from swarmnet.core.network.gossip.network import Network
 from swarmnet.core.network.gossip.outbox import Outbox, SyncRequest
 from swarmnet.core.network.gossip.seal import OVERHEAD_BYTES, Opened, Refused, Sealer
@@ -59,7 +59,7 @@ class Ticket:
     challenge: bytes = b""
 
 
-class Exchange:
+class Syncer:
     """Runs both sides of state syncs, without I/O.
 
     `take_rumors` applies a sync's rumors, and returns False if it left some queued.
@@ -162,24 +162,24 @@ class Exchange:
         return opened.sender
 
     def _apply_cluster_reply(self, opened: Opened, ticket: Ticket, now: float) -> None:
-        head, frames = read(pb.ClusterSync, opened.body)
+        head, frames = parse_body(pb.ClusterSync, opened.body)
         _check_ticket(head.ticket, ticket)
-        _, rumors = messages.cluster(frames)
+        _, rumors = messages.parse_cluster(frames)
         self._take_rumors(rumors, now, opened.sender)
         if head.members == self._swim.digest:
             self.agreed_at = now
         if ticket.frames is not None or head.members in (ticket.digest, self._swim.digest):
             return
-        if lacking := self._swim.untold({each.node_id for each in rumors}):
+        if lacking := self._swim.missing_frames({each.node_id for each in rumors}):
             self._send_missing(ticket, lacking)
 
     def _apply_network_reply(self, opened: Opened, ticket: Ticket, now: float) -> None:
-        head, frames = read(pb.NetworkSync, opened.body)
+        head, frames = parse_body(pb.NetworkSync, opened.body)
         _check_ticket(head.ticket, ticket)
         network = self._networks.get(opened.scope)
         if network is None:
             return
-        deltas, _ = messages.network(frames)
+        deltas, _ = messages.parse_network(frames)
         network.enqueue_deltas(deltas, opened.sender)
         network.agreed_at = now
         if ticket.frames is None and (lacking := network.repairs(head.vector, MAX_ENTRIES)):
@@ -187,7 +187,7 @@ class Exchange:
 
     def _send_missing(self, ticket: Ticket, lacking: Sequence[bytes]) -> None:
         """Send the sync's peer the frames that it lacks: in datagrams, or in a second sync if many."""
-        bodies = list(packed(lacking, MIN_DATAGRAM_BYTES - OVERHEAD_BYTES))
+        bodies = list(pack_frames(lacking, MIN_DATAGRAM_BYTES - OVERHEAD_BYTES))
         member = self._swim.members.get(ticket.node_id)
         if len(bodies) > MAX_REPAIR_DATAGRAMS:
             self.start(ticket.scope, ticket.node_id, frames=lacking)
@@ -210,8 +210,8 @@ class Exchange:
         return opened.sender, self._sealer.seal_reply(opened.scope, reply, opened.to, challenge)
 
     def _cluster_reply(self, opened: Opened, now: float) -> bytes:
-        head, frames = read(pb.ClusterSync, opened.body)
-        _, rumors = messages.cluster(frames)
+        head, frames = parse_body(pb.ClusterSync, opened.body)
+        _, rumors = messages.parse_cluster(frames)
         applied_all = self._take_rumors(rumors, now, opened.sender)
         digest = self._swim.digest
         is_short = digest == head.members or not applied_all  # a large request is a follow-up
@@ -219,13 +219,13 @@ class Exchange:
         return cluster_body(head.ticket, digest, payload)
 
     def _network_reply(self, opened: Opened, now: float) -> bytes:
-        head, frames = read(pb.NetworkSync, opened.body)
+        head, frames = parse_body(pb.NetworkSync, opened.body)
         network = self._networks.get(opened.scope)
         if network is None:
             raise Malformed("not on the requested network")
-        deltas, _ = messages.network(frames)
+        deltas, _ = messages.parse_network(frames)
         network.enqueue_deltas(deltas, opened.sender)
-        network.disputes(head.vector, now)
+        network.refute_vector(head.vector, now)
         lacking = network.repairs(head.vector, MAX_ENTRIES) if head.HasField("vector") else []
         return network_body(head.ticket, network.lacking(head.vector), lacking)
 
@@ -245,14 +245,14 @@ def network_body(ticket: int, vector: pb.Vector | None, deltas: Iterable[bytes] 
     return _body(pb.NetworkSync(ticket=ticket, vector=vector), deltas)
 
 
-def read(head: type[M], body: bytes) -> tuple[M, bytes]:
+def parse_body(head: type[M], body: bytes) -> tuple[M, bytes]:
     """Split a sync body into its parsed head and its frames, or raise Malformed."""
     if len(body) < _LENGTH.size or len(body) < (end := _LENGTH.size + _LENGTH.unpack_from(body)[0]):
         raise Malformed("sync")
     return parse(head, body[_LENGTH.size : end]), body[end:]
 
 
-def fitting(frames: Iterable[bytes], taken: int = 0) -> bytes:
+def join_fitting(frames: Iterable[bytes], taken: int = 0) -> bytes:
     """Concatenate the leading frames that fit in a sync body of which `taken` bytes are already used."""
     parts, room = [], _ROOM - taken
     for frame in frames:
@@ -265,4 +265,4 @@ def fitting(frames: Iterable[bytes], taken: int = 0) -> bytes:
 
 def _body(head: Message, frames: Iterable[bytes]) -> bytes:
     payload = head.SerializeToString()
-    return _LENGTH.pack(len(payload)) + payload + fitting(frames, len(payload))
+    return _LENGTH.pack(len(payload)) + payload + join_fitting(frames, len(payload))

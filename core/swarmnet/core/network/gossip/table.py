@@ -31,7 +31,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from swarmnet.core.network.endpoints import Endpoint
-from swarmnet.core.network.gossip.digests import mark
+from swarmnet.core.network.gossip.digests import hash_version
 from swarmnet.core.network.gossip.limits import (
     MAX_ENTRIES,
     MAX_ENTRIES_PER_OWNER,
@@ -257,7 +257,7 @@ class Table:
             return None
         return self._put(Delta(self._me, since, changed[-1].time, tuple(changed)), now)
 
-    def anew(self, now: float) -> Delta:
+    def reissue(self, now: float) -> Delta:
         """Give all of this node's entries new times, above every time seen, and return them as a full row."""
         row = self._rows.get(self._me)
         live = [entry for entry in row.entries.values() if not entry.deleted] if row else []
@@ -357,10 +357,10 @@ class Table:
         """Toggle a visible row in the digest. Call this before and after changing the row."""
         self.changes += 1
         if row.known and not row.hidden:
-            self.digest ^= mark(row.handle, row.known)
+            self.digest ^= hash_version(row.handle, row.known)
 
 
-class Originals:
+class SignedDeltas:
     """One owner's signed deltas as received: (since, until, encoded delta)."""
 
     __slots__ = ("_deltas",)

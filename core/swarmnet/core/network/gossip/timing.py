@@ -58,7 +58,7 @@ class Timing:
     first_sync_s: float = 0.4
     """The delay of a node's first sync after its start. Nodes that start together know little of each other.
     """
-    calm_s: float = 0.15
+    quiet_s: float = 0.15
     """The time without membership changes after which a new node syncs to confirm its member list."""
     settled_s: float = 1.0
     """The minimum time for which a new node keeps confirming its member list, as others may start later."""
@@ -72,5 +72,5 @@ class Timing:
     """The time for which a dead member is remembered and retried. Absent seeds are retried forever."""
     tombstone_keep_s: float = 120.0
     """The time for which a tombstone is kept. A peer that is further behind gets the owner's full row."""
-    house_period_s: float = 10.0
+    cleanup_period_s: float = 10.0
     """The interval between sweeps that drop expired members, tombstones and cached signatures."""

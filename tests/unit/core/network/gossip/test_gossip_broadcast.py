@@ -75,7 +75,7 @@ def test_duplicated_update_is_not_retransmitted_under_load() -> None:
     (sent,) = updates.round(1000, 100, 0.0)
     assert b"heard" in sent.frames
     assert sent.fanout == TIMING.busy_fanout < TIMING.fanout
-    updates.heard("heard")
+    updates.mark_duplicate("heard")
     assert b"alone" not in b"".join(frames(updates.round(1000, 100, 0.05)))  # still waiting for duplicates
     later = [updates.round(1000, 100, 0.1 * number) for number in range(1, 6)]
     repeated = b"".join(body.frames for bodies in later for body in bodies)
@@ -145,7 +145,7 @@ def test_piggybacking_takes_what_fits_and_is_not_a_transmission() -> None:
     for _ in range(9):
         assert updates.frames(9) == b"aaaabbbb"
     assert updates.due == 0.0
-    assert updates.untold
+    assert updates.has_unsent
 
 
 def test_the_queue_is_bounded_and_drops_the_oldest() -> None:

@@ -11,7 +11,15 @@ from swarmnet.core.network.endpoints import public_key
 from swarmnet.core.network.gossip import messages, wire_ids
 from swarmnet.core.network.gossip.limits import MAX_DELTA_BYTES, MAX_META_BYTES
 from swarmnet.core.network.gossip.members import Rumor, State
-from swarmnet.core.network.gossip.messages import Ack, Nack, Ping, PingRequest, Question, delta_frames, split
+from swarmnet.core.network.gossip.messages import (
+    Ack,
+    Nack,
+    Ping,
+    PingRequest,
+    ProbeMessage,
+    delta_frames,
+    split_frames,
+)
 from swarmnet.core.network.gossip.signatures import Verifier
 from swarmnet.core.network.gossip.table import Delta, Entry
 from swarmnet.core.network.gossip.wire_ids import Malformed, pack_id, unpack_id
@@ -22,31 +30,31 @@ DELTA = Delta("a", 40, 55, (Entry("a", ENDPOINT.id, 50, ENDPOINT, SIGNATURE), En
 
 
 def raw(frame: bytes) -> bytes:
-    (only,), _ = messages.network(frame)
+    (only,), _ = messages.parse_network(frame)
     return only
 
 
 def test_rumors_and_deltas_round_trip() -> None:
-    assert messages.cluster(messages.rumor_frame(RUMOR)) == (None, [RUMOR])
+    assert messages.parse_cluster(messages.rumor_frame(RUMOR)) == (None, [RUMOR])
     ((_, frame),) = delta_frames(DELTA)
-    assert messages.delta(NETWORK, raw(frame)) == DELTA
+    assert messages.parse_delta(NETWORK, raw(frame)) == DELTA
 
 
 def test_concatenated_frames_form_one_message() -> None:
     other = RUMOR._replace(node_id="c")
     together = Ack(3).frame() + messages.rumor_frame(RUMOR) + messages.rumor_frame(other)
-    assert messages.cluster(together) == (Ack(3), [RUMOR, other])
+    assert messages.parse_cluster(together) == (Ack(3), [RUMOR, other])
     with pytest.raises(Malformed):
-        messages.cluster(together[:-1])
+        messages.parse_cluster(together[:-1])
     with pytest.raises(Malformed):
-        messages.cluster(together + Ack(4).frame())
+        messages.parse_cluster(together + Ack(4).frame())
     with pytest.raises(Malformed):
-        messages.network(together)
+        messages.parse_network(together)
 
 
 @pytest.mark.parametrize("probe", [Ping(1, 2, 3, 4), Ack(5, 6), Nack(7), PingRequest(8, "a")])
-def test_probe_messages_round_trip(probe: Question) -> None:
-    assert messages.cluster(probe.frame()) == (probe, [])
+def test_probe_messages_round_trip(probe: ProbeMessage) -> None:
+    assert messages.parse_cluster(probe.frame()) == (probe, [])
 
 
 def test_long_delta_is_split_into_consecutive_pieces_that_fit() -> None:
@@ -59,7 +67,7 @@ def test_long_delta_is_split_into_consecutive_pieces_that_fit() -> None:
     assert [piece.since for piece, _ in pieces] == [40, *(piece.until for piece, _ in pieces[:-1])]
     assert pieces[-1][0].until == 200
     assert [
-        e for piece, _ in pieces for e in messages.delta(NETWORK, raw(dict(pieces)[piece])).entries
+        e for piece, _ in pieces for e in messages.parse_delta(NETWORK, raw(dict(pieces)[piece])).entries
     ] == entries
 
 
@@ -98,11 +106,11 @@ def test_invalid_id_is_malformed(packed: bytes) -> None:
     ],
 )
 def test_rumor_with_invalid_field_is_malformed(change: dict[str, object]) -> None:
-    message = pb.Rumor.FromString(split(messages.rumor_frame(RUMOR))[0][1])
+    message = pb.Rumor.FromString(split_frames(messages.rumor_frame(RUMOR))[0][1])
     for name, value in change.items():
         setattr(message, name, value)
     with pytest.raises(Malformed):
-        messages.rumor(message.SerializeToString())
+        messages.parse_rumor(message.SerializeToString())
 
 
 @pytest.mark.parametrize(
@@ -122,7 +130,7 @@ def test_delta_with_invalid_field_is_malformed(change: dict[str, object]) -> Non
     for name, value in change.items():
         setattr(message, name, value)
     with pytest.raises(Malformed):
-        messages.delta(NETWORK, message.SerializeToString())
+        messages.parse_delta(NETWORK, message.SerializeToString())
 
 
 @pytest.mark.parametrize(
@@ -142,7 +150,7 @@ def test_entry_with_invalid_field_is_malformed(change: dict[str, object]) -> Non
     for name, value in change.items():
         setattr(message.entries[0], name, value)
     with pytest.raises(Malformed):
-        messages.delta(NETWORK, message.SerializeToString())
+        messages.parse_delta(NETWORK, message.SerializeToString())
 
 
 def test_ipv6_address_is_accepted() -> None:
@@ -150,18 +158,18 @@ def test_ipv6_address_is_accepted() -> None:
 
 
 def test_invalid_protobuf_is_malformed() -> None:
-    for read in (messages.rumor, lambda junk: messages.delta(NETWORK, junk)):
+    for read in (messages.parse_rumor, lambda junk: messages.parse_delta(NETWORK, junk)):
         with pytest.raises(Malformed):
             read(b"\xff\xff\xff")
 
 
 def test_only_endpoints_signed_by_the_managers_are_accepted() -> None:
     verifier = Verifier()
-    assert not verifier.believes(ENDPOINT, SIGNATURE)
+    assert not verifier.verify_endpoint(ENDPOINT, SIGNATURE)
     verifier.set_key(public_key(MANAGERS_KEY))
     other, _ = signed("b", "10.0.1.3")
     for _ in range(2):  # the second pass hits the cache
-        assert verifier.believes(ENDPOINT, SIGNATURE)
-        assert not verifier.believes(other, SIGNATURE)
+        assert verifier.verify_endpoint(ENDPOINT, SIGNATURE)
+        assert not verifier.verify_endpoint(other, SIGNATURE)
     verifier.set_key(bytes(32))
-    assert not verifier.believes(ENDPOINT, SIGNATURE)
+    assert not verifier.verify_endpoint(ENDPOINT, SIGNATURE)

@@ -89,7 +89,7 @@ def test_old_signature_cannot_reclaim_an_address(former: str, holder: str) -> No
 
 def sync_table(caller: Gossip, listener: Gossip) -> None:
     """Sync the network's table from `listener` to `caller`."""
-    caller._exchange.start(NETWORK, listener.node_id)
+    caller._syncer.start(NETWORK, listener.node_id)
     (request,) = (each for each in caller.take().syncs)
     caller.sync_answered(request.ticket, sync(caller, request, listener), 0.0)
     caller.tick(0.0)
@@ -146,7 +146,7 @@ def test_requests_and_replies_are_not_interchangeable() -> None:
 def test_sync_is_small_between_equal_nodes_and_complete_for_a_new_one(cluster: Cluster) -> None:
     one, other = cluster.nodes["n000"], cluster.nodes["n001"]
     now = one.clock.read(cluster.now)
-    one.core._exchange.start(GOSSIP_SCOPE, "n001")
+    one.core._syncer.start(GOSSIP_SCOPE, "n001")
     (request,) = one.core.take().syncs
     payload = one.core.sync_begun(request.ticket, CHALLENGE)
     assert payload is not None
@@ -184,10 +184,10 @@ def test_early_datagram_is_processed_once_its_sender_is_known() -> None:
 def test_new_node_syncs_again_after_membership_settles() -> None:
     a, synced = node("a"), list[str]()
     introduce(a, node("b"))
-    contacts, timing = a._contacts, Timing()
+    contacts, timing = a._joiner, Timing()
     contacts._start_sync = lambda node_id, address: synced.append(node_id)
     calm_at = contacts.settle(1.0, -inf)
-    assert (calm_at, synced) == (1.0 + timing.calm_s, [])
+    assert (calm_at, synced) == (1.0 + timing.quiet_s, [])
     again_at = contacts.settle(calm_at, -inf)
     assert synced == ["b"]
     assert contacts.settle(again_at, again_at) < inf
@@ -335,7 +335,7 @@ def test_concurrent_syncs_are_limited_per_peer_and_scope() -> None:
     core.set_epochs(scope_epochs(NETWORK, 1))
 
     def start(scope: str, peer: str) -> list[SyncRequest]:
-        core._exchange.start(scope, peer, address(peer))
+        core._syncer.start(scope, peer, address(peer))
         return core.take().syncs
 
     (first,) = start(NETWORK, "b")
@@ -349,8 +349,8 @@ def test_concurrent_syncs_are_limited_per_peer_and_scope() -> None:
 
 def test_sync_body_is_truncated_to_the_frames_that_fit() -> None:
     a, b, c = (each * (MAX_SYNC_BYTES // 5 * 2) for each in (b"a", b"b", b"c"))
-    assert syncs.fitting([a, b, c]) == a + b
-    assert syncs.fitting([a, b, c], taken=MAX_SYNC_BYTES // 4) == a
+    assert syncs.join_fitting([a, b, c]) == a + b
+    assert syncs.join_fitting([a, b, c], taken=MAX_SYNC_BYTES // 4) == a
 
 
 def test_large_table_is_applied_in_batches_with_one_event() -> None:

@@ -19,7 +19,7 @@ def sealer(node_id: str, boot: int = 1, keys: Epochs | None = None) -> Sealer:
     made = Sealer(node_id, boot)
     made.set_epochs(keys or scope_epochs(SCOPE, 1))
     for other in "abc":
-        made.meet(other, 1)
+        made.add_member(other, 1)
     return made
 
 
@@ -75,10 +75,10 @@ def test_only_the_senders_current_boot_is_accepted() -> None:
         last = sealed(before)
     opener.open(last)
     assert refusal(opener, sealed(after)) is Refusal.ANOTHER_BOOT
-    opener.meet("a", 2)
+    opener.add_member("a", 2)
     assert opener.open(sealed(after, b"after")).body == b"after"
     assert refusal(opener, last) is Refusal.ANOTHER_BOOT
-    opener.meet("a", 1)  # a forged rumor restores the old boot id
+    opener.add_member("a", 1)  # a forged rumor restores the old boot id
     assert refusal(opener, last) is Refusal.REPLAYED
 
 
@@ -86,15 +86,15 @@ def test_replay_window_survives_removal_of_the_member() -> None:
     opener, sender = sealer("b"), sealer("a")
     message = sealed(sender)
     opener.open(message)
-    opener.part("a")
+    opener.remove_member("a")
     assert refusal(opener, sealed(sender)) is Refusal.ANOTHER_BOOT
-    opener.meet("a", 1)
+    opener.add_member("a", 1)
     assert refusal(opener, message) is Refusal.REPLAYED
     assert opener.open(sealed(sender, b"new")).body == b"new"
 
 
 def test_unknown_sender_is_refused() -> None:
-    assert refusal(sealer("b"), sealed(sealer("x"))) is Refusal.STRANGER
+    assert refusal(sealer("b"), sealed(sealer("x"))) is Refusal.UNKNOWN_SENDER
 
 
 def test_reflected_message_is_refused() -> None:
@@ -111,7 +111,7 @@ def test_every_live_epoch_is_accepted_and_only_the_current_one_used() -> None:
     opener = sealer("b", keys=scope_epochs(SCOPE, 1, 2, 3, current=2))
     for number in (1, 2, 3):
         sender = sealer("a", number, scope_epochs(SCOPE, number))
-        opener.meet("a", number)
+        opener.add_member("a", number)
         assert opener.open(sealed(sender, b"x")).body == b"x"
     only_two = sealer("c", keys=scope_epochs(SCOPE, 2))
     assert only_two.open(sealed(opener, b"y", to="c")).body == b"y"
@@ -121,7 +121,7 @@ def test_epochs_are_distinguished_by_their_low_bits() -> None:
     opener = sealer("b", keys=scope_epochs(SCOPE, 255, 256, 257, current=256))
     for number in (255, 256, 257):
         sender = sealer("a", number, scope_epochs(SCOPE, number))
-        opener.meet("a", number)
+        opener.add_member("a", number)
         assert opener.open(sealed(sender, b"x")).body == b"x"
 
 
@@ -179,7 +179,7 @@ def test_key_reuse_is_detected_and_rebinding_invalidates_old_messages() -> None:
     opener.open(forged)
     assert refusal(opener, sealed(victim)) is Refusal.REPLAYED
     opener.open_request(victim.seal_request(SCOPE, b"", "b", CHALLENGE), CHALLENGE)
-    assert opener.usurped
+    assert opener.key_reused
     opener.rebind(5)
     assert opener.open(sealed(victim, b"heard", boot=5)).body == b"heard"
     for old in (recorded, forged):
@@ -191,13 +191,13 @@ def test_honest_sender_is_not_taken_for_key_reuse() -> None:
     for _ in range(WINDOW // 2):
         opener.open(sealed(sender))
     opener.open_request(sender.seal_request(SCOPE, b"", "b", CHALLENGE), CHALLENGE)
-    assert not opener.usurped
+    assert not opener.key_reused
 
 
 def test_caches_are_bounded() -> None:
     opener = sealer("b")
     for boot in range(5 * MAX_BOOTS):
-        opener.meet("a", boot)
+        opener.add_member("a", boot)
     sender = opener._channels._senders[next(iter(opener._channels._senders))]
     assert len(sender._windows) == MAX_BOOTS
     for number in range(MAX_CHANNELS + 9):

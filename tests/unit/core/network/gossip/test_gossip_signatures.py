@@ -17,12 +17,12 @@ def test_removing_a_key_evicts_only_its_signatures() -> None:
     one, other = (
         Endpoint("net", f"task-{ip}", ip_address(ip), mac_of(ip), "n1") for ip in ("10.0.1.3", "10.0.1.4")
     )
-    assert verifier.believes(one, sign(former, one))
-    assert verifier.believes(other, sign(present, other))
+    assert verifier.verify_endpoint(one, sign(former, one))
+    assert verifier.verify_endpoint(other, sign(present, other))
     assert verifier.set_key(public_key(present))
-    assert len(verifier._genuine) == 1
-    assert not verifier.believes(one, sign(former, one))
-    assert verifier.believes(other, sign(present, other))
+    assert len(verifier._verified) == 1
+    assert not verifier.verify_endpoint(one, sign(former, one))
+    assert verifier.verify_endpoint(other, sign(present, other))
 
 
 def test_unused_signatures_are_evicted() -> None:
@@ -31,10 +31,10 @@ def test_unused_signatures_are_evicted() -> None:
     verifier.set_key(public_key(key))
     for number in range(1500):
         endpoint = Endpoint("net", f"task-{number}", ip_address("10.0.1.3"), mac_of("10.0.1.3"), "n1")
-        assert verifier.believes(endpoint, sign(key, endpoint))
-    newest = next(reversed(verifier._genuine))
+        assert verifier.verify_endpoint(endpoint, sign(key, endpoint))
+    newest = next(reversed(verifier._verified))
     verifier.forget_oldest(in_use=1500)
-    assert len(verifier._genuine) == 1500
+    assert len(verifier._verified) == 1500
     verifier.forget_oldest(in_use=10)
-    assert len(verifier._genuine) < 1100
-    assert newest in verifier._genuine
+    assert len(verifier._verified) < 1100
+    assert newest in verifier._verified

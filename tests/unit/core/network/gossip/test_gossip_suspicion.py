@@ -38,9 +38,9 @@ def test_ack_timeout_follows_the_round_trip_time() -> None:
     awareness = Awareness(max_score=2)
     for _ in range(50):
         awareness.record_rtt(0.3)
-    assert awareness.patience(0.2) == pytest.approx(0.9, rel=0.01)
+    assert awareness.timeout(0.2) == pytest.approx(0.9, rel=0.01)
     awareness.add(1)
-    assert awareness.patience(0.2) == pytest.approx(1.8, rel=0.01)
+    assert awareness.timeout(0.2) == pytest.approx(1.8, rel=0.01)
 
 
 def test_health_score_scales_timeouts_within_bounds() -> None:

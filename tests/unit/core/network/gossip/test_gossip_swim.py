@@ -13,7 +13,7 @@ from swarmnet.core.network.gossip import messages
 from swarmnet.core.network.gossip.broadcast import Broadcast, Pace
 from swarmnet.core.network.gossip.limits import MAX_JUMP, MAX_RELAYS
 from swarmnet.core.network.gossip.members import Member, Rumor, State
-from swarmnet.core.network.gossip.messages import Ack, Nack, Ping, PingRequest, Question
+from swarmnet.core.network.gossip.messages import Ack, Nack, Ping, PingRequest, ProbeMessage
 from swarmnet.core.network.gossip.outbox import Event, MemberChanged, MemberDown, MemberUp
 from swarmnet.core.network.gossip.probe_order import ProbeOrder
 from swarmnet.core.network.gossip.swim import Swim, SwimCallbacks
@@ -26,12 +26,12 @@ class Harness:
     """A Swim that records its output in lists. Member x has the address 10.0.0.<ord(x)>."""
 
     def __init__(self, *members: str) -> None:
-        self.sent: list[tuple[str, Question | None, list[Rumor]]] = []
+        self.sent: list[tuple[str, ProbeMessage | None, list[Rumor]]] = []
         self.tcp_probes: list[str] = []
         self.updated: list[tuple[str, int]] = []
         self.events: list[Event] = []
         callbacks = SwimCallbacks(
-            send=lambda member, body: self.sent.append((member.address, *messages.cluster(body))),
+            send=lambda member, body: self.sent.append((member.address, *messages.parse_cluster(body))),
             probe_tcp=lambda member: self.tcp_probes.append(member.node_id),
             on_event=self.events.append,
             on_member=lambda rumor: self.updated.append((rumor.node_id, rumor.boot)),
@@ -70,7 +70,7 @@ class Harness:
         self.swim.on_ack(self.member(member), Ack(self.pings(member)[-1].sequence), now)
 
     def queued_rumors(self) -> list[Rumor]:
-        return messages.cluster(self.swim.rumors.frames(10_000))[1]
+        return messages.parse_cluster(self.swim.rumors.frames(10_000))[1]
 
     def run_until(self, end: float) -> None:
         """Fire the timers in order until `end`, without answering any ping."""
@@ -129,7 +129,7 @@ def test_member_that_answers_over_tcp_is_not_suspected() -> None:
     harness.swim.start(0.0)
     while not harness.tcp_probes:
         harness.swim.tick(harness.swim.timers.next_deadline())
-    harness.swim.spoke(harness.tcp_probes[0])
+    harness.swim.on_tcp_contact(harness.tcp_probes[0])
     harness.run_until(harness.swim.timers.next_deadline() + 0.21)
     assert {harness.state(each) for each in "ab"} == {State.ALIVE}
 
@@ -209,7 +209,7 @@ def test_ping_lost_during_a_refuted_suspicion_is_ignored() -> None:
     harness.receive_rumor("a", State.ALIVE, 1001)
     harness.run_until(60.0)
     assert harness.state("a") is State.ALIVE
-    assert harness.swim.load() == 0
+    assert harness.swim.pending_pings() == 0
 
 
 def test_silent_suspect_is_declared_down_after_a_left_rumor() -> None:
@@ -338,7 +338,7 @@ def test_relayed_pings_are_bounded() -> None:
     harness = Harness("a", "b")
     for sequence in range(MAX_RELAYS + 5):
         harness.swim.on_ping_request(harness.member("a"), PingRequest(sequence, "b"), 0.0)
-    assert len(harness.pings("b")) == harness.swim.load() == MAX_RELAYS
+    assert len(harness.pings("b")) == harness.swim.pending_pings() == MAX_RELAYS
 
 
 def test_node_that_left_stops_answering_pings() -> None:

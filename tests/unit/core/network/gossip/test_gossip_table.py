@@ -48,7 +48,7 @@ def test_empty_owner_is_silent_until_it_must_refute_stale_entries() -> None:
     others.apply(publish(table(), "10.0.1.3"), 0.0)
     assert mine.publish({}, 0.0) is None
     assert mine.apply(Delta("me", 0, START + 1, ()), 0.0) is Outcome.DISPUTED
-    assert others.apply(mine.anew(0.0), 0.0) is Outcome.APPLIED
+    assert others.apply(mine.reissue(0.0), 0.0) is Outcome.APPLIED
     assert endpoint_ids(others) == set()
 
 
@@ -154,7 +154,7 @@ def test_forged_delta_is_refuted_with_a_newer_full_row() -> None:
     assert other.apply(forged, 0.0) is Outcome.APPLIED
     assert endpoint_ids(other) == set()
     assert mine.apply(forged, 0.0) is Outcome.DISPUTED
-    answer = mine.anew(0.0)
+    answer = mine.reissue(0.0)
     assert answer.until > forged.until
     other.apply(answer, 0.0)
     assert (endpoint_ids(other), other.digest) == (endpoint_ids(mine), mine.digest)
@@ -266,7 +266,7 @@ def renewed() -> tuple[Table, Table, list[Delta]]:
     ips = [f"10.0.1.{number}" for number in range(2, 22)]
     other.apply(publish(mine, *ips), 0.0)
     publish(mine, *ips[1:])
-    return mine, other, [piece for piece, _ in delta_frames(mine.anew(0.0))]
+    return mine, other, [piece for piece, _ in delta_frames(mine.reissue(0.0))]
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))

@@ -7,13 +7,13 @@ from math import inf
 
 from tests.sim.cluster import MANAGERS_KEY, Cluster, pair_key, paired_epochs
 
-from swarmnet.core.network.gossip.limits import MAX_FALSE_RUMORS, SYNCED_AT_ONCE
+from swarmnet.core.network.gossip.limits import MAX_INVALID_RUMORS, SYNC_BATCH_SIZE
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.signatures import statement
 from swarmnet.core.network.keys.vouchers import vouch
 from swarmnet.core.secret import SecretBytes
 
-MANY = 5 * SYNCED_AT_ONCE
+MANY = 5 * SYNC_BATCH_SIZE
 
 
 def member(number: int, managers_key: SecretBytes = MANAGERS_KEY) -> Rumor:
@@ -32,7 +32,7 @@ def test_all_rumors_of_a_sync_are_applied_in_batches() -> None:
     for rumor in map(member, range(MANY)):
         cluster.nodes["n000"].core._swim.on_rumor(rumor, cluster.now)
     before = len(core.members())
-    core._exchange.start("gossip", "n000")
+    core._syncer.start("gossip", "n000")
     (request,) = core.take().syncs
     message = core.sync_begun(request.ticket, bytes(16))
     assert message is not None
@@ -42,7 +42,7 @@ def test_all_rumors_of_a_sync_are_applied_in_batches() -> None:
         core.tick(now)
         known.append(len(core.members()))
     assert known[-1] == before + MANY
-    assert max(b - a for a, b in pairwise(known)) <= SYNCED_AT_ONCE
+    assert max(b - a for a, b in pairwise(known)) <= SYNC_BATCH_SIZE
     assert core.counters().get("dropped_rumor", 0) == 0
 
 
@@ -51,6 +51,8 @@ def test_dead_rumors_signed_under_a_retired_key_do_not_penalize_the_sender() -> 
     assert cluster.converges(3.0)
     incoming, now = cluster.nodes["n001"].core._incoming_rumors, cluster.now
     former = SecretBytes(b"former".ljust(32))
-    incoming.apply([member(n, former).in_state(State.DEAD) for n in range(2 * MAX_FALSE_RUMORS)], now, "n000")
+    incoming.apply(
+        [member(n, former).in_state(State.DEAD) for n in range(2 * MAX_INVALID_RUMORS)], now, "n000"
+    )
     incoming.apply([member(9999)], now, "n000")
     assert "m9999" in cluster.alive("n001")

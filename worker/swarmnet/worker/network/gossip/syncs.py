@@ -96,7 +96,7 @@ class Listener:
                 del self._hosts[host]
 
 
-async def ask(address: str, begin: Callable[[bytes], bytes | None]) -> bytes | None:
+async def request_sync(address: str, begin: Callable[[bytes], bytes | None]) -> bytes | None:
     """Connect to IP:port, send the request that `begin` builds from the challenge, and return the reply.
 
     Return None if `begin` does. Raise OSError, EOFError or TimeoutError if no reply arrives.

@@ -32,11 +32,11 @@ from swarmnet.core.network.gossip.outbox import (
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.worker.network.gossip.datagrams import DatagramSocket, split_address
-from swarmnet.worker.network.gossip.syncs import Listener, ask
+from swarmnet.worker.network.gossip.syncs import Listener, request_sync
 
 log = structlog.get_logger()
 
-GOODBYE_S: Final = 0.5
+LEAVE_GRACE_S: Final = 0.5
 """The time for which a leaving node keeps running, to send its leave announcement and repeat it twice."""
 
 
@@ -108,7 +108,7 @@ class Gossip:
         """Announce that this node leaves the cluster, then stop."""
         self._core.leave(self._now())
         self._transmit()
-        await asyncio.sleep(GOODBYE_S)
+        await asyncio.sleep(LEAVE_GRACE_S)
         await self.stop()
 
     # Commands
@@ -233,7 +233,7 @@ class Gossip:
         """Run one outgoing sync over TCP, and pass the reply or the failure to the protocol."""
         reply = None
         try:
-            reply = await ask(request.address, partial(self._core.sync_begun, request.ticket))
+            reply = await request_sync(request.address, partial(self._core.sync_begun, request.ticket))
         except (OSError, EOFError, TimeoutError) as error:
             log.debug("gossip sync failed", address=request.address, error=str(error) or type(error).__name__)
         self._core.sync_answered(request.ticket, reply, self._now())

@@ -9,7 +9,7 @@ from tests.sim.cluster import MANAGERS_KEY, NETWORK, pair_key, paired_epochs, sc
 
 from swarmnet.core.network.endpoints import Endpoint, mac_of, public_key, sign
 from swarmnet.core.network.gossip.protocol import Gossip
-from swarmnet.core.network.gossip.table import Originals
+from swarmnet.core.network.gossip.table import SignedDeltas
 from swarmnet.core.network.keys.vouchers import vouch
 from swarmnet.core.secret import SecretBytes
 
@@ -18,7 +18,7 @@ NAMES = ("a", "b", "c")
 
 
 def test_deltas_cover_any_range_up_to_the_end() -> None:
-    deltas = Originals()
+    deltas = SignedDeltas()
     for since, until in ((0, 5), (5, 7), (9, 12), (7, 9)):
         deltas.add(since, until, bytes([since, until]))
     assert deltas.between(0, 12) == [b"\0\5", b"\5\7", b"\7\t", b"\t\f"]
@@ -28,14 +28,14 @@ def test_deltas_cover_any_range_up_to_the_end() -> None:
 
 
 def test_range_with_a_gap_is_unavailable() -> None:
-    deltas = Originals()
+    deltas = SignedDeltas()
     deltas.add(0, 5, b"")
     deltas.add(6, 8, b"")
     assert deltas.between(0, 8) is None
 
 
 def test_full_row_replaces_earlier_deltas() -> None:
-    deltas = Originals()
+    deltas = SignedDeltas()
     for since, until in ((0, 5), (5, 7), (0, 9), (9, 10)):
         deltas.add(since, until, bytes([until]))
     assert (len(deltas), deltas.between(5, 10)) == (2, [b"\t", b"\n"])

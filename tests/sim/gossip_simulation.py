@@ -12,7 +12,7 @@ from tests.sim.gossip_wire import groups
 from swarmnet.core.network.gossip.outbox import Event, MemberDown, MemberUp
 from swarmnet.core.network.gossip.timing import Timing
 
-TIMING: Final = Timing(dead_keep_s=4.0, tombstone_keep_s=2.0, house_period_s=1.0, reconnect_period_s=2.0)
+TIMING: Final = Timing(dead_keep_s=4.0, tombstone_keep_s=2.0, cleanup_period_s=1.0, reconnect_period_s=2.0)
 """Short retention times, so that a run sees them expire."""
 REFUTED_WITHIN_S: Final = 6.0
 """The longest time for which a live, reachable node may be considered dead."""
@@ -54,7 +54,7 @@ class Simulation:
         for name in self._names:
             self.cluster.start(name)
         if random.random() < PREJOINED:
-            self.cluster.acquaint()
+            self.cluster.prejoin()
         self.cluster.run(1.0)
         wire.loss = random.choice([0.0, 0.01, 0.05, 0.2])
         wire.duplication = random.choice([0.0, 0.1])

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from math import inf
 
-from swarmnet.core.network.gossip.randomness import Randomness, some
+from swarmnet.core.network.gossip.randomness import Randomness, sample_up_to
 from swarmnet.core.network.gossip.swim import Swim
 from swarmnet.core.network.gossip.timing import Timing
 
 
-class Contacts:
+class Joiner:
     """Contacts seeds and dead members. `start_sync(node id, address)` starts a membership sync."""
 
     def __init__(
@@ -28,17 +28,19 @@ class Contacts:
     def join(self, seeds: Iterable[tuple[str, str]]) -> None:
         """Replace the seeds, given as (node id, IP:port), and contact a few of them immediately."""
         self._seeds = {node_id: address for node_id, address in seeds if node_id != self._swim.me.node_id}
-        self.try_some()
+        self.contact_some()
 
-    def try_some(self, limit: int | None = None) -> None:
-        for node_id, address in some(self._randomness, self._absent(), limit or self._timing.indirect_probes):
+    def contact_some(self, limit: int | None = None) -> None:
+        for node_id, address in sample_up_to(
+            self._randomness, self._absent(), limit or self._timing.indirect_probes
+        ):
             self._start_sync(node_id, address)
 
-    def try_again(self) -> float:
+    def retry_join(self) -> float:
         """Contact more seeds if no member is reachable. Return the seconds until the next call."""
         if self._swim.members.reachable():
             return self._timing.reconnect_period_s
-        self.try_some()
+        self.contact_some()
         return self._timing.join_retry_s
 
     def settle(self, now: float, agreed_at: float) -> float:
@@ -50,15 +52,15 @@ class Contacts:
         if self._swim.digest != self._digest:
             self._digest, self._changed_at = self._swim.digest, now
         self._started_at = self._started_at or now
-        quiet_at = self._changed_at + self._timing.calm_s
+        quiet_at = self._changed_at + self._timing.quiet_s
         if now < quiet_at:
             return quiet_at
         if agreed_at <= self._changed_at:
-            for member in some(self._randomness, self._swim.members.reachable(), 1):
+            for member in sample_up_to(self._randomness, self._swim.members.reachable(), 1):
                 self._start_sync(member.node_id, member.address)
         elif now - self._started_at > self._timing.settled_s:
             return inf
-        return now + self._timing.calm_s
+        return now + self._timing.quiet_s
 
     def _absent(self) -> list[tuple[str, str]]:
         known = self._swim.members

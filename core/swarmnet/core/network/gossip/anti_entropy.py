@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from swarmnet.api.v1 import gossip_pb2 as pb
 from swarmnet.core.network.gossip import messages
 from swarmnet.core.network.gossip.members import Member
-from swarmnet.core.network.gossip.messages import Ping, packed
+from swarmnet.core.network.gossip.messages import Ping, pack_frames
 from swarmnet.core.network.gossip.network import Network
 from swarmnet.core.network.gossip.outbox import Outbox
 from swarmnet.core.network.gossip.swim import Swim
@@ -21,7 +21,7 @@ from swarmnet.core.network.gossip.timing import Timing
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 
 
-class Differences:
+class AntiEntropy:
     """Compares digests with peers and starts repairs. `start_sync(scope, node id)` starts a TCP sync."""
 
     def __init__(
@@ -124,9 +124,9 @@ class Differences:
 
     def answer_vector(self, network: Network, member: Member, vector: pb.Vector, now: float) -> None:
         """Send a peer the deltas that its vector lacks and, if asked, a vector of those this node lacks."""
-        if member.node_id not in network.peers or network.disputes(vector, now):
+        if member.node_id not in network.peers or network.refute_vector(vector, now):
             return
-        for body in packed(network.repairs(vector), self._out.room):
+        for body in pack_frames(network.repairs(vector), self._out.room):
             self._out.send(network.id, member, body)
         if vector.answer and (lacking := network.lacking(vector)) is not None:
             self._out.send(network.id, member, messages.vector_frame(lacking))

@@ -34,7 +34,7 @@ LONGEST_STEP: Final = 4
 """One more than the kernel changes in a rotation step between two nodes: two SAs or a policy."""
 
 
-async def happen(world: World, event: Event) -> None:
+async def apply_event(world: World, event: Event) -> None:
     """Apply one event and check the invariants."""
     what, *how = event
     match what:
@@ -144,14 +144,14 @@ async def interrupted(script: Sequence[Event], at: int, fault: Sequence[Event]) 
     async with world(NAMES[:2]) as made:
         try:
             for event in (*script[:at], *fault, *script[at:]):
-                await happen(made, event)
+                await apply_event(made, event)
             await made.settles()
         except AssertionError as error:
             raise type(error)(f"{error}; at step {at}, before {script[at : at + 1]}: {fault}") from None
 
 
 @dataclass
-class Story:
+class RandomRun:
     """A random run for one seed. `events` lists the events applied so far."""
 
     seed: int
@@ -165,7 +165,7 @@ class Story:
             for _ in range(length):
                 event = _any_event(random, names)
                 self.events.append(event)
-                await happen(made, event)
+                await apply_event(made, event)
             await made.settles()
 
 
@@ -213,13 +213,13 @@ def main() -> None:
 
 
 def _passes(seed: int, *, verbose: bool) -> bool:
-    story = Story(seed)
+    run = RandomRun(seed)
     try:
-        asyncio.run(story.run())
+        asyncio.run(run.run())
     except AssertionError as error:
         print(f"SEED={seed}: {error}")
         if verbose:
-            print(*story.events, sep="\n")
+            print(*run.events, sep="\n")
         return False
     return True
 

@@ -12,7 +12,7 @@ from swarmnet.core.network.gossip.limits import EARLY_WAIT_S, MAX_EARLY_DATAGRAM
 from swarmnet.core.network.gossip.wire_ids import handle
 
 
-class Early:
+class EarlyDatagrams:
     """A bounded buffer of datagrams from unknown senders. Overflow drops the oldest; gossip is redundant."""
 
     def __init__(self) -> None:
@@ -22,7 +22,7 @@ class Early:
     def keep(self, datagram: bytes, now: float) -> None:
         self._waiting.append((now, datagram))
 
-    def met(self, node_id: str) -> None:
+    def mark_known(self, node_id: str) -> None:
         """Mark the buffered datagrams of a node that has become known as ready for `take`."""
         if self._waiting:
             sender = handle(node_id)
