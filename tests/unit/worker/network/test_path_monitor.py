@@ -1,4 +1,4 @@
-"""Paths to other nodes: looked at when there is a new one and now and then, told when they are too narrow."""
+"""Path MTU monitoring: when paths are measured, and which changes are reported."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ WIDE = 1500
         (0, MIN_TASK_MTU, "too narrow for any network"),
     ],
 )
-def test_only_a_change_is_news(before: int, found: int, news: str) -> None:
-    said = describe_path_change(before, found, WIDE, "192.0.2.1", encap=False)
-    assert (bool(said), news in said) == (bool(news), True)
+def test_only_changes_are_reported(before: int, found: int, expected: str) -> None:
+    message = describe_path_change(before, found, WIDE, "192.0.2.1", encap=False)
+    assert (bool(message), expected in message) == (bool(expected), True)
 
 
-def test_what_fits_depends_on_what_is_around_it() -> None:
+def test_suggested_mtu_depends_on_the_encapsulation() -> None:
     six = describe_path_change(0, 1400, WIDE, "2001:db8::1", encap=False)
     in_udp = describe_path_change(0, 1400, WIDE, "192.0.2.1", encap=True)
     assert ("mtu=1296" in six, "mtu=1308" in in_udp) == (True, True)
@@ -47,15 +47,15 @@ def test_what_fits_depends_on_what_is_around_it() -> None:
 class Bench:
     def __init__(self) -> None:
         self.mtu: int | None = WIDE
-        self.carries: dict[str, int] = {}
+        self.path_mtus: dict[str, int] = {}
         self.measured: asyncio.Queue[tuple[str, str, int]] = asyncio.Queue()
-        self.told: asyncio.Queue[dispatcher.NodeNotice] = asyncio.Queue()
+        self.notices: asyncio.Queue[dispatcher.NodeNotice] = asyncio.Queue()
         self.broken = False
-        self.paths = PathMtuMonitor(self, self.measure, self.hear)
+        self.paths = PathMtuMonitor(self, self.measure, self.notify)
 
-    def hear(self, notices: Iterable[dispatcher.NodeNotice]) -> None:
+    def notify(self, notices: Iterable[dispatcher.NodeNotice]) -> None:
         for notice in notices:
-            self.told.put_nowait(notice)
+            self.notices.put_nowait(notice)
 
     async def underlay_mtu(self, address: str) -> int | None:
         return self.mtu
@@ -64,7 +64,7 @@ class Bench:
         self.measured.put_nowait((source, destination, largest))
         if self.broken:
             raise PermissionError("no raw sockets")
-        return self.carries.get(destination, largest)
+        return self.path_mtus.get(destination, largest)
 
     async def next_measured(self) -> str:
         async with asyncio.timeout(TIMEOUT_S):
@@ -80,35 +80,35 @@ async def bench() -> AsyncIterator[Bench]:
     await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_a_new_peer_is_looked_at_once(bench: Bench) -> None:
-    bench.carries["10.133.0.3"] = 1400
+async def test_new_peer_is_measured_once(bench: Bench) -> None:
+    bench.path_mtus["10.133.0.3"] = 1400
     bench.paths.update(desired(network(1, peers=(2, 3))))
     assert {await bench.next_measured(), await bench.next_measured()} == {"10.133.0.2", "10.133.0.3"}
     async with asyncio.timeout(TIMEOUT_S):
-        told = await bench.told.get()
-    assert (told.action, told.peer_node_id) == ("path", "node3")
-    assert "packets of 1500 bytes do not reach 10.133.0.3, of 1400 they do" in told.reason
+        notices = await bench.notices.get()
+    assert (notices.action, notices.peer_node_id) == ("path", "node3")
+    assert "packets of 1500 bytes do not reach 10.133.0.3, of 1400 they do" in notices.reason
     bench.paths.update(desired(network(1, peers=(2, 3)), network(2, peers=(3, 4))))
     assert await bench.next_measured() == "10.133.0.4"
     assert bench.measured.empty()
 
 
-async def test_all_are_looked_at_again_and_what_changed_is_told(
+async def test_all_peers_are_remeasured_and_changes_reported(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(paths_module, "AGAIN_S", 0.01)
+    monkeypatch.setattr(paths_module, "RECHECK_S", 0.01)
     bench.paths.update(desired(network(1, peers=(2,))))
     await bench.next_measured()
-    bench.carries["10.133.0.2"] = 1400
+    bench.path_mtus["10.133.0.2"] = 1400
     async with asyncio.timeout(TIMEOUT_S):
-        assert "do not reach" in (await bench.told.get()).reason
-        bench.carries.clear()
-        assert "again" in (await bench.told.get()).reason
+        assert "do not reach" in (await bench.notices.get()).reason
+        bench.path_mtus.clear()
+        assert "again" in (await bench.notices.get()).reason
 
 
-async def test_new_peers_do_not_put_off_the_others(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a busy swarm there is always one that has just come."""
-    monkeypatch.setattr(paths_module, "AGAIN_S", 0.01)
+async def test_new_peers_do_not_postpone_remeasurement(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy swarm always has a new peer."""
+    monkeypatch.setattr(paths_module, "RECHECK_S", 0.01)
     bench.paths.update(desired(network(1, peers=(2,))))
     await bench.next_measured()
     async with asyncio.timeout(TIMEOUT_S):
@@ -118,7 +118,7 @@ async def test_new_peers_do_not_put_off_the_others(bench: Bench, monkeypatch: py
                 return
 
 
-async def test_what_cannot_be_measured_is_tried_with_the_next_peer(bench: Bench) -> None:
+async def test_failed_measurement_is_retried_with_the_next_peer(bench: Bench) -> None:
     bench.broken = True
     bench.paths.update(desired(network(1, peers=(2,))))
     await bench.next_measured()
@@ -127,7 +127,7 @@ async def test_what_cannot_be_measured_is_tried_with_the_next_peer(bench: Bench)
     assert {await bench.next_measured(), await bench.next_measured()} == {"10.133.0.2", "10.133.0.3"}
 
 
-async def test_a_node_that_is_no_peer_any_more_is_forgotten(bench: Bench) -> None:
-    for peers, looked_at in (((2,), 2), ((2, 3), 3), ((3, 4), 4), ((2, 3, 4), 2)):
+async def test_former_peer_is_forgotten(bench: Bench) -> None:
+    for peers, measured in (((2,), 2), ((2, 3), 3), ((3, 4), 4), ((2, 3, 4), 2)):
         bench.paths.update(desired(network(1, peers=peers)))
-        assert await bench.next_measured() == f"10.133.0.{looked_at}"
+        assert await bench.next_measured() == f"10.133.0.{measured}"
