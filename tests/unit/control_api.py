@@ -1,4 +1,4 @@
-"""The control API on a store without Raft, and requests to it."""
+"""Test helpers: the control API on a store without Raft, and request builders."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ NO_CONTEXT: Any = None
 
 @dataclass
 class MadeUpRaft:
-    """`asked`: whom leadership was to be handed over to."""
+    """A fake Raft node. `transfer_targets` records the target of each leadership transfer."""
 
     now: RaftStatus = RaftStatus(7, True, HERE, 99, 98, 100, 6, 60, 41, {"node-m2": 90})  # noqa: RUF009  frozen
-    asked: list[str | None] = field(default_factory=list)
-    doubles: dict[str, str] = field(default_factory=dict)
+    transfer_targets: list[str | None] = field(default_factory=list)
+    duplicates: dict[str, str] = field(default_factory=dict)
 
     async def status(self) -> RaftStatus:
         return self.now
@@ -47,17 +47,17 @@ class MadeUpRaft:
         return 1.5 if node_id == "node-m2" else None
 
     def duplicate_of(self, node_id: str) -> str:
-        return self.doubles.get(node_id, "")
+        return self.duplicates.get(node_id, "")
 
     async def transfer(self, node_id: str | None = None) -> str:
-        self.asked.append(node_id)
+        self.transfer_targets.append(node_id)
         return node_id or "node-m2"
 
 
 @dataclass
 class MadeUpManagers:
     known: dict[str, bool] = field(default_factory=lambda: {HERE: True})
-    """Node id -> whether it can be reached."""
+    """Reachability by node ID."""
     part: MadeUpRaft = field(default_factory=MadeUpRaft)
     channel: grpc.aio.Channel | None = None
 
@@ -83,11 +83,11 @@ class MadeUpManagers:
         del self.known[node_id]
 
     def dial(self, member: Member) -> grpc.aio.Channel:
-        raise AssertionError("nobody was to be asked")
+        raise AssertionError("unexpected call to another manager")
 
 
 class WatchContext:
-    """grpc's, as far as Watch needs it."""
+    """The part of a gRPC call context that Watch uses."""
 
     def __init__(self) -> None:
         self.begun = asyncio.Event()
@@ -97,11 +97,11 @@ class WatchContext:
 
 
 def make_swarm() -> Store:
-    """Two workers, two managers, the networks `front` and `plain`, and the service `web` on `front`."""
-    made = Store(new_state())
-    made.attach(LocalRaft(made))
+    """Return a store with two workers, two managers, networks `front` and `plain`, and service `web`."""
+    store = Store(new_state())
+    store.attach(LocalRaft(store))
     web = service("web", 2, ["net-front"])
-    here = types.Node(
+    own_node = types.Node(
         meta=types.Meta(id=HERE),
         role=types.ROLE_MANAGER,
         hostname="m1",
@@ -109,19 +109,19 @@ def make_swarm() -> Store:
         bootstrap_address="192.0.2.11:2378",
         key_derivation=types.KEY_DERIVATION_GOSSIP,
     )
-    gone = types.Node(meta=types.Meta(id="node-m2"), role=types.ROLE_MANAGER, hostname="m2", index=9)
-    gone.key_derivation = types.KEY_DERIVATION_GOSSIP
+    other_manager = types.Node(meta=types.Meta(id="node-m2"), role=types.ROLE_MANAGER, hostname="m2", index=9)
+    other_manager.key_derivation = types.KEY_DERIVATION_GOSSIP
     fill(
-        made.state,
+        store.state,
         node("w1", 1),
         node("w2", 2, state=types.NODE_STATE_DOWN),
-        here,
-        gone,
+        own_node,
+        other_manager,
         network("front"),
         network("plain", "10.0.2.0/24", 2, encrypted=False),
         web,
     )
-    return made
+    return store
 
 
 async def nobody_answers(
@@ -139,7 +139,7 @@ async def nobody_talks(
 def make_api(
     swarm: Store, managers: MadeUpManagers, ask: Ask = nobody_answers, talk: Talk = nobody_talks
 ) -> Control:
-    """For root on the manager's host, unless the test has set a caller."""
+    """Return the control API. The caller is root on the manager's host, unless the test has set one."""
 
     def waiting(scope: str) -> tuple[str, ...]:
         return ("node-w1",)

@@ -1,4 +1,4 @@
-"""A backup of the live swarm: the whole replicated state, sealed here, so that no secret leaves in clear."""
+"""The Backup RPC. The manager encrypts the replicated state, so that no secret leaves it in plaintext."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ class BackupNoun(Noun):
     async def Backup(
         self, request: control.BackupRequest, context: object
     ) -> AsyncGenerator[control.BackupPiece, None]:
-        """The state is frozen here, at one instant after the read barrier; all else is done on a thread."""
+        """Stream an encrypted snapshot of the state. Encoding and encryption run in a thread."""
         if len(request.key) != backup.KEY_BYTES or len(request.salt) != backup.SALT_BYTES:
             raise InvalidArgument(
-                f"a backup takes a key of {backup.KEY_BYTES} bytes and a salt of {backup.SALT_BYTES}",
-                hint="`swarmnet swarm backup` makes both.",
+                f"a backup needs a key of {backup.KEY_BYTES} bytes and a salt of {backup.SALT_BYTES} bytes",
+                hint="Use `swarmnet swarm backup`, which generates both.",
             )
         await self._tell("backup", self._cluster())
         header, encode = self._header(request.salt), self._store.freeze()
-        pieces = await asyncio.to_thread(_sealed, header, encode, SecretBytes(request.key))
+        pieces = await asyncio.to_thread(_encrypt_backup, header, encode, SecretBytes(request.key))
         piece = await asyncio.to_thread(next, pieces, None)
         while piece is not None:
             following = await asyncio.to_thread(next, pieces, None)
             yield control.BackupPiece(data=piece, last=following is None)
             piece = following
-        log.info("backup made", index=header.index)
+        log.info("backup created", index=header.index)
 
     def _header(self, salt: bytes) -> BackupHeader:
         cluster = self._store.state.cluster()
         if cluster is None:
-            raise Internal("a swarm without a cluster object")
+            raise Internal("the replicated state has no cluster object")
         return BackupHeader(
             cluster_id=cluster.meta.id,
             salt=salt,
@@ -54,11 +54,11 @@ class BackupNoun(Noun):
         )
 
 
-def _sealed(header: BackupHeader, encode: Callable[[], bytes], key: SecretBytes) -> Iterator[bytes]:
+def _encrypt_backup(header: BackupHeader, encode: Callable[[], bytes], key: SecretBytes) -> Iterator[bytes]:
     state = encode()
     if len(state) > backup.MAX_STATE_BYTES:
         raise ResourceExhausted(
-            f"the state of {len(state)} bytes is above the limit of {backup.MAX_STATE_BYTES}",
+            f"cannot back up: the state of {len(state)} bytes is above the limit of {backup.MAX_STATE_BYTES}",
             hint="Remove services, networks or nodes that are no longer needed.",
         )
     return backup.seal(header, state, key)

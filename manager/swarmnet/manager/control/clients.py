@@ -1,4 +1,4 @@
-"""Clients: operators and programs that have a certificate of the swarm; server/bootstrap.py makes these."""
+"""RPCs that list, check and revoke API clients. server/client_certificates.py issues their certificates."""
 
 from __future__ import annotations
 
@@ -39,22 +39,24 @@ class ClientNoun(Noun):
 
     async def GetClient(self, request: control.GetRequest, context: object) -> types.Client:
         if not is_id(request.ref):
-            raise InvalidArgument(f"{request.ref!r} is no client's id", hint="It is the CN of a certificate.")
+            raise InvalidArgument(
+                f"invalid client ID {request.ref!r}", hint="Use the CN of the client's certificate."
+            )
         client = types.Client(id=request.ref)
         if (known := known_client(self._store.state, request.ref)) is not None:
             client.CopyFrom(known)
         state = self._store.state
-        is_closed = is_enabled(state, Feature.LISTED_KEYS) and not Transaction(state).cluster().HasField(
-            "unlisted_clients_before"
-        )
-        client.removed = not is_client_accepted(state, request.ref) or (known is None and is_closed)
+        rejects_unlisted = is_enabled(state, Feature.LISTED_KEYS) and not Transaction(
+            state
+        ).cluster().HasField("unlisted_clients_before")
+        client.removed = not is_client_accepted(state, request.ref) or (known is None and rejects_unlisted)
         return client
 
     async def CheckClient(
         self, request: control.CheckClientRequest, context: object
     ) -> control.CheckClientResponse:
         state = self._store.state
-        caller = _client_in(request.certificate_pem.encode(), Transaction(state).cluster())
+        caller = _client_from_certificate(request.certificate_pem.encode(), Transaction(state).cluster())
         check_recognized(state, (), caller, "")
         check_key(state, caller)
         await list_older_client(self._store, caller)
@@ -65,55 +67,57 @@ class ClientNoun(Noun):
     ) -> control.RemoveClientResponse:
         def decide(transaction: Transaction) -> control.RemoveClientResponse:
             now = seconds(self._store.now())
-            transaction.require_unchanged(CLIENT_ADDED)  # it may be making another one just now
+            transaction.require_unchanged(CLIENT_ADDED)  # the client may be creating another client
             client = _find(transaction, request.ref, now)
             remove_client(transaction, client)
-            about = (client.id, client.name)
-            transaction.add_event(self._act("credentials-remove", about))
-            there = clients(transaction, now)
+            subject = (client.id, client.name)
+            transaction.add_event(self._act("credentials-remove", subject))
+            listed = clients(transaction, now)
             names = [
-                each.name for each in there if each.made_by in (client.name, client.id) and not each.removed
+                each.name for each in listed if each.made_by in (client.name, client.id) and not each.removed
             ]
             return control.RemoveClientResponse(id=client.id, made=names)
 
         return await self._store.transact(decide)
 
 
-def _client_in(certificate_pem: bytes, cluster: types.Cluster) -> Caller:
-    """Return the client that a certificate names. Unauthenticated if the managers' TLS would refuse it."""
+def _client_from_certificate(certificate_pem: bytes, cluster: types.Cluster) -> Caller:
+    """Return the client that a certificate identifies. Raise Unauthenticated if TLS would reject it."""
     try:
         certificate = parse_certificates(certificate_pem)[0]
     except ValueError:
         raise InvalidArgument("not a certificate", hint="Send the client's certificate as PEM.") from None
-    hint = "`swarmnet swarm credentials DIR` on a manager makes a new one."
+    hint = "Run `swarmnet swarm credentials DIR` on a manager to get a new certificate."
     if not is_anchored_directly(certificate, trusted_roots(cluster)):
         raise Unauthenticated(
-            "the certificate is of another swarm, or of a root that was replaced", hint=hint
+            "the certificate was issued by another swarm or by a replaced root CA", hint=hint
         )
     try:
         subject = subject_of(certificate)
     except Internal:
-        raise Unauthenticated("the certificate names no client", hint=hint) from None
+        raise Unauthenticated("the certificate does not identify a client", hint=hint) from None
     if subject.cluster_id != cluster.meta.id:  # operators may give two swarms one root
-        raise Unauthenticated("the certificate is of another swarm", hint=hint)
+        raise Unauthenticated("the certificate was issued by another swarm", hint=hint)
     caller = Caller(subject.node_id, subject.role, credential=credential_of(certificate))
     if not caller.is_client or certificate.not_valid_after_utc <= datetime.now(UTC):
-        raise Unauthenticated("the certificate has expired, or is not a client's", hint=hint)
+        raise Unauthenticated("the certificate has expired or is not a client certificate", hint=hint)
     return caller
 
 
 def _find(transaction: Transaction, ref: str, now: float) -> types.Client:
-    """A client that counts, by id, name or the beginning of its id; an unlisted one from 0.1.0 by its whole
-    id."""
-    there = [each for each in clients(transaction, now) if not each.removed]
-    matches = [each for each in there if ref in (each.id, each.name)]
-    matches = matches or [each for each in there if ref and each.id.startswith(ref)]
+    """Find a client that is not revoked by ID, name or ID prefix. Raise NotFound if none matches.
+
+    An unknown full ID is taken for an unlisted client from release 0.1.0, and is added to the list.
+    """
+    listed = [each for each in clients(transaction, now) if not each.removed]
+    matches = [each for each in listed if ref in (each.id, each.name)]
+    matches = matches or [each for each in listed if ref and each.id.startswith(ref)]
     if len(matches) > 1:
         ids = ", ".join(each.id for each in matches[:5])
-        raise InvalidArgument(f"client {ref} is ambiguous", hint=f"Name it by its ID: {ids}.")
+        raise InvalidArgument(f"client {ref} is ambiguous", hint=f"Use one of these IDs: {ids}.")
     if matches:
         return matches[0]
     if is_id(ref) and known_client(transaction, ref) is None:
         add_client(transaction, client := legacy_client(ref, now), now, limited=False)
         return client
-    raise NotFound(f"no such client: {ref}", hint="`swarmnet swarm credentials ls` lists what there is.")
+    raise NotFound(f"no such client: {ref}", hint="Run `swarmnet swarm credentials ls` to list clients.")

@@ -1,4 +1,4 @@
-"""The cluster itself: its settings and its join tokens."""
+"""RPCs for the cluster's settings, join tokens and root CA."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class ClusterNoun(Noun):
     async def UpdateCluster(
         self, request: control.UpdateClusterRequest, context: object
     ) -> control.GetClusterResponse:
-        """Changes the settings that are given; what is wrong with one refuses all."""
+        """Apply the settings that the request sets. If one is invalid, none changes."""
         cluster_settings.check_update(request)
 
         def decide(transaction: Transaction) -> None:
@@ -59,15 +59,17 @@ class ClusterNoun(Noun):
         self, request: control.RotateJoinTokenRequest, context: object
     ) -> control.GetJoinTokensResponse:
         if request.role not in (types.ROLE_MANAGER, types.ROLE_WORKER):
-            raise InvalidArgument("no role whose join token to rotate", hint="Say worker or manager.")
+            raise InvalidArgument(
+                "cannot rotate a join token: no role given", hint="Specify worker or manager."
+            )
 
         def decide(transaction: Transaction) -> control.GetJoinTokensResponse:
             changed = transaction.edit(secrets_of(transaction))
-            fresh = secrets.token_bytes(TOKEN_BYTES)
+            new_secret = secrets.token_bytes(TOKEN_BYTES)
             if request.role == types.ROLE_MANAGER:
-                changed.manager_token_secret = fresh
+                changed.manager_token_secret = new_secret
             else:
-                changed.worker_token_secret = fresh
+                changed.worker_token_secret = new_secret
             transaction.put(changed)
             transaction.add_event(self._act("join-token-show", self._cluster()))
             return self._tokens(transaction)
@@ -75,10 +77,14 @@ class ClusterNoun(Noun):
         return await self._store.transact(decide)
 
     def _tokens(self, transaction: Transaction) -> control.GetJoinTokensResponse:
-        cluster, known = transaction.cluster(), secrets_of(transaction)
-        me = transaction.peek(types.Node, self._context.node_id)  # this host may have another address by now
+        cluster, cluster_secrets = transaction.cluster(), secrets_of(transaction)
+        own_node = transaction.peek(
+            types.Node, self._context.node_id
+        )  # its address may have changed since startup
         return control.GetJoinTokensResponse(
-            worker=token_of(types.ROLE_WORKER, cluster, known).text(),
-            manager=token_of(types.ROLE_MANAGER, cluster, known).text(),
-            manager_address=me.bootstrap_address if me is not None else self._context.bootstrap_address,
+            worker=token_of(types.ROLE_WORKER, cluster, cluster_secrets).text(),
+            manager=token_of(types.ROLE_MANAGER, cluster, cluster_secrets).text(),
+            manager_address=own_node.bootstrap_address
+            if own_node is not None
+            else self._context.bootstrap_address,
         )

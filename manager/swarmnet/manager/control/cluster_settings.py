@@ -1,4 +1,4 @@
-"""The settings of a cluster that an operator may choose, at its founding and later, and their bounds."""
+"""Validation and update of the cluster settings that an operator can choose at `swarm init` or later."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from swarmnet.core.limits import (
 
 @dataclass(frozen=True, slots=True)
 class DurationSetting:
-    """`field` of Cluster may be set to `shortest_s` to `longest_s` seconds."""
+    """A duration field of Cluster and its allowed range. `what` names the setting in error messages."""
 
     field: str
     what: str
@@ -39,7 +39,7 @@ class DurationSetting:
     hint: str
 
     def check(self, value: Duration) -> None:
-        """InvalidArgument unless the value is in range."""
+        """Raise InvalidArgument if the duration is outside this setting's range."""
         seconds = value.ToTimedelta().total_seconds()
         if not self.shortest_s <= seconds <= self.longest_s:
             amount = f"{seconds / 3600:g} h" if seconds >= 3600 else f"{seconds:g} s"
@@ -58,28 +58,28 @@ KEY_ROTATION_DEADLINE: Final = DurationSetting(
     "key rotation deadline",
     MIN_ROTATION_DEADLINE_S,
     MAX_ROTATION_DEADLINE_S,
-    "Use 10 seconds to 1 hour, such as 5m: nodes are given up that do not answer so long.",
+    "Use 10 seconds to 1 hour, such as 5m: a rotation waits this long for each node.",
 )
 RETIRE_GRACE: Final = DurationSetting(
     "retire_grace",
-    "grace time for retired keys",
+    "grace period for retired keys",
     MIN_RETIRE_GRACE_S,
     MAX_RETIRE_GRACE_S,
-    "Use 1 second to 1 hour, such as 10s: no packet is to be on its way longer than that.",
+    "Use 1 second to 1 hour, such as 10s: it must exceed the longest packet delay.",
 )
 HEARTBEAT_PERIOD: Final = DurationSetting(
     "heartbeat_period",
     "heartbeat period",
     MIN_HEARTBEAT_PERIOD_S,
     MAX_HEARTBEAT_PERIOD_S,
-    "Use 1 second to 1 minute, such as 5s: a worker that is silent for three of them is down.",
+    "Use 1 second to 1 minute, such as 5s: a worker that misses three heartbeats is marked down.",
 )
 RECONNECT_LIMIT: Final = DurationSetting(
     "reconnect_limit",
     "reconnect limit",
     MIN_RECONNECT_LIMIT_S,
     MAX_RECONNECT_LIMIT_S,
-    "Use 1 minute to 30 days, such as 1h: workers that cannot know where managers are have so long.",
+    "Use 1 minute to 30 days, such as 1h: workers get this long to find managers at new addresses.",
 )
 CERTIFICATE_LIFETIME: Final = DurationSetting(
     "certificate_lifetime",
@@ -96,15 +96,15 @@ _DURATIONS: Final[Mapping[str, DurationSetting]] = {
     "reconnect_limit": RECONNECT_LIMIT,
     "certificate_lifetime": CERTIFICATE_LIFETIME,
 }
-"""Settings that are durations, by their field in UpdateClusterRequest."""
+"""The duration settings, keyed by their field name in UpdateClusterRequest."""
 _PLAIN: Final = ("encrypt_by_default", "task_history")
 """Fields that have the same name in UpdateClusterRequest and in Cluster."""
 
 
 def check_update(request: control.UpdateClusterRequest) -> None:
-    """InvalidArgument if the request changes nothing, or for the first setting that is out of range."""
+    """Raise InvalidArgument if the request sets nothing, or if a setting is out of range."""
     if not request.ListFields():
-        raise InvalidArgument("no setting to change", hint="Give at least one of the settings.")
+        raise InvalidArgument("no setting to change", hint="Specify at least one setting.")
     for name, setting in _DURATIONS.items():
         if request.HasField(name):  # type: ignore[arg-type]
             setting.check(getattr(request, name))
@@ -115,7 +115,7 @@ def check_update(request: control.UpdateClusterRequest) -> None:
 
 
 def update(cluster: types.Cluster, request: control.UpdateClusterRequest) -> None:
-    """Changes the settings that are given."""
+    """Copy the settings that the request sets into `cluster`."""
     for name, setting in _DURATIONS.items():
         if request.HasField(name):  # type: ignore[arg-type]
             getattr(cluster, setting.field).CopyFrom(getattr(request, name))

@@ -1,4 +1,4 @@
-"""Configs: small blobs with labels, by name. The data stays as it was created; labels can be replaced."""
+"""RPCs for configs: small named blobs with immutable data and replaceable labels."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ class ConfigNoun(Noun):
         if not 0 < len(request.data) <= MAX_CONFIG_BYTES:
             raise InvalidArgument(
                 f"config data must be 1 to {MAX_CONFIG_BYTES} bytes long, not {len(request.data)}",
-                hint="Keep what is larger in the image, or cut it into several configs.",
+                hint="Put larger data in the image, or split it into several configs.",
             )
         check_template(request.template_driver, request.data)
         call = call_of(request)
 
         def matches(config: types.Config) -> bool:
-            asked = (request.name, request.data, request.template_driver)
-            return (config.name, config.data, config.template_driver) == asked
+            requested = (request.name, request.data, request.template_driver)
+            return (config.name, config.data, config.template_driver) == requested
 
         def decide(transaction: Transaction) -> control.CreateConfigResponse:
             config_id, exists = self._find_created(transaction, call, types.Config, matches)
@@ -74,9 +74,9 @@ class ConfigNoun(Noun):
             transaction.put(changed)
             return control.UpdateConfigResponse(id=config.meta.id)
 
-        answer, index = await self._store.transact_unconfirmed(decide, call)
-        answer.version = index or answer.version
-        return answer
+        response, index = await self._store.transact_unconfirmed(decide, call)
+        response.version = index or response.version
+        return response
 
     async def ListConfigs(self, request: control.ListRequest, context: object) -> control.ListConfigsResponse:
         state = self._store.state

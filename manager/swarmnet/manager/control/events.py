@@ -1,4 +1,4 @@
-"""The swarm's events: those that are kept, and those to come."""
+"""RPCs that list, stream and record swarm events."""
 
 from __future__ import annotations
 
@@ -24,26 +24,26 @@ class EventNoun(Noun):
     async def Events(
         self, request: control.EventsRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> AsyncGenerator[types.Event, None]:
-        """The subscription stands before the state is read, so that nothing falls between the two."""
+        """Stream retained events, then new ones. Subscribing before reading the state avoids a gap."""
         last = request.after
         with self._store.subscribe(types.Event) as subscription:
             await context.send_initial_metadata(())
-            fresh = self._store.state.all(types.Event)
+            events = self._store.state.all(types.Event)
             while True:
-                async for event in in_slices(fresh):
+                async for event in in_slices(events):
                     if event.meta.id > last:
                         last = event.meta.id
-                        if _is_wanted(event, request):
+                        if _matches(event, request):
                             yield event
-                if not request.follow or self._is_over(request):
+                if not request.follow or self._is_past_until(request):
                     return
-                fresh = await self._next(subscription, request)
+                events = await self._wait_for_events(subscription, request)
 
     async def ListEvents(self, request: control.EventsRequest, context: object) -> control.ListEventsResponse:
         parts: list[bytes] = []
         size = 0
         async for event in in_slices(self._store.state.all(types.Event)):
-            if event.meta.id <= request.after or not _is_wanted(event, request):
+            if event.meta.id <= request.after or not _matches(event, request):
                 continue
             if size >= PAGE_BYTES:
                 parts.append(control.ListEventsResponse(more=True).SerializeToString())
@@ -52,23 +52,23 @@ class EventNoun(Noun):
             size += len(parts[-1])
         return joined(control.ListEventsResponse, parts)
 
-    async def _next(
+    async def _wait_for_events(
         self, subscription: Subscription, request: control.EventsRequest
     ) -> Iterable[types.Event]:
-        """The next events; all that are kept, when some were missed; none at the end."""
-        left_s = self._left_s(request) if request.HasField("until") else None
+        """Wait for new events. Return all retained events after a gap, or none once `until` passes."""
+        remaining_s = self._remaining_s(request) if request.HasField("until") else None
         try:
-            async with asyncio.timeout(left_s):
+            async with asyncio.timeout(remaining_s):
                 changes = await subscription.next()
         except TimeoutError:
             return ()
         return self._store.state.all(types.Event) if changes is None else _event_objects(changes)
 
-    def _left_s(self, request: control.EventsRequest) -> float:
+    def _remaining_s(self, request: control.EventsRequest) -> float:
         return seconds(request.until) - seconds(self._store.now())
 
-    def _is_over(self, request: control.EventsRequest) -> bool:
-        return request.HasField("until") and self._left_s(request) <= 0
+    def _is_past_until(self, request: control.EventsRequest) -> bool:
+        return request.HasField("until") and self._remaining_s(request) <= 0
 
     async def NoteRefusals(
         self, request: control.NoteRefusalsRequest, context: object
@@ -83,7 +83,7 @@ def _event_objects(changes: Iterable[Event]) -> Iterator[types.Event]:
     return (change.new for change in changes if isinstance(change.new, types.Event))
 
 
-def _is_wanted(event: types.Event, request: control.EventsRequest) -> bool:
+def _matches(event: types.Event, request: control.EventsRequest) -> bool:
     if request.types and event.type not in request.types:
         return False
     at = event.meta.created_at.ToNanoseconds()

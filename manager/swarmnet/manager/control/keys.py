@@ -1,4 +1,4 @@
-"""Key scopes: which epochs there are, who holds them, and rotations on request."""
+"""RPCs that list key scopes (their epochs and entitled nodes) and request key rotations."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.paging import listed
 from swarmnet.manager.network.keymanager import request_rotation
 
-_AT_ONCE: Final = 100
-"""Scopes that one command asks to rotate."""
+_BATCH_SIZE: Final = 100
+"""The maximum number of scopes whose rotation one Raft command requests."""
 
 
 class KeyNoun(Noun):
@@ -40,16 +40,18 @@ class KeyNoun(Noun):
     async def RotateKeys(
         self, request: control.RotateKeysRequest, context: object
     ) -> control.RotateKeysResponse:
-        """Rotates in several commands: all scopes together may be too much for one."""
-        answer = control.RotateKeysResponse()
-        meant = _meant(Transaction(self._store.state), request.ref)
-        for first in range(0, len(meant), _AT_ONCE):
-            ask = partial(request_rotation, scope_ids=meant[first : first + _AT_ONCE], reason="requested")
-            answer.scopes.extend(await self._store.transact(ask))
-        return answer
+        """Request key rotations in batches, because all scopes may not fit in one Raft command."""
+        response = control.RotateKeysResponse()
+        selected = _selected_scopes(Transaction(self._store.state), request.ref)
+        for first in range(0, len(selected), _BATCH_SIZE):
+            rotate = partial(
+                request_rotation, scope_ids=selected[first : first + _BATCH_SIZE], reason="requested"
+            )
+            response.scopes.extend(await self._store.transact(rotate))
+        return response
 
 
-def _meant(transaction: Transaction, ref: str) -> list[str]:
+def _selected_scopes(transaction: Transaction, ref: str) -> list[str]:
     if not ref:
         return transaction.ids(types.KeyScope)
     return [ref] if ref == GOSSIP_SCOPE else [lookup.network(transaction, ref).meta.id]

@@ -1,4 +1,4 @@
-"""The lock of managers that are restarted: the swarm's setting, its unlock key, and who follows it."""
+"""Autolock: the swarm's setting, the unlock key, and tracking of which managers have applied them."""
 
 from __future__ import annotations
 
@@ -16,32 +16,37 @@ from swarmnet.manager.server.identity import current_caller
 
 
 def change_lock(transaction: Transaction, request: control.UpdateClusterRequest) -> bool:
-    """Changes the lock as the request says; returns whether that changed anything. FailedPrecondition for a
-    new unlock key where there is none."""
+    """Apply the request's autolock and unlock key changes, and report whether anything changed.
+
+    Raise FailedPrecondition if it rotates the unlock key while autolock is off.
+    """
     cluster = transaction.edit(transaction.cluster())
-    wanted = request.autolock if request.HasField("autolock") else cluster.autolock
-    if request.rotate_unlock_key and not wanted:
-        raise no_unlock_key()
-    if wanted == cluster.autolock and not request.rotate_unlock_key:
+    autolock = request.autolock if request.HasField("autolock") else cluster.autolock
+    if request.rotate_unlock_key and not autolock:
+        raise no_unlock_key_error()
+    if autolock == cluster.autolock and not request.rotate_unlock_key:
         return False
-    cluster.autolock = wanted
+    cluster.autolock = autolock
     cluster.lock_generation += 1
     transaction.put(cluster)
-    known = transaction.edit(secrets_of(transaction))
-    known.unlock_key = secrets.token_bytes(UNLOCK_KEY_BYTES) if wanted else b""
-    transaction.put(known)
+    cluster_secrets = transaction.edit(secrets_of(transaction))
+    cluster_secrets.unlock_key = secrets.token_bytes(UNLOCK_KEY_BYTES) if autolock else b""
+    transaction.put(cluster_secrets)
     return True
 
 
-def no_unlock_key() -> FailedPrecondition:
+def no_unlock_key_error() -> FailedPrecondition:
     return FailedPrecondition(
         "no unlock key is set",
-        hint="Managers are not locked: `swarmnet swarm update --autolock` changes that.",
+        hint="Autolock is off. Run `swarmnet swarm update --autolock` to enable it.",
     )
 
 
 def lock_word(cluster: types.Cluster, node: types.Node) -> str:
-    """Whether a manager's disk follows the swarm's lock; empty where there never was one."""
+    """Return "current" if a manager's disk uses the latest autolock setting and key, or else "behind".
+
+    Return an empty string for a worker, or if autolock was never enabled.
+    """
     if not cluster.lock_generation or node.role != types.ROLE_MANAGER:
         return ""
     return "current" if node.lock_generation >= cluster.lock_generation else "behind"
@@ -54,7 +59,7 @@ class LockNoun(Noun):
         transaction = Transaction(self._store.state)
         cluster = transaction.cluster()
         if not cluster.autolock:
-            raise no_unlock_key()
+            raise no_unlock_key_error()
         await self._tell("unlock-key-show", self._cluster())
         transaction = Transaction(self._store.state)
         behind = [

@@ -1,4 +1,4 @@
-"""Find what a request refers to: an id, a name, or a unique prefix of an id, in that order."""
+"""Lookup of the object that a request refers to: by ID, name or unique ID prefix, in that order."""
 
 from __future__ import annotations
 
@@ -17,36 +17,36 @@ Reader = State | Transaction
 
 
 def network(reader: Reader, ref: str) -> types.Network:
-    return _find(reader, types.Network, ref) or _absent(f"network {ref} not found", "network ls")
+    return _find(reader, types.Network, ref) or _raise_not_found(f"network {ref} not found", "network ls")
 
 
 def config(reader: Reader, ref: str) -> types.Config:
-    return _find(reader, types.Config, ref) or _absent(f"no such config: {ref}", "config ls")
+    return _find(reader, types.Config, ref) or _raise_not_found(f"no such config: {ref}", "config ls")
 
 
 def secret(reader: Reader, ref: str) -> types.Secret:
-    return _find(reader, types.Secret, ref) or _absent(f"no such secret: {ref}", "secret ls")
+    return _find(reader, types.Secret, ref) or _raise_not_found(f"no such secret: {ref}", "secret ls")
 
 
 def service(reader: Reader, ref: str) -> types.Service:
-    return _find(reader, types.Service, ref) or _absent(f"no such service: {ref}", "service ls")
+    return _find(reader, types.Service, ref) or _raise_not_found(f"no such service: {ref}", "service ls")
 
 
 def node(reader: Reader, ref: str) -> types.Node:
-    return _find(reader, types.Node, ref) or _absent(f"no such node: {ref}", "node ls")
+    return _find(reader, types.Node, ref) or _raise_not_found(f"no such node: {ref}", "node ls")
 
 
 def task(state: State, ref: str) -> types.Task:
-    """Also one that ended, unless it is named as the running ones are."""
+    """Find any task by ID or ID prefix, or a running task by name. Raise NotFound if none matches."""
     if (exact := find_task(state, ref)) is not None:
         return exact
-    begin = [each for each in all_tasks(state) if ref and each.meta.id.startswith(ref)]
-    found = _only(begin or running_tasks(state, ref), ref, "ID prefix" if begin else "name")
-    return found or _absent(f"no such task: {ref}", "service ps SERVICE")
+    by_prefix = [each for each in all_tasks(state) if ref and each.meta.id.startswith(ref)]
+    found = _single_match(by_prefix or running_tasks(state, ref), ref, "ID prefix" if by_prefix else "name")
+    return found or _raise_not_found(f"no such task: {ref}", "service ps SERVICE")
 
 
 def running_tasks(state: State, ref: str) -> list[types.Task]:
-    """Running tasks whose id begins so, or that have this name: a name has a dot, an id none."""
+    """Return the running tasks that match `ref`: a name such as web.1 if it has a dot, else an ID prefix."""
     if "." in ref or not ref:
         matches = named_tasks(state, ref)
     else:
@@ -55,7 +55,7 @@ def running_tasks(state: State, ref: str) -> list[types.Task]:
 
 
 def named_tasks(state: State, name: str) -> list[types.Task]:
-    """Tasks with this name, e.g. web.1, also those that ended."""
+    """Return the tasks with a name such as web.1, including finished ones."""
     services = state.named(types.Service, name.rpartition(".")[0])
     tasks = chain.from_iterable(
         state.get_index(Placement).tasks_of(each.meta.id).values() for each in services
@@ -64,35 +64,37 @@ def named_tasks(state: State, name: str) -> list[types.Task]:
 
 
 def title(state: State, task: types.Task) -> str:
-    """A task's name in lists; empty without its service."""
-    of = state.get(types.Service, task.service_id)
-    return task_name(of.spec.name, task.slot, task.node_id) if of is not None else ""
+    """Return a task's display name, such as web.1, or an empty string if its service is gone."""
+    owner = state.get(types.Service, task.service_id)
+    return task_name(owner.spec.name, task.slot, task.node_id) if owner is not None else ""
 
 
 def _find(reader: Reader, kind: type[T], ref: str) -> T | None:
     if (exact := reader.peek(kind, ref)) is not None:
         return exact
     if named := list(reader.named(kind, ref)):
-        return _only(named, ref, "name")
+        return _single_match(named, ref, "name")
     everything = reader.scan(kind) if isinstance(reader, Transaction) else reader.all(kind)
-    return _only([each for each in everything if ref and each.meta.id.startswith(ref)], ref, "ID prefix")
+    return _single_match(
+        [each for each in everything if ref and each.meta.id.startswith(ref)], ref, "ID prefix"
+    )
 
 
-def _only(matches: list[T], ref: str, how: str) -> T | None:
+def _single_match(matches: list[T], ref: str, how: str) -> T | None:
     if len(matches) > 1:
         raise InvalidArgument(
             f"{TABLES[type(matches[0])]} {ref} is ambiguous ({len(matches)} matches found based on {how})",
-            hint=f"Name it by its ID: {', '.join(map(_identified, matches[:5]))}.",
+            hint=f"Use one of these IDs: {', '.join(map(_describe_match, matches[:5]))}.",
         )
     return matches[0] if matches else None
 
 
-def _identified(match: T) -> str:
-    """The ID, and of nodes the role: a host with both daemons is two nodes of one name."""
+def _describe_match(match: T) -> str:
+    """Return an object's ID, plus the role for a node, since a host's manager and worker share a name."""
     if not isinstance(match, types.Node):
         return match.meta.id
     return f"{match.meta.id} ({'manager' if match.role == types.ROLE_MANAGER else 'worker'})"
 
 
-def _absent(message: str, verb: str) -> NoReturn:
-    raise NotFound(message, hint=f"`swarmnet {verb}` lists what there is.")
+def _raise_not_found(message: str, command: str) -> NoReturn:
+    raise NotFound(message, hint=f"Run `swarmnet {command}` to list them.")

@@ -1,4 +1,4 @@
-"""Networks. One is complete when it has been created: addresses, numbers and its first key in one command."""
+"""Network RPCs. A single Raft command creates a network with its subnets, VNI, port and first key."""
 
 from __future__ import annotations
 
@@ -28,23 +28,23 @@ from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_want
 from swarmnet.manager.orchestrator.updates import is_paused
 
 _ENDING_S: Final = 8.0
-"""The wait for tasks that are being stopped, for a caller without a deadline."""
-_PART: Final = 0.8
-"""The wait's share of the time until the caller's deadline, so that the answer comes before it."""
+"""The time that RemoveNetwork waits for stopping tasks if the call has no deadline."""
+_DEADLINE_FRACTION: Final = 0.8
+"""The fraction of the call's remaining time to wait, so that the response beats the deadline."""
 _PAUSE_S: Final = 0.25
 
 
 class Call(Protocol):
-    """What gRPC tells of a call."""
+    """The part of a gRPC call context that exposes the deadline."""
 
     def time_remaining(self) -> float | None: ...
 
 
-class TasksEnding(InUse):
-    """Only tasks that are being stopped still use the network."""
+class TasksStopping(InUse):
+    """The error for a network that only stopping tasks still use, so removal can be retried shortly."""
 
     def __init__(self, message: str, network_id: str) -> None:
-        super().__init__(message, hint="The task is being stopped: try again in a few seconds.")
+        super().__init__(message, hint="The task is stopping. Try again in a few seconds.")
         self.network_id = network_id
 
 
@@ -56,7 +56,7 @@ class NetworkNoun(Noun):
         call = call_of(request)
 
         def decide(transaction: Transaction) -> control.CreateNetworkResponse:
-            existing = transaction.scan(types.Network)  # to add to them changes the cluster: allocate_network
+            existing = transaction.scan(types.Network)  # allocate_network detects concurrent creation
             network_id, exists = self._find_created(
                 transaction, call, types.Network, lambda found: is_as_requested(found, request)
             )
@@ -102,14 +102,14 @@ class NetworkNoun(Noun):
                     transaction.remove(each)
             return control.RemoveResponse(id=network.meta.id)
 
-        left_s = context.time_remaining() if context is not None else None
-        wait_s = _ENDING_S if left_s is None else _PART * left_s
+        remaining_s = context.time_remaining() if context is not None else None
+        wait_s = _ENDING_S if remaining_s is None else _DEADLINE_FRACTION * remaining_s
         last_try_at = asyncio.get_running_loop().time() + wait_s
         while asyncio.get_running_loop().time() < last_try_at:
             try:
                 return await self._store.transact(decide)
-            except TasksEnding as error:  # they need its keys until then
-                ref = error.network_id  # by the next try, another network may have its name
+            except TasksStopping as error:  # the tasks need the network's keys until they end
+                ref = error.network_id  # a new network could take the name before the retry
                 await asyncio.sleep(_PAUSE_S)
         return await self._store.transact(decide)
 
@@ -119,8 +119,8 @@ class NetworkNoun(Noun):
         network = lookup.network(self._store.state, request.ref)
         if network.attachable:
             raise FailedPrecondition(
-                f"network {network.name} is attachable, but managers run nothing",
-                hint="Run the same command on the host of a worker.",
+                f"network {network.name} is attachable, but a manager cannot run commands or containers",
+                hint="Run the same command on a worker's host.",
             )
         error = not_attachable(network, request.image, request.command)
         self._context.refused(error, network)
@@ -128,8 +128,7 @@ class NetworkNoun(Noun):
 
 
 def put_network(transaction: Transaction, network: types.Network, now: float) -> None:
-    """Puts the network with all that it lacks: its numbers, a subnet unless it has some, and its first
-    key."""
+    """Store a new network after allocating its VNI, port, first key and, if it has none, a subnet."""
     mesh = next((each for each in transaction.scan(types.Network) if each.ingress), None)
     if network.ingress and mesh is not None:
         raise AlreadyExists(
@@ -144,20 +143,24 @@ def _check_unused(transaction: Transaction, network: types.Network) -> None:
     check_unused(transaction, network, "network", lambda spec: spec.networks)
     transaction.require_unchanged("addresses", network.meta.id)  # no endpoint is created meanwhile
     tasks = _tasks_on(transaction, network)
-    where = f"network {network.name} is in use by task"
+    in_use = f"network {network.name} is in use by task"
     for task in tasks:
         if is_attachment(task) and is_wanted(task) and not is_ended(task):
-            hint = "Somebody runs a command there: `swarmnet ps` tells on which node. End that first."
-            raise InUse(f"{where} {task.meta.id}", hint=hint)
-        if (staying := _why_it_stays(transaction, task)) is not None:
-            raise InUse(f"{where} {task.meta.id}: {staying[0]}", hint=staying[1])
+            hint = (
+                "A command or container is attached. Run `swarmnet ps` to find its node, and stop it first."
+            )
+            raise InUse(f"{in_use} {task.meta.id}", hint=hint)
+        if (stuck := _stuck_task_reason(transaction, task)) is not None:
+            raise InUse(f"{in_use} {task.meta.id}: {stuck[0]}", hint=stuck[1])
     if tasks:
-        raise TasksEnding(f"{where} {tasks[0].meta.id}", network.meta.id)
+        raise TasksStopping(f"{in_use} {tasks[0].meta.id}", network.meta.id)
 
 
-def _why_it_stays(transaction: Transaction, task: types.Task) -> tuple[str, str] | None:
-    """Why a task of a service that has left the network goes on there, and what ends that; None: it is about
-    to end."""
+def _stuck_task_reason(transaction: Transaction, task: types.Task) -> tuple[str, str] | None:
+    """Return the reason and a hint if a task keeps running on a network that its service has left.
+
+    Return None if the task is about to stop.
+    """
     service = transaction.peek(types.Service, task.service_id)
     if service is None or not is_wanted(task):
         return None
@@ -165,13 +168,13 @@ def _why_it_stays(transaction: Transaction, task: types.Task) -> tuple[str, str]
     if is_paused(service):
         return (
             f"the update of service {name} is paused",
-            f"`swarmnet service ps {name}` says why. `swarmnet service update {name}` goes on.",
+            f"Run `swarmnet service ps {name}` to see why, and `swarmnet service update {name}` to resume.",
         )
     is_global = service.spec.mode == types.SERVICE_MODE_GLOBAL
     if is_global and node is not None and node.availability == types.AVAILABILITY_PAUSE:
         return (
-            f"node {node.hostname} is paused, and has yet to catch up with service {name}",
-            f"`swarmnet node update --availability active {node.hostname}` has it do so.",
+            f"node {node.hostname} is paused and has not applied the update of service {name}",
+            f"Run `swarmnet node update --availability active {node.hostname}` to apply it.",
         )
     return None
 

@@ -1,4 +1,4 @@
-"""Nodes: the managers as Raft sees them now, the workers as the dispatcher last saw them."""
+"""Node RPCs. A manager's status comes from Raft, and a worker's from the dispatcher's last report."""
 
 from __future__ import annotations
 
@@ -55,28 +55,28 @@ class NodeNoun(Noun):
             check_role(request.role)
         if request.force and request.availability != types.AVAILABILITY_DRAIN:
             raise InvalidArgument(
-                "force goes with draining only",
+                "force is only valid with availability drain",
                 hint="Use `swarmnet node update --availability drain --force NODE`.",
             )
         call = call_of(request)
 
         def decide(transaction: Transaction) -> types.Node:
             node = transaction.edit(lookup.node(transaction, request.ref))
-            if first_applied(self._store.state, call, node):  # a retry: it took effect
+            if first_applied(self._store.state, call, node):  # a retry of an applied update
                 return node
             check_version(node, request.version, f"node {node.hostname}")
             if request.HasField("availability"):
                 node.availability = request.availability
                 if node.unconfirmed:
                     node.unconfirmed, node.message = False, STRANDED_MESSAGE if node.stranded else ""
-                _force(transaction, node, force=request.force)
+                _update_forced_drain(transaction, node, force=request.force)
             if request.HasField("role") and request.role != wanted_role(node):
-                self._check_change(transaction, node)
+                self._check_role_change(transaction, node)
                 node.desired_role = request.role
             for key in request.remove_labels:
                 node.labels.pop(key, None)
             node.labels.update(request.labels)
-            self._accept(transaction, node, request)
+            self._apply_trust_decisions(transaction, node, request)
             transaction.put(node)
             return node
 
@@ -85,7 +85,7 @@ class NodeNoun(Noun):
     async def RemoveNode(
         self, request: control.RemoveNodeRequest, context: object
     ) -> control.RemoveNodeResponse:
-        """A dead manager still counts in Raft's majority: with force it is taken out of there first."""
+        """Remove a node. With force, first remove a dead manager from Raft, where it counts toward quorum."""
         node = lookup.node(self._store.state, request.ref)
         if self._context.managers.is_member(node.meta.id):
             self._check_manager_removable(node, force=request.force)
@@ -109,12 +109,12 @@ class NodeNoun(Noun):
 
         def decide(transaction: Transaction) -> None:
             for node in transaction.scan(types.Node):
-                here = node.meta.id == request.worker_id and node.role == types.ROLE_WORKER
-                if here and not node.host_manager_id:
+                on_host = node.meta.id == request.worker_id and node.role == types.ROLE_WORKER
+                if on_host and not node.host_manager_id:
                     changed = transaction.edit(node)
                     changed.host_manager_id = manager_id
                     transaction.put(changed)
-                elif not here and node.host_manager_id == manager_id:
+                elif not on_host and node.host_manager_id == manager_id:
                     changed = transaction.edit(node)
                     changed.ClearField("host_manager_id")
                     transaction.put(changed)
@@ -122,7 +122,9 @@ class NodeNoun(Noun):
         await self._store.transact(decide)
         return control.ReportHostWorkerResponse()
 
-    def _accept(self, transaction: Transaction, node: types.Node, request: control.UpdateNodeRequest) -> None:
+    def _apply_trust_decisions(
+        self, transaction: Transaction, node: types.Node, request: control.UpdateNodeRequest
+    ) -> None:
         """Apply the operator's decisions to trust the node's name or its next certificate."""
         subject = (node.meta.id, node.hostname)
         if request.accept_name and node.name_taken:
@@ -132,35 +134,36 @@ class NodeNoun(Noun):
             node.ClearField("listed_keys")
             transaction.add_event(self._act("node-certificate-accept", subject))
 
-    def _check_change(self, transaction: Transaction, node: types.Node) -> None:
-        """FailedPrecondition unless the node can have the other role than it is wanted to have now."""
+    def _check_role_change(self, transaction: Transaction, node: types.Node) -> None:
+        """Raise FailedPrecondition unless the node's desired role can be switched to the other role."""
         if wanted_role(node) == types.ROLE_WORKER:
             check_promotable(node)
         elif node.role == types.ROLE_MANAGER:
-            staying = {each.meta.id for each in transaction.scan(types.Node) if _is_to_manage(each)}
-            for (
-                each
-            ) in staying:  # preconditions: of two demotions at once, the second counts without the first
+            staying = {each.meta.id for each in transaction.scan(types.Node) if _wants_manager_role(each)}
+            # Reading them adds preconditions, so that concurrent demotions cannot break the quorum together.
+            for each in staying:
                 transaction.get(types.Node, each)
-            left = (staying & self._context.managers.members().keys()) - {node.meta.id}
-            check_majority(node, left, self._context.managers.reachable)
+            remaining = (staying & self._context.managers.members().keys()) - {node.meta.id}
+            check_majority(node, remaining, self._context.managers.reachable)
 
     def _check_manager_removable(self, node: types.Node, *, force: bool) -> None:
         if not force or self._context.managers.reachable(node.meta.id):
             raise FailedPrecondition(
                 f"node {node.meta.id} is a cluster manager and is a member of the raft cluster",
-                hint="Run `swarmnet swarm leave` on it first. If it is lost for good: "
+                hint="Run `swarmnet swarm leave` on it first. If it is permanently lost: "
                 f"`swarmnet node rm --force {node.meta.id}`.",
             )
 
 
-def _is_to_manage(node: types.Node) -> bool:
+def _wants_manager_role(node: types.Node) -> bool:
     return wanted_role(node) == types.ROLE_MANAGER
 
 
-def _force(transaction: Transaction, node: types.Node, *, force: bool) -> None:
-    """Note whether the node is drained by force: that lasts for as long as it is drained, however often it is
-    said."""
+def _update_forced_drain(transaction: Transaction, node: types.Node, *, force: bool) -> None:
+    """Apply a forced drain, rotating the node's network keys, and update `drained_by_force`.
+
+    The flag stays set for as long as the node is drained, even if a later drain request omits force.
+    """
     if force:
         rekey_without(transaction, node.meta.id, "node drained by force", stays=True)
     drained = node.availability == types.AVAILABILITY_DRAIN

@@ -1,4 +1,4 @@
-"""The base of the control API's parts, one for each noun: what they work with, and how they make ids."""
+"""The context and base class shared by the control API's groups of RPC handlers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from swarmnet.manager.store import Store
 
 
 class RaftPart(Protocol):
-    """This manager's part in Raft."""
+    """The local Raft node, as the control API uses it."""
 
     async def status(self) -> RaftStatus: ...
 
@@ -40,7 +40,7 @@ class RaftPart(Protocol):
 
 
 class Managers(Protocol):
-    """The managers as Raft sees them."""
+    """The Raft membership and the connections to other managers, as the control API uses them."""
 
     def raft(self) -> RaftPart: ...
 
@@ -49,7 +49,7 @@ class Managers(Protocol):
     def leader_channel(self) -> grpc.aio.Channel | None: ...
 
     def leader_id(self) -> str:
-        """The id of the manager that leads; empty when none is known."""
+        """Return the leader's node ID, or an empty string if no leader is known."""
 
     def reachable(self, node_id: str) -> bool: ...
 
@@ -58,7 +58,7 @@ class Managers(Protocol):
     async def remove(self, node_id: str) -> None: ...
 
     def dial(self, member: Member) -> grpc.aio.Channel:
-        """A new channel to the manager's API."""
+        """Open a new gRPC channel to a manager's API."""
 
 
 Ask: TypeAlias = Callable[
@@ -69,8 +69,11 @@ Talk: TypeAlias = Callable[[str, ExecSpec, AsyncIterator[ExecInput]], AsyncGener
 
 @dataclass(frozen=True, slots=True)
 class ControlContext:
-    """`node_id` and `bootstrap_address` are this manager's; `waiting_for`: who still owes a scope's step;
-    `ask` gives an answer of each node, or why it has none; `talk` starts a program on a node.
+    """The dependencies of the control API's handlers.
+
+    `node_id` and `bootstrap_address` belong to this manager. `waiting_for` returns the nodes that have not
+    acknowledged a key scope's current rotation step. `ask` sends a query to nodes and returns each one's
+    response or error. `talk` opens an exec session on a node.
     """
 
     node_id: str
@@ -81,15 +84,15 @@ class ControlContext:
     ask: Ask
     talk: Talk
     refused: Callable[[SwarmnetError, types.Network], None] = lambda error, network: None
-    """Tell that a call about the network was turned away."""
+    """Records that a request to attach to a network was rejected."""
     absence: Callable[[str], Absence] = lambda node_id: Absence.UNKNOWN
-    """Why another manager cannot be reached."""
+    """Returns the reason why another manager is unreachable."""
     room: Callable[[], disk.DiskSpace | None] = lambda: None
-    """How full this manager's disk is; None if that cannot be told."""
+    """Returns this manager's disk space, or None if it is unknown."""
     hint: Callable[[types.Task], str] = lambda task: ""
-    """Why a running task may not answer, as its node says."""
+    """Returns the node's diagnosis of why a running task may not respond, or an empty string."""
     key_exchange: Callable[[], str] = lambda: ""
-    """The TLS group that this manager's Raft prefers."""
+    """Returns the TLS key exchange group that this manager's Raft transport prefers."""
 
 
 B = TypeVar("B", bound=Callable[..., object])
@@ -97,31 +100,30 @@ Created = TypeVar("Created", types.Config, types.Network, types.Secret, types.Se
 Changed = TypeVar("Changed", types.Node, types.Service)
 
 
-def confirms_itself(behaviour: B) -> B:
-    """Marks an rpc whose answers rest on a commit or a read barrier of its own: it needs none before."""
-    behaviour.confirms_itself = True  # type: ignore[attr-defined]
-    return behaviour
+def confirms_itself(handler: B) -> B:
+    """Mark an RPC handler that commits or runs its own read barrier, so the server can skip the usual one."""
+    handler.confirms_itself = True  # type: ignore[attr-defined]
+    return handler
 
 
 class Noun:
-    """The part of the control API about one kind of object."""
+    """Base class for a group of control API RPC handlers, usually those for one kind of object."""
 
     def __init__(self, context: ControlContext) -> None:
         self._context = context
         self._store = context.store
 
     def _act(self, action: str, subject: tuple[str, str], **attributes: str) -> types.Event:
-        """The event that the current caller does this, to `subject`: id and name."""
+        """Build the audit event for the current caller's action on `subject`, an (ID, name) pair."""
         return operator_event(self._store.state, self._context.node_id, action, subject, **attributes)
 
     async def _tell(self, action: str, subject: tuple[str, str], **attributes: str) -> None:
-        """Commits an event before what it tells of is done: so the events always say who did it."""
+        """Commit an audit event. Call this before the action, so that no action goes unrecorded."""
         event = self._act(action, subject, **attributes)
         await self._store.transact(lambda transaction: transaction.add_event(event))
 
     async def _change(self, decide: Callable[[Transaction], Changed], call: Call = NO_CALL) -> Changed:
-        """Commits what `decide` does. Returns its object as a Get would then: with the new version, which
-        the caller's next change names."""
+        """Commit the transaction that `decide` builds, and return its object with the new version."""
         decided = await self._store.transact(decide, call)
         return self._store.state.get(type(decided), decided.meta.id) or decided
 
@@ -134,11 +136,11 @@ class Noun:
         )
 
     def _cluster(self) -> tuple[str, str]:
-        """The cluster as the subject of an event."""
+        """Return the cluster's (ID, name) pair for use as an event's subject."""
         return (Transaction(self._store.state).cluster().meta.id, "")
 
     def _hostname(self, node_id: str) -> str:
-        """The node's hostname; empty for a node that is gone."""
+        """Return a node's hostname, or an empty string if the node no longer exists."""
         node = self._store.state.get(types.Node, node_id)
         return node.hostname if node is not None else ""
 

@@ -1,8 +1,8 @@
-"""Answers that grow with the swarm. A caller that asks for pages gets pages. Any other caller gets the whole
-answer, up to the size limit of a message.
+"""Paging and size limits for responses that grow with the swarm.
 
-Either way an answer is joined from encoded parts, a few in each turn of the event loop, so that a large one
-delays no other call. Encoded messages one after another are one message with the fields of all of them
+A caller that requests pages gets pages. Any other caller gets the whole response, up to the message size
+limit. Either way, the response is assembled from serialized parts, a few per event loop iteration, so that a
+large one does not delay other calls. Concatenated protobuf messages parse as one merged message
 (protobuf.dev, Encoding).
 """
 
@@ -21,11 +21,11 @@ A = TypeVar("A", bound=Message)
 
 PAGE_BYTES: Final = 1024 * 1024
 NODES_PAGE_BYTES: Final = 4 * 1024 * 1024
-"""The size of a page of answers that nodes are asked for: all nodes of a page are asked at once."""
+"""The page size for responses gathered from nodes. All nodes of one page are queried concurrently."""
 _SMALL_BYTES: Final = 64 * 1024
-"""An answer up to this size is given as a message."""
-_REMEMBERED: Final = 8
-"""Objects by which the next page finds its place: the last one may be gone by then."""
+"""The largest response that is returned as a parsed message rather than as serialized bytes."""
+_TOKEN_IDS: Final = 8
+"""The number of IDs in a page token. Several are needed because the last object may have been removed."""
 
 
 class PageRequest(Protocol):
@@ -37,61 +37,66 @@ class PageRequest(Protocol):
 
 async def listed(
     request: PageRequest,
-    answer: type[A],
+    response: type[A],
     ids: Sequence[str],
     get: Callable[[str], Awaitable[A | None]],
 ) -> A:
-    """The answer about objects with these ids; `get` returns that about one of them, None if it is gone.
+    """Build the requested page (or the whole) of a list response for the objects with these IDs.
 
-    What is large is encoded already (forward.py takes both), whatever the type says.
+    `get` returns the response for one object, or None if it is gone. Despite the return type, a large result
+    is returned as serialized bytes, which the server also accepts.
     """
-    most = request.page_size or len(ids)
+    max_items = request.page_size or len(ids)
     parts: list[bytes] = []
     size = 0
-    async for position in in_slices(range(_begin(ids, request.page_token), len(ids))):
-        if is_paged(request) and parts and (len(parts) >= most or size >= PAGE_BYTES):
-            parts.append(answer(next_page_token=token(ids, position)).SerializeToString())
+    async for position in in_slices(range(_start_index(ids, request.page_token), len(ids))):
+        if is_paged(request) and parts and (len(parts) >= max_items or size >= PAGE_BYTES):
+            parts.append(response(next_page_token=token(ids, position)).SerializeToString())
             break
         if (found := await get(ids[position])) is not None:
             parts.append(found.SerializeToString())
             size += len(parts[-1])
         if size > PIPELINE_ANSWER_BYTES:
-            raise too_large()
-    return joined(answer, parts)
+            raise too_large_error()
+    return joined(response, parts)
 
 
 def portion(request: PageRequest, ids: Sequence[str], sizes: Sequence[int]) -> tuple[Sequence[str], str]:
-    """Which nodes to ask for this page, by about how many bytes each will answer; and the next page's token,
-    empty if there is none."""
+    """Return the IDs of the nodes to query for the requested page, and the next page's token, if any.
+
+    `sizes` holds each node's estimated response size in bytes.
+    """
     if not is_paged(request):
         if sum(sizes) > PIPELINE_ANSWER_BYTES:
-            raise too_large()
+            raise too_large_error()
         return ids, ""
-    begin = end = _begin(ids, request.page_token)
-    size, most = 0, request.page_size or len(ids)
-    while end < len(ids) and end - begin < most and (end == begin or size + sizes[end] <= NODES_PAGE_BYTES):
+    begin = end = _start_index(ids, request.page_token)
+    size, max_items = 0, request.page_size or len(ids)
+    while (
+        end < len(ids) and end - begin < max_items and (end == begin or size + sizes[end] <= NODES_PAGE_BYTES)
+    ):
         size += sizes[end]
         end += 1
     return ids[begin:end], token(ids, end) if end < len(ids) else ""
 
 
-def joined(answer: type[A], parts: Iterable[bytes]) -> A:
-    """The answer that encoded parts make together; a large one is left encoded, as `listed` says."""
+def joined(response: type[A], parts: Iterable[bytes]) -> A:
+    """Concatenate serialized parts into one response. Despite the return type, a large one stays as bytes."""
     encoded: Any = b"".join(parts)
-    return encoded if len(encoded) > _SMALL_BYTES else answer.FromString(encoded)
+    return encoded if len(encoded) > _SMALL_BYTES else response.FromString(encoded)
 
 
-def bounded(answer: A, hint: str) -> A:
-    """The answer, which is hardly ever too large. If it is, it is refused, with what to ask instead."""
-    check_size(answer.ByteSize(), hint)
-    return answer
+def bounded(response: A, hint: str) -> A:
+    """Return the response, or raise ResourceExhausted with `hint` if it exceeds the message size limit."""
+    check_size(response.ByteSize(), hint)
+    return response
 
 
 def check_size(size: int, hint: str) -> None:
-    """ResourceExhausted, with what to ask instead. Also for an estimate, before anybody is asked."""
+    """Raise ResourceExhausted with `hint` if an actual or estimated response size exceeds the limit."""
     if size > PIPELINE_ANSWER_BYTES:
         raise ResourceExhausted(
-            f"the answer of {size} bytes is above the limit of {PIPELINE_ANSWER_BYTES}", hint=hint
+            f"the response of {size} bytes is above the limit of {PIPELINE_ANSWER_BYTES}", hint=hint
         )
 
 
@@ -100,23 +105,28 @@ def is_paged(request: PageRequest) -> bool:
 
 
 def token(ids: Sequence[str], position: int) -> str:
-    """The token of the page that begins at this position."""
-    return ",".join(ids[max(position - _REMEMBERED, 0) : position])
+    """Return the token for the page that starts at index `position` of `ids`."""
+    return ",".join(ids[max(position - _TOKEN_IDS, 0) : position])
 
 
-def _begin(ids: Sequence[str], page_token: str) -> int:
-    """The position after the last object of the page before that is still there."""
+def _start_index(ids: Sequence[str], page_token: str) -> int:
+    """Return the index in `ids` at which the page for a token starts.
+
+    Raise Conflict if every object named in the token has been removed.
+    """
     if not page_token:
         return 0
-    for last_id in reversed(page_token.split(",")[-_REMEMBERED:]):
+    for last_id in reversed(page_token.split(",")[-_TOKEN_IDS:]):
         if last_id in ids:
             return ids.index(last_id) + 1
-    raise Conflict("too much was removed since the page before", hint="List again, from the first page on.")
+    raise Conflict(
+        "too many objects were removed since the previous page", hint="Restart from the first page."
+    )
 
 
-def too_large() -> ResourceExhausted:
+def too_large_error() -> ResourceExhausted:
     return ResourceExhausted(
-        f"the answer is above the limit of {PIPELINE_ANSWER_BYTES} bytes",
-        hint="Ask for less, by name; or for pages, as the clients of this release do: set page_size, and "
-        "page_token from the second one on.",
+        f"the response is above the limit of {PIPELINE_ANSWER_BYTES} bytes",
+        hint="Request fewer objects by name, or use paging: set page_size, and page_token after the "
+        "first page.",
     )

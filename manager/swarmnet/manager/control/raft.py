@@ -1,4 +1,4 @@
-"""Raft itself, for operators: where it stands, and who is to lead."""
+"""RPCs that report the Raft status and transfer leadership."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from swarmnet.manager.raft.member import Member
 
 log = structlog.get_logger()
 
-_ANSWER_S: Final = 1.0
+_QUERY_TIMEOUT_S: Final = 1.0
 
 
 class RaftNoun(Noun):
     async def GetRaftStatus(
         self, request: control.GetRaftStatusRequest, context: object
     ) -> control.RaftStatus:
-        """Answered by whichever manager is asked, also without a leader: an operator asks just then."""
+        """Return this manager's view of Raft. It works without a leader, so that it helps in an outage."""
         raft = self._context.managers.raft()
         status, sizes = await raft.status(), await raft.sizes()
-        matched = dict(status.matched) if status.leads else await self._told_by_leader()
+        matched = dict(status.matched) if status.leads else await self._match_indexes_from_leader()
         if status.leads:
             matched[self._context.node_id] = status.last_index
         hosts = await self._hosts(everywhere=request.disks)
@@ -52,7 +52,7 @@ class RaftNoun(Noun):
         )
 
     async def _hosts(self, *, everywhere: bool) -> dict[str, control.RaftMemberStatus]:
-        """Return what managers say of their own hosts: this one, and those that answer soon."""
+        """Return the disk space and TLS group of this manager and, if `everywhere`, of those that respond."""
         managers, own = self._context.managers, control.RaftMemberStatus()
         if (room := self._context.room()) is not None:
             own.disk.CopyFrom(health.DiskRoom(free_bytes=room.free_bytes, low_bytes=room.low_bytes))
@@ -70,9 +70,9 @@ class RaftNoun(Noun):
         async with self._context.managers.dial(member) as channel:
             stub = control_pb2_grpc.ControlStub(channel)
             try:
-                status = await stub.GetRaftStatus(control.GetRaftStatusRequest(), timeout=_ANSWER_S)
+                status = await stub.GetRaftStatus(control.GetRaftStatusRequest(), timeout=_QUERY_TIMEOUT_S)
             except grpc.aio.AioRpcError as error:
-                log.info("a manager did not tell how full its disk is", error=str(error.details()))
+                log.info("failed to query a manager's disk space", error=str(error.details()))
                 return {}
         return {each.node_id: each for each in status.members if each.node_id == member.node_id}
 
@@ -97,15 +97,15 @@ class RaftNoun(Noun):
             status.last_heard.CopyFrom(duration(ago_s))
         return status
 
-    async def _told_by_leader(self) -> dict[str, int]:
-        """How far each manager has the log; nothing when no leader says so soon."""
+    async def _match_indexes_from_leader(self) -> dict[str, int]:
+        """Query the leader for each manager's match index. Return nothing if no leader responds in time."""
         if (channel := self._context.managers.leader_channel()) is None:
             return {}
         stub = control_pb2_grpc.ControlStub(channel)
         try:
-            status = await stub.GetRaftStatus(control.GetRaftStatusRequest(), timeout=_ANSWER_S)
-        except (grpc.aio.AioRpcError, grpc.aio.UsageError) as error:  # the latter: it leads no more
-            log.info("the leader did not tell how far the managers are", error=str(error))
+            status = await stub.GetRaftStatus(control.GetRaftStatusRequest(), timeout=_QUERY_TIMEOUT_S)
+        except (grpc.aio.AioRpcError, grpc.aio.UsageError) as error:  # UsageError: the leader changed
+            log.info("failed to query the leader for match indexes", error=str(error))
             return {}
         if status.leader_id != status.node_id:
             return {}
@@ -117,7 +117,8 @@ class RaftNoun(Noun):
         target = lookup.node(self._store.state, request.ref).meta.id if request.ref else None
         if target is not None and not self._context.managers.is_member(target):
             raise FailedPrecondition(
-                f"node {request.ref} is not a manager", hint="`swarmnet raft status` lists the managers."
+                f"node {request.ref} is not a manager",
+                hint="Run `swarmnet raft status` to list the managers.",
             )
         return control.TransferLeadershipResponse(
             leader_id=await self._context.managers.raft().transfer(target)

@@ -40,7 +40,8 @@ class RootNoun(ClusterNoun):
     def _new_root(self, request: control.RotateRootCertificateRequest, now: datetime) -> Authority:
         if bool(request.root_certificate_pem) != bool(request.root_key_pem):
             raise InvalidArgument(
-                "a root certificate and its key go together", hint="Give both, or none to have them made."
+                "a root certificate and its key must be given together",
+                hint="Pass both, or neither to generate them.",
             )
         if not request.root_certificate_pem:
             return Authority.create(Transaction(self._store.state).cluster().meta.id, now)

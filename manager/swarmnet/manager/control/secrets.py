@@ -1,4 +1,4 @@
-"""Secrets: what they hold goes to the tasks that use them, and to nobody else; no call returns it."""
+"""Secret RPCs. A secret's data goes only to the tasks that use it; no RPC returns it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class SecretNoun(Noun):
         if not 0 < len(request.data) <= MAX_SECRET_BYTES:
             raise InvalidArgument(
                 f"secret data must be 1 to {MAX_SECRET_BYTES} bytes long, not {len(request.data)}",
-                hint="Encrypt what is larger, keep it in the image, and make its key the secret.",
+                hint="Put larger data in the image, encrypted, and store its key as the secret.",
             )
         check_template(request.template_driver, request.data)
         call = call_of(request)
@@ -43,7 +43,7 @@ class SecretNoun(Noun):
             if transaction.with_name(types.Secret, request.name):
                 raise AlreadyExists(
                     f"secret {request.name} already exists",
-                    hint="Give the new one another name, and have services use it: `swarmnet service update "
+                    hint="Use another name, and switch services to the new secret: `swarmnet service update "
                     f"--secret-rm {request.name} --secret-add source=NEW,target={request.name} SERVICE`.",
                 )
             meta = types.Meta(id=secret_id)
@@ -67,21 +67,21 @@ class SecretNoun(Noun):
 
         def decide(transaction: Transaction) -> control.UpdateSecretResponse:
             secret = transaction.edit(lookup.secret(transaction, request.ref))
-            answer = control.UpdateSecretResponse(id=secret.meta.id)
+            response = control.UpdateSecretResponse(id=secret.meta.id)
             if request.HasField("data"):
-                _check_same(transaction, secret, request.data)
-            if first := first_applied(self._store.state, call, secret):  # a retry: it took effect
-                answer.version = first
-                return answer
+                _check_data_unchanged(transaction, secret, request.data)
+            if first := first_applied(self._store.state, call, secret):  # a retry of an applied update
+                response.version = first
+                return response
             check_version(secret, request.version, f"secret {secret.name}")
             secret.ClearField("labels")
             secret.labels.MergeFrom(request.labels)
             transaction.put(secret)
-            return answer
+            return response
 
-        answer, index = await self._store.transact_at(decide, call)
-        answer.version = index or answer.version
-        return answer
+        response, index = await self._store.transact_at(decide, call)
+        response.version = index or response.version
+        return response
 
     async def ListSecrets(self, request: control.ListRequest, context: object) -> control.ListSecretsResponse:
         state = self._store.state
@@ -104,13 +104,13 @@ class SecretNoun(Noun):
 
 
 def _has_data(transaction: Transaction, secret: types.Secret, data: bytes) -> bool:
-    kept = transaction.peek(store.SecretData, secret.meta.id)
-    return kept is not None and compare_digest(kept.data, data)
+    stored = transaction.peek(store.SecretData, secret.meta.id)
+    return stored is not None and compare_digest(stored.data, data)
 
 
-def _check_same(transaction: Transaction, secret: types.Secret, data: bytes) -> None:
+def _check_data_unchanged(transaction: Transaction, secret: types.Secret, data: bytes) -> None:
     if not _has_data(transaction, secret, data):
         raise InvalidArgument(
             "only updates to Labels are allowed",
-            hint=f"Other data needs a secret of another name than {secret.name}.",
+            hint=f"To change the data, replace {secret.name} with a new secret.",
         )

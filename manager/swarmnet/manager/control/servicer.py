@@ -1,4 +1,4 @@
-"""The control API, put together from its nouns."""
+"""The control API servicer, assembled from its groups of RPC handlers."""
 
 from __future__ import annotations
 
@@ -40,5 +40,7 @@ class Control(
     EventNoun,
     WatchNoun,
 ):
-    """Every rpc of `swarmnet.api.v1.Control`; runs on the leading manager, on a current state, but
-    for GetRaftStatus, which every manager answers about itself."""
+    """The implementation of every RPC of `swarmnet.api.v1.Control`.
+
+    Handlers run on the leader with up-to-date state, except GetRaftStatus, which any manager serves.
+    """

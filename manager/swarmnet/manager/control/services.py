@@ -1,4 +1,4 @@
-"""Services: what is wanted. Their tasks are the orchestrator's to make."""
+"""Service RPCs. They change only the desired state; the orchestrator creates the tasks."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ class ServiceNoun(Noun):
     async def CreateService(
         self, request: control.CreateServiceRequest, context: object
     ) -> control.CreateServiceResponse:
-        spec = _given(request)
+        spec = _validated_spec(request)
         if spec.mesh:
-            raise InvalidArgument("the managers make the service of the routing mesh by themselves")
+            raise InvalidArgument("only the managers can create the routing mesh service")
         call = call_of(request)
 
         def decide(transaction: Transaction) -> control.CreateServiceResponse:
@@ -54,7 +54,7 @@ class ServiceNoun(Noun):
                 service = types.Service(meta=types.Meta(id=service_id), spec=spec, spec_version=1)
                 if is_job(spec):
                     service.run_at.CopyFrom(self._store.now())
-                _resolve(transaction, service.spec)
+                _resolve_references(transaction, service.spec)
                 check_templates(transaction, service.spec)
                 check_managers(transaction, service.spec)
                 settle_ports(transaction, service_id, service.spec, seconds(self._store.now()))
@@ -99,16 +99,16 @@ class ServiceNoun(Noun):
     async def UpdateService(
         self, request: control.UpdateServiceRequest, context: object
     ) -> control.UpdateServiceResponse:
-        call, spec = call_of(request), _given(request)
+        call, spec = call_of(request), _validated_spec(request)
 
         def decide(transaction: Transaction) -> types.Service:
             service = transaction.edit(lookup.service(transaction, request.ref))
-            if first := first_applied(self._store.state, call, service):  # a retry: it took effect
+            if first := first_applied(self._store.state, call, service):  # a retry of an applied update
                 check_same_credentials(transaction, service.spec, request, first)
             else:
                 check_version(service, request.version, f"service {service.spec.name}")
-                _check_same(service, spec)
-                _resolve(transaction, spec)
+                _check_immutable_fields(service, spec)
+                _resolve_references(transaction, spec)
                 check_templates(transaction, spec, service.spec)
                 check_managers(transaction, spec)
                 keep_chosen(spec, service.spec)
@@ -134,13 +134,13 @@ class ServiceNoun(Noun):
             check_version(service, request.version, f"service {service.spec.name}")
             if is_job(service.spec):
                 raise FailedPrecondition(
-                    f"service {service.spec.name} is a job, and there is no way back from what it did",
-                    hint="`swarmnet service update` with its former options runs it anew.",
+                    f"service {service.spec.name} is a job, and jobs cannot be rolled back",
+                    hint="Run `swarmnet service update` with the previous options to run it again.",
                 )
             if not service.HasField("previous_spec"):
                 raise FailedPrecondition(
                     f"service {service.spec.name} does not have a previous spec",
-                    hint="There is one after an update, until that is rolled back by itself.",
+                    hint="A previous spec exists after an update, unless that was rolled back automatically.",
                 )
             left = transaction.edit(service).spec
             now = seconds(self._store.now())
@@ -171,29 +171,34 @@ class ServiceNoun(Noun):
         return view
 
 
-def _given(request: control.CreateServiceRequest | control.UpdateServiceRequest) -> types.ServiceSpec:
-    """A copy of the spec with the defaults filled in; InvalidArgument. `as_given` is taken from this request:
-    a spec that was read and changed still has the one of before."""
+def _validated_spec(
+    request: control.CreateServiceRequest | control.UpdateServiceRequest,
+) -> types.ServiceSpec:
+    """Return a validated copy of the request's spec with defaults filled in, or raise InvalidArgument.
+
+    `as_given` comes from the request itself, because a spec that was read and edited holds the old value.
+    """
     spec = checked(request.spec)
     spec.as_given = request.as_given
     return spec
 
 
 def _check_name_free(transaction: Transaction, name: str) -> None:
-    """AlreadyExists if the name is taken. Tasks look names up by DNS, which does not tell large letters from
-    small ones."""
+    """Raise AlreadyExists if a service has this name. Case is ignored, as it is in DNS."""
     taken = next((each.spec.name for each in services_using(transaction, "name", name_entry(name))), None)
     if taken is not None:
-        alike = "" if taken == name else f", and {name} is the same name in DNS"
+        detail = "" if taken == name else f", and {name} is the same name in DNS"
         raise AlreadyExists(
-            f"service with name {taken} already exists{alike}",
+            f"service with name {taken} already exists{detail}",
             hint=f"Use another name, or remove it first: `swarmnet service rm {taken}`.",
         )
 
 
-def _resolve(transaction: Transaction, spec: types.ServiceSpec) -> None:
-    """Replace names by ids. What is referred to becomes a precondition, so that it is not removed
-    meanwhile."""
+def _resolve_references(transaction: Transaction, spec: types.ServiceSpec) -> None:
+    """Replace the network, secret and config names in `spec` with IDs.
+
+    Each object becomes a precondition of the transaction, so that it cannot be removed concurrently.
+    """
     ids = [lookup.network(transaction, ref).meta.id for ref in spec.networks]
     for network_id in ids:
         transaction.get(types.Network, network_id)
@@ -203,7 +208,7 @@ def _resolve(transaction: Transaction, spec: types.ServiceSpec) -> None:
 
 
 def _resolve_aliases(transaction: Transaction, spec: types.ServiceSpec) -> None:
-    """Keep the aliases on networks that the service is on; what was said last of a network counts."""
+    """Key the aliases by network ID, and drop those for other networks. A network's last entry wins."""
     aliases = {lookup.network(transaction, each.network).meta.id: each.names for each in spec.aliases}
     for name in (name for names in aliases.values() for name in names):
         check_name(name, "alias")
@@ -213,8 +218,10 @@ def _resolve_aliases(transaction: Transaction, spec: types.ServiceSpec) -> None:
 
 
 def _scale(service: types.Service, replicas: int, now: float) -> None:
-    """Change the number of replicas. A rollback takes it back; but a rollback of an update that is not over
-    takes back only the update."""
+    """Set a service's replica count so that a rollback restores the old count.
+
+    During an unfinished update, a rollback undoes only the update and keeps the new count.
+    """
     if is_job(service.spec):
         jobs.begin(service, now)
     elif updates.is_in_progress(service) or updates.is_paused(service):
@@ -226,10 +233,10 @@ def _scale(service: types.Service, replicas: int, now: float) -> None:
 
 
 def _change(service: types.Service, spec: types.ServiceSpec, now: float) -> bool:
-    """Have the service be as the spec says; returns whether there was anything to do.
+    """Apply a new spec to a service, starting an update if needed. Report whether the service changed.
 
-    A rollback goes back to the last spec that all tasks had: not to one whose update is not over, or failed.
-    What is changed besides meanwhile goes back with it.
+    The rollback target stays the last spec that all tasks had, never one whose update is unfinished or
+    failed. Other changes made during such an update are rolled back with it.
     """
     paused = updates.is_paused(service)
     if is_same(spec, service.spec) and not paused:
@@ -247,21 +254,21 @@ def _change(service: types.Service, spec: types.ServiceSpec, now: float) -> bool
     if replaced or paused:
         updates.begin(service, now)
     elif not updates.is_in_progress(service):
-        service.ClearField("update_status")  # who waits would take the end of the last one for that of this
+        service.ClearField("update_status")  # or waiting clients would see the old update's result
     return True
 
 
-def _check_same(service: types.Service, spec: types.ServiceSpec) -> None:
+def _check_immutable_fields(service: types.Service, spec: types.ServiceSpec) -> None:
     if spec.name != service.spec.name:
         raise FailedPrecondition(
             "renaming services is not supported",
-            hint="Create a service of the new name, and remove this one.",
+            hint="Create a service with the new name, then remove this one.",
         )
     if spec.mesh != service.spec.mesh:
-        raise FailedPrecondition("only the managers' own service is that of the routing mesh")
+        raise FailedPrecondition("cannot change whether a service is the routing mesh service")
     if spec.mode != service.spec.mode:
         raise FailedPrecondition(
-            "service mode change is not allowed", hint="Create a new service of the other mode."
+            "service mode change is not allowed", hint="Create a new service with the desired mode."
         )
 
 
@@ -270,8 +277,8 @@ def _view(state: State, service: types.Service) -> control.ServiceView:
     wanted = [task for task in tasks if task.desired_state == types.TASK_STATE_RUNNING]
     if is_job(service.spec):
         done = jobs.completed(service, tasks)
-        to_end = sum(task.state != types.TASK_STATE_COMPLETE for task in wanted)
-        left = service.spec.replicas - done if service.spec.replicas else to_end
+        unfinished = sum(task.state != types.TASK_STATE_COMPLETE for task in wanted)
+        left = service.spec.replicas - done if service.spec.replicas else unfinished
         return control.ServiceView(
             service=service,
             desired=min(left, max_concurrent(service.spec) or left),

@@ -8,11 +8,14 @@ from swarmnet.core.errors import Conflict
 
 
 def check_version(
-    obj: types.Cluster | types.Config | types.Node | types.Secret | types.Service, wanted: int, name: str
+    obj: types.Cluster | types.Config | types.Node | types.Secret | types.Service, expected: int, name: str
 ) -> None:
-    """Conflict unless the object is at that version; 0 is any. `name`: as in "config web"."""
-    if wanted not in (0, obj.meta.version):
+    """Raise Conflict unless the object has the version that the caller read, so that no change is lost.
+
+    A version of 0 matches any. `name` describes the object in the error, as in "config web".
+    """
+    if expected not in (0, obj.meta.version):
         raise Conflict(
-            f"update out of sequence: {name} is at version {obj.meta.version}, not {wanted}",
-            hint="Somebody changed it meanwhile. Read it again, then update what it is now.",
+            f"update out of sequence: {name} is at version {obj.meta.version}, not {expected}",
+            hint="The object was changed concurrently. Read it again, then retry the update.",
         )

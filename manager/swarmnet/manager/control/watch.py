@@ -1,4 +1,4 @@
-"""Changes as they happen, for clients that would otherwise poll."""
+"""The Watch RPC, which streams object changes so that clients need not poll."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ class WatchNoun(Noun):
     async def Watch(
         self, request: control.WatchRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> AsyncGenerator[control.WatchEvent, None]:
-        """The initial metadata is sent when the watch has begun: what happens after it is seen."""
+        """Stream object changes. Initial metadata tells the client that the watch is active."""
         if unknown := [kind for kind in request.kinds if kind not in _KINDS]:
             raise InvalidArgument(
-                f"no object kind {unknown[0]} to watch", hint="Leave the kinds out to watch all of them."
+                f"cannot watch unknown object kind {unknown[0]}", hint="Omit `kinds` to watch all kinds."
             )
         kinds = frozenset(_KINDS[kind] for kind in request.kinds or _KINDS)
         if types.Task in kinds:
@@ -39,28 +39,28 @@ class WatchNoun(Noun):
             missed = self._store.since(request.after, kinds) if request.after else []
             if missed is None:
                 raise MissedChanges(
-                    f"what changed since index {request.after} is not remembered any more",
-                    hint="List the objects again, then watch anew.",
+                    f"the changes since index {request.after} are no longer retained",
+                    hint="List the objects again, then start a new watch.",
                 )
-            begins = control.WatchEvent(index=self._store.state.index)
+            bookmark = control.WatchEvent(index=self._store.state.index)
             await context.send_initial_metadata(())
             if request.bookmark and not missed:
-                yield begins
-            for seen in self._watch_events(missed):
-                yield seen
+                yield bookmark
+            for change in self._watch_events(missed):
+                yield change
             while (events := await subscription.next()) is not None:
-                for seen in self._watch_events(events):
-                    yield seen
-        raise Unavailable("some changes were missed", hint="List the objects again, then watch anew.")
+                for change in self._watch_events(events):
+                    yield change
+        raise Unavailable("some changes were missed", hint="List the objects again, then start a new watch.")
 
     def _watch_events(self, events: Sequence[Event]) -> Iterator[control.WatchEvent]:
-        """The events of whole commits; the last event of each commit has its index."""
+        """Convert the store events of whole commits. Only the last event of each commit carries its index."""
         events = [each for each in map(as_task_change, events) if each.kind is not types.NetworkEndpoint]
         for event, following in zip_longest(events, events[1:]):
-            seen = self._watch_event(event)
+            change = self._watch_event(event)
             if following is None or following.index != event.index:
-                seen.index = event.index
-            yield seen
+                change.index = event.index
+            yield change
 
     def _watch_event(self, event: Event) -> control.WatchEvent:
         changed = event.new if event.new is not None else event.old

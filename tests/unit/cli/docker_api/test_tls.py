@@ -129,7 +129,7 @@ async def test_a_replaced_root_is_refused_and_the_new_one_needs_no_restart(tmp_p
             assert b" 200 OK" in await reader.readuntil(b"\r\n\r\n")
             replaced = types.Cluster(root_certificate_pem=new.root_pem.decode(), root_digest=new.digest)
             await fixture.store.transact(lambda t: t.put(_merged(t.edit(t.cluster()), replaced)))
-            assert b"root that was replaced" in await reader.read()
+            assert b"replaced root CA" in await reader.read()
             writer.close()
             assert (await ping(port, old_client.root, old_client)).startswith(b"HTTP/1.1 401 ")
             await asyncio.to_thread(Path(server.root).write_bytes, new.root_pem)

@@ -1,4 +1,4 @@
-"""Many who create and remove different things at once: nobody's command is rejected for another's."""
+"""Concurrent calls on different objects do not conflict."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from swarmnet.manager.store import Store
 
 
 class SlowRaft(LocalRaft):
-    """All that is proposed in one turn is decided before any of it is applied."""
+    """A Raft that delays proposals, so that all calls of one loop iteration decide before any is applied."""
 
     def __init__(self, store: Store) -> None:
         super().__init__(store)
@@ -35,7 +35,7 @@ def create(kind: str, name: str) -> api.Call:
     return lambda control_: getattr(control_, f"Create{kind}")(requests[kind], api.NO_CONTEXT)
 
 
-async def test_different_things_are_created_without_a_conflict() -> None:
+async def test_concurrent_creation_of_different_objects_does_not_conflict() -> None:
     store = api.make_swarm()
     raft = SlowRaft(store)
     store.attach(raft)
@@ -59,7 +59,7 @@ async def test_different_things_are_created_without_a_conflict() -> None:
     assert raft.rejected <= 9  # a few entries may share a row
 
 
-async def test_the_same_name_is_given_once() -> None:
+async def test_concurrent_creation_with_one_name_succeeds_once() -> None:
     store = api.make_swarm()
     store.attach(SlowRaft(store))
     swarm = api.make_api(store, api.MadeUpManagers())

@@ -1,4 +1,4 @@
-"""Configs by the control API, on a store without Raft."""
+"""Config RPCs on a store without Raft."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def find(api: Control, ref: str = "site") -> types.Config:
 
 
 async def update(api: Control, value: str, version: int = 0, request_id: str = "") -> int:
-    """The config's version after it."""
+    """Update the config's labels and return its new version."""
     request = control.UpdateConfigRequest(
         ref="site", labels={"value": value}, version=version, request_id=request_id
     )
@@ -56,7 +56,7 @@ async def test_a_config_is_found_by_id_name_and_prefix(api: Control) -> None:
         )
 
 
-async def test_a_list_has_no_data(api: Control) -> None:
+async def test_list_omits_the_data(api: Control) -> None:
     await create(api)
     await create(api, "other")
     listed = (await api.ListConfigs(control.ListRequest(), NO_CONTEXT)).configs
@@ -107,7 +107,7 @@ async def test_an_update_replaces_the_labels_and_nothing_else(api: Control) -> N
     assert after.meta.version == version > before.meta.version
 
 
-async def test_an_update_may_ask_for_the_version_it_rests_on(api: Control) -> None:
+async def test_update_checks_the_expected_version(api: Control) -> None:
     await create(api)
     read = (await find(api)).meta.version
     version = await update(api, "1", read)
@@ -147,7 +147,7 @@ async def test_changes_of_configs_can_be_watched(api: Control, swarm: Store) -> 
     await events.aclose()
 
 
-async def test_what_needs_no_barrier_before_asks_for_one_before_it_refuses(swarm: Store) -> None:
+async def test_handlers_that_skip_the_read_barrier_run_one_before_failing(swarm: Store) -> None:
     class CountingRaft(LocalRaft):
         barriers = 0
 

@@ -1,4 +1,4 @@
-"""The control API on a store without Raft: what it makes and shows."""
+"""The control API's basic RPCs on a store without Raft."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def api(swarm: Store, managers: MadeUpManagers) -> Control:
     return make_api(swarm, managers)
 
 
-async def test_a_new_network_is_complete(api: Control, swarm: Store) -> None:
+async def test_new_network_has_a_subnet_vni_port_and_key(api: Control, swarm: Store) -> None:
     request = control.CreateNetworkRequest(name="new", options={"encrypted": ""})
     created = await api.CreateNetwork(request, NO_CONTEXT)
     network = await api.GetNetwork(control.GetRequest(ref="new"), NO_CONTEXT)
@@ -104,7 +104,7 @@ async def test_encryption_can_be_the_default(options: dict[str, str], encrypted:
 
 
 @pytest.mark.parametrize("option", ["mtu", "com.docker.network.driver.mtu"])
-async def test_a_network_may_have_an_mtu_of_its_own(option: str, api: Control) -> None:
+async def test_network_mtu_can_be_set(option: str, api: Control) -> None:
     await api.CreateNetwork(control.CreateNetworkRequest(name="new", options={option: "1300"}), NO_CONTEXT)
     assert (await api.GetNetwork(control.GetRequest(ref="new"), NO_CONTEXT)).mtu == 1300
 
@@ -120,15 +120,15 @@ async def test_a_retried_create_makes_one_object(api: Control, swarm: Store) -> 
     assert len(list(swarm.state.all(types.Service))) == 2
 
 
-async def test_an_unused_network_goes_with_its_keys(api: Control, swarm: Store) -> None:
+async def test_removing_a_network_removes_its_keys(api: Control, swarm: Store) -> None:
     removed = await api.RemoveNetwork(control.GetRequest(ref="plain"), NO_CONTEXT)
     assert removed.id == "net-plain"
     for kind in (types.Network, types.KeyScope, store.ScopeSecrets):
         assert swarm.state.get(kind, "net-plain") is None
 
 
-class Waiting(NamedTuple):
-    """The call of a client that waits so long for its answer."""
+class DeadlineContext(NamedTuple):
+    """A call context with a fixed time until its deadline."""
 
     seconds: float
 
@@ -136,17 +136,20 @@ class Waiting(NamedTuple):
         return self.seconds
 
 
-async def test_a_network_goes_when_its_last_task_has_ended(
+async def test_network_removal_waits_for_stopping_tasks(
     api: Control, swarm: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(networks, "_ENDING_S", 0.0)
     monkeypatch.setattr(networks, "_PAUSE_S", 0.01)
     spec = types.ServiceSpec(name="gone", networks=["net-plain"])
     task = types.Task(meta=types.Meta(id="t1"), spec=spec, node_id="node-w1", state=types.TASK_STATE_RUNNING)
+    task.service_id = "gone"
     put(swarm.state, task)
     with pytest.raises(InUse, match="in use by task t1"):
         await api.RemoveNetwork(control.GetRequest(ref="plain"), NO_CONTEXT)
-    removing = asyncio.create_task(api.RemoveNetwork(control.GetRequest(ref="plain"), Waiting(TIMEOUT_S)))
+    removing = asyncio.create_task(
+        api.RemoveNetwork(control.GetRequest(ref="plain"), DeadlineContext(TIMEOUT_S))
+    )
     await asyncio.sleep(0)
     assert not removing.done()
 
@@ -159,20 +162,21 @@ async def test_a_network_goes_when_its_last_task_has_ended(
     assert (await removing).id == "net-plain"
 
 
-async def test_who_cannot_wait_for_a_networks_last_task_hears_of_it_in_time(
+async def test_network_removal_fails_before_the_callers_deadline(
     api: Control, swarm: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(networks, "_PAUSE_S", 0.01)
     spec = types.ServiceSpec(name="gone", networks=["net-plain"])
     task = types.Task(meta=types.Meta(id="t1"), spec=spec, node_id="node-w1", state=types.TASK_STATE_RUNNING)
+    task.service_id = "gone"
     put(swarm.state, task)
     async with asyncio.timeout(TIMEOUT_S):
         with pytest.raises(InUse, match="in use by task t1"):
-            await api.RemoveNetwork(control.GetRequest(ref="plain"), Waiting(0.05))
+            await api.RemoveNetwork(control.GetRequest(ref="plain"), DeadlineContext(0.05))
 
 
-async def test_nobody_waits_for_a_network_that_a_command_runs_on(api: Control, swarm: Store) -> None:
-    """Whatever else ends there meanwhile."""
+async def test_network_removal_fails_immediately_if_a_command_is_attached(api: Control, swarm: Store) -> None:
+    """A task that is stopping on the same network does not make the call wait."""
     running = types.TASK_STATE_RUNNING
     spec = types.ServiceSpec(networks=["net-plain"])
     ending = types.Task(
@@ -186,15 +190,16 @@ async def test_nobody_waits_for_a_network_that_a_command_runs_on(api: Control, s
     put(swarm.state, held)
     async with asyncio.timeout(TIMEOUT_S):
         with pytest.raises(InUse, match="in use by task t2"):
-            await api.RemoveNetwork(control.GetRequest(ref="plain"), Waiting(10 * TIMEOUT_S))
+            await api.RemoveNetwork(control.GetRequest(ref="plain"), DeadlineContext(10 * TIMEOUT_S))
 
 
-async def test_a_removal_that_waits_takes_no_later_network_of_that_name(
+async def test_waiting_removal_spares_a_new_network_with_the_same_name(
     api: Control, swarm: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(networks, "_PAUSE_S", 0.01)
     spec = types.ServiceSpec(name="gone", networks=["net-plain"])
     task = types.Task(meta=types.Meta(id="t1"), spec=spec, node_id="node-w1", state=types.TASK_STATE_RUNNING)
+    task.service_id = "gone"
     put(swarm.state, task)
     removing = asyncio.create_task(api.RemoveNetwork(control.GetRequest(ref="plain"), NO_CONTEXT))
     await asyncio.sleep(0)
@@ -211,14 +216,14 @@ async def test_a_removal_that_waits_takes_no_later_network_of_that_name(
     assert swarm.state.get(types.Network, "net-later") is not None
 
 
-async def test_a_network_stays_while_somebody_runs_a_command_on_it(api: Control, swarm: Store) -> None:
+async def test_network_with_an_attached_command_cannot_be_removed(api: Control, swarm: Store) -> None:
     running = types.TASK_STATE_RUNNING
     spec = types.ServiceSpec(name="run", networks=["net-plain"])
     held = types.Task(
         meta=types.Meta(id="t1"), spec=spec, node_id="node-w1", state=running, desired_state=running
     )
     put(swarm.state, held)
-    with pytest.raises(InUse, match="End that first"):
+    with pytest.raises(InUse, match="stop it first"):
         await api.RemoveNetwork(control.GetRequest(ref="plain"), NO_CONTEXT)
 
 
@@ -237,10 +242,10 @@ async def test_scaling_changes_the_replicas_only(api: Control) -> None:
     assert (view.desired, view.service.spec_version) == (5, 1)
 
 
-async def test_without_esp_a_service_on_an_encrypted_network_comes_with_a_warning(
+async def test_service_on_an_encrypted_network_warns_if_no_node_supports_esp(
     api: Control, swarm: Store
 ) -> None:
-    """So does one that publishes a port, with what to do for one without encryption."""
+    """The warning for a published port also explains how to disable encryption."""
     for node in list(swarm.state.all(types.Node)):
         changed = types.Node()
         changed.CopyFrom(node)
@@ -248,15 +253,15 @@ async def test_without_esp_a_service_on_an_encrypted_network_comes_with_a_warnin
         put(swarm.state, changed)
     spec = types.ServiceSpec(name="new", image="host", networks=["front"])
     created = await api.CreateService(control.CreateServiceRequest(spec=spec), NO_CONTEXT)
-    assert "no node's kernel can do ESP" in created.warnings[0]
+    assert "no node's kernel supports ESP" in created.warnings[0]
     spec = types.ServiceSpec(name="shop", image="host", networks=["plain"])
     spec.endpoint.ports.add(target=80)
     (warning,) = (await api.CreateService(control.CreateServiceRequest(spec=spec), NO_CONTEXT)).warnings
-    assert warning.startswith("network ingress is encrypted and no node's kernel can do ESP")
+    assert warning.startswith("network ingress is encrypted and no node's kernel supports ESP")
     assert "`swarmnet network create --ingress --opt encrypted=false ingress`" in warning
 
 
-async def test_times_for_a_health_check_that_there_is_not_are_refused(api: Control, swarm: Store) -> None:
+async def test_health_options_without_a_check_are_rejected(api: Control, swarm: Store) -> None:
     spec = types.ServiceSpec(name="new", image="host", health=types.HealthCheck(retries=5))
     with pytest.raises(InvalidArgument, match="host has no health check") as refused:
         await api.CreateService(control.CreateServiceRequest(spec=spec), NO_CONTEXT)
@@ -269,19 +274,19 @@ async def test_times_for_a_health_check_that_there_is_not_are_refused(api: Contr
 
     old = types.Service()
     old.CopyFrom(swarm.state.get(types.Service, made.id))
-    old.spec.health.CopyFrom(spec.health)  # as an earlier release took it
+    old.spec.health.CopyFrom(spec.health)  # as a previous release accepted it
     put(swarm.state, old)
     spec.replicas = 2
     await api.UpdateService(control.UpdateServiceRequest(ref=made.id, spec=spec), NO_CONTEXT)
 
     old.CopyFrom(swarm.state.get(types.Service, made.id))
-    old.spec.image = "another"  # which may have a check of its own
+    old.spec.image = "another"  # may define its own health check
     put(swarm.state, old)
     with pytest.raises(InvalidArgument, match="host has no health check"):
         await api.UpdateService(control.UpdateServiceRequest(ref=made.id, spec=spec), NO_CONTEXT)
 
 
-async def test_managers_are_as_raft_sees_them(api: Control, managers: MadeUpManagers) -> None:
+async def test_manager_status_comes_from_raft(api: Control, managers: MadeUpManagers) -> None:
     managers.known["node-m2"] = False
     nodes = (await api.ListNodes(control.ListNodesRequest(names=["m1", "m2", "w1"]), NO_CONTEXT)).nodes
     assert [(each.manager_status, each.node.state, each.self) for each in nodes] == [
@@ -291,7 +296,7 @@ async def test_managers_are_as_raft_sees_them(api: Control, managers: MadeUpMana
     ]
 
 
-async def test_a_dead_manager_is_taken_out_of_raft_by_force(
+async def test_forced_removal_takes_a_dead_manager_out_of_raft(
     api: Control, swarm: Store, managers: MadeUpManagers
 ) -> None:
     managers.known["node-m2"] = False
@@ -302,7 +307,7 @@ async def test_a_dead_manager_is_taken_out_of_raft_by_force(
     assert swarm.state.get(types.Node, "node-m2") is None
 
 
-async def test_the_leader_tells_how_far_each_manager_is(api: Control, managers: MadeUpManagers) -> None:
+async def test_raft_status_of_the_leader_has_match_indexes(api: Control, managers: MadeUpManagers) -> None:
     managers.known["node-m2"] = False
     status = await api.GetRaftStatus(control.GetRaftStatusRequest(), NO_CONTEXT)
     assert (status.node_id, status.leader_id, status.term) == ("node-m1", "node-m1", 7)
@@ -313,24 +318,24 @@ async def test_the_leader_tells_how_far_each_manager_is(api: Control, managers: 
     assert (mine.HasField("last_heard"), other.last_heard.ToMilliseconds()) == (False, 1500)
 
 
-async def test_without_a_leader_a_manager_tells_what_it_knows(api: Control, managers: MadeUpManagers) -> None:
+async def test_raft_status_works_without_a_leader(api: Control, managers: MadeUpManagers) -> None:
     managers.part.now = replace(managers.part.now, leads=False, leader_id=None, matched={})
     status = await api.GetRaftStatus(control.GetRaftStatusRequest(), NO_CONTEXT)
     assert (status.leader_id, status.applied_index) == ("", 98)
     assert not any(each.HasField("match_index") for each in status.members)
 
 
-async def test_leadership_is_handed_over_by_name(api: Control, managers: MadeUpManagers) -> None:
+async def test_leadership_is_transferred_by_node_name(api: Control, managers: MadeUpManagers) -> None:
     managers.known["node-m2"] = True
     answer = await api.TransferLeadership(control.TransferLeadershipRequest(ref="m2"), NO_CONTEXT)
     assert answer.leader_id == "node-m2"
     await api.TransferLeadership(control.TransferLeadershipRequest(), NO_CONTEXT)
-    assert managers.part.asked == ["node-m2", None]
+    assert managers.part.transfer_targets == ["node-m2", None]
     with pytest.raises(FailedPrecondition, match="node w1 is not a manager"):
         await api.TransferLeadership(control.TransferLeadershipRequest(ref="w1"), NO_CONTEXT)
 
 
-async def test_a_backup_is_the_state_sealed(api: Control, swarm: Store) -> None:
+async def test_backup_is_the_encrypted_state(api: Control, swarm: Store) -> None:
     request = control.BackupRequest(key=b"k" * 32, salt=b"s" * 32)
     pieces = [piece async for piece in api.Backup(request, NO_CONTEXT)]
     assert [piece.last for piece in pieces] == [False] * (len(pieces) - 1) + [True]
@@ -345,7 +350,7 @@ async def test_a_backup_is_the_state_sealed(api: Control, swarm: Store) -> None:
         await anext(api.Backup(control.BackupRequest(key=b"short", salt=b"s" * 32), NO_CONTEXT))
 
 
-async def test_what_a_removed_node_knew_is_rekeyed(api: Control, swarm: Store) -> None:
+async def test_node_removal_rotates_the_keys_it_held(api: Control, swarm: Store) -> None:
     await api.RemoveNode(control.RemoveNodeRequest(ref="w2"), NO_CONTEXT)
     gossip = swarm.state.get(types.KeyScope, GOSSIP_SCOPE)
     assert gossip is not None
@@ -355,8 +360,8 @@ async def test_what_a_removed_node_knew_is_rekeyed(api: Control, swarm: Store) -
     assert not front.again
 
 
-async def test_a_node_drained_by_force_loses_its_networks_at_once(api: Control, swarm: Store) -> None:
-    """Its task has not ended, and may never say so; gossip it keeps, as it stays a worker."""
+async def test_forced_drain_immediately_revokes_network_keys(api: Control, swarm: Store) -> None:
+    """The node's task may never report its end. The node stays a worker, so it keeps the gossip keys."""
     running = types.Task(
         meta=types.Meta(id="t"),
         node_id="node-w1",
@@ -365,7 +370,7 @@ async def test_a_node_drained_by_force_loses_its_networks_at_once(api: Control, 
     )
     put(swarm.state, running)
     request = control.UpdateNodeRequest(ref="w1", availability=types.AVAILABILITY_DRAIN, force=True)
-    for _ in range(2):  # told twice, it happens once
+    for _ in range(2):  # the second request changes nothing
         await api.UpdateNode(request, NO_CONTEXT)
         assert entitled(swarm.state, "net-front") == frozenset()
         assert entitled(swarm.state, GOSSIP_SCOPE) == {"node-w1", "node-w2"}
@@ -418,7 +423,7 @@ async def test_a_shorter_period_brings_rotations_forward(api: Control, swarm: St
     assert {round(seconds(each.due_at) - now) for each in resting} == {60}
 
 
-async def test_the_grace_of_retired_keys_is_set_alone(api: Control) -> None:
+async def test_retire_grace_can_be_changed_alone(api: Control) -> None:
     before = (await api.GetCluster(control.GetClusterRequest(), NO_CONTEXT)).cluster
     request = control.UpdateClusterRequest(retire_grace=Duration(seconds=1))
     after = (await api.UpdateCluster(request, NO_CONTEXT)).cluster
@@ -443,7 +448,7 @@ async def test_the_deadline_can_be_changed_alone(api: Control, swarm: Store) -> 
     assert answer.cluster.key_rotation_period.seconds == PERIOD_S
 
 
-async def test_the_heartbeat_period_is_set_alone(api: Control) -> None:
+async def test_heartbeat_period_can_be_changed_alone(api: Control) -> None:
     request = control.UpdateClusterRequest(heartbeat_period=Duration(seconds=20))
     assert heartbeat_period_s((await api.UpdateCluster(request, NO_CONTEXT)).cluster) == 20
 
@@ -471,7 +476,7 @@ def watch(api: Control, **fields: Any) -> AsyncGenerator[control.WatchEvent]:
     return api.Watch(control.WatchRequest(**fields), cast("Any", WatchContext()))
 
 
-async def test_a_watch_goes_on_where_another_one_was(api: Control, swarm: Store) -> None:
+async def test_watch_resumes_after_an_index(api: Control, swarm: Store) -> None:
     first = watch(api, kinds=[control.OBJECT_KIND_NETWORK], bookmark=True)
     begun = await anext(first)
     assert (begun.WhichOneof("object"), begun.index) == (None, swarm.state.index)
@@ -481,8 +486,8 @@ async def test_a_watch_goes_on_where_another_one_was(api: Control, swarm: Store)
     await first.aclose()
     await api.RemoveNetwork(control.GetRequest(ref="b"), NO_CONTEXT)
     later = watch(api, kinds=[control.OBJECT_KIND_NETWORK], after=seen.index, bookmark=True)
-    told = [await anext(later) for _ in range(3)]
-    assert [(each.action, each.network.name) for each in told] == [
+    received = [await anext(later) for _ in range(3)]
+    assert [(each.action, each.network.name) for each in received] == [
         (control.WatchEvent.CREATED, "b"),
         (control.WatchEvent.CREATED, "c"),
         (control.WatchEvent.REMOVED, "b"),
@@ -492,17 +497,17 @@ async def test_a_watch_goes_on_where_another_one_was(api: Control, swarm: Store)
 
 async def test_only_the_last_event_of_a_change_has_an_index(api: Control, swarm: Store) -> None:
     index = swarm.state.index
-    await api.CreateNetwork(control.CreateNetworkRequest(name="new"), NO_CONTEXT)  # and its keys, and events
+    await api.CreateNetwork(control.CreateNetworkRequest(name="new"), NO_CONTEXT)  # also adds keys and events
     events = watch(api, after=index)
-    told = [await anext(events)]
-    while not told[-1].index:
-        told.append(await anext(events))
-    assert len(told) > 1
-    assert told[-1].index == index + 1
+    received = [await anext(events)]
+    while not received[-1].index:
+        received.append(await anext(events))
+    assert len(received) > 1
+    assert received[-1].index == index + 1
     await events.aclose()
 
 
-async def test_a_break_that_was_too_long_is_told(api: Control, swarm: Store) -> None:
+async def test_watch_fails_if_the_changes_are_no_longer_retained(api: Control, swarm: Store) -> None:
     index = swarm.state.index
     await api.CreateNetwork(control.CreateNetworkRequest(name="new"), NO_CONTEXT)
     swarm.restore(swarm.freeze()())
@@ -510,7 +515,7 @@ async def test_a_break_that_was_too_long_is_told(api: Control, swarm: Store) -> 
         await anext(watch(api, after=index))
 
 
-async def test_a_watch_shows_what_happens_after_it_began(api: Control, swarm: Store) -> None:
+async def test_watch_streams_changes_after_its_start(api: Control, swarm: Store) -> None:
     context: Any = WatchContext()
     events = api.Watch(control.WatchRequest(kinds=[control.OBJECT_KIND_NETWORK]), context)
     first = asyncio.ensure_future(anext(events))
@@ -526,12 +531,12 @@ async def test_a_watch_shows_what_happens_after_it_began(api: Control, swarm: St
         await anext(events)
 
 
-async def test_names_of_services_that_differ_in_case_are_one_name(api: Control) -> None:
+async def test_service_names_are_case_insensitive(api: Control) -> None:
     with pytest.raises(AlreadyExists, match="service with name web already exists, and WEB is the same name"):
         await create_service(name="WEB")(api)
 
 
-async def test_hints_of_nodes_come_with_tasks_and_services(swarm: Store) -> None:
+async def test_node_hints_are_returned_with_tasks_and_services(swarm: Store) -> None:
     web = next(iter(swarm.state.named(types.Service, "web")))
     put(
         swarm.state,

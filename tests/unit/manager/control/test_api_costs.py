@@ -1,4 +1,4 @@
-"""A call about one service or network does not look through the tasks of the whole swarm."""
+"""A call about one service or network does not scan all tasks of the swarm."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from swarmnet.manager.store import Store
 
 @pytest.fixture
 def swarm(monkeypatch: pytest.MonkeyPatch) -> Store:
-    """A swarm at rest. The test fails if its tasks are listed."""
+    """A converged swarm that fails the test if its tasks are scanned."""
     store = make_swarm()
     local.put(
         store.state, local.node("w9", 9), local.service("site", 2), local.network("spare", "10.9.0.0/24", 9)
@@ -25,7 +25,7 @@ def swarm(monkeypatch: pytest.MonkeyPatch) -> Store:
     listed = State.all
 
     def all_but_tasks(state, kind):
-        assert kind is not types.Task, "it looks through all tasks"
+        assert kind is not types.Task, "all tasks were scanned"
         return listed(state, kind)
 
     monkeypatch.setattr(State, "all", all_but_tasks)

@@ -1,4 +1,4 @@
-"""What operators ask of the nodes' kernels: whom, and what becomes of the answers."""
+"""Encryption RPCs: which nodes are queried, and how their responses are combined."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from swarmnet.manager.store import Store
 
 
 class Nodes:
-    """Node w1 answers, w2 has no session. `asked`: what, and whom."""
+    """Fake nodes: w1 responds and w2 has no session. `queries` records each query and its targets."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[dispatcher.Question, list[str]]] = []
+        self.queries: list[tuple[dispatcher.Question, list[str]]] = []
 
     async def ask(
         self, node_ids: Collection[str], question: dispatcher.Question
     ) -> dict[str, dispatcher.Answer]:
-        self.asked.append((question, list(node_ids)))
+        self.queries.append((question, list(node_ids)))
         return {each: self._answer(each) for each in node_ids}
 
     @staticmethod
@@ -69,10 +69,10 @@ def api(swarm: Store, nodes: Nodes) -> Control:
 
 
 @pytest.mark.parametrize("networks", [[], ["front"]])
-async def test_all_nodes_of_the_networks_are_asked(networks: list[str], api: Control, nodes: Nodes) -> None:
+async def test_all_nodes_of_the_networks_are_queried(networks: list[str], api: Control, nodes: Nodes) -> None:
     answer = await api.GetEncryption(control.GetEncryptionRequest(networks=networks), NO_CONTEXT)
-    ((question, whom),) = nodes.asked
-    assert (list(question.encryption.network_ids), whom) == (["net-front"], ["node-w1", "node-w2"])
+    ((question, targets),) = nodes.queries
+    assert (list(question.encryption.network_ids), targets) == (["net-front"], ["node-w1", "node-w2"])
     answered, silent = answer.nodes
     assert (answered.node_id, answered.hostname, answered.error) == ("node-w1", "w1", "")
     assert [network.name for network in answered.networks] == ["front"]
@@ -80,33 +80,31 @@ async def test_all_nodes_of_the_networks_are_asked(networks: list[str], api: Con
     assert (silent.hostname, silent.error) == ("w2", "it has no session")
 
 
-async def test_sums_are_asked_for_and_made_where_a_worker_tells_its_tunnels(
-    api: Control, nodes: Nodes
-) -> None:
+async def test_manager_sums_tunnels_if_a_worker_does_not(api: Control, nodes: Nodes) -> None:
     answer = await api.GetEncryption(control.GetEncryptionRequest(summed=True), NO_CONTEXT)
-    assert [question.encryption.summed for question, _ in nodes.asked] == [True]
+    assert [question.encryption.summed for question, _ in nodes.queries] == [True]
     (network,) = answer.nodes[0].networks
     assert (list(network.tunnels), network.sums) == ([], encryption.TunnelSums(epochs=[1], tunnels=1))
 
 
 async def test_all_nodes_of_a_network_probe_each_other(api: Control, nodes: Nodes) -> None:
     answer = await api.VerifyEncryption(control.VerifyEncryptionRequest(network="front"), NO_CONTEXT)
-    ((question, whom),) = nodes.asked
-    assert (question.probe.network_id, whom) == ("net-front", ["node-w1", "node-w2"])
+    ((question, targets),) = nodes.queries
+    assert (question.probe.network_id, targets) == ("net-front", ["node-w1", "node-w2"])
     assert [(node.hostname, node.error) for node in answer.nodes] == [("w1", ""), ("w2", "it has no session")]
     assert answer.nodes[0].peers[0].peer_hostname == "w2"
 
 
-async def test_a_plain_network_has_nothing_to_show(api: Control, nodes: Nodes) -> None:
+async def test_unencrypted_network_is_rejected(api: Control, nodes: Nodes) -> None:
     with pytest.raises(FailedPrecondition, match="network plain is not encrypted"):
         await api.GetEncryption(control.GetEncryptionRequest(networks=["plain"]), NO_CONTEXT)
     with pytest.raises(FailedPrecondition, match="network plain is not encrypted"):
         await api.VerifyEncryption(control.VerifyEncryptionRequest(network="plain"), NO_CONTEXT)
-    assert nodes.asked == []
+    assert nodes.queries == []
 
 
-async def test_one_node_has_nobody_to_send_to(api: Control, swarm: Store, nodes: Nodes) -> None:
+async def test_verification_needs_two_nodes(api: Control, swarm: Store, nodes: Nodes) -> None:
     edit(swarm.state, types.Task, "task-w2", lambda t: setattr(t, "state", types.TASK_STATE_SHUTDOWN))
     with pytest.raises(FailedPrecondition, match="tasks on 1 nodes"):
         await api.VerifyEncryption(control.VerifyEncryptionRequest(network="front"), NO_CONTEXT)
-    assert nodes.asked == []
+    assert nodes.queries == []

@@ -1,4 +1,4 @@
-"""The stream of events: what is kept, what comes, and where to go on after a break."""
+"""Event RPCs: retained events, following, and resuming after a disconnect."""
 
 from __future__ import annotations
 
@@ -34,27 +34,27 @@ async def all_of(api: Control, **fields: Any) -> list[types.Event]:
     return [each async for each in api.Events(control.EventsRequest(**fields), context)]
 
 
-async def test_what_is_kept_comes_in_order_and_ends(api: Control, swarm: Store) -> None:
-    told = await all_of(api)
-    assert told == list(swarm.state.all(types.Event))
+async def test_retained_events_are_streamed_in_order(api: Control, swarm: Store) -> None:
+    received = await all_of(api)
+    assert received == list(swarm.state.all(types.Event))
     keys = await all_of(api, types=[types.EVENT_TYPE_KEY])
     assert {each.type for each in keys} == {types.EVENT_TYPE_KEY}
-    assert 0 < len(keys) < len(told)
-    assert await all_of(api, after=told[3].meta.id) == told[4:]
+    assert 0 < len(keys) < len(received)
+    assert await all_of(api, after=received[3].meta.id) == received[4:]
 
 
-async def test_many_at_a_time_are_the_same(
+async def test_paged_events_match_the_stream(
     api: Control, swarm: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("swarmnet.manager.control.events.PAGE_BYTES", 300)
     request, pages, more = control.EventsRequest(), 0, True
-    told: list[types.Event] = []
+    received: list[types.Event] = []
     while more:
         page = await api.ListEvents(request, WatchContext())
-        told += page.events
-        more, pages, request.after = page.more, pages + 1, told[-1].meta.id
+        received += page.events
+        more, pages, request.after = page.more, pages + 1, received[-1].meta.id
     assert pages > 1
-    assert told == await all_of(api)
+    assert received == await all_of(api)
 
 
 async def test_since_and_until_bound_the_times() -> None:
@@ -74,7 +74,7 @@ async def test_since_and_until_bound_the_times() -> None:
 
 
 async def following(api: Control, **fields: Any) -> tuple[AsyncIterator[types.Event], asyncio.Future[Any]]:
-    """The stream, and its first event still to come; it has begun."""
+    """Start following events. Return the stream and a future for its first event."""
     context: Any = WatchContext()
     events = api.Events(control.EventsRequest(follow=True, **fields), context)
     first = asyncio.ensure_future(anext(events))
@@ -82,19 +82,17 @@ async def following(api: Control, **fields: Any) -> tuple[AsyncIterator[types.Ev
     return events, first
 
 
-async def test_following_goes_on_with_what_happens_also_when_the_state_is_replaced(
-    api: Control, swarm: Store
-) -> None:
+async def test_following_survives_a_snapshot_restore(api: Control, swarm: Store) -> None:
     last = list(swarm.state.all(types.Event))[-1].meta.id
     events, first = await following(api, after=last)
-    put(swarm.state, network("early", index=7))  # behind the subscription's back
+    put(swarm.state, network("early", index=7))  # does not notify the subscription
     swarm.restore(swarm.freeze()())
     assert (await first).subjects[0].name == "early"
     await swarm.transact(lambda t: t.put(network("late", index=8)))
     assert (await anext(events)).subjects[0].name == "late"
 
 
-async def test_a_stream_with_an_end_to_come_ends_then(api: Control, swarm: Store) -> None:
+async def test_following_stops_at_until(api: Control, swarm: Store) -> None:
     last = list(swarm.state.all(types.Event))[-1].meta.id
     until = swarm.now()
     until.FromNanoseconds(until.ToNanoseconds() + 50_000_000)

@@ -1,4 +1,4 @@
-"""`ExecTask` and `swarmnet exec`: which task is meant, and what becomes of what it says."""
+"""`ExecTask`, `ExecSession` and `swarmnet exec`: task lookup, options and output."""
 
 from __future__ import annotations
 
@@ -25,23 +25,25 @@ def host(
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 
-async def obey(node_ids: Collection[str], question: dispatcher.Question) -> dict[str, dispatcher.Answer]:
-    """w2 refuses; the others tell the task and the command."""
+async def echo_command(
+    node_ids: Collection[str], question: dispatcher.Question
+) -> dict[str, dispatcher.Answer]:
+    """Answer an exec query: w2 fails, and other nodes echo the task ID and the command."""
     (node_id,) = node_ids
-    asked = question.execution
+    requested = question.execution
     if node_id == "node-w2":
         return {node_id: dispatcher.Answer(error="it will not")}
-    out = " ".join((asked.task_id, *asked.command)).encode()
+    out = " ".join((requested.task_id, *requested.command)).encode()
     return {node_id: dispatcher.Answer(execution=dispatcher.Execution(out=out, exit_code=3))}
 
 
-async def test_a_task_by_its_name_or_id() -> None:
+async def test_exec_finds_a_task_by_name_or_id() -> None:
     swarm = make_swarm()
     for slot, (id_, node) in enumerate((("abc", "w1"), ("abd", "w2"), ("xyz", "w1")), 1):
         state = types.TASK_STATE_RUNNING if slot < 3 else types.TASK_STATE_FAILED
         meta, node_id = types.Meta(id=id_), f"node-{node}"
         put(swarm.state, types.Task(meta=meta, service_id="svc-web", slot=slot, node_id=node_id, state=state))
-    api = make_api(swarm, MadeUpManagers(), obey)
+    api = make_api(swarm, MadeUpManagers(), echo_command)
 
     async def run(ref: str, *command: str) -> control.ExecTaskResponse:
         return await api.ExecTask(control.ExecTaskRequest(ref=ref, command=command), NO_CONTEXT)
@@ -60,7 +62,7 @@ async def test_a_task_by_its_name_or_id() -> None:
         await run("abc")
 
 
-def test_managers_of_the_release_before_run_a_command_as_they_did(host: Host) -> None:
+def test_cli_falls_back_to_exec_task_on_older_managers(host: Host) -> None:
     fake = host.manager()
     fake.answers["ExecTask"] = [control.ExecTaskResponse(out=b"a\n", err=b"b\n", exit_code=3, truncated=True)]
     fake.answers["GetCluster"] = [control.GetClusterResponse()]
@@ -75,23 +77,23 @@ def test_managers_of_the_release_before_run_a_command_as_they_did(host: Host) ->
     assert "Upgrade all managers" in refused.err
 
 
-def test_what_a_command_is_given_and_how_it_ends(host: Host) -> None:
-    fake, asked = host.manager(), []
+def test_cli_sends_options_and_returns_the_exit_status(host: Host) -> None:
+    fake, requested = host.manager(), []
 
     def talk(requests: Iterator[ExecInput], context: object) -> Iterator[ExecOutput]:
-        asked.append(next(requests).spec)
+        requested.append(next(requests).spec)
         yield ExecOutput(out=b"a\n")
         yield ExecOutput(err=b"b\n")
-        yield ExecOutput(exit_code=3) if asked[0].user else ExecOutput(error="its engine is away")
+        yield ExecOutput(exit_code=3) if requested[0].user else ExecOutput(error="its engine is away")
 
     fake.dialogue = talk
     result = host.swarmnet("exec", "-t", "-e", "A=1", "-u", "games", "-w", "/usr", "web.1", "ls", "-t")
     assert (result.status, result.out, result.err) == (3, "a\n", "b\n")
-    asked[0].ClearField("size")
-    assert asked == [
+    requested[0].ClearField("size")
+    assert requested == [
         ExecSpec(ref="web.1", command=["ls", "-t"], tty=True, env=["A=1"], user="games", workdir="/usr")
     ]
-    asked.clear()
+    requested.clear()
     unknown = host.swarmnet("exec", "web.1", "ls")
     assert unknown.status == 1
     assert "exit status is unknown: its engine is away" in unknown.err
@@ -99,29 +101,29 @@ def test_what_a_command_is_given_and_how_it_ends(host: Host) -> None:
     assert "Omit -d, or omit -i and -t" in host.swarmnet("exec", "-dt", "web.1", "sh").err
 
 
-async def test_a_session_goes_to_the_tasks_node_and_its_event_tells_no_arguments() -> None:
-    swarm, talked = make_swarm(), []
+async def test_session_runs_on_the_tasks_node_and_its_event_omits_arguments() -> None:
+    swarm, sessions = make_swarm(), []
     meta = types.Meta(id="abc")
     state = types.TASK_STATE_RUNNING
     put(swarm.state, types.Task(meta=meta, service_id="svc-web", slot=1, node_id="node-w1", state=state))
 
     async def talk(node_id: str, spec: ExecSpec, inputs: object) -> AsyncGenerator[ExecOutput]:
-        talked.append((node_id, spec.ref, *spec.command))
+        sessions.append((node_id, spec.ref, *spec.command))
         if spec.user == "old":
             raise NotSupportedHere("its swarmnet-worker is release 0.1.0")
         if spec.user == "nobody":
             raise FailedPrecondition("cannot run as nobody")
         yield ExecOutput(exit_code=3)
 
-    async def run(**asked: Any) -> list[ExecOutput]:
+    async def run(**requested: Any) -> list[ExecOutput]:
         async def requests() -> AsyncGenerator[ExecInput]:
-            yield ExecInput(spec=ExecSpec(ref="web.1", command=["psql", "-psecret"], **asked))
+            yield ExecInput(spec=ExecSpec(ref="web.1", command=["psql", "-psecret"], **requested))
 
-        api = make_api(swarm, MadeUpManagers(), obey, talk)
+        api = make_api(swarm, MadeUpManagers(), echo_command, talk)
         return [each async for each in api.ExecSession(requests(), NO_CONTEXT)]
 
     assert await run() == [ExecOutput(exit_code=3)]
-    assert talked == [("node-w1", "abc", "psql", "-psecret")]
+    assert sessions == [("node-w1", "abc", "psql", "-psecret")]
     (event,) = (each for each in swarm.state.all(types.Event) if each.action == "exec")
     assert event.attributes["command"] == "psql"
     assert "secret" not in str(event)
@@ -130,11 +132,11 @@ async def test_a_session_goes_to_the_tasks_node_and_its_event_tells_no_arguments
     with pytest.raises(NotSupportedHere) as refused:
         await run(user="old")
     assert "Upgrade swarmnet-worker on w1" in refused.value.hint
-    with pytest.raises(InvalidArgument, match="no input and no terminal"):
+    with pytest.raises(InvalidArgument, match="cannot have stdin or a TTY"):
         await run(detach=True, tty=True)
 
 
-async def test_a_worker_of_the_release_before_runs_a_plain_command_as_it_did() -> None:
+async def test_session_without_options_falls_back_on_an_older_worker() -> None:
     swarm = make_swarm()
     meta = types.Meta(id="abc")
     state = types.TASK_STATE_RUNNING
@@ -147,6 +149,6 @@ async def test_a_worker_of_the_release_before_runs_a_plain_command_as_it_did() -
     async def requests() -> AsyncGenerator[ExecInput]:
         yield ExecInput(spec=ExecSpec(ref="web.1", command=["ls"]))
 
-    api = make_api(swarm, MadeUpManagers(), obey, talk)
+    api = make_api(swarm, MadeUpManagers(), echo_command, talk)
     written = [each async for each in api.ExecSession(requests(), NO_CONTEXT)]
     assert written == [ExecOutput(out=b"abc ls"), ExecOutput(err=b""), ExecOutput(exit_code=3)]

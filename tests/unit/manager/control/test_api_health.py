@@ -1,4 +1,4 @@
-"""How workers are and whom they reach: who is asked, and what the leader adds."""
+"""Health and connectivity RPCs: which workers are queried, and what the leader adds."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from swarmnet.manager.control.servicer import Control
 
 
 async def ask(node_ids: Collection[str], question: dispatcher.Question) -> dict[str, dispatcher.Answer]:
-    """Node w1 is an hour ahead and reaches w2, which is silent."""
+    """Answer a query: w1's clock is an hour ahead and it reaches w2; w2 does not respond."""
     if question.HasField("health"):
         answer = dispatcher.Answer(health=health.NodeHealth(clock=stamp(time.time() + 3600)))
     else:
@@ -42,7 +42,7 @@ def api() -> Control:
     return make_api(swarm, MadeUpManagers(), ask)
 
 
-async def test_every_worker_tells_how_it_is_and_how_its_clock_stands(api: Control) -> None:
+async def test_health_reports_errors_and_clock_offsets(api: Control) -> None:
     nodes = {
         each.hostname: each for each in (await api.GetHealth(control.GetHealthRequest(), NO_CONTEXT)).nodes
     }
@@ -51,19 +51,21 @@ async def test_every_worker_tells_how_it_is_and_how_its_clock_stands(api: Contro
 
 
 @pytest.mark.parametrize("networks", [[], ["front"]])
-async def test_ways_get_the_names_of_networks_and_nodes(api: Control, networks: list[str]) -> None:
+async def test_connectivity_results_include_network_names_and_hostnames(
+    api: Control, networks: list[str]
+) -> None:
     request = control.TestConnectivityRequest(networks=networks)
     first, silent = (await api.TestConnectivity(request, NO_CONTEXT)).nodes
-    (way,) = first.reaches
-    assert (first.hostname, way.peer_hostname, way.network) == ("w1", "w2", "front")
+    (result,) = first.reaches
+    assert (first.hostname, result.peer_hostname, result.network) == ("w1", "w2", "front")
     assert (silent.hostname, silent.error) == ("w2", "it has no session")
 
 
-async def test_nobody_is_asked_for_an_answer_that_is_too_large() -> None:
-    asked = list[str]()
+async def test_oversized_connectivity_test_is_rejected_before_any_query() -> None:
+    queried = list[str]()
 
     async def ask(node_ids: Collection[str], _: dispatcher.Question) -> dict[str, dispatcher.Answer]:
-        asked.extend(node_ids)
+        queried.extend(node_ids)
         return {}
 
     swarm = make_swarm()
@@ -76,10 +78,10 @@ async def test_nobody_is_asked_for_an_answer_that_is_too_large() -> None:
         await make_api(swarm, MadeUpManagers(), ask).TestConnectivity(
             control.TestConnectivityRequest(), NO_CONTEXT
         )
-    assert (refused.value.hint, asked) == ("Name networks, a few at a time.", [])
+    assert (refused.value.hint, queried) == ("Specify a few networks at a time.", [])
 
 
-def test_a_clock_is_off_only_by_what_is_certain() -> None:
+def test_clock_offset_excludes_the_round_trip_time() -> None:
     assert clock_ahead_s(10.5, 10, 11) == 0
     assert clock_ahead_s(15, 10, 11) == 4
     assert clock_ahead_s(8, 10, 11) == -2

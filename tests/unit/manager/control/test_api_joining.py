@@ -1,4 +1,4 @@
-"""Joining in a crowd, and rotating more scopes than one command has room for."""
+"""Concurrent joins, and rotation of more key scopes than fit in one Raft command."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from swarmnet.manager.orchestrator.constraints import allowed
 from swarmnet.manager.server.bootstrap import BootstrapService, Issuer
 from swarmnet.manager.store import Store
 
-CROWD = 50
+JOINERS = 50
 OF_0_2 = {"key_derivation": types.KEY_DERIVATION_GOSSIP}
 
 
 class SlowRaft(local.LocalRaft):
-    """Takes a moment, in which others propose, too."""
+    """A Raft that yields before each proposal, so that proposals interleave."""
 
     async def propose(self, command: bytes, timeout_s: float = 5.0) -> object:
         await asyncio.sleep(0)
@@ -63,7 +63,7 @@ def swarm() -> Store:
     return made
 
 
-async def test_a_crowd_joins_at_once_each_with_an_index_of_its_own() -> None:
+async def test_concurrent_joins_get_distinct_indexes() -> None:
     made = swarm()
     service = BootstrapService(made, Issuer(made, list), lambda: b"")
     secrets = made.state.get(store.ClusterSecrets, "cluster")
@@ -73,14 +73,14 @@ async def test_a_crowd_joins_at_once_each_with_an_index_of_its_own() -> None:
     token = token_of(types.ROLE_WORKER, cluster, secrets).text()
     csr = signing_request(new_key()).decode()
     requests = [
-        ca_pb2.IssueCertificateRequest(token=token, csr_pem=csr, hostname=f"w{n}") for n in range(CROWD)
+        ca_pb2.IssueCertificateRequest(token=token, csr_pem=csr, hostname=f"w{n}") for n in range(JOINERS)
     ]
     await asyncio.gather(*(service.IssueCertificate(each, NO_CONTEXT) for each in requests))
-    assert {each.index for each in made.state.all(types.Node)} == set(range(1, CROWD + 1))
+    assert {each.index for each in made.state.all(types.Node)} == set(range(1, JOINERS + 1))
 
 
 async def joined(made: Store, hostname: str, **fields: Any) -> types.Node:
-    """A node that comes with a valid token; by default a worker."""
+    """Join a node with a valid token, by default as a worker, and return it."""
     secrets, cluster = made.state.get(store.ClusterSecrets, "cluster"), made.state.cluster()
     assert secrets is not None
     assert cluster is not None
@@ -116,39 +116,39 @@ async def test_a_node_below_the_cluster_version_cannot_join(
     assert supported_version(await joined(made, "n1", **accepted)) == version
 
 
-async def test_who_joins_with_another_workers_name_gets_nothing_that_is_meant_for_that() -> None:
+async def test_worker_with_a_duplicate_hostname_does_not_match_hostname_constraints() -> None:
     made = swarm()
     first, second, other = [await joined(made, name) for name in ("w1", "w1", "w2")]
-    places = {c: [allowed([c], each) for each in (first, second, other)] for c in PLACES}
-    assert places == {
+    matches = {c: [allowed([c], each) for each in (first, second, other)] for c in CONSTRAINTS}
+    assert matches == {
         "node.hostname==w1": [True, False, False],
         "node.hostname!=w1": [False, False, True],
         "node.role==worker": [True, True, True],
     }
-    (told,) = (each for each in made.state.all(types.Event) if each.action == "name-taken")
-    assert (list(told.nodes), told.subjects[0].name) == ([second.meta.id], "w1")
+    (event,) = (each for each in made.state.all(types.Event) if each.action == "name-taken")
+    assert (list(event.nodes), event.subjects[0].name) == ([second.meta.id], "w1")
     request = control_pb2.UpdateNodeRequest(ref=second.meta.id, accept_name=True)
     accepted = await make_api(made, MadeUpManagers()).UpdateNode(request, NO_CONTEXT)
     assert allowed(["node.hostname==w1"], accepted.node)
     assert "node-name-accept" in {each.action for each in made.state.all(types.Event)}
 
 
-PLACES = ("node.hostname==w1", "node.hostname!=w1", "node.role==worker")
+CONSTRAINTS = ("node.hostname==w1", "node.hostname!=w1", "node.role==worker")
 
 
-async def test_of_two_who_join_at_once_with_one_name_only_one_has_it() -> None:
+async def test_only_one_of_two_concurrent_joins_owns_a_hostname() -> None:
     made = swarm()
     both = await asyncio.gather(joined(made, "w1"), joined(made, "w1"))
     assert sorted(each.name_taken for each in both) == [False, True]
 
 
-async def test_a_manager_beside_a_worker_takes_no_name_from_it() -> None:
+async def test_manager_and_worker_can_share_a_hostname() -> None:
     made = swarm()
     local.put(made.state, types.Node(meta=types.Meta(id="m"), role=types.ROLE_MANAGER, hostname="host"))
     assert not (await joined(made, "host")).name_taken
 
 
-async def test_all_of_very_many_scopes_rotate() -> None:
+async def test_rotation_covers_thousands_of_scopes() -> None:
     made = Store(new_state())
     made.attach(local.LocalRaft(made))
     count = 4000

@@ -1,4 +1,4 @@
-"""Leading and not leading, renewing, and what a new cluster may be like."""
+"""Starting and stopping the leader's control loops, and validation of a new cluster's options."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from swarmnet.manager.store import Store
 
 
 class Loops:
-    """Records what was asked of it; `changed` is set at each step."""
+    """Fake control loops that record each start and stop, and set `changed` each time."""
 
     def __init__(self) -> None:
         self.history: list[str] = []
@@ -46,7 +46,7 @@ class Loops:
 
 
 class NoBarrier(LocalRaft):
-    """A leader that lost its lead before it could confirm it."""
+    """A leader that loses leadership before its read barrier completes."""
 
     async def read_barrier(self, timeout_s: float = 5.0) -> None:
         raise NoLeader
@@ -101,7 +101,7 @@ async def test_loops_wait_until_the_cluster_is_founded() -> None:
         await loops.reached("start")
 
 
-async def test_a_lead_that_cannot_be_confirmed_starts_nothing() -> None:
+async def test_loops_do_not_start_if_leadership_is_unconfirmed() -> None:
     loops = Loops()
     async with followed(founded_store(NoBarrier), loops) as leadership:
         leadership.tell(leads=True)
@@ -111,7 +111,7 @@ async def test_a_lead_that_cannot_be_confirmed_starts_nothing() -> None:
 
 
 class LateBarriers(LocalRaft):
-    """The first barriers take too long, while this manager leads on."""
+    """A leader whose first read barriers time out."""
 
     left = 3
 
@@ -121,7 +121,7 @@ class LateBarriers(LocalRaft):
             raise NoLeader
 
 
-async def test_a_manager_that_leads_tries_until_it_is_current() -> None:
+async def test_leader_retries_the_read_barrier() -> None:
     loops = Loops()
     async with followed(founded_store(LateBarriers), loops) as leadership:
         leadership.tell(leads=True)
@@ -139,7 +139,7 @@ def test_a_new_cluster_has_defaults() -> None:
 
 
 @pytest.mark.parametrize(
-    ("request_", "says"),
+    ("request_", "message"),
     [
         (
             local_pb2.InitRequest(key_rotation_period=Duration(seconds=1)),
@@ -159,7 +159,7 @@ def test_a_new_cluster_has_defaults() -> None:
         (local_pb2.InitRequest(subnet_prefix_length=7), "length 7 do not fit"),
     ],
 )
-def test_an_impossible_cluster_is_refused(request_: local_pb2.InitRequest, says: str) -> None:
-    with pytest.raises(InvalidArgument, match=says) as caught:
+def test_invalid_cluster_options_are_rejected(request_: local_pb2.InitRequest, message: str) -> None:
+    with pytest.raises(InvalidArgument, match=message) as caught:
         parse_cluster_options(request_)
     assert caught.value.hint

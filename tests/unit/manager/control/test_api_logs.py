@@ -1,4 +1,4 @@
-"""`ServiceLogs`: asked of the nodes, put in order, without the same line twice."""
+"""`ServiceLogs` gathers lines from the nodes, in order and without duplicates."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from swarmnet.manager.control.node_queries import logs
 
 
 class Nodes:
-    """Each task has written as many lines as its list is long; w2 never answers."""
+    """Fake nodes. Each task has one log line per timestamp in its list; w2 never responds."""
 
     def __init__(self, **written: list[int]) -> None:
         self.written = written
@@ -42,7 +42,7 @@ class Nodes:
         return {node_id: answer}
 
 
-async def test_all_tasks_lines_in_order_and_who_could_not_be_asked() -> None:
+async def test_lines_are_sorted_and_unresponsive_nodes_produce_warnings() -> None:
     swarm = make_swarm()
     for name, node in (("a", "w1"), ("b", "w1"), ("c", "w2"), ("d", "")):
         state = types.TASK_STATE_RUNNING if node else types.TASK_STATE_PENDING
@@ -60,7 +60,7 @@ async def test_all_tasks_lines_in_order_and_who_could_not_be_asked() -> None:
 
 
 class Writers:
-    """Nodes whose tasks have ended and wrote a lot; each answer is as large as one may be."""
+    """Fake nodes whose finished tasks have long logs, and that send responses of the maximum size."""
 
     def __init__(self) -> None:
         self.asked = self.most = 0
@@ -73,7 +73,7 @@ class Writers:
         await asyncio.sleep(0)
         answer = dispatcher.Answer()
         (task,) = question.logs.tasks
-        if task.position < 2:  # the first time another task of this node was read
+        if task.position < 2:  # the first response had room only for another task
             answer.logs.more = True
             if task.position:
                 answer.logs.lines.add(task_id=task.task_id, data=b"x" * (1 << 20))
@@ -82,7 +82,7 @@ class Writers:
         return dict.fromkeys(node_ids, answer)
 
 
-async def test_many_long_logs_come_in_pieces_that_fit_into_messages() -> None:
+async def test_long_logs_are_split_to_fit_in_messages() -> None:
     swarm, nodes = make_swarm(), Writers()
     for number in range(50):
         task = types.Task(meta=types.Meta(id=f"t{number}"), service_id="svc-web", node_id=f"node-{number}")
@@ -98,7 +98,7 @@ async def test_many_long_logs_come_in_pieces_that_fit_into_messages() -> None:
     assert nodes.most <= 16
 
 
-async def test_a_task_that_had_no_turn_is_asked_again() -> None:
+async def test_task_without_lines_in_a_full_response_is_queried_again() -> None:
     swarm = make_swarm()
     put(
         swarm.state,
@@ -120,7 +120,7 @@ async def test_a_task_that_had_no_turn_is_asked_again() -> None:
     assert [len(piece.lines) for piece in pieces] == [1]
 
 
-async def test_who_follows_does_not_wait_for_a_node_that_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_following_does_not_wait_for_an_unresponsive_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "_TIMEOUT_S", 0.01)
     swarm, nodes, silent = make_swarm(), Nodes(a=[1, 2, 3, 4, 5], b=[6]), asyncio.Event()
     for name, node in (("a", "node-w1"), ("b", "node-w3")):
@@ -145,9 +145,7 @@ async def test_who_follows_does_not_wait_for_a_node_that_is_silent(monkeypatch: 
 
 
 @pytest.mark.parametrize("ref", ["web", "svc-w", "web.1", "task"])
-async def test_who_follows_has_all_tasks_looked_through_once(
-    ref: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_following_scans_all_tasks_only_once(ref: str, monkeypatch: pytest.MonkeyPatch) -> None:
     swarm = make_swarm()
     task = types.Task(meta=types.Meta(id="task-a"), service_id="svc-web", slot=1, node_id="node-w1")
     task.state = types.TASK_STATE_RUNNING
@@ -159,18 +157,18 @@ async def test_who_follows_has_all_tasks_looked_through_once(
     )
     async with aclosing(pieces), asyncio.timeout(TIMEOUT_S):
         assert len((await anext(pieces)).lines) == 2
-        monkeypatch.setattr(State, "all", lambda *_: pytest.fail("it looks through them again"))
+        monkeypatch.setattr(State, "all", lambda *_: pytest.fail("all tasks were scanned again"))
         assert len((await anext(pieces)).lines) == 1
 
 
-async def test_of_nothing_known() -> None:
+async def test_unknown_reference_is_not_found() -> None:
     api = make_api(make_swarm(), MadeUpManagers())
     request = control.ServiceLogsRequest(ref="nope")
     with pytest.raises(NotFound, match="no such task or service: nope"):
         await anext(api.ServiceLogs(request, WatchContext()))  # type: ignore[arg-type]
 
 
-async def test_several_services_and_tasks_or_all() -> None:
+async def test_logs_of_several_references_or_all_services() -> None:
     swarm = make_swarm()
     put(swarm.state, service("db", 1, []))
     for name, of in (("a", "svc-web"), ("b", "svc-db"), ("c", "svc-db"), ("mesh", "svc-mesh")):

@@ -1,4 +1,4 @@
-"""What mounts may say: the managers refuse what no node could do, or should."""
+"""Validation of mounts: the managers reject unsupported and unsafe options."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BIND, TMPFS = types.MOUNT_TYPE_BIND, types.MOUNT_TYPE_TMPFS
         {"type": BIND, "source": "/", "bind_propagation": "rslave"},
     ],
 )
-async def test_taken(fields: dict[str, object]) -> None:
+async def test_valid_mount_is_accepted(fields: dict[str, object]) -> None:
     mount = types.Mount(target="/x", **fields)  # type: ignore[arg-type]
     await create_service(mounts=[mount])(make_api(make_swarm(), MadeUpManagers()))
 
@@ -40,7 +40,7 @@ async def test_taken(fields: dict[str, object]) -> None:
         ({"type": BIND, "source": "/a", "bind_propagation": "sideways"}, "invalid propagation 'sideways'"),
     ],
 )
-async def test_refused(fields: dict[str, object], why: str) -> None:
+async def test_invalid_mount_is_rejected(fields: dict[str, object], why: str) -> None:
     mount = types.Mount(target="/x", **fields)  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument, match=why):
         await create_service(mounts=[mount])(make_api(make_swarm(), MadeUpManagers()))

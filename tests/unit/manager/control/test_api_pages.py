@@ -1,4 +1,4 @@
-"""Answers that grow with the swarm: in pages, whole up to a limit, and in messages that nodes can send."""
+"""Paging and size limits of responses that grow with the swarm."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NETWORKS = [f"n{number}" for number in range(1, 8)]
 
 
 class Nodes:
-    """Each has a tunnel on each network that it is asked about."""
+    """Fake nodes that report one tunnel on each queried network."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[list[str], list[str]]] = []
@@ -37,9 +37,9 @@ class Nodes:
         self.asked.append((ids, list(node_ids)))
         tunnels = [encryption.Tunnel(peer_node_id="node-w2")]
         networks = [encryption.NetworkEncryption(network_id=each, tunnels=tunnels) for each in ids]
-        told = encryption.NodeEncryption(networks=networks)
+        report = encryption.NodeEncryption(networks=networks)
         kept = NodeVolumes(volumes=[Volume(name="data")])
-        return {each: dispatcher.Answer(encryption=told, volumes=kept) for each in node_ids}
+        return {each: dispatcher.Answer(encryption=report, volumes=kept) for each in node_ids}
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ async def test_pages_together_are_the_whole_answer(
     assert joined == whole
 
 
-async def test_what_is_there_all_the_while_is_told_whatever_is_removed(swarm: Store, api: Control) -> None:
+async def test_removals_between_pages_skip_no_remaining_object(swarm: Store, api: Control) -> None:
     first = await api.ListNetworks(control.ListRequest(page_size=4), NO_CONTEXT)
     remove(swarm.state, types.Network, first.networks[3].meta.id)
     remove(swarm.state, types.Network, first.networks[0].meta.id)
@@ -108,12 +108,12 @@ async def test_what_is_there_all_the_while_is_told_whatever_is_removed(swarm: St
     for remaining in first.networks:
         if swarm.state.get(types.Network, remaining.meta.id) is not None:
             remove(swarm.state, types.Network, remaining.meta.id)
-    with pytest.raises(Conflict, match="since the page before"):
+    with pytest.raises(Conflict, match="since the previous page"):
         await api.ListNetworks(rest, NO_CONTEXT)
 
 
 @pytest.mark.parametrize(("name", "request_", "field"), LISTS)
-async def test_what_fits_no_message_is_refused_with_the_way_to_get_it(
+async def test_oversized_response_is_rejected_with_a_hint_to_page(
     name: str, request_: Any, field: str, api: Control, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(paging, "PIPELINE_ANSWER_BYTES", 100)
@@ -143,22 +143,20 @@ async def test_an_answer_without_pages_is_refused_above_the_limit(
     assert refused.value.hint
 
 
-async def test_a_node_is_asked_in_parts_for_more_than_it_can_send_at_once(
-    api: Control, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_large_node_query_is_split(api: Control, nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmnet.manager.control.node_queries.encryption._ANSWER_BYTES", 3 * 4 * 120)
     answer = await api.GetEncryption(control.GetEncryptionRequest(), NO_CONTEXT)
-    assert [len(ids) for ids, _ in nodes.asked] == [4, 3, 1]  # nobody is on the first one
+    assert [len(ids) for ids, _ in nodes.asked] == [4, 3, 1]  # no node is on the first network
     assert [len(each.networks) for each in answer.nodes] == [8] * 4
 
 
-def test_an_earlier_manager_gives_all_at_once() -> None:
+def test_client_accepts_an_unpaged_response_from_an_older_manager() -> None:
     pages = Pages(Calls.__dict__["ListNetworks"], control.ListRequest())
     answer = control.ListNetworksResponse(networks=[types.Network(name="a")])
     assert pages.take(answer.SerializeToString()) == answer
 
 
-def test_a_list_that_changed_too_much_begins_again() -> None:
+def test_client_restarts_a_listing_after_a_conflict() -> None:
     pages = Pages(Calls.__dict__["ListNetworks"], control.ListRequest())
     one = control.ListNetworksResponse(networks=[types.Network(name="a")], next_page_token="x")
     assert pages.take(one.SerializeToString()) is None

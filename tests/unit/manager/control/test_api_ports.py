@@ -1,4 +1,4 @@
-"""What a service is reached by: published ports, with docker's words and a network of their own; aliases."""
+"""Published ports, the routing mesh and network aliases."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def published(api: Control, name: str) -> list[int]:
     return [each.published for each in (await spec_of(api, name)).endpoint.ports]
 
 
-async def test_the_first_published_port_makes_the_mesh(api: Control, swarm: Store) -> None:
+async def test_first_ingress_port_creates_the_routing_mesh(api: Control, swarm: Store) -> None:
     await api.CreateService(publishing("shop", port(8080)), NO_CONTEXT)
     mesh = await api.GetNetwork(control.GetRequest(ref="ingress"), NO_CONTEXT)
     assert (mesh.ingress, mesh.encrypted) == (True, True)
@@ -60,20 +60,20 @@ async def test_the_first_published_port_makes_the_mesh(api: Control, swarm: Stor
     assert sum(each.spec.mesh for each in swarm.state.all(types.Service)) == 1
 
 
-async def test_ports_of_a_host_alone_need_no_mesh(api: Control, swarm: Store) -> None:
+async def test_host_mode_ports_need_no_routing_mesh(api: Control, swarm: Store) -> None:
     await api.CreateService(publishing("a", port(8080, mode=HOST)), NO_CONTEXT)
     await api.CreateService(publishing("b", port(8080, mode=HOST)), NO_CONTEXT)
     assert not any(each.ingress for each in swarm.state.all(types.Network))
 
 
-async def test_ports_that_nobody_named_are_chosen(api: Control) -> None:
+async def test_unspecified_ports_are_allocated(api: Control) -> None:
     await api.CreateService(publishing("a", port(30001), port(), port(protocol=UDP)), NO_CONTEXT)
     await api.CreateService(publishing("b", port(), port()), NO_CONTEXT)
     assert await published(api, "a") == [30001, 30000, 30000]
     assert await published(api, "b") == [30002, 30003]
 
 
-async def test_a_chosen_port_stays_when_an_update_names_none(api: Control) -> None:
+async def test_allocated_port_survives_an_update(api: Control) -> None:
     await api.CreateService(publishing("a", port()), NO_CONTEXT)
     await api.CreateService(publishing("b", port(), port(target=81)), NO_CONTEXT)
     await api.RemoveService(control.GetRequest(ref="a"), NO_CONTEXT)
@@ -95,7 +95,7 @@ async def test_a_port_that_is_taken_is_refused(api: Control) -> None:
     await api.CreateService(publishing("other", port(8080, protocol=UDP)), NO_CONTEXT)
 
 
-async def test_a_service_publishes_so_many_ports_and_no_more(api: Control) -> None:
+async def test_ports_per_service_are_limited(api: Control) -> None:
     many = [port(number, mode=HOST) for number in range(1, MAX_PORTS + 2)]
     with pytest.raises(InvalidArgument, match="501 published ports are above the limit of 500"):
         await api.CreateService(publishing("shop", *many), NO_CONTEXT)
@@ -111,7 +111,7 @@ async def test_a_service_leaves_the_mesh_with_its_last_port(api: Control) -> Non
     await api.CreateService(publishing("other", port(8080)), NO_CONTEXT)
 
 
-async def test_an_operator_may_make_the_meshs_network(api: Control) -> None:
+async def test_operator_can_create_the_ingress_network(api: Control) -> None:
     request = control.CreateNetworkRequest(name="edge", options={"encrypted": "false"}, ingress=True)
     made = await api.CreateNetwork(request, NO_CONTEXT)
     await api.CreateService(publishing("shop", port(8080)), NO_CONTEXT)
@@ -120,21 +120,21 @@ async def test_an_operator_may_make_the_meshs_network(api: Control) -> None:
         await api.CreateNetwork(control.CreateNetworkRequest(name="edge2", ingress=True), NO_CONTEXT)
 
 
-async def test_what_has_the_meshs_name_is_in_its_way(api: Control) -> None:
+async def test_name_conflict_or_mesh_flag_is_rejected(api: Control) -> None:
     await api.CreateNetwork(control.CreateNetworkRequest(name="ingress"), NO_CONTEXT)
-    with pytest.raises(FailedPrecondition, match="network ingress is in the way"):
+    with pytest.raises(FailedPrecondition, match="a network named ingress exists"):
         await api.CreateService(publishing("shop", port(8080)), NO_CONTEXT)
-    with pytest.raises(InvalidArgument, match="managers make the service of the routing mesh"):
+    with pytest.raises(InvalidArgument, match="only the managers can create the routing mesh"):
         await api.CreateService(publishing("mine", mesh=True), NO_CONTEXT)
 
 
-async def test_aliases_are_those_of_networks_that_the_service_is_on(api: Control) -> None:
-    """However the network is called; what was said last counts."""
+async def test_aliases_are_kept_only_for_attached_networks(api: Control) -> None:
+    """Names and IDs of a network are equivalent, and the last entry wins."""
     made = [
         (await api.CreateNetwork(control.CreateNetworkRequest(name=name), NO_CONTEXT)).id for name in "ab"
     ]
-    said = [("a", "old"), (made[0], "database"), ("b", "gone")]
-    aliases = [types.NetworkAliases(network=network, names=[name]) for network, name in said]
+    entries = [("a", "old"), (made[0], "database"), ("b", "gone")]
+    aliases = [types.NetworkAliases(network=network, names=[name]) for network, name in entries]
     await api.CreateService(publishing("db", networks=["a"], aliases=aliases), NO_CONTEXT)
     wanted = [types.NetworkAliases(network=made[0], names=["database"])]
     assert list((await spec_of(api, "db")).aliases) == wanted

@@ -1,4 +1,4 @@
-"""How the control API says no: it names the thing and the way out, and nothing has changed."""
+"""Control API errors name the object, give a hint, and change no state."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ REFUSALS: list[tuple[str, Call, type[SwarmnetError], str, str]] = [
     ("environment", create_service(env=["NOVALUE"]), InvalidArgument, "'NOVALUE' is not KEY=value", "--env"),
     ("constraint", create_service(constraints=["node.shoe==44"]), InvalidArgument, "node.shoe", ""),
     ("capability", create_service(cap_add=["FLY"]), InvalidArgument, "unknown capability 'FLY'", "NET_RAW"),
-    ("power", create_service(cap_add=["cap_net_admin"]), InvalidArgument, "undo its network", "IPC_LOCK"),
+    ("power", create_service(cap_add=["cap_net_admin"]), InvalidArgument, "its network", "IPC_LOCK"),
     ("ulimit", create_service(ulimits=[types.Ulimit(name="x")]), InvalidArgument, "ulimit type: x", "nofile"),
     ("host's sysctl", create_service(sysctls=["kernel.panic=1"]), InvalidArgument, "kernel.panic", "net.*"),
     ("label", create_service(container_labels=["a"]), InvalidArgument, "container label 'a'", "KEY=VALUE"),
@@ -272,7 +272,7 @@ REFUSALS: list[tuple[str, Call, type[SwarmnetError], str, str]] = [
         "force without drain",
         named("UpdateNode", "w1", availability=types.AVAILABILITY_PAUSE, force=True),
         InvalidArgument,
-        "force goes with draining only",
+        "force is only valid with availability drain",
         "--availability drain --force",
     ),
     ("long period", update_period(31 * 86400), InvalidArgument, "744 h is out of range", "1 minute"),
@@ -282,7 +282,7 @@ REFUSALS: list[tuple[str, Call, type[SwarmnetError], str, str]] = [
 @pytest.mark.parametrize(
     ("call", "kind", "message", "hint"), [row[1:] for row in REFUSALS], ids=[row[0] for row in REFUSALS]
 )
-async def test_a_refusal_names_the_thing_and_changes_nothing(
+async def test_error_names_the_object_and_changes_nothing(
     call: Call, kind: type[SwarmnetError], message: str, hint: str
 ) -> None:
     swarm = make_swarm()

@@ -134,11 +134,11 @@ async def test_of_two_concurrent_calls_with_one_id_the_second_is_refused(
 
 @pytest.mark.parametrize("remembered", [True, False])
 @pytest.mark.parametrize("rpc", CREATES)
-async def test_what_an_older_manager_created_is_found_only_by_the_same_call(
+async def test_object_created_by_an_older_manager_is_found_only_by_the_same_call(
     upgrading: Store, rpc: str, remembered: bool
 ) -> None:
     first = await call(upgrading, rpc)
-    assert first.id == id_of_request(ID, b""), "an older manager that gets the retry looks there"
+    assert first.id == id_of_request(ID, b""), "an older manager looks up this ID on a retry"
     leader = next_leader(upgrading, digests=False, request_ids=remembered)
     give_id_key(leader)
     assert await call(leader, rpc) == first
@@ -146,7 +146,7 @@ async def test_what_an_older_manager_created_is_found_only_by_the_same_call(
         await call(leader, rpc, **CALLS[rpc][1])
 
 
-async def test_an_id_that_an_older_manager_applied_serves_no_other_object(upgrading: Store) -> None:
+async def test_id_applied_by_an_older_manager_cannot_be_reused(upgrading: Store) -> None:
     first = await call(upgrading, "UpdateConfig")
     leader = next_leader(upgrading, digests=False)
     assert await call(leader, "UpdateConfig") == first

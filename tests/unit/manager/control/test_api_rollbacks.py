@@ -1,4 +1,4 @@
-"""What a rollback brings back: held while it may come by itself, and checked before any task is touched."""
+"""Rollbacks: their objects are protected during an update, and checked before any task changes."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ def swarm() -> Store:
 
 @pytest.fixture
 async def api(swarm: Store) -> Control:
-    """Its service web is on the network front, and uses the secret and the config `old`."""
+    """The API, with service `web` on network `front` using the secret and the config `old`."""
     made = make_api(swarm, MadeUpManagers())
     for name in ("old", "new"):
         await made.CreateSecret(control.CreateSecretRequest(name=name, data=b"x"), NO_CONTEXT)
         await made.CreateConfig(control.CreateConfigRequest(name=name, data=b"x"), NO_CONTEXT)
     await change(made, lambda spec: use(spec, "old"))
-    over(swarm)
+    finish_update(swarm)
     return made
 
 
@@ -56,7 +56,7 @@ def named(ref: str) -> control.GetRequest:
     return control.GetRequest(ref=ref)
 
 
-def over(swarm: Store) -> None:
+def finish_update(swarm: Store) -> None:
     finish(swarm.state, swarm.now().ToSeconds() + 1)
 
 
@@ -72,47 +72,47 @@ def publish(number: int, mode: types.PublishMode.ValueType = HOST) -> Change:
     return by
 
 
-async def test_how_an_update_ended_is_not_said_of_the_next_change(api: Control, swarm: Store) -> None:
-    """Docker's clients would not wait for the tasks of `service scale`."""
+async def test_next_change_clears_the_previous_update_status(api: Control, swarm: Store) -> None:
+    """Otherwise Docker clients would not wait for the tasks of `service scale`."""
     assert state_of(swarm) == "COMPLETED"
     await change(api, lambda spec: setattr(spec, "replicas", 3))
     assert state_of(swarm) == "NONE"
 
 
-async def test_what_an_update_replaces_stays_until_it_is_over(api: Control, swarm: Store) -> None:
+async def test_replaced_objects_cannot_be_removed_during_an_update(api: Control, swarm: Store) -> None:
     removals = ((api.RemoveSecret, "secret"), (api.RemoveConfig, "config"))
     await change(api, lambda spec: use(spec, "new"))
     for remove, what in removals:
         with pytest.raises(
-            InUse, match=f"{what} old is in use by service web until its update is over"
-        ) as no:
+            InUse, match=f"{what} old is in use by service web until its update finishes"
+        ) as error:
             await remove(named("old"), NO_CONTEXT)
-        assert "swarmnet service ps web" in no.value.hint
-    over(swarm)
+        assert "swarmnet service ps web" in error.value.hint
+    finish_update(swarm)
     for remove, _ in removals:
         await remove(named("old"), NO_CONTEXT)
 
 
-async def test_a_network_that_is_left_stays_until_then(api: Control, swarm: Store) -> None:
+async def test_detached_network_cannot_be_removed_during_an_update(api: Control, swarm: Store) -> None:
     await change(api, lambda spec: spec.ClearField("networks"))
-    with pytest.raises(InUse, match="network front is in use by service web until its update is over"):
+    with pytest.raises(InUse, match="network front is in use by service web until its update finishes"):
         await api.RemoveNetwork(named("front"), NO_CONTEXT)
-    over(swarm)
+    finish_update(swarm)
     await api.RemoveNetwork(named("front"), NO_CONTEXT)
     with pytest.raises(FailedPrecondition, match="roll back service web: network net-front was removed"):
         await api.RollbackService(named("web"), NO_CONTEXT)
 
 
 @pytest.mark.parametrize(
-    ("mode", "update", "why", "way_out"),
+    ("mode", "update", "why", "hint"),
     [
         (types.SERVICE_MODE_GLOBAL, "COMPLETED", "node w1 is paused", "--availability active w1"),
         (types.SERVICE_MODE_REPLICATED, "PAUSED", "the update of service web is paused", "update web"),
         (types.SERVICE_MODE_REPLICATED, "ROLLBACK_PAUSED", "the update of service web is paused", "ps web"),
     ],
 )
-async def test_nobody_waits_for_a_task_that_stays_on_a_network_though_its_service_has_left_it(
-    mode: types.ServiceMode.ValueType, update: str, why: str, way_out: str, swarm: Store
+async def test_network_removal_fails_immediately_if_a_task_is_stuck_on_it(
+    mode: types.ServiceMode.ValueType, update: str, why: str, hint: str, swarm: Store
 ) -> None:
     def leave(service: types.Service) -> None:
         service.spec.mode = mode
@@ -127,14 +127,14 @@ async def test_nobody_waits_for_a_task_that_stays_on_a_network_though_its_servic
     left.state = left.desired_state = types.TASK_STATE_RUNNING
     left.spec.networks.append("net-plain")
     local.put(swarm.state, left)
-    with pytest.raises(InUse, match=f"network plain is in use by task t1: {why}") as no:
+    with pytest.raises(InUse, match=f"network plain is in use by task t1: {why}") as error:
         await make_api(swarm, MadeUpManagers()).RemoveNetwork(named("plain"), NO_CONTEXT)
-    assert way_out in no.value.hint
+    assert hint in error.value.hint
 
 
-async def test_a_rollback_to_what_is_gone_touches_no_task(api: Control, swarm: Store) -> None:
+async def test_rollback_to_a_removed_secret_changes_nothing(api: Control, swarm: Store) -> None:
     await change(api, lambda spec: use(spec, "new"))
-    over(swarm)
+    finish_update(swarm)
     await api.RemoveSecret(named("old"), NO_CONTEXT)
     before = web(swarm.state).SerializeToString(deterministic=True)
     with pytest.raises(FailedPrecondition, match="cannot roll back service web: secret old was removed"):
@@ -144,11 +144,11 @@ async def test_a_rollback_to_what_is_gone_touches_no_task(api: Control, swarm: S
     again = await api.CreateSecret(control.CreateSecretRequest(name="old", data=b"y"), NO_CONTEXT)
     await api.RollbackService(named("web"), NO_CONTEXT)
     assert [each.id for each in web(swarm.state).spec.secrets] == [again.id]
-    over(swarm)
+    finish_update(swarm)
     assert (state_of(swarm), len(running(swarm.state))) == ("ROLLBACK_COMPLETED", 2)
 
 
-async def test_an_image_that_no_node_has_any_more_does_not_come_back(api: Control, swarm: Store) -> None:
+async def test_rollback_to_a_missing_image_fails(api: Control, swarm: Store) -> None:
     def images(*names: str) -> None:
         for node in ("node-w1", "node-w2"):
             local.edit(swarm.state, types.Node, node, lambda n: have(n.capabilities.images, names))
@@ -158,21 +158,21 @@ async def test_an_image_that_no_node_has_any_more_does_not_come_back(api: Contro
 
     images("host", "web:1")
     await change(api, lambda spec: setattr(spec, "image", "web:1"))
-    over(swarm)
+    finish_update(swarm)
     await change(api, lambda spec: setattr(spec, "image", "host"))
-    over(swarm)
+    finish_update(swarm)
     images("host")
     with pytest.raises(FailedPrecondition, match="roll back service web: no node has the image web:1"):
         await api.RollbackService(named("web"), NO_CONTEXT)
 
 
 @pytest.mark.parametrize("mode", [HOST, types.PUBLISH_MODE_INGRESS])
-async def test_a_port_is_taken_back_only_if_it_is_free(
+async def test_rollback_needs_its_port_to_be_free(
     mode: types.PublishMode.ValueType, api: Control, swarm: Store
 ) -> None:
     for number in (8080, 8081):
         await change(api, publish(number, mode))
-        over(swarm)
+        finish_update(swarm)
     other = types.ServiceSpec(name="other", image="host", replicas=1)
     publish(8080, types.PUBLISH_MODE_INGRESS)(other)
     await api.CreateService(control.CreateServiceRequest(spec=other), NO_CONTEXT)
@@ -183,11 +183,11 @@ async def test_a_port_is_taken_back_only_if_it_is_free(
     assert [each.published for each in web(swarm.state).spec.endpoint.ports] == [8080]
 
 
-async def test_a_rollback_joins_the_routing_mesh_that_there_is_now(api: Control, swarm: Store) -> None:
+async def test_rollback_attaches_to_the_current_ingress_network(api: Control, swarm: Store) -> None:
     await change(api, publish(8080, types.PUBLISH_MODE_INGRESS))
-    over(swarm)
+    finish_update(swarm)
     await change(api, lambda spec: spec.ClearField("endpoint"))
-    over(swarm)
+    finish_update(swarm)
     gone = (await api.GetNetwork(named("ingress"), NO_CONTEXT)).meta.id
     await api.RemoveService(named("ingress"), NO_CONTEXT)
     while any(gone in task.spec.networks for task in local.tasks(swarm.state)):
@@ -203,7 +203,7 @@ async def test_a_rollback_joins_the_routing_mesh_that_there_is_now(api: Control,
 async def fail(
     api: Control, swarm: Store, by: Change, meanwhile: Callable[[], object] = lambda: None
 ) -> None:
-    """An update whose tasks fail, and that is to go back by itself then."""
+    """Run an update whose tasks fail and whose failure action is rollback."""
 
     def bad(spec: types.ServiceSpec) -> None:
         by(spec)
@@ -211,12 +211,12 @@ async def fail(
 
     await change(api, bad)
     meanwhile()
-    over(swarm)
+    finish_update(swarm)
 
 
-async def test_an_update_that_goes_back_by_itself_settles_its_ports(api: Control, swarm: Store) -> None:
+async def test_automatic_rollback_restores_the_ports(api: Control, swarm: Store) -> None:
     await change(api, publish(8080, types.PUBLISH_MODE_INGRESS))
-    over(swarm)
+    finish_update(swarm)
     await fail(api, swarm, publish(8081, types.PUBLISH_MODE_INGRESS))
     assert state_of(swarm) == "ROLLBACK_COMPLETED"
     mesh = (await api.GetNetwork(named("ingress"), NO_CONTEXT)).meta.id
@@ -224,10 +224,10 @@ async def test_an_update_that_goes_back_by_itself_settles_its_ports(api: Control
     assert ([each.published for each in spec.endpoint.ports], spec.networks[-1]) == ([8080], mesh)
 
 
-async def test_an_update_that_cannot_go_back_is_paused_and_says_why(api: Control, swarm: Store) -> None:
+async def test_update_pauses_with_a_reason_if_rollback_is_impossible(api: Control, swarm: Store) -> None:
     ingress = types.PUBLISH_MODE_INGRESS
     await change(api, publish(8080, ingress))
-    over(swarm)
+    finish_update(swarm)
     networks = list(web(swarm.state).spec.networks)
     other = local.service(
         "other", endpoint=types.EndpointSpec(ports=[types.PublishedPort(published=8080, target=80)])

@@ -1,4 +1,4 @@
-"""Secrets by the control API: what they hold goes in and is never given back."""
+"""Secret RPCs. Secret data is stored but never returned."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def create(api: Control, name: str = "password", data: bytes = PASSWORD, r
     return (await api.CreateSecret(request, NO_CONTEXT)).id
 
 
-async def test_no_answer_has_what_it_holds(api: Control, swarm: Store) -> None:
+async def test_no_response_contains_the_data(api: Control, swarm: Store) -> None:
     created = await create(api)
     secret = await api.GetSecret(control.GetRequest(ref="password"), NO_CONTEXT)
     listed = await api.ListSecrets(control.ListRequest(), NO_CONTEXT)
@@ -42,7 +42,7 @@ async def test_no_answer_has_what_it_holds(api: Control, swarm: Store) -> None:
     assert kept.data == PASSWORD
 
 
-async def test_a_removed_one_is_to_be_erased_from_the_managers_disks(api: Control, swarm: Store) -> None:
+async def test_removed_secret_is_scheduled_for_erasure(api: Control, swarm: Store) -> None:
     created = await create(api)
     before = swarm.state.erased_index
     await api.RemoveSecret(control.GetRequest(ref="password"), NO_CONTEXT)
@@ -52,7 +52,7 @@ async def test_a_removed_one_is_to_be_erased_from_the_managers_disks(api: Contro
         await api.GetSecret(control.GetRequest(ref="password"), NO_CONTEXT)
 
 
-async def test_a_retry_makes_one_and_a_name_is_taken_once(api: Control, swarm: Store) -> None:
+async def test_retry_creates_one_secret_and_names_are_unique(api: Control, swarm: Store) -> None:
     assert await create(api, request_id="r1") == await create(api, request_id="r1")
     assert len(list(swarm.state.all(types.Secret))) == 1
     with pytest.raises(AlreadyExists, match="secret password already exists"):
@@ -65,7 +65,7 @@ async def test_data_of_a_wrong_size_is_refused(api: Control, size: int) -> None:
         await create(api, data=bytes(size))
 
 
-async def test_what_a_service_uses_stays(api: Control, swarm: Store) -> None:
+async def test_secret_or_config_in_use_cannot_be_removed(api: Control, swarm: Store) -> None:
     await create(api)
     await api.CreateConfig(control.CreateConfigRequest(name="site", data=b"x"), NO_CONTEXT)
     spec = types.ServiceSpec(
@@ -81,7 +81,7 @@ async def test_what_a_service_uses_stays(api: Control, swarm: Store) -> None:
         await api.RemoveConfig(control.GetRequest(ref="site"), NO_CONTEXT)
 
 
-async def test_its_labels_can_be_another_and_its_data_only_what_it_is(api: Control, swarm: Store) -> None:
+async def test_update_changes_labels_but_not_data(api: Control, swarm: Store) -> None:
     created = await create(api)
     same = control.UpdateSecretRequest(ref="password", labels={"a": "b"}, data=PASSWORD, request_id="r1")
     await api.UpdateSecret(same, NO_CONTEXT)

@@ -1,4 +1,4 @@
-"""What a client sends comes back as it was, beside what the managers made of it."""
+"""Specs are returned as the client sent them, next to the spec with defaults."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def named(ref: str) -> control.GetRequest:
     return control.GetRequest(ref=ref)
 
 
-async def got(api: Control, name: str = "shop") -> types.Service:
+async def get_service(api: Control, name: str = "shop") -> types.Service:
     return (await api.GetService(named(name), NO_CONTEXT)).service
 
 
@@ -63,28 +63,28 @@ def spec_of(name: str, like: types.ServiceSpec = SPECS["the least"], **fields: o
 
 
 @pytest.mark.parametrize("like", SPECS.values(), ids=SPECS.keys())
-async def test_a_service_s_spec_comes_back(api: Control, swarm: Store, like: types.ServiceSpec) -> None:
+async def test_sent_service_spec_is_returned(api: Control, swarm: Store, like: types.ServiceSpec) -> None:
     sent = spec_of("shop", like)
     await api.CreateService(control.CreateServiceRequest(spec=sent), NO_CONTEXT)
-    service = await got(api)
+    service = await get_service(api)
     assert service.sent_spec == sent
-    assert service.spec != sent, "it has no defaults"
-    assert not service.spec.HasField("sent"), "that is the state's"
+    assert service.spec != sent, "defaults are missing"
+    assert not service.spec.HasField("sent"), "an internal field leaked"
     kept = next(each for each in swarm.state.all(types.Service) if each.spec.name == "shop")
     assert not kept.HasField("sent_spec"), "the state has the difference only"
     await send(api, service.spec)
-    service = await got(api)
+    service = await get_service(api)
     assert service.sent_spec == service.spec
 
 
-async def test_it_follows_updates_scaling_and_rollbacks(api: Control) -> None:
+async def test_sent_spec_follows_updates_scaling_and_rollbacks(api: Control) -> None:
     first, second = spec_of("shop", SPECS["by names"]), spec_of("shop", env=["A=1"])
     await api.CreateService(control.CreateServiceRequest(spec=first), NO_CONTEXT)
     await send(api, second)
-    assert (await got(api)).sent_spec == second
+    assert (await get_service(api)).sent_spec == second
     await api.ScaleService(control.ScaleServiceRequest(ref="shop", replicas=3), NO_CONTEXT)
     second.replicas = 3
-    assert (await got(api)).sent_spec == second
+    assert (await get_service(api)).sent_spec == second
     back = await api.RollbackService(named("shop"), NO_CONTEXT)
     first.replicas = back.service.spec.replicas
     assert back.service.sent_spec == first
@@ -92,9 +92,7 @@ async def test_it_follows_updates_scaling_and_rollbacks(api: Control) -> None:
     assert listed.services[0].service.sent_spec == first
 
 
-async def test_a_rollback_to_a_secret_that_was_made_anew_changes_nothing_of_it(
-    api: Control, swarm: Store
-) -> None:
+async def test_rollback_to_a_recreated_secret_keeps_the_sent_spec(api: Control, swarm: Store) -> None:
     sent = spec_of("web")
     sent.secrets.add(id=(await api.GetSecret(named("password"), NO_CONTEXT)).meta.id, target="/run/p")
     now = swarm.now().ToSeconds() + 1
@@ -108,7 +106,7 @@ async def test_a_rollback_to_a_secret_that_was_made_anew_changes_nothing_of_it(
     assert back.service.sent_spec == sent
 
 
-async def test_an_update_that_fails_brings_it_back_and_tasks_do_not_have_it(
+async def test_automatic_rollback_restores_the_sent_spec_and_tasks_omit_it(
     api: Control, swarm: Store
 ) -> None:
     good = spec_of("web", networks=["front"], replicas=2)
@@ -120,37 +118,35 @@ async def test_an_update_that_fails_brings_it_back_and_tasks_do_not_have_it(
     await send(api, bad)
     finish(swarm.state, now)
     assert web(swarm.state).update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
-    assert (await got(api, "web")).sent_spec == good
+    assert (await get_service(api, "web")).sent_spec == good
     assert not any(task.spec.HasField("sent") for task in local.tasks(swarm.state))
 
 
 async def test_a_spec_that_was_read_and_sent_back_replaces_nothing(api: Control, swarm: Store) -> None:
-    """Also what a rollback would go back to stays."""
+    """The rollback target is unchanged too."""
     first, second = spec_of("web", env=["A=1"]), spec_of("web", env=["A=2"])
     await send(api, first)
     await send(api, second)
     finish(swarm.state, swarm.now().ToSeconds() + 1)
-    before = await got(api, "web")
+    before = await get_service(api, "web")
     await send(api, before.spec)
-    after = await got(api, "web")
+    after = await get_service(api, "web")
     assert (after.spec_version, after.previous_spec) == (before.spec_version, before.previous_spec)
     assert (after.update_status, after.sent_spec) == (before.update_status, before.spec)
     await send(api, before.spec)
-    assert (await got(api, "web")).meta.version == after.meta.version
+    assert (await get_service(api, "web")).meta.version == after.meta.version
 
 
-async def test_how_a_spec_was_sent_is_no_reason_for_new_tasks(api: Control) -> None:
+async def test_change_in_sent_form_does_not_replace_tasks(api: Control) -> None:
     await send(api, spec_of("web"))
-    before = await got(api, "web")
+    before = await get_service(api, "web")
     before.spec.labels["sent"] = "whole"
     await send(api, before.spec)
-    assert (await got(api, "web")).spec_version == before.spec_version
+    assert (await get_service(api, "web")).spec_version == before.spec_version
 
 
-async def test_a_manager_of_an_earlier_release_finds_nothing_in_specs_that_it_does_not_know(
-    api: Control, swarm: Store
-) -> None:
-    """It would take that for another spec, and replace the tasks of who sends the same one again."""
+async def test_sent_form_is_not_stored_while_an_older_manager_exists(api: Control, swarm: Store) -> None:
+    """An older manager would see a different spec, and replace the tasks on an identical update."""
     await send(api, spec_of("web"))
     local.edit(swarm.state, types.Node, "node-m2", lambda node: node.ClearField("key_derivation"))
     await send(api, spec_of("web"))
@@ -158,11 +154,11 @@ async def test_a_manager_of_an_earlier_release_finds_nothing_in_specs_that_it_do
     await api.CreateNetwork(control.CreateNetworkRequest(name="back"), NO_CONTEXT)
     assert not any(each.spec.HasField("sent") for each in swarm.state.all(types.Service))
     assert not any(each.HasField("sent_spec") for each in swarm.state.all(types.Network))
-    assert not (await got(api)).HasField("sent_spec")
+    assert not (await get_service(api)).HasField("sent_spec")
 
 
-async def test_of_a_service_that_an_earlier_release_took_it_is_not_known(api: Control) -> None:
-    assert not (await got(api, "web")).HasField("sent_spec")
+async def test_service_from_a_previous_release_has_no_sent_spec(api: Control) -> None:
+    assert not (await get_service(api, "web")).HasField("sent_spec")
 
 
 NETWORKS = {
@@ -184,7 +180,7 @@ NETWORKS = {
 
 
 @pytest.mark.parametrize("request_", NETWORKS.values(), ids=NETWORKS.keys())
-async def test_a_network_comes_back(api: Control, request_: control.CreateNetworkRequest) -> None:
+async def test_sent_network_spec_is_returned(api: Control, request_: control.CreateNetworkRequest) -> None:
     request_.name = "back"
     await api.CreateNetwork(request_, NO_CONTEXT)
     network = await api.GetNetwork(named("back"), NO_CONTEXT)
@@ -194,15 +190,15 @@ async def test_a_network_comes_back(api: Control, request_: control.CreateNetwor
     assert [each.name for each in listed.networks if not each.HasField("sent_spec")] == ["front", "plain"]
 
 
-def test_a_network_s_spec_is_its_request() -> None:
-    said, asked = (
+def test_network_spec_has_the_fields_of_its_request() -> None:
+    spec_fields, request_fields = (
         {each.name: each.number for each in kind.DESCRIPTOR.fields}
         for kind in (types.NetworkSpec, control.CreateNetworkRequest)
     )
-    assert said == {name: number for name, number in asked.items() if name != "request_id"}
+    assert spec_fields == {name: number for name, number in request_fields.items() if name != "request_id"}
 
 
-async def test_who_watches_sees_it(api: Control) -> None:
+async def test_watch_includes_sent_specs(api: Control) -> None:
     context = WatchContext()
     watch = api.Watch(control.WatchRequest(bookmark=True), context)  # type: ignore[arg-type]
     await anext(watch)
@@ -217,8 +213,8 @@ async def test_who_watches_sees_it(api: Control) -> None:
     assert seen["service"].service.sent_spec == spec_of("shop")
 
 
-async def test_the_managers_add_nothing_to_the_others(api: Control) -> None:
-    """So they need no second form."""
+async def test_configs_secrets_and_nodes_are_stored_as_sent(api: Control) -> None:
+    """They therefore need no separate sent form."""
     labels = {"a": "b", "c": ""}
     config = control.CreateConfigRequest(
         name="c", data=b"{{.Node.ID}}", labels=labels, template_driver="golang"
@@ -242,8 +238,8 @@ async def test_the_managers_add_nothing_to_the_others(api: Control) -> None:
     assert (dict(worker.labels), worker.availability) == (labels, types.AVAILABILITY_PAUSE)
 
 
-async def test_beside_a_manager_of_an_earlier_release_nothing_is_added(api: Control, swarm: Store) -> None:
-    """It would take that for a change, and replace all tasks."""
+async def test_as_given_is_not_stored_while_an_older_manager_exists(api: Control, swarm: Store) -> None:
+    """An older manager would treat it as a change and replace all tasks."""
     earlier = types.Node(meta=types.Meta(id="earlier"), hostname="m0", role=types.ROLE_MANAGER)
     local.put(swarm.state, earlier)
     await api.CreateService(control.CreateServiceRequest(spec=spec_of("shop"), as_given=b"{}"), NO_CONTEXT)

@@ -1,4 +1,4 @@
-"""The hops on the way to a service, as each node is asked to try them."""
+"""The hops that TestService asks each node to test."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ Hop = tuple[int, str, str, int]
 
 
 async def ask(node_ids: Collection[str], question: dispatcher.Question) -> dict[str, dispatcher.Answer]:
-    """All is well everywhere."""
+    """Report success for every hop."""
     (node_id,) = node_ids
     return {node_id: dispatcher.Answer(hops=health.NodeHops(hops=question.hops.hops))}
 
 
 def make(*, tasks: int = 1, ports: Collection[int] = (80,)) -> Control:
-    """`web`, with its tasks on w1 and a client of its network on w3, while w4 has nothing."""
+    """Return an API with `web` tasks on w1, a client on the same network on w3, and nothing on w4."""
     swarm = make_swarm()
     for number, name in enumerate(("w3", "w4"), 20):
         put(swarm.state, node(name, number))
@@ -58,7 +58,7 @@ def _run(swarm: object, id_: str, node_id: str, service_id: str, number: int) ->
     put(swarm.state, task)  # type: ignore[attr-defined]
 
 
-async def test_each_node_tries_what_its_clients_would() -> None:
+async def test_each_node_tests_the_hops_of_its_clients() -> None:
     answer = await make().TestService(control.TestServiceRequest(ref="web"), NO_CONTEXT)
     hops = {
         report.hostname: [(hop.task_id, hop.to, *hop.addresses, hop.port) for hop in report.hops]
@@ -74,22 +74,22 @@ async def test_each_node_tries_what_its_clients_would() -> None:
     assert (answer.tasks, answer.tried) == (1, 1)
 
 
-async def test_a_service_that_nobody_can_reach_is_not_said_to_answer() -> None:
+async def test_service_without_any_path_is_an_error() -> None:
     swarm = make_swarm()
     alone = types.Task(meta=types.Meta(id="t"), node_id="node-w1", slot=1)
     alone.state = alone.desired_state = types.TASK_STATE_RUNNING
     alone.service_id = next(iter(swarm.state.named(types.Service, "web"))).meta.id
     put(swarm.state, alone)
-    with pytest.raises(FailedPrecondition, match="no node has a way to service web"):
+    with pytest.raises(FailedPrecondition, match="no node has a path to service web"):
         await make_api(swarm, MadeUpManagers(), ask).TestService(
             control.TestServiceRequest(ref="web", ports=[55]), NO_CONTEXT
         )
 
 
-async def test_limits_and_services_that_cannot_be_tried() -> None:
+async def test_limits_and_untestable_services() -> None:
     many = await make(tasks=30).TestService(control.TestServiceRequest(ref="web"), NO_CONTEXT)
     assert (many.tasks, many.tried) == (30, MOST_TASKS)
-    with pytest.raises(FailedPrecondition, match="no task of service web runs"):
+    with pytest.raises(FailedPrecondition, match="service web has no running task"):
         await make(tasks=0).TestService(control.TestServiceRequest(ref="web"), NO_CONTEXT)
     for ports, asked, why in (
         ((), (), "publishes no TCP port"),

@@ -1,4 +1,4 @@
-"""Templates from the control API to what a worker is sent: filled in for each task, or refused at once."""
+"""Templates are rejected by the control API if invalid, and otherwise expanded for each task."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def api(swarm: Store) -> Control:
 
 
 async def make_config(api: Control, data: bytes, driver: str = "golang") -> None:
-    asked = control.CreateConfigRequest(name="site", data=data, template_driver=driver)
-    await api.CreateConfig(asked, NO_CONTEXT)
+    request = control.CreateConfigRequest(name="site", data=data, template_driver=driver)
+    await api.CreateConfig(request, NO_CONTEXT)
 
 
 def assigned(swarm: Store) -> dispatcher.Assignment:
-    """What w1 has, once all tasks are placed."""
+    """Place all tasks and return w1's assignment."""
     state = swarm.state
     local.settle(state, Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
     assignments = Assignments(state, ())
@@ -45,7 +45,7 @@ def assigned(swarm: Store) -> dispatcher.Assignment:
     return assignments.of(node).base
 
 
-async def test_each_task_gets_its_own(api: Control, swarm: Store) -> None:
+async def test_templates_are_expanded_per_task(api: Control, swarm: Store) -> None:
     await api.CreateSecret(control.CreateSecretRequest(name="key", data=PASSWORD), NO_CONTEXT)
     await make_config(api, b'{{.Task.Slot}} {{env "AT"}} {{secret "key"}}')
     files = {
@@ -53,9 +53,9 @@ async def test_each_task_gets_its_own(api: Control, swarm: Store) -> None:
         "configs": [types.FileReference(name="site", target="/run/site")],
     }
     await create_service(replicas=2, env=["AT={{.Node.Hostname}}"], hostname="n-{{.Task.Slot}}", **files)(api)
-    told = assigned(swarm)
-    blobs = {each.id: each.data for each in told.blobs}
-    tasks = {each.task.slot: each.task.spec for each in told.tasks if each.service_name == "new"}
+    assignment = assigned(swarm)
+    blobs = {each.id: each.data for each in assignment.blobs}
+    tasks = {each.task.slot: each.task.spec for each in assignment.tasks if each.service_name == "new"}
     assert {slot: (spec.hostname, list(spec.env)) for slot, spec in tasks.items()} == {
         1: ("n-1", ["AT=w1"]),
         2: ("n-2", ["AT=w1"]),
@@ -65,7 +65,7 @@ async def test_each_task_gets_its_own(api: Control, swarm: Store) -> None:
     assert len(blobs) == 3
 
 
-async def test_what_has_no_meaning_is_refused_by_name(api: Control) -> None:
+async def test_invalid_template_is_rejected_by_name(api: Control) -> None:
     for fields in (
         {"env": ["A={{.Message}}"]},
         {"hostname": "{{.Message}}"},
@@ -80,16 +80,16 @@ async def test_what_has_no_meaning_is_refused_by_name(api: Control) -> None:
         await make_config(api, b"{{range x}}")
     with pytest.raises(InvalidArgument, match="unknown template driver 'jinja'"):
         await make_config(api, b"x", "jinja")
-    with pytest.raises(InvalidArgument, match=f"it is longer than {MAX_FILLED_BYTES} bytes"):
+    with pytest.raises(InvalidArgument, match=f"template is longer than {MAX_FILLED_BYTES} bytes"):
         await make_config(api, b"{{.Node.ID}}" * (MAX_FILLED_BYTES // 25 + 1))
 
 
-async def test_a_service_has_no_more_placeholders_than_can_be_read_at_once(api: Control) -> None:
-    with pytest.raises(InvalidArgument, match=f"can have {MAX_PLACEHOLDERS} placeholders"):
+async def test_placeholders_per_service_are_limited(api: Control) -> None:
+    with pytest.raises(InvalidArgument, match=f"can have at most {MAX_PLACEHOLDERS} placeholders"):
         await create_service(env=['A={{""}}' * MAX_PLACEHOLDERS, 'B={{""}}'])(api)
 
 
-async def test_what_gets_too_long_on_a_node_costs_its_other_tasks_nothing(api: Control, swarm: Store) -> None:
+async def test_oversized_expansion_does_not_break_the_nodes_assignment(api: Control, swarm: Store) -> None:
     await make_config(api, b"{{.Task.Slot}}")
     volume = types.Mount(
         target="/data", volume_labels={"com.docker.a": "{{.Node.Hostname}}" * MAX_PLACEHOLDERS}
@@ -101,7 +101,7 @@ async def test_what_gets_too_long_on_a_node_costs_its_other_tasks_nothing(api: C
     assert [each.data for each in assigned(swarm).blobs] == [b"1"]
 
 
-async def test_a_template_that_windows_saved_as_unicode_is_not_taken_as_one_without_placeholders(
+async def test_utf16_template_is_rejected(
     api: Control,
 ) -> None:
     with pytest.raises(InvalidArgument, match="in UTF-16"):
@@ -109,7 +109,7 @@ async def test_a_template_that_windows_saved_as_unicode_is_not_taken_as_one_with
     await make_config(api, "{{.Task.Slot}}".encode("utf-16"), driver="")
 
 
-async def test_a_template_needs_of_a_service_what_it_asks_for(api: Control) -> None:
+async def test_service_must_have_the_secrets_that_its_templates_use(api: Control) -> None:
     await make_config(api, b'{{secret "key"}}')
     with pytest.raises(
         NotFound, match="asks for the secret at /run/secrets/key, which service new does not have"
@@ -117,7 +117,7 @@ async def test_a_template_needs_of_a_service_what_it_asks_for(api: Control) -> N
         await create_service(configs=[types.FileReference(name="site", target="/run/site")])(api)
 
 
-async def test_a_service_of_a_release_without_templates_can_be_updated(api: Control, swarm: Store) -> None:
+async def test_service_from_a_release_without_templates_can_be_updated(api: Control, swarm: Store) -> None:
     local.edit(swarm.state, types.Service, "svc-web", lambda each: each.spec.env.append("F={{.Message}}"))
     service = (await api.GetService(control.GetRequest(ref="web"), NO_CONTEXT)).service
     service.spec.labels["a"] = "b"
@@ -128,7 +128,7 @@ async def test_a_service_of_a_release_without_templates_can_be_updated(api: Cont
     assert ["F={{.Message}}"] in [list(each.task.spec.env) for each in assigned(swarm).tasks]
 
 
-async def test_what_had_a_meaning_keeps_it_in_an_update(api: Control) -> None:
+async def test_update_revalidates_previously_valid_templates(api: Control) -> None:
     await create_service(env=["A={{.Service.Labels.zone}}"], labels={"zone": "a"})(api)
     service = (await api.GetService(control.GetRequest(ref="new"), NO_CONTEXT)).service
     too_long = {"zone": "x" * MAX_FILLED_BYTES}

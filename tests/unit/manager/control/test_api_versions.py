@@ -1,4 +1,4 @@
-"""Programs change what they have read: an update for another version changes nothing. And GetTask."""
+"""Optimistic concurrency (an update with a stale version changes nothing), and GetTask."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ CHANGES: dict[str, tuple[type[Message], Change]] = {
 
 
 @pytest.mark.parametrize("what", CHANGES)
-async def test_a_change_is_of_the_version_that_was_read(api: Control, swarm: Store, what: str) -> None:
+async def test_update_requires_the_current_version(api: Control, swarm: Store, what: str) -> None:
     kind, change = CHANGES[what]
 
     def now() -> list[Message]:
@@ -98,7 +98,7 @@ async def update(api: Control, version: int) -> types.Meta:
 
 
 @pytest.mark.parametrize("change", CHAINS.values(), ids=CHAINS)
-async def test_a_program_goes_on_from_the_version_in_the_answer(
+async def test_response_has_the_version_for_the_next_update(
     api: Control, change: Callable[[Control, int], Awaitable[types.Meta]]
 ) -> None:
     first = await change(api, 0)
@@ -106,7 +106,7 @@ async def test_a_program_goes_on_from_the_version_in_the_answer(
     assert second.version > first.version
 
 
-async def test_the_answer_to_a_secret_s_update_has_its_new_version(api: Control) -> None:
+async def test_secret_update_returns_the_new_version(api: Control) -> None:
     await api.CreateSecret(control.CreateSecretRequest(name="key", data=b"x"), NO_CONTEXT)
     request = control.UpdateSecretRequest(ref="key", labels={"a": "b"}, request_id="one")
     answers = [await api.UpdateSecret(request, NO_CONTEXT) for _ in range(2)]
@@ -117,11 +117,11 @@ async def test_the_answer_to_a_secret_s_update_has_its_new_version(api: Control)
 @pytest.mark.parametrize(
     ("ref", "id_"), [("abc1", "abc1"), ("abc", "abc1"), ("abd", "abd2"), ("web.1", "abd2")]
 )
-async def test_a_task_is_got_by_its_id_or_its_name(api: Control, ref: str, id_: str) -> None:
+async def test_get_task_by_id_or_name(api: Control, ref: str, id_: str) -> None:
     assert (await api.GetTask(control.GetRequest(ref=ref), NO_CONTEXT)).meta.id == id_
 
 
 @pytest.mark.parametrize(("ref", "error"), [("ab", InvalidArgument), ("web.2", NotFound), ("", NotFound)])
-async def test_no_task_is_guessed(api: Control, ref: str, error: type[Exception]) -> None:
+async def test_ambiguous_or_unknown_task_is_an_error(api: Control, ref: str, error: type[Exception]) -> None:
     with pytest.raises(error):
         await api.GetTask(control.GetRequest(ref=ref), NO_CONTEXT)

@@ -1,4 +1,4 @@
-"""Clients are listed, removed and renewed, and what gives power over a swarm names who used it."""
+"""Listing, revocation and renewal of clients, and audit events for privileged calls."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ from swarmnet.manager.server.server import AUTHORITY, CONTROL
 
 ROOT = Caller("", CallerRole.CLIENT)
 OLD = Caller("o" * 25, CallerRole.CLIENT)
-"""With a certificate of the release that kept no list."""
+"""A client with a certificate from release 0.1.0, which kept no client list."""
 CSR = signing_request(new_key()).decode()
 
 
 class Swarm:
-    """The API on a swarm that has a certificate authority, by a clock of its own."""
+    """The control API on a swarm with a CA and a fake clock."""
 
     def __init__(self) -> None:
         self.store = make_swarm()
@@ -66,7 +66,7 @@ class Swarm:
         return x509.load_pem_x509_certificate(answer.certificate_pem.encode())
 
     async def make(self, caller: Caller = ROOT, **fields: Any) -> Caller:
-        """A new client."""
+        """Create a client."""
         subject = subject_of(await self.issue(caller, another=True, **fields))
         return Caller(subject.node_id, subject.role)
 
@@ -87,9 +87,9 @@ class Swarm:
         return True
 
     def acts(self) -> list[tuple[str, str]]:
-        """What was done, and by whom."""
-        told = self.store.state.all(types.Event)
-        return [(each.action, each.attributes["by"]) for each in told if "by" in each.attributes]
+        """Return the audit events as (action, caller) pairs."""
+        events = self.store.state.all(types.Event)
+        return [(each.action, each.attributes["by"]) for each in events if "by" in each.attributes]
 
 
 async def answered(node_ids: Any, question: dispatcher.Question) -> dict[str, dispatcher.Answer]:
@@ -101,7 +101,7 @@ def swarm() -> Swarm:
     return Swarm()
 
 
-async def test_a_removed_client_is_refused_at_once_and_never_renewed(swarm: Swarm) -> None:
+async def test_removed_client_is_rejected_immediately_and_never_renewed(swarm: Swarm) -> None:
     alice, bob = await swarm.make(name="alice"), await swarm.make(name="bob")
     assert swarm.admits(alice)
     await swarm.remove("alice")
@@ -114,22 +114,25 @@ async def test_a_removed_client_is_refused_at_once_and_never_renewed(swarm: Swar
     }
 
 
-async def test_what_becomes_of_a_certificate_is_told_by_its_id(swarm: Swarm) -> None:
-    async def told(id_: str) -> types.Client:
+async def test_get_client_reports_the_status_by_id(swarm: Swarm) -> None:
+    async def get_client(id_: str) -> types.Client:
         return await swarm.api.GetClient(control.GetRequest(ref=id_), NO_CONTEXT)
 
     alice = await swarm.make(name="alice")
-    assert ((await told(alice.node_id)).name, (await told(alice.node_id)).removed) == ("alice", False)
-    assert await told(OLD.node_id) == types.Client(id=OLD.node_id)
+    assert ((await get_client(alice.node_id)).name, (await get_client(alice.node_id)).removed) == (
+        "alice",
+        False,
+    )
+    assert await get_client(OLD.node_id) == types.Client(id=OLD.node_id)
     await swarm.remove("alice")
-    assert (await told(alice.node_id)).removed
+    assert (await get_client(alice.node_id)).removed
     await swarm.store.transact(remove_all_clients)
-    assert (await told(OLD.node_id)).removed
+    assert (await get_client(OLD.node_id)).removed
     with pytest.raises(InvalidArgument):
-        await told("alice")
+        await get_client("alice")
 
 
-async def test_what_a_removed_client_follows_ends(swarm: Swarm) -> None:
+async def test_removal_ends_the_clients_streams(swarm: Swarm) -> None:
     alice, bob = await swarm.make(name="alice"), await swarm.make(name="bob")
     state = swarm.store.state
     streams = OpenStreams(lambda caller, service: check_recognized(state, (HERE,), caller, service))
@@ -139,20 +142,20 @@ async def test_what_a_removed_client_follows_ends(swarm: Swarm) -> None:
         with streams.serving(CONTROL):
             await asyncio.Event().wait()
 
-    looking, of_alice, of_bob = map(
+    monitor, of_alice, of_bob = map(
         asyncio.create_task, (streams.run(swarm.store), follow(alice), follow(bob))
     )
-    await asyncio.sleep(0)  # each has begun
+    await asyncio.sleep(0)  # let the tasks start
     await swarm.remove("alice")
     with pytest.raises(Unauthenticated, match="client alice is no longer part"):
         async with asyncio.timeout(60):
             await of_alice
     assert not of_bob.done()
-    for stream in (looking, of_bob):
+    for stream in (monitor, of_bob):
         stream.cancel()
 
 
-async def test_a_removed_one_stays_out_until_its_certificate_has_ended_and_is_forgotten_then(
+async def test_removed_client_is_listed_until_its_certificate_expires(
     swarm: Swarm,
 ) -> None:
     alice = await swarm.make(name="alice")
@@ -166,8 +169,8 @@ async def test_a_removed_one_stays_out_until_its_certificate_has_ended_and_is_fo
     assert swarm.store.state.get(store.ScopeSecrets, f"client/{alice.node_id}") is None
 
 
-async def test_a_copy_that_is_renewed_is_the_same_client_and_lasts_no_longer(swarm: Swarm) -> None:
-    """As while the root is replaced: a stolen copy that was used then worked on, unknown to anybody."""
+async def test_early_renewal_keeps_the_identity_and_expiry(swarm: Swarm) -> None:
+    """A stolen copy that is renewed during a root rotation must remain revocable."""
     alice = await swarm.make(name="alice")
     (before,) = (await swarm.listed()).values()
     swarm.now += timedelta(days=30).total_seconds()
@@ -182,14 +185,14 @@ async def test_a_copy_that_is_renewed_is_the_same_client_and_lasts_no_longer(swa
     assert not swarm.admits(Caller(subject_of(renewed).node_id, CallerRole.CLIENT))
 
 
-async def test_in_the_second_half_of_its_time_it_gets_all_of_it_again(swarm: Swarm) -> None:
+async def test_renewal_after_half_the_lifetime_restores_the_full_lifetime(swarm: Swarm) -> None:
     alice = await swarm.make()
     swarm.now += timedelta(days=46).total_seconds()
     left = (await swarm.issue(alice)).not_valid_after_utc - datetime.now(UTC)
     assert left > timedelta(days=89)
 
 
-async def test_a_client_of_the_release_before_counts_and_is_in_the_list_once_it_has_called(
+async def test_legacy_client_is_accepted_and_listed_after_its_first_call(
     swarm: Swarm,
 ) -> None:
     assert swarm.admits(OLD)
@@ -201,21 +204,21 @@ async def test_a_client_of_the_release_before_counts_and_is_in_the_list_once_it_
     assert not swarm.admits(OLD)
 
 
-async def test_one_that_never_called_is_removed_by_its_whole_id(swarm: Swarm) -> None:
+async def test_unlisted_client_is_removed_by_its_full_id(swarm: Swarm) -> None:
     await swarm.remove(OLD.node_id)
     assert not swarm.admits(OLD)
     with pytest.raises(NotFound, match="no such client: ooo"):
         await swarm.remove("ooo")
 
 
-async def test_an_old_client_that_renews_stays_who_it_is(swarm: Swarm) -> None:
-    """The command line of the release before does not say whether it renews, or makes another one."""
+async def test_legacy_client_keeps_its_identity_on_renewal(swarm: Swarm) -> None:
+    """The CLI of release 0.1.0 does not distinguish renewal from creating another client."""
     assert subject_of(await swarm.issue(OLD)).node_id == OLD.node_id
     await swarm.remove(OLD.node_id)
     assert not swarm.admits(OLD)
 
 
-async def test_names_are_unique_among_those_that_count(swarm: Swarm) -> None:
+async def test_names_are_unique_among_valid_clients(swarm: Swarm) -> None:
     await swarm.make(name="alice")
     before = swarm.store.state.index
     with pytest.raises(AlreadyExists, match="alice already exists"):
@@ -230,14 +233,14 @@ async def test_names_are_unique_among_those_that_count(swarm: Swarm) -> None:
     assert (await swarm.listed()).keys() == {"alice", "client-1", "client-2"}
 
 
-async def test_whoever_removes_a_client_hears_whom_it_has_made(swarm: Swarm) -> None:
+async def test_removal_lists_the_clients_that_the_client_created(swarm: Swarm) -> None:
     alice = await swarm.make(name="alice")
     await swarm.make(alice, name="thief")
     assert (await swarm.listed())["thief"].made_by == "alice"
     assert list((await swarm.remove("alice")).made) == ["thief"]
 
 
-async def test_who_only_reads_makes_no_certificate_but_its_own(swarm: Swarm) -> None:
+async def test_read_only_client_can_renew_but_not_create_clients(swarm: Swarm) -> None:
     reader = await swarm.make(name="graphs", read_only=True)
     assert reader.role is CallerRole.READER
     assert subject_of(await swarm.issue(reader)).role is CallerRole.READER
@@ -245,8 +248,8 @@ async def test_who_only_reads_makes_no_certificate_but_its_own(swarm: Swarm) -> 
         await swarm.make(reader)
 
 
-async def test_after_a_restore_no_certificate_of_before_counts(swarm: Swarm) -> None:
-    """Somebody may have been removed since the backup."""
+async def test_restore_revokes_all_earlier_certificates(swarm: Swarm) -> None:
+    """A client may have been removed since the backup."""
     alice = await swarm.make(name="alice")
     local.commit(swarm.store.state, remove_all_clients)
     assert not swarm.admits(alice)
@@ -261,7 +264,7 @@ async def _backup(api: Control) -> None:
     assert [piece async for piece in api.Backup(request, NO_CONTEXT)]
 
 
-POWER: dict[str, Callable[[Control], Coroutine[Any, Any, object]]] = {
+PRIVILEGED_CALLS: dict[str, Callable[[Control], Coroutine[Any, Any, object]]] = {
     "backup": _backup,
     "join-token-show": lambda api: api.GetJoinTokens(control.GetJoinTokensRequest(), NO_CONTEXT),
     "unlock-key-change": lambda api: api.UpdateCluster(
@@ -272,32 +275,32 @@ POWER: dict[str, Callable[[Control], Coroutine[Any, Any, object]]] = {
 }
 
 
-async def test_what_gives_power_over_the_swarm_is_an_event_that_names_its_caller(swarm: Swarm) -> None:
+async def test_privileged_calls_record_an_event_with_the_caller(swarm: Swarm) -> None:
     local.put(
         swarm.store.state,
         types.Task(meta=types.Meta(id="task-1"), node_id="node-w1", state=types.TASK_STATE_RUNNING),
     )
     alice = await swarm.make(name="alice")
     await swarm.issue(alice)
-    for ask in POWER.values():
+    for ask in PRIVILEGED_CALLS.values():
         set_caller(alice)
         await ask(swarm.api)
         set_caller(Caller("", CallerRole.CLIENT, via="node-m2"))
         await ask(swarm.api)
     await swarm.remove("alice")
-    told = [("credentials-create", "root@m1"), ("credentials-renew", "alice")]
-    for action in POWER:
-        told.append((action, "alice"))
-        if action != "unlock-key-change":  # it was on already
-            told.append((action, "root@m2"))
-    assert swarm.acts() == [*told, ("credentials-remove", "root@m1")]
+    expected = [("credentials-create", "root@m1"), ("credentials-renew", "alice")]
+    for action in PRIVILEGED_CALLS:
+        expected.append((action, "alice"))
+        if action != "unlock-key-change":  # autolock is already on
+            expected.append((action, "root@m2"))
+    assert swarm.acts() == [*expected, ("credentials-remove", "root@m1")]
 
 
-async def test_nothing_is_shown_whose_event_was_not_written(swarm: Swarm) -> None:
+async def test_secrets_are_withheld_if_the_audit_event_fails(swarm: Swarm) -> None:
     raft: Any = swarm.store._raft
     set_caller(ROOT)
-    await POWER["unlock-key-change"](swarm.api)
+    await PRIVILEGED_CALLS["unlock-key-change"](swarm.api)
     for action in ("backup", "join-token-show", "unlock-key-show"):
         raft.failures.append(SwarmnetError("no majority"))
         with pytest.raises(SwarmnetError, match="no majority"):
-            await POWER[action](swarm.api)
+            await PRIVILEGED_CALLS[action](swarm.api)

@@ -1,4 +1,4 @@
-"""`swarmnet image` at the managers: what is where, that none goes that somebody uses, and how one comes."""
+"""Image RPCs: listing, loading, and protection of images in use."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from swarmnet.manager.store import Store
 
 
 class Nodes:
-    """Each has the images `web:latest` and `old`, and keeps `old`; w2 does not answer to portions."""
+    """Fake nodes with the images `web:latest` and `old`. Removing `old` fails, and w2 ignores chunks."""
 
     def __init__(self) -> None:
         self.removed: list[tuple[str, str]] = []
@@ -27,19 +27,19 @@ class Nodes:
     async def ask(
         self, node_ids: Collection[str], question: dispatcher.Question
     ) -> dict[str, dispatcher.Answer]:
-        asked = question.images
-        if asked.remove == "old":
+        query = question.images
+        if query.remove == "old":
             return {id_: dispatcher.Answer(error="it is busy") for id_ in node_ids}
-        if asked.HasField("portion"):
-            load = NodeImages(load=ImageLoad(received=len(asked.portion.data)))
+        if query.HasField("portion"):
+            load = NodeImages(load=ImageLoad(received=len(query.portion.data)))
             return {
                 id_: dispatcher.Answer(error="silent") if id_ == "node-w2" else dispatcher.Answer(images=load)
                 for id_ in node_ids
             }
-        self.removed += [(id_, asked.remove) for id_ in node_ids if asked.remove]
-        there = NodeImages(images=[Image(name="web:latest"), Image(name="old")])
+        self.removed += [(id_, query.remove) for id_ in node_ids if query.remove]
+        images = NodeImages(images=[Image(name="web:latest"), Image(name="old")])
         silent = dispatcher.Answer(error="silent")
-        return {id_: silent if id_ == self.silent else dispatcher.Answer(images=there) for id_ in node_ids}
+        return {id_: silent if id_ == self.silent else dispatcher.Answer(images=images) for id_ in node_ids}
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def swarm() -> Store:
 
 @pytest.fixture
 def api(nodes: Nodes, swarm: Store) -> Control:
-    """Of two workers, with a task on w1 that runs `web`."""
+    """The API with two workers and a task on w1 that runs `web`."""
     edit(swarm.state, types.Node, "node-w2", lambda node: setattr(node, "state", types.NODE_STATE_READY))
     task = types.Task(meta=types.Meta(id="t"), service_id="svc-web", slot=1, node_id="node-w1")
     task.state = types.TASK_STATE_RUNNING
@@ -67,7 +67,7 @@ async def remove(api: Control, name: str, node: str = "") -> None:
     await api.RemoveImage(control.ImageRequest(ref=name, node=node), NO_CONTEXT)
 
 
-async def test_each_is_told_with_its_node_and_who_uses_it_by_whichever_name(api: Control) -> None:
+async def test_images_are_listed_with_their_node_and_tasks(api: Control) -> None:
     answer = await api.ListImages(control.ListImagesRequest(), NO_CONTEXT)
     assert [(each.name, each.hostname, list(each.tasks)) for each in answer.images] == [
         ("old", "w1", []),
@@ -77,7 +77,7 @@ async def test_each_is_told_with_its_node_and_who_uses_it_by_whichever_name(api:
     ]
 
 
-async def test_one_that_is_used_anywhere_stays_everywhere(api: Control, nodes: Nodes) -> None:
+async def test_image_in_use_on_any_node_is_removed_nowhere(api: Control, nodes: Nodes) -> None:
     with pytest.raises(InUse, match=r"image web is in use by web\.1"):
         await remove(api, "web")
     with pytest.raises(NotFound, match="no such image: nope"):
@@ -91,24 +91,24 @@ async def test_one_that_is_used_anywhere_stays_everywhere(api: Control, nodes: N
     assert nodes.removed == [("node-w2", "web:latest")]
 
 
-async def test_a_node_that_may_still_have_it_is_named(api: Control, nodes: Nodes) -> None:
+async def test_removal_names_an_unresponsive_node(api: Control, nodes: Nodes) -> None:
     nodes.silent = "node-w1"
-    with pytest.raises(FailedPrecondition, match="nothing is known of node w1: silent"):
+    with pytest.raises(FailedPrecondition, match="no response from node w1: silent"):
         await remove(api, "web")
     assert nodes.removed == [("node-w2", "web:latest")]
 
 
-async def test_and_so_is_one_that_is_down(api: Control, swarm: Store, nodes: Nodes) -> None:
+async def test_list_and_removal_name_a_node_that_is_down(api: Control, swarm: Store, nodes: Nodes) -> None:
     edit(swarm.state, types.Node, "node-w1", lambda node: setattr(node, "state", types.NODE_STATE_DOWN))
     nodes.silent = "node-w1"
     listed = await api.ListImages(control.ListImagesRequest(), NO_CONTEXT)
-    assert listed.warnings == ["nothing is known of node w1: silent"]
-    with pytest.raises(FailedPrecondition, match="nothing is known of node w1: silent"):
+    assert listed.warnings == ["no response from node w1: silent"]
+    with pytest.raises(FailedPrecondition, match="no response from node w1: silent"):
         await remove(api, "web")
     assert nodes.removed == [("node-w2", "web:latest")]
 
 
-async def test_one_stays_while_a_rollback_may_bring_it_back(api: Control, swarm: Store) -> None:
+async def test_image_of_a_rollback_target_cannot_be_removed(api: Control, swarm: Store) -> None:
     def update(service: types.Service) -> None:
         service.previous_spec.image, service.spec.image = "web", "web:2"
         service.update_status.state = types.UPDATE_STATE_UPDATING
@@ -125,10 +125,10 @@ async def test_a_task_that_outlives_its_service_is_named_by_its_id(api: Control,
         await remove(api, "web")
 
 
-async def test_a_portion_goes_to_the_nodes_named_and_each_tells_how_it_has_it(api: Control) -> None:
+async def test_chunk_is_sent_to_the_named_nodes(api: Control) -> None:
     request = control.LoadImageRequest(portion=ImagePortion(load_id="a", data=b"xyz"), nodes=["w1", "w2"])
-    told = (await api.LoadImage(request, NO_CONTEXT)).nodes
-    assert [(each.hostname, each.load.received, each.unheard) for each in told] == [
+    results = (await api.LoadImage(request, NO_CONTEXT)).nodes
+    assert [(each.hostname, each.load.received, each.unheard) for each in results] == [
         ("w1", 3, ""),
         ("w2", 0, "silent"),
     ]
@@ -142,11 +142,11 @@ async def test_a_portion_goes_to_the_nodes_named_and_each_tells_how_it_has_it(ap
         control.LoadImageRequest(portion=ImagePortion(load_id="a", data=bytes((1 << 20) + 1)), nodes=["w1"]),
     ],
 )
-async def test_an_impossible_portion_goes_nowhere(api: Control, request_: control.LoadImageRequest) -> None:
-    with pytest.raises(InvalidArgument, match="a portion has"):
+async def test_invalid_chunk_is_rejected(api: Control, request_: control.LoadImageRequest) -> None:
+    with pytest.raises(InvalidArgument, match="an image chunk needs"):
         await api.LoadImage(request_, NO_CONTEXT)
 
 
-async def test_without_a_tag_the_latest_is_meant_by_the_image_and_by_the_task(api: Control) -> None:
-    with pytest.raises(FailedPrecondition, match="it is busy"):  # old, and not unknown
+async def test_missing_tag_means_latest(api: Control) -> None:
+    with pytest.raises(FailedPrecondition, match="it is busy"):  # found as `old`
         await remove(api, "old:latest")

@@ -1,4 +1,4 @@
-"""`swarmnet volume`: what named volumes there are, and that none goes that somebody uses."""
+"""Volume RPCs: listing, and protection of volumes in use."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from swarmnet.manager.store import Store
 
 
 class Nodes:
-    """Each has the volumes `data` and `old`, and refuses to remove `old`."""
+    """Fake nodes with the volumes `data` and `old`. Removing `old` fails."""
 
     def __init__(self) -> None:
         self.removed: list[tuple[str, str]] = []
@@ -29,8 +29,8 @@ class Nodes:
         if (name := question.volumes.remove) == "old":
             return {id_: dispatcher.Answer(error="it is busy") for id_ in node_ids}
         self.removed += [(id_, name) for id_ in node_ids if name]
-        there = NodeVolumes(volumes=[Volume(name="data"), Volume(name="old")])
-        return {id_: dispatcher.Answer(volumes=there) for id_ in node_ids}
+        volumes = NodeVolumes(volumes=[Volume(name="data"), Volume(name="old")])
+        return {id_: dispatcher.Answer(volumes=volumes) for id_ in node_ids}
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def swarm() -> Store:
 
 @pytest.fixture
 def api(nodes: Nodes, swarm: Store) -> Control:
-    """Of two workers, with a task on w1 that has `data` mounted."""
+    """The API with two workers and a task on w1 that mounts `data`."""
     edit(swarm.state, types.Node, "node-w2", lambda node: setattr(node, "state", types.NODE_STATE_READY))
     task = types.Task(meta=types.Meta(id="t"), service_id="svc-web", slot=1, node_id="node-w1")
     task.state = types.TASK_STATE_RUNNING
@@ -58,7 +58,7 @@ async def remove(api: Control, name: str, node: str = "") -> None:
     await api.RemoveVolume(control.VolumeRequest(ref=name, node=node), NO_CONTEXT)
 
 
-async def test_each_is_told_with_its_node_and_who_uses_it(api: Control) -> None:
+async def test_volumes_are_listed_with_their_node_and_tasks(api: Control) -> None:
     answer = await api.ListVolumes(control.ListVolumesRequest(), NO_CONTEXT)
     assert [(each.name, each.hostname, list(each.tasks)) for each in answer.volumes] == [
         ("data", "w1", ["web.1"]),
@@ -68,8 +68,8 @@ async def test_each_is_told_with_its_node_and_who_uses_it(api: Control) -> None:
     ]
 
 
-async def test_only_one_that_nobody_uses_goes_and_only_where_it_is_meant(api: Control, nodes: Nodes) -> None:
-    with pytest.raises(InvalidArgument, match="there are 2 volumes data"):
+async def test_only_an_unused_unambiguous_volume_is_removed(api: Control, nodes: Nodes) -> None:
+    with pytest.raises(InvalidArgument, match="2 volumes are named data"):
         await remove(api, "data")
     with pytest.raises(InUse, match=r"volume data is in use by web\.1"):
         await remove(api, "data", "w1")
@@ -83,7 +83,7 @@ async def test_only_one_that_nobody_uses_goes_and_only_where_it_is_meant(api: Co
 
 
 def end(swarm: Store) -> None:
-    """The task has ended, and its successor has no node yet."""
+    """Fail the task and add a replacement that has no node yet."""
 
     def ended(task: types.Task) -> None:
         task.state, task.desired_state = types.TASK_STATE_FAILED, types.TASK_STATE_SHUTDOWN
@@ -96,7 +96,9 @@ def mount(spec: types.ServiceSpec) -> None:
     spec.mounts.add(source="data", target="/data")
 
 
-async def test_one_stays_between_two_tasks_that_use_it(api: Control, swarm: Store, nodes: Nodes) -> None:
+async def test_volume_is_protected_until_the_replacement_task_is_placed(
+    api: Control, swarm: Store, nodes: Nodes
+) -> None:
     edit(swarm.state, types.Service, "svc-web", lambda service: mount(service.spec))
     end(swarm)
     with pytest.raises(InUse, match=r"volume data is in use by web\.1"):
@@ -110,7 +112,9 @@ async def test_one_stays_between_two_tasks_that_use_it(api: Control, swarm: Stor
     assert nodes.removed == [("node-w1", "data")]
 
 
-async def test_one_stays_while_a_rollback_may_bring_it_back(api: Control, swarm: Store, nodes: Nodes) -> None:
+async def test_volume_of_a_rollback_target_cannot_be_removed(
+    api: Control, swarm: Store, nodes: Nodes
+) -> None:
     def update(service: types.Service) -> None:
         mount(service.previous_spec)
         service.update_status.state = types.UPDATE_STATE_UPDATING

@@ -1,4 +1,4 @@
-"""What the nodes' kernels really do to the packets of encrypted networks, asked of the nodes themselves."""
+"""RPCs that query nodes for the IPsec state of encrypted networks and verify it with probes."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from swarmnet.manager.control.paging import check_size, joined, portion
 from swarmnet.manager.loops.slices import in_slices
 
 _TUNNEL_BYTES: Final = 120
-"""About the size of a tunnel in an answer."""
+"""The approximate size of one tunnel in a node's response."""
 _SUMS_BYTES: Final = 60
 _PROBES_BYTES: Final = 70
-"""About the size of what a node says of its packets to and from another one."""
+"""The approximate size of a node's probe results for one peer."""
 _ANSWER_BYTES: Final = MAX_MESSAGE_BYTES // 2
 
 
@@ -32,45 +32,50 @@ class EncryptionNoun(Noun):
     async def GetEncryption(
         self, request: control.GetEncryptionRequest, context: object
     ) -> control.GetEncryptionResponse:
-        """All nodes of a page are asked at once. Each answer of a node fits a message to a manager: one about
-        very many networks comes in several."""
-        networks = [self._encrypted(ref) for ref in request.networks] or self._all_encrypted()
+        """Query all nodes of one page concurrently for their IPsec state.
+
+        A query about many networks is split, so that each node's response fits in one message.
+        """
+        networks = [self._find_encrypted(ref) for ref in request.networks] or self._all_encrypted()
         sizes, questions = await self._questions(networks, summed=request.summed)
         nodes = sorted(sizes)
-        asked, following = portion(request, nodes, [sizes[each] for each in nodes])
+        page, next_token = portion(request, nodes, [sizes[each] for each in nodes])
         answers: dict[str, dispatcher.Answer] = {}
         for question, holders in questions:
-            whom = [each for each in asked if each in holders]
-            for node, answer in (await self._context.ask(whom, question)).items():
-                answers[node] = _with_more(answers.get(node), answer)
+            targets = [each for each in page if each in holders]
+            for node, answer in (await self._context.ask(targets, question)).items():
+                answers[node] = _merge_answers(answers.get(node), answer)
         names = {each.meta.id: each.hostname for each in self._store.state.all(types.Node)}
         parts = []
-        async for node in in_slices(asked):
+        async for node in in_slices(page):
             described = await self._node_encryption(node, answers.pop(node), names, summed=request.summed)
-            told = control.GetEncryptionResponse(nodes=[described])
-            parts.append(told.SerializeToString())
-        parts.append(control.GetEncryptionResponse(next_page_token=following).SerializeToString())
+            part = control.GetEncryptionResponse(nodes=[described])
+            parts.append(part.SerializeToString())
+        parts.append(control.GetEncryptionResponse(next_page_token=next_token).SerializeToString())
         return joined(control.GetEncryptionResponse, parts)
 
     async def _questions(
         self, networks: Sequence[types.Network], *, summed: bool
     ) -> tuple[Mapping[str, int], Sequence[tuple[dispatcher.Question, AbstractSet[str]]]]:
-        """About how many bytes each node will answer; and what to ask whom, so that each answer fits."""
+        """Return each node's estimated response size, and the queries to send, each with its target nodes.
+
+        The networks are spread over as many queries as it takes for every response to fit in one message.
+        """
         total: Counter[str] = Counter()
-        here: Counter[str] = Counter()
+        batch: Counter[str] = Counter()
         questions = []
         ids: list[str] = []
         async for network in in_slices(networks):
             holders = self._holders(network)
             size = _SUMS_BYTES if summed else self._tunnels_bytes(network, len(holders))
-            if ids and any(here[each] + size > _ANSWER_BYTES for each in holders):
-                questions.append((_question(ids, summed), here.keys()))
-                ids, here = [], Counter()
+            if ids and any(batch[each] + size > _ANSWER_BYTES for each in holders):
+                questions.append((_question(ids, summed), batch.keys()))
+                ids, batch = [], Counter()
             ids.append(network.meta.id)
             for node_id in holders:
-                here[node_id] += size
+                batch[node_id] += size
                 total[node_id] += size
-        return total, [*questions, (_question(ids, summed), here.keys())]
+        return total, [*questions, (_question(ids, summed), batch.keys())]
 
     def _tunnels_bytes(self, network: types.Network, holders: int) -> int:
         scope = self._store.state.get(types.KeyScope, network.meta.id)
@@ -79,29 +84,29 @@ class EncryptionNoun(Noun):
     async def VerifyEncryption(
         self, request: control.VerifyEncryptionRequest, context: object
     ) -> control.VerifyEncryptionResponse:
-        network = self._encrypted(request.network)
+        network = self._find_encrypted(request.network)
         nodes = sorted(self._holders(network))
         if len(nodes) < 2:
             raise FailedPrecondition(
-                f"network {network.name} has tasks on {len(nodes)} nodes: there are no packets between nodes",
-                hint="Give it tasks on two nodes at least, for example `swarmnet service scale SERVICE=2`.",
+                f"cannot verify network {network.name}: it has tasks on {len(nodes)} nodes, but needs 2",
+                hint="Run tasks on at least two nodes, for example with `swarmnet service scale SERVICE=2`.",
             )
-        hint = f"`swarmnet encryption status {network.name}` tells what each node counts."
+        hint = f"Run `swarmnet encryption status {network.name}` to see each node's counters instead."
         check_size(_PROBES_BYTES * len(nodes) * (len(nodes) - 1), hint)
         question = dispatcher.Question(probe=encryption.ProbeQuestion(network_id=network.meta.id))
         answers = await self._context.ask(nodes, question)
         parts = []
         async for node in in_slices(nodes):
-            told = control.VerifyEncryptionResponse(nodes=[await self._node_probes(node, answers[node])])
-            parts.append(told.SerializeToString())
+            part = control.VerifyEncryptionResponse(nodes=[await self._node_probes(node, answers[node])])
+            parts.append(part.SerializeToString())
         return joined(control.VerifyEncryptionResponse, parts)
 
-    def _encrypted(self, ref: str) -> types.Network:
+    def _find_encrypted(self, ref: str) -> types.Network:
         network = lookup.network(self._store.state, ref)
         if not network.encrypted:
             raise FailedPrecondition(
                 f"network {network.name} is not encrypted",
-                hint="Networks are encrypted from the start: `swarmnet network create --opt encrypted NAME`.",
+                hint="Encryption is chosen at creation: `swarmnet network create --opt encrypted NAME`.",
             )
         return network
 
@@ -139,8 +144,8 @@ def _question(network_ids: Sequence[str], summed: bool) -> dispatcher.Question:
     return dispatcher.Question(encryption=question)
 
 
-def _with_more(known: dispatcher.Answer | None, answer: dispatcher.Answer) -> dispatcher.Answer:
-    """What a node has answered so far; the answer with an error, if it gave one."""
+def _merge_answers(known: dispatcher.Answer | None, answer: dispatcher.Answer) -> dispatcher.Answer:
+    """Merge a node's next partial response into its earlier ones. An error replaces the data."""
     if known is None or answer.error:
         return answer
     if not known.error:

@@ -1,4 +1,4 @@
-"""Commands inside of tasks: run by the node that has the task, for who may use the API."""
+"""RPCs that run a command inside a task, on the task's node."""
 
 from __future__ import annotations
 
@@ -15,25 +15,27 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, 
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import Noun
 
-_SPEC_S: Final = 10.0
-_LONGEST_NAME: Final = 64
+_SPEC_TIMEOUT_S: Final = 10.0
+_MAX_PROGRAM_NAME: Final = 64
 
 
 class ExecutionNoun(Noun):
     async def ExecTask(self, request: control.ExecTaskRequest, context: object) -> control.ExecTaskResponse:
-        task = await self._about_to_run(request.ref, request.command)
-        done = await self._run_briefly(task, request.command)
+        task = await self._prepare_exec(request.ref, request.command)
+        result = await self._run_short_command(task, request.command)
         return control.ExecTaskResponse(
-            out=done.out, err=done.err, exit_code=done.exit_code, truncated=done.truncated
+            out=result.out, err=result.err, exit_code=result.exit_code, truncated=result.truncated
         )
 
     async def ExecSession(
         self, requests: AsyncIterator[ExecInput], context: object
     ) -> AsyncGenerator[ExecOutput]:
-        spec = await _first(requests)
+        spec = await _receive_spec(requests)
         if spec.detach and (spec.stdin or spec.tty):
-            raise InvalidArgument("a detached command has no input and no terminal", hint="Ask for neither.")
-        task = await self._about_to_run(spec.ref, spec.command)
+            raise InvalidArgument(
+                "a detached command cannot have stdin or a TTY", hint="Unset detach, or stdin and tty."
+            )
+        task = await self._prepare_exec(spec.ref, spec.command)
         spec.ref = task.meta.id
         try:
             async with aclosing(self._context.talk(task.node_id, spec, requests)) as outputs:
@@ -43,67 +45,74 @@ class ExecutionNoun(Noun):
             if not _is_plain(spec):
                 remedy = error.hint or f"Upgrade swarmnet-worker on {self._hostname(task.node_id)}."
                 raise NotSupportedHere(
-                    _cannot(task, error.message),
-                    hint=f"{remedy} Until then it runs commands without any options.",
+                    _failure_message(task, error.message),
+                    hint=f"{remedy} Until then, run the command without options.",
                 ) from None
         except FailedPrecondition as error:
-            raise FailedPrecondition(_cannot(task, error.message), hint=error.hint) from None
+            raise FailedPrecondition(_failure_message(task, error.message), hint=error.hint) from None
         else:
             return
-        done = await self._run_briefly(task, spec.command)
-        yield ExecOutput(out=done.out)
-        yield ExecOutput(err=done.err)
+        result = await self._run_short_command(task, spec.command)
+        yield ExecOutput(out=result.out)
+        yield ExecOutput(err=result.err)
         yield (
-            ExecOutput(error="it wrote more than is shown")
-            if done.truncated
-            else ExecOutput(exit_code=done.exit_code)
+            ExecOutput(error="the output was truncated")
+            if result.truncated
+            else ExecOutput(exit_code=result.exit_code)
         )
 
-    async def _run_briefly(self, task: types.Task, command: Sequence[str]) -> dispatcher.Execution:
-        """Runs a command without input, for a few seconds: workers of any release can do that."""
+    async def _run_short_command(self, task: types.Task, command: Sequence[str]) -> dispatcher.Execution:
+        """Run a short command without input in a task, with a query that every worker release supports."""
         question = dispatcher.ExecutionQuestion(task_id=task.meta.id, command=command)
         answers = await self._context.ask([task.node_id], dispatcher.Question(execution=question))
         answer = answers[task.node_id]
         if answer.error:
-            raise FailedPrecondition(_cannot(task, answer.error))
+            raise FailedPrecondition(_failure_message(task, answer.error))
         return answer.execution
 
-    async def _about_to_run(self, ref: str, command: Sequence[str]) -> types.Task:
-        """The task, once the events tell who runs what program in it; its arguments may be secrets."""
+    async def _prepare_exec(self, ref: str, command: Sequence[str]) -> types.Task:
+        """Find the running task, record an `exec` event for it, and return the task.
+
+        The event names only the program, because its arguments may contain secrets.
+        """
         if not command:
-            raise InvalidArgument("no command", hint="Name one: `swarmnet exec TASK COMMAND [ARG...]`.")
+            raise InvalidArgument("no command given", hint="Run `swarmnet exec TASK COMMAND [ARG...]`.")
         task = self._running_task(ref)
         subject = (task.meta.id, lookup.title(self._store.state, task))
-        await self._tell("exec", subject, command=command[0][:_LONGEST_NAME])
+        await self._tell("exec", subject, command=command[0][:_MAX_PROGRAM_NAME])
         return task
 
     def _running_task(self, ref: str) -> types.Task:
-        """The running task with that id, the beginning of an id, or a name such as web.1. NotFound,
-        InvalidArgument."""
+        """Find a running task by ID, ID prefix or name, such as web.1.
+
+        Raise NotFound if none matches, and InvalidArgument if several do.
+        """
         tasks = lookup.running_tasks(self._store.state, ref)
         if len(tasks) > 1:
             ids = ", ".join(task.meta.id for task in tasks[:5])
-            raise InvalidArgument(f"task {ref} is ambiguous", hint=f"Name it by its ID: {ids}.")
+            raise InvalidArgument(f"task {ref} is ambiguous", hint=f"Use one of these IDs: {ids}.")
         if not tasks:
-            raise NotFound(f"no such running task: {ref}", hint="`swarmnet ps` lists them.")
+            raise NotFound(f"no such running task: {ref}", hint="Run `swarmnet ps` to list tasks.")
         return tasks[0]
 
 
-async def _first(requests: AsyncIterator[ExecInput]) -> ExecSpec:
+async def _receive_spec(requests: AsyncIterator[ExecInput]) -> ExecSpec:
     try:
-        async with asyncio.timeout(_SPEC_S):
+        async with asyncio.timeout(_SPEC_TIMEOUT_S):
             first = await anext(requests, ExecInput())
     except TimeoutError:
         first = ExecInput()
     if not first.HasField("spec"):
-        raise InvalidArgument("a session begins with a spec", hint="`swarmnet exec` does it right.")
+        raise InvalidArgument(
+            "an exec session must start with a spec", hint="Send ExecInput.spec as the first message."
+        )
     return first.spec
 
 
-def _cannot(task: types.Task, why: str) -> str:
-    return f"cannot run it in task {task.meta.id}: {why}"
+def _failure_message(task: types.Task, reason: str) -> str:
+    return f"cannot run the command in task {task.meta.id}: {reason}"
 
 
 def _is_plain(spec: ExecSpec) -> bool:
-    """Whether the spec asks for no more than ExecTask does."""
+    """Report whether an exec spec uses no options beyond those of ExecTask."""
     return spec == ExecSpec(ref=spec.ref, command=spec.command)

@@ -1,4 +1,4 @@
-"""How the workers are and whom they reach, asked of the nodes themselves."""
+"""RPCs that query workers for their health and test the connectivity between them."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from swarmnet.manager.control.paging import check_size, joined, portion
 from swarmnet.manager.loops.slices import in_slices
 
 _MEMBER_BYTES: Final = 80
-"""About the size of a worker in an answer."""
+"""The approximate size of one gossip member in a node's response."""
 _REACH_BYTES: Final = 140
-"""About the size of what a node says of another one on one network."""
+"""The approximate size of a node's connectivity result for one peer on one network."""
 
 
 class HealthNoun(Noun):
     async def GetHealth(
         self, request: control.GetHealthRequest, context: object
     ) -> control.GetHealthResponse:
-        """Each node tells of all others."""
+        """Query one page of workers. Each response lists all gossip members, so it grows with the swarm."""
         workers = {n.meta.id: n for n in self._store.state.all(types.Node) if n.role == types.ROLE_WORKER}
         sizes = [_MEMBER_BYTES * len(workers)] * len(workers)
-        asked, following = portion(request, list(workers), sizes)
-        parts = [control.GetHealthResponse(next_page_token=following).SerializeToString()]
-        async for told in in_slices(await asyncio.gather(*(self._health_of(workers[id_]) for id_ in asked))):
-            parts.append(control.GetHealthResponse(nodes=[told]).SerializeToString())
+        page, next_token = portion(request, list(workers), sizes)
+        parts = [control.GetHealthResponse(next_page_token=next_token).SerializeToString()]
+        async for result in in_slices(await asyncio.gather(*(self._health_of(workers[id_]) for id_ in page))):
+            parts.append(control.GetHealthResponse(nodes=[result]).SerializeToString())
         return joined(control.GetHealthResponse, parts)
 
     async def _health_of(self, node: types.Node) -> health.NodeHealth:
@@ -50,26 +50,28 @@ class HealthNoun(Noun):
     async def TestConnectivity(
         self, request: control.TestConnectivityRequest, context: object
     ) -> control.TestConnectivityResponse:
-        """Each node tries all others that have a task on one of its networks."""
+        """Make each node probe every other node that shares a network with it."""
         networks = [lookup.network(self._store.state, ref) for ref in request.networks]
         holders, pairs = set[str](), 0
         async for network in in_slices(networks or list(self._store.state.all(types.Network))):
             nodes = entitled(self._store.state, network.meta.id)
             holders |= nodes
             pairs += len(nodes) * (len(nodes) - 1)
-        check_size(_REACH_BYTES * pairs, "Name networks, a few at a time.")
+        check_size(_REACH_BYTES * pairs, "Specify a few networks at a time.")
         question = dispatcher.Question(
             reach=health.ReachQuestion(network_ids=[each.meta.id for each in networks])
         )
         answers = await self._context.ask(sorted(holders), question)
         parts = []
         async for node_id in in_slices(sorted(holders)):
-            told = control.TestConnectivityResponse(nodes=[await self._reach(node_id, answers[node_id])])
-            parts.append(told.SerializeToString())
+            result = control.TestConnectivityResponse(
+                nodes=[await self._connectivity_of(node_id, answers[node_id])]
+            )
+            parts.append(result.SerializeToString())
         return joined(control.TestConnectivityResponse, parts)
 
-    async def _reach(self, node_id: str, answer: dispatcher.Answer) -> health.NodeReach:
-        """The node's answer, with the names that it does not know."""
+    async def _connectivity_of(self, node_id: str, answer: dispatcher.Answer) -> health.NodeReach:
+        """Return a node's connectivity results with network names and hostnames filled in."""
         view = answer.reach
         view.node_id, view.hostname, view.error = node_id, self._hostname(node_id), answer.error
         async for reach in in_slices(view.reaches):
@@ -80,7 +82,9 @@ class HealthNoun(Noun):
 
 
 def clock_ahead_s(clock_s: float, asked_s: float, answered_s: float) -> float:
-    """How far a clock that was read between two moments of ours is ahead, at least; negative if it is behind.
+    """Return the minimum offset of a remote clock from the local clock; negative if it is behind.
+
+    `clock_s` is the remote reading, taken between the local times `asked_s` and `answered_s`.
 
     >>> clock_ahead_s(15.0, 10.0, 11.0), clock_ahead_s(10.5, 10.0, 11.0), clock_ahead_s(8.0, 10.0, 11.0)
     (4.0, 0.0, -2.0)

@@ -1,4 +1,4 @@
-"""Images of the nodes' own stores, asked of the nodes themselves."""
+"""RPCs that list, remove and load images in the workers' local stores."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from swarmnet.manager.control.node_queries.volumes import workers
 from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.paging import bounded
 
-_AT_ONCE = 8
-"""Nodes that a portion is on its way to at once: it is in memory for each of them."""
-_PORTION_BYTES = 1 << 20
+_MAX_CONCURRENT_SENDS = 8
+"""The number of nodes to which a chunk is sent concurrently. Each send holds a copy in memory."""
+_MAX_CHUNK_BYTES = 1 << 20
 
 
 class ImageNoun(Noun):
@@ -31,13 +31,13 @@ class ImageNoun(Noun):
         for node_id, answer in answers.items():
             hostname, users = self._hostname(node_id), uses_on(self._store.state, node_id, _image_of)
             if answer.error:
-                response.warnings.append(f"nothing is known of node {hostname}: {answer.error}")
+                response.warnings.append(f"no response from node {hostname}: {answer.error}")
             for image in answer.images.images:
                 image.node_id, image.hostname = node_id, hostname
                 image.tasks.extend(users.get(untagged(image.name), ()))
                 response.images.append(image)
         response.images.sort(key=lambda each: (each.name, each.hostname))
-        return bounded(response, "Name nodes.")
+        return bounded(response, "Specify the nodes to query.")
 
     async def RemoveImage(self, request: control.ImageRequest, context: object) -> control.RemoveResponse:
         nodes = [request.node] if request.node else []
@@ -46,12 +46,12 @@ class ImageNoun(Noun):
         if not images:
             raise NotFound(
                 "; ".join([f"no such image: {request.ref}", *listed.warnings]),
-                hint="`swarmnet image ls` lists what there is.",
+                hint="Run `swarmnet image ls` to list images.",
             )
         if used := sorted({task for each in images for task in each.tasks}):
             raise InUse(
                 f"image {request.ref} is in use by {', '.join(used)}",
-                hint="Remove the service first, or name a node that has none of its tasks: --node.",
+                hint="Remove the service first, or use --node to select a node without its tasks.",
             )
         errors = []
         for name in sorted({each.name for each in images}):
@@ -60,28 +60,28 @@ class ImageNoun(Noun):
                 holders, dispatcher.Question(images=ImagesQuestion(remove=name))
             )
             errors += [f"{holders[id_]}: {answer.error}" for id_, answer in answers.items() if answer.error]
-        left = [f"image {request.ref} was not removed from {'; '.join(errors)}"] if errors else []
-        if left := [*left, *listed.warnings]:
-            done = "" if errors else f"image {request.ref} was removed from the nodes that answer, but "
+        failures = [f"image {request.ref} was not removed from {'; '.join(errors)}"] if errors else []
+        if failures := [*failures, *listed.warnings]:
+            prefix = "" if errors else f"image {request.ref} was removed from the responding nodes, but "
             raise FailedPrecondition(
-                done + "; ".join(left), hint="Try again once these nodes answer, or are removed."
+                prefix + "; ".join(failures), hint="Try again when these nodes respond or have been removed."
             )
         return control.RemoveResponse(id=request.ref)
 
     async def LoadImage(
         self, request: control.LoadImageRequest, context: object
     ) -> control.LoadImageResponse:
-        if not request.portion.load_id or len(request.portion.data) > _PORTION_BYTES or not request.nodes:
+        if not request.portion.load_id or len(request.portion.data) > _MAX_CHUNK_BYTES or not request.nodes:
             raise InvalidArgument(
-                f"a portion has a load_id, up to {_PORTION_BYTES} bytes, and nodes to go to",
-                hint="`swarmnet image load` does it right.",
+                f"an image chunk needs a load_id, at most {_MAX_CHUNK_BYTES} bytes of data, and target nodes",
+                hint="Use `swarmnet image load`, which sends valid chunks.",
             )
         nodes = [lookup.node(self._store.state, ref) for ref in request.nodes]
-        turns = asyncio.Semaphore(_AT_ONCE)
-        told = await asyncio.gather(*(self._pass_on(request.portion, node, turns) for node in nodes))
-        return control.LoadImageResponse(nodes=told)
+        limit = asyncio.Semaphore(_MAX_CONCURRENT_SENDS)
+        results = await asyncio.gather(*(self._send_chunk(request.portion, node, limit) for node in nodes))
+        return control.LoadImageResponse(nodes=results)
 
-    async def _pass_on(
+    async def _send_chunk(
         self, portion: ImagePortion, node: types.Node, limit: asyncio.Semaphore
     ) -> control.NodeImageLoad:
         async with limit:

@@ -1,4 +1,4 @@
-"""Logs: what the tasks of a service wrote, asked of the nodes that have them, round after round."""
+"""The ServiceLogs RPC, which polls the tasks' nodes for log lines in rounds."""
 
 from __future__ import annotations
 
@@ -22,53 +22,55 @@ from swarmnet.manager.control.noun import Ask, Noun
 from swarmnet.manager.orchestrator.tasks import is_ended
 
 _PAUSE_S: Final = 0.25
-"""The pause between two rounds without news, for clients that follow."""
-_AT_ONCE: Final = 16
-"""Nodes that are asked at once."""
+"""The pause after a round with no new lines, when following."""
+_MAX_CONCURRENT_QUERIES: Final = 16
+"""The number of nodes that are queried concurrently."""
 _TIMEOUT_S: Final = 1.0
-"""Clients that follow do not wait longer for a node: others have news."""
+"""The longest wait for a node when following, so that a slow node does not delay other nodes' lines."""
 _PIECE_BYTES: Final = 1 << 20
-"""Once a piece has this size it is sent: lines of several nodes are in order within one piece."""
+"""The size at which a response message is sent. Lines are sorted by time only within one message."""
 
 
 class LogNoun(Noun):
     async def ServiceLogs(
         self, request: control.ServiceLogsRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> AsyncGenerator[control.ServiceLogsPiece, None]:
-        refs = [] if request.all else [self._whole(each) for each in request.refs or [request.ref]]
+        refs = [] if request.all else [self._resolve_ref(each) for each in request.refs or [request.ref]]
         await context.send_initial_metadata(())
-        asking = _Asking(self._context.ask, _TIMEOUT_S if request.follow else None)
+        poller = _Poller(self._context.ask, _TIMEOUT_S if request.follow else None)
         try:
-            async with aclosing(self._pieces(request, refs, asking)) as pieces:
+            async with aclosing(self._pieces(request, refs, poller)) as pieces:
                 async for piece in pieces:
                     yield piece
         finally:
-            asking.give_up()
+            poller.cancel()
 
     async def _pieces(
-        self, request: control.ServiceLogsRequest, refs: Sequence[str], asking: _Asking
+        self, request: control.ServiceLogsRequest, refs: Sequence[str], poller: _Poller
     ) -> AsyncGenerator[control.ServiceLogsPiece, None]:
-        reading = _Reading(request)
+        cursors = _LogCursors(request)
         while True:
-            asked = reading.questions(self._tasks_of(refs))
+            asked = cursors.questions(self._tasks_of(refs))
             piece, size = control.ServiceLogsPiece(), 0
-            async with aclosing(asking.answers(asked)) as answers:
+            async with aclosing(poller.answers(asked)) as answers:
                 async for node_id, answer in answers:
-                    reading.take(node_id, self._hostname(node_id) or node_id, answer, piece)
+                    cursors.record_answer(node_id, self._hostname(node_id) or node_id, answer, piece)
                     size += answer.ByteSize()
                     if size > _PIECE_BYTES:
-                        yield _sorted(piece)
+                        yield _sort_by_time(piece)
                         piece, size = control.ServiceLogsPiece(), 0
             if piece.lines or piece.warnings:
-                yield _sorted(piece)
-            if not reading.more:
+                yield _sort_by_time(piece)
+            if not cursors.more:
                 if not request.follow:
                     return
                 await asyncio.sleep(_PAUSE_S)
 
-    def _whole(self, ref: str) -> str:
-        """What to look up in each round: the id of a service or task, or the name of a place (web.1).
-        NotFound."""
+    def _resolve_ref(self, ref: str) -> str:
+        """Resolve a reference to the key for each round's lookup: a service ID, task ID or task name (web.1).
+
+        Raise NotFound if nothing matches.
+        """
         state = self._store.state
         with suppress(NotFound):
             return lookup.service(state, ref).meta.id
@@ -76,11 +78,13 @@ class LogNoun(Noun):
             return ref
         matches = [each for each in task_ids(state) if ref and each.startswith(ref)]
         if len(matches) != 1:
-            raise NotFound(f"no such task or service: {ref}", hint="`swarmnet service ls` lists services.")
+            raise NotFound(
+                f"no such task or service: {ref}", hint="Run `swarmnet service ls` to list services."
+            )
         return matches[0]
 
     def _tasks_of(self, refs: Sequence[str]) -> Sequence[types.Task]:
-        """The tasks that are there of these; without any, those of all services but the mesh's."""
+        """Return the current tasks of `refs`, or all tasks except the routing mesh's if `refs` is empty."""
         if not refs:
             return [task for task in all_tasks(self._store.state) if not task.spec.mesh]
         return list({task.meta.id: task for ref in refs for task in self._tasks(ref)}.values())
@@ -92,85 +96,88 @@ class LogNoun(Noun):
         return state.get_index(Placement).tasks_of(ref).values() or lookup.named_tasks(state, ref)
 
 
-def _sorted(piece: control.ServiceLogsPiece) -> control.ServiceLogsPiece:
+def _sort_by_time(piece: control.ServiceLogsPiece) -> control.ServiceLogsPiece:
     piece.lines.sort(key=lambda line: line.at.ToNanoseconds())
     return piece
 
 
-class _Asking:
-    """Asks a few nodes at a time, as their answers may be large. After `patience_s` without an answer a round
-    ends, and those that are still asked are heard in a later one; None: a round has the answers of all."""
+class _Poller:
+    """A poller that queries a few nodes at a time, because their responses can be large.
 
-    def __init__(self, ask: Ask, patience_s: float | None) -> None:
-        self._ask, self._patience_s = ask, patience_s
-        self._under_way: dict[asyncio.Task[Mapping[str, dispatcher.Answer]], str] = {}
+    A round ends after `timeout_s` without a response; pending queries carry over to the next round. If
+    `timeout_s` is None, a round waits for every node.
+    """
+
+    def __init__(self, ask: Ask, timeout_s: float | None) -> None:
+        self._ask, self._timeout_s = ask, timeout_s
+        self._pending: dict[asyncio.Task[Mapping[str, dispatcher.Answer]], str] = {}
 
     async def answers(
         self, questions: Mapping[str, dispatcher.Question]
     ) -> AsyncGenerator[tuple[str, dispatcher.Answer], None]:
-        """The answers of the nodes, as they come."""
-        asked = set(self._under_way.values())
+        """Send each node its query, and yield (node ID, response) pairs as they arrive."""
+        asked = set(self._pending.values())
         waiting = iter([each for each in questions.items() if each[0] not in asked])
         while True:
-            for node_id, question in islice(waiting, _AT_ONCE - len(self._under_way)):
-                self._under_way[asyncio.create_task(self._ask([node_id], question))] = node_id
-            if not self._under_way:
+            for node_id, question in islice(waiting, _MAX_CONCURRENT_QUERIES - len(self._pending)):
+                self._pending[asyncio.create_task(self._ask([node_id], question))] = node_id
+            if not self._pending:
                 return
             done, _ = await asyncio.wait(
-                self._under_way, timeout=self._patience_s, return_when=asyncio.FIRST_COMPLETED
+                self._pending, timeout=self._timeout_s, return_when=asyncio.FIRST_COMPLETED
             )
             if not done:
                 return
-            for asking in done:
-                node_id = self._under_way.pop(asking)
-                yield node_id, asking.result()[node_id]
+            for poller in done:
+                node_id = self._pending.pop(poller)
+                yield node_id, poller.result()[node_id]
 
-    def give_up(self) -> None:
-        for asking in self._under_way:
-            asking.cancel()
+    def cancel(self) -> None:
+        for poller in self._pending:
+            poller.cancel()
 
 
-class _Reading:
-    """How far each task's log was read."""
+class _LogCursors:
+    """The read position in each task's log."""
 
     def __init__(self, request: control.ServiceLogsRequest) -> None:
         self._since = request.since
         self._tail = request.tail if request.HasField("tail") else -1
         self._next: dict[str, dispatcher.LogPosition] = {}
-        self._over: set[str] = set()
+        self._exhausted: set[str] = set()
         self._ended: set[str] = set()
-        self._silent: set[str] = set()
+        self._unresponsive: set[str] = set()
         self.more = False
-        """Whether there may be more to read at once."""
+        """True if a node reported more lines that can be read immediately."""
 
     def questions(self, tasks: Sequence[types.Task]) -> Mapping[str, dispatcher.Question]:
-        """What to ask, by node."""
+        """Start a round: return the log query for each node, keyed by node ID."""
         self.more = False
         self._ended = {task.meta.id for task in tasks if is_ended(task)}
         asked: dict[str, dispatcher.Question] = defaultdict(dispatcher.Question)
         for task in tasks:
             id_ = task.meta.id
-            if task.node_id and task.state >= types.TASK_STATE_ASSIGNED and id_ not in self._over:
+            if task.node_id and task.state >= types.TASK_STATE_ASSIGNED and id_ not in self._exhausted:
                 first = dispatcher.LogPosition(task_id=id_, tail=self._tail)
                 logs = asked[task.node_id].logs
                 logs.tasks.append(self._next.get(id_, first))
                 logs.since.CopyFrom(self._since)
         return asked
 
-    def take(
+    def record_answer(
         self, node_id: str, hostname: str, answer: dispatcher.Answer, piece: control.ServiceLogsPiece
     ) -> None:
         if answer.error:
-            if node_id not in self._silent:
+            if node_id not in self._unresponsive:
                 piece.warnings.append(f"no logs from node {hostname}: {answer.error}")
-            self._silent.add(node_id)
+            self._unresponsive.add(node_id)
             return
-        self._silent.discard(node_id)
+        self._unresponsive.discard(node_id)
         piece.lines.extend(answer.logs.lines)
         self.more |= answer.logs.more
         for position in answer.logs.next:
             before = self._next.get(position.task_id)
-            stands = before is not None and before.position == position.position
-            if position.task_id in self._ended and stands and not answer.logs.more:
-                self._over.add(position.task_id)
+            unchanged = before is not None and before.position == position.position
+            if position.task_id in self._ended and unchanged and not answer.logs.more:
+                self._exhausted.add(position.task_id)
             self._next[position.task_id] = position

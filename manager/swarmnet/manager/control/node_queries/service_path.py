@@ -1,4 +1,4 @@
-"""The whole way to a service, tried from every node: which hops there are, the managers know."""
+"""The TestService RPC: plans the hops from each node to a service and makes the nodes test them."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.paging import bounded
 
 MOST_TASKS: Final = 20
-MOST_PORTS: Final = 5
+MAX_PORTS: Final = 5
 _LOOPBACK: Final = "127.0.0.1"
-"""The host reaches published ports there, whatever other addresses it has."""
+"""The address at which a host always reaches its published ports."""
 
 
 class WayNoun(Noun):
@@ -42,25 +42,29 @@ class WayNoun(Noun):
         name = service.spec.name
         ports = _ports(service, request.ports)
         running = [
-            each for each in state.get_index(Placement).tasks_of(service.meta.id).values() if _runs(each)
+            each
+            for each in state.get_index(Placement).tasks_of(service.meta.id).values()
+            if _is_running(each)
         ]
         if not running:
             raise FailedPrecondition(
-                f"no task of service {name} runs", hint=f"`swarmnet service ps {name}` says why."
+                f"service {name} has no running task", hint=f"Run `swarmnet service ps {name}` to see why."
             )
         running.sort(key=lambda task: (task.slot, task.node_id))
-        ready = [each for each in state.all(types.Node) if _is_up(each)]
+        ready = [each for each in state.all(types.Node) if _is_ready_worker(each)]
         hops = {each.meta.id: list(_hops(state, service, running, ports, each.meta.id)) for each in ready}
         if not any(hops.values()):
             raise FailedPrecondition(
-                f"no node has a way to service {name}",
-                hint=f"Put it on a network: `swarmnet service update --network-add NETWORK {name}`.",
+                f"no node has a path to service {name}",
+                hint=f"Attach it to a network: `swarmnet service update --network-add NETWORK {name}`.",
             )
-        told = await asyncio.gather(*(self._try(*each) for each in hops.items() if each[1]))
-        found = control.TestServiceResponse(nodes=told, tasks=len(running), tried=len(running[:MOST_TASKS]))
-        return bounded(found, "Name one port.")
+        results = await asyncio.gather(*(self._test_hops(*each) for each in hops.items() if each[1]))
+        found = control.TestServiceResponse(
+            nodes=results, tasks=len(running), tried=len(running[:MOST_TASKS])
+        )
+        return bounded(found, "Specify a single port.")
 
-    async def _try(self, node_id: str, hops: list[Hop]) -> NodeHops:
+    async def _test_hops(self, node_id: str, hops: list[Hop]) -> NodeHops:
         question = dispatcher.Question(hops=HopsQuestion(hops=hops))
         answer = (await self._context.ask([node_id], question))[node_id]
         view = answer.hops
@@ -69,30 +73,30 @@ class WayNoun(Noun):
 
 
 def _ports(service: types.Service, requested: Sequence[int]) -> list[int]:
-    """The ports of the tasks to try. InvalidArgument for none, and for too many."""
+    """Return the target ports to test. Raise InvalidArgument if there are none or too many."""
     name = service.spec.name
     published = {each.target for each in service.spec.endpoint.ports if _is_tcp(each)}
     ports = sorted(set(requested) or published)
     if not ports:
         raise InvalidArgument(
-            f"service {name} publishes no TCP port", hint="Say at which port its tasks listen: --port 80."
+            f"service {name} publishes no TCP port", hint="Specify the tasks' port, such as --port 80."
         )
-    if len(ports) > MOST_PORTS:
+    if len(ports) > MAX_PORTS:
         raise InvalidArgument(
-            f"{len(ports)} ports are more than the {MOST_PORTS} that are tried at once",
-            hint=f"Choose some: --port {ports[0]}.",
+            f"cannot test {len(ports)} ports: the limit is {MAX_PORTS}",
+            hint=f"Select fewer, such as --port {ports[0]}.",
         )
     if not all(0 < each < 65536 for each in ports):
-        raise InvalidArgument(f"invalid port {ports[-1]}", hint="There are those from 1 to 65535.")
+        raise InvalidArgument(f"invalid port {ports[-1]}", hint="Use a port from 1 to 65535.")
     return ports
 
 
 def _hops(
     state: State, service: types.Service, running: Sequence[types.Task], ports: Sequence[int], node_id: str
 ) -> Iterator[Hop]:
-    """The hops from a node, in the order in which a client takes them."""
-    here = sorted(
-        (each for each in state.get_index(Placement).tasks_on(node_id).values() if _runs(each)),
+    """Yield the hops to test from one node, in the order in which a client would use them."""
+    local_tasks = sorted(
+        (each for each in state.get_index(Placement).tasks_on(node_id).values() if _is_running(each)),
         key=lambda task: task.service_id == service.meta.id,
     )
     virtual = {
@@ -102,17 +106,17 @@ def _hops(
     }
     entries = service.spec.endpoint.ports
     forwarded = {each.target for each in entries if _is_tcp(each) and each.mode == types.PUBLISH_MODE_INGRESS}
-    right = [bare(each) for each in virtual.values()]
+    vips = [bare(each) for each in virtual.values()]
     for network_id in dict.fromkeys(each.network_id for task in running for each in task.attachments):
         network = state.get(types.Network, network_id)
-        is_mesh = _is_mesh(network)  # there, only the mesh's tasks reach others, at published ports
-        clients = (task for task in here if task.spec.mesh or not is_mesh)
+        is_mesh = _is_mesh(network)  # only the mesh's own tasks connect over the ingress network
+        clients = (task for task in local_tasks if task.spec.mesh or not is_mesh)
         client = next((task for task in clients if _address(task, network_id)), None)
         if network is None or client is None:
             continue
         start = Hop(task_id=client.meta.id, network=network.name)
-        if not is_mesh:  # there are no names on the mesh's
-            yield _hop(start, HOP_KIND_NAME, service.spec.name, right)
+        if not is_mesh:  # the ingress network has no DNS names
+            yield _hop(start, HOP_KIND_NAME, service.spec.name, vips)
         for port in (each for each in ports if each in forwarded or not is_mesh):
             if address := virtual.get(network_id):
                 yield _hop(start, HOP_KIND_ADDRESS, service.spec.name, [bare(address)], port)
@@ -136,7 +140,7 @@ def _hop(start: Hop, kind: HopKind.ValueType, to: str, addresses: Iterable[str],
 
 
 def _address(task: types.Task, network_id: str) -> str:
-    """The task's address on that network; empty if it is not on it."""
+    """Return a task's address on a network, or an empty string if it is not attached."""
     return next((e.address or e.address_v6 for e in task.attachments if e.network_id == network_id), "")
 
 
@@ -148,9 +152,9 @@ def _is_tcp(port: types.PublishedPort) -> bool:
     return port.protocol == types.PORT_PROTOCOL_TCP
 
 
-def _runs(task: types.Task) -> bool:
+def _is_running(task: types.Task) -> bool:
     return task.state == types.TASK_STATE_RUNNING and task.desired_state == types.TASK_STATE_RUNNING
 
 
-def _is_up(node: types.Node) -> bool:
+def _is_ready_worker(node: types.Node) -> bool:
     return node.role == types.ROLE_WORKER and node.state == types.NODE_STATE_READY

@@ -1,4 +1,4 @@
-"""What tasks use of their nodes, asked of the nodes themselves."""
+"""The GetTaskUsage RPC, which queries nodes for the resource usage of their tasks."""
 
 from __future__ import annotations
 
@@ -24,29 +24,33 @@ class UsageNoun(Noun):
         self, request: control.GetTaskUsageRequest, context: object
     ) -> control.GetTaskUsageResponse:
         by_node: defaultdict[str, dict[str, types.Task]] = defaultdict(dict)
-        for task in _meant(self._store.state, request.refs):
+        for task in _selected_tasks(self._store.state, request.refs):
             by_node[task.node_id][task.meta.id] = task
-        told = await asyncio.gather(*(self._usage_at(*each) for each in by_node.items()))
-        found = sorted((each for node in told for each in node), key=lambda each: (each.name, each.task_id))
-        return bounded(control.GetTaskUsageResponse(tasks=found), "Name services or tasks.")
+        results = await asyncio.gather(*(self._usage_at(*each) for each in by_node.items()))
+        found = sorted(
+            (each for node in results for each in node), key=lambda each: (each.name, each.task_id)
+        )
+        return bounded(control.GetTaskUsageResponse(tasks=found), "Specify the services or tasks to query.")
 
     async def _usage_at(self, node_id: str, tasks: dict[str, types.Task]) -> list[TaskUsage]:
-        """The usage of each task, with the names and limits that the node does not know."""
+        """Query one node for its tasks' usage, and fill in their names and memory limits."""
         question = dispatcher.Question(usage=UsageQuestion(task_ids=tasks))
         answer = (await self._context.ask([node_id], question))[node_id]
         usages = {each.task_id: each for each in answer.usage.tasks}
         state = self._store.state
         node = state.get(types.Node, node_id) or types.Node()
         for task_id, task in tasks.items():
-            usage = usages.setdefault(task_id, TaskUsage(task_id=task_id, error="it does not run any more"))
+            usage = usages.setdefault(
+                task_id, TaskUsage(task_id=task_id, error="the task is no longer running")
+            )
             usage.name, usage.hostname = lookup.title(state, task), node.hostname
             usage.error = answer.error or usage.error
             usage.memory_limit_bytes = task.spec.limits.memory_bytes or node.capabilities.memory_bytes
         return [usages[task_id] for task_id in tasks]
 
 
-def _meant(state: State, refs: Sequence[str]) -> Iterable[types.Task]:
-    """Running tasks by their ids, names or services; all without any."""
+def _selected_tasks(state: State, refs: Sequence[str]) -> Iterable[types.Task]:
+    """Return the running tasks that match task IDs, task names or services; all if `refs` is empty."""
     if not refs:
         return (task for task in all_tasks(state) if task.state == types.TASK_STATE_RUNNING)
     return (task for ref in refs for task in lookup.running_tasks(state, ref) or _of_service(state, ref))
@@ -57,7 +61,7 @@ def _of_service(state: State, ref: str) -> list[types.Task]:
         service_id = lookup.service(state, ref).meta.id
     except NotFound:
         raise NotFound(
-            f"no such running task or service: {ref}", hint="`swarmnet service ps SERVICE` lists tasks."
+            f"no such running task or service: {ref}", hint="Run `swarmnet service ps SERVICE` to list tasks."
         ) from None
     tasks = state.get_index(Placement).tasks_of(service_id).values()
     return [task for task in tasks if task.state == types.TASK_STATE_RUNNING]

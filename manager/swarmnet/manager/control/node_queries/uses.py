@@ -1,4 +1,4 @@
-"""What tasks use of their nodes' volumes and images: those that are there, and those that may come back."""
+"""Detection of the volumes and images that a node's tasks use, or may use after a restart or rollback."""
 
 from __future__ import annotations
 
@@ -14,32 +14,38 @@ from swarmnet.manager.orchestrator.updates import specs_held
 
 
 def uses_on(
-    state: State, node_id: str, named: Callable[[types.ServiceSpec], Iterable[str]]
+    state: State, node_id: str, names_in: Callable[[types.ServiceSpec], Iterable[str]]
 ) -> Mapping[str, list[str]]:
-    """The tasks that use each thing on a node, by its name. `named` tells what a spec uses."""
+    """Map each volume or image name to the names of the tasks that use it on a node.
+
+    `names_in` returns the volume or image names that a spec uses.
+    """
     users: dict[str, set[str]] = defaultdict(set)
     for task in state.get_index(Placement).tasks_on(node_id).values():
-        for name in named(task.spec):
+        for name in names_in(task.spec):
             users[name].add(lookup.title(state, task) or task.meta.id)
     for task_id in state.get_index(Placement).ended_on(node_id):
         if (ended := state.get(types.Task, task_id)) is not None:
-            coming = {name for spec in _specs_to_come(state, ended) for name in named(spec)}
-            for name in coming.intersection(named(ended.spec)):
+            upcoming = {name for spec in _replacement_specs(state, ended) for name in names_in(spec)}
+            for name in upcoming.intersection(names_in(ended.spec)):
                 users[name].add(lookup.title(state, ended) or ended.meta.id)
     return {name: sorted(titles) for name, titles in users.items()}
 
 
-def _specs_to_come(state: State, ended: types.Task) -> Iterator[types.ServiceSpec]:
-    """The specs of tasks that may follow one that has ended: the service's own until the next task of the
-    place has a node, and the one before for as long as an update may be rolled back to it."""
+def _replacement_specs(state: State, ended: types.Task) -> Iterator[types.ServiceSpec]:
+    """Yield the specs that a finished task's replacement could have.
+
+    These are the service's current spec, until the replacement has a node, and the previous spec, while an
+    update can still roll back to it.
+    """
     if (service := state.get(types.Service, ended.service_id)) is None:
         return
-    present, *before = specs_held(service)
-    yield from before
+    current, *previous = specs_held(service)
+    yield from previous
     waiting = state.get_index(Placement).unplaced_of(ended.service_id).values()
-    if is_wanted(ended) or any(_place(each) == _place(ended) for each in waiting):
-        yield present
+    if is_wanted(ended) or any(_slot_key(each) == _slot_key(ended) for each in waiting):
+        yield current
 
 
-def _place(task: types.Task) -> tuple[int, str]:
+def _slot_key(task: types.Task) -> tuple[int, str]:
     return task.slot, "" if task.slot else task.node_id

@@ -1,4 +1,4 @@
-"""Named volumes of the nodes, asked of the nodes themselves."""
+"""RPCs that list, inspect and remove named volumes by querying the nodes."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ class VolumeNoun(Noun):
         for node_id, answer in answers.items():
             hostname, users = self._hostname(node_id), uses_on(self._store.state, node_id, _volumes_of)
             if answer.error:
-                response.warnings.append(f"nothing is known of node {hostname}: {answer.error}")
+                response.warnings.append(f"no response from node {hostname}: {answer.error}")
             for volume in answer.volumes.volumes:
                 volume.node_id, volume.hostname = node_id, hostname
                 volume.tasks.extend(users.get(volume.name, ()))
                 response.volumes.append(volume)
         response.volumes.sort(key=lambda each: (each.name, each.hostname, each.executor))
-        return bounded(response, "Name nodes.")
+        return bounded(response, "Specify the nodes to query.")
 
     async def GetVolume(self, request: control.VolumeRequest, context: object) -> Volume:
         nodes = [request.node] if request.node else []
@@ -40,12 +40,12 @@ class VolumeNoun(Noun):
         if not volumes:
             raise NotFound(
                 "; ".join([f"no such volume: {request.ref}", *listed.warnings]),
-                hint="`swarmnet volume ls` lists what there is.",
+                hint="Run `swarmnet volume ls` to list volumes.",
             )
         if len(volumes) > 1:
             raise InvalidArgument(
-                f"there are {len(volumes)} volumes {request.ref}",
-                hint=f"Name a node: --node {volumes[0].hostname}.",
+                f"{len(volumes)} volumes are named {request.ref}",
+                hint=f"Select a node, such as --node {volumes[0].hostname}.",
             )
         return volumes[0]
 
@@ -54,7 +54,7 @@ class VolumeNoun(Noun):
         if volume.tasks:
             raise InUse(
                 f"volume {volume.name} is in use by {', '.join(volume.tasks)}",
-                hint="Remove the service or its mount first, or have its tasks elsewhere.",
+                hint="Remove the service or its mount first, or move its tasks to other nodes.",
             )
         answer = (await self._context.ask([volume.node_id], _question(volume.name)))[volume.node_id]
         if answer.error:
@@ -67,7 +67,7 @@ def _question(remove: str = "") -> dispatcher.Question:
 
 
 def workers(state: State, named: Sequence[str]) -> list[str]:
-    """Ids of these nodes, or of all workers: those that are down may have something, too."""
+    """Return the IDs of the named nodes, or of all workers (even those that are down) if none is named."""
     if named:
         return [lookup.node(state, ref).meta.id for ref in named]
     return [node.meta.id for node in state.all(types.Node) if node.role == types.ROLE_WORKER]

@@ -1,10 +1,9 @@
-"""Published ports of services: chosen, held against those of others, and led to the tasks.
+"""Published ports of services: allocation, conflict checks and setup of the routing mesh.
 
-Ports in ingress mode are answered by every worker. The mesh for that is made with the first of them:
+Every worker accepts connections on ports in ingress mode. The first such port creates the routing mesh:
 
-    network "ingress"    encrypted; the tasks of every service that publishes a port are on it, too
-    service "ingress"    global; each node's task takes the connections that come to the node, and has one of
-                         those tasks answer them
+    network "ingress"    encrypted; also joined by the tasks of every service with an ingress port
+    service "ingress"    global; its task on each node forwards incoming connections to those tasks
 """
 
 from __future__ import annotations
@@ -24,17 +23,18 @@ from swarmnet.manager.control.noun import new_id
 from swarmnet.manager.control.specs.service_spec import checked
 
 INGRESS: Final = "ingress"
-_HOLDER: Final = ("sleep", "infinity")
-"""What a node's task of the mesh runs: its network namespace does the work."""
+_MESH_COMMAND: Final = ("sleep", "infinity")
+"""The command of a routing mesh task, which only needs to keep its network namespace alive."""
 MAX_PORTS: Final = 500
-"""The limit of one service: each port takes an open file of every worker, which works with some 1,000."""
-_CHOSEN: Final = range(PUBLISHED_PORT_FIRST, PUBLISHED_PORT_LAST + 1)
+"""The port limit per service. Each port uses a file descriptor on every worker, which has about 1,000."""
+_DYNAMIC_PORTS: Final = range(PUBLISHED_PORT_FIRST, PUBLISHED_PORT_LAST + 1)
 
 
 def settle_ports(transaction: Transaction, service_id: str, spec: types.ServiceSpec, now: float) -> None:
-    """Have the spec, whose networks are ids, say every port, and join the mesh if it publishes there.
+    """Check and allocate a spec's published ports, and attach it to the ingress network if it needs that.
 
-    InvalidArgument if a port is taken, ResourceExhausted if none is left to choose.
+    The spec's networks must already be IDs. Raise InvalidArgument if a port is taken, and ResourceExhausted
+    if no port is free.
     """
     if spec.mesh:
         return
@@ -45,52 +45,55 @@ def settle_ports(transaction: Transaction, service_id: str, spec: types.ServiceS
         return
     if len(spec.endpoint.ports) > MAX_PORTS:
         raise InvalidArgument(
-            f"{len(spec.endpoint.ports)} published ports are above the limit of {MAX_PORTS} of one service",
-            hint="Publish fewer: every worker has to listen at each of them.",
+            f"{len(spec.endpoint.ports)} published ports are above the limit of {MAX_PORTS} per service",
+            hint="Publish fewer ports: every worker must listen on each of them.",
         )
     given = [port for port in spec.endpoint.ports if port.published]
     if len({(port.protocol, port.published) for port in given}) < len(given):
-        raise InvalidArgument("EndpointSpec: duplicate published ports provided", hint="Publish each once.")
+        raise InvalidArgument(
+            "EndpointSpec: duplicate published ports provided", hint="Publish each port once."
+        )
     for port in given:
         protocol = types.PortProtocol.Name(port.protocol).rpartition("_")[2].lower()
         if use := reserved_port_use(protocol, port.published):
             raise InvalidArgument(
                 f"port {port.published}/{protocol} cannot be published: {use}", hint="Publish another port."
             )
-        _check_free(port, _others_at(transaction, port, service_id))
-    _choose(transaction, service_id, spec)
+        _check_free(port, _other_publishers(transaction, port, service_id))
+    _allocate_ports(transaction, service_id, spec)
     if any(port.mode == types.PUBLISH_MODE_INGRESS for port in spec.endpoint.ports):
-        answered = mesh is not None and any(
+        has_mesh_service = mesh is not None and any(
             each.spec.mesh for each in services_using(transaction, "network", mesh.meta.id)
         )
-        if not answered and services_using(transaction, "name", INGRESS):
+        if not has_mesh_service and services_using(transaction, "name", INGRESS):
             raise FailedPrecondition(
-                f"service {INGRESS} is in the way of the routing mesh's", hint="Give it another name."
+                f"cannot create the routing mesh: a service named {INGRESS} exists",
+                hint="Recreate that service under another name.",
             )
         network = transaction.get(types.Network, mesh.meta.id) if mesh is not None else None
-        network = network or _make_network(transaction, now)
+        network = network or _create_mesh_network(transaction, now)
         spec.networks.append(network.meta.id)
-        if not answered:
-            _make_service(transaction, network)
+        if not has_mesh_service:
+            _create_mesh_service(transaction, network)
 
 
 def keep_chosen(spec: types.ServiceSpec, before: types.ServiceSpec) -> None:
-    """A port for which no number is asked keeps the one that was chosen before."""
+    """Give each port in `spec` without a published number the number that it had in `before`."""
     named = {port_entry(port) for port in spec.endpoint.ports if port.published}
-    left = [port for port in before.endpoint.ports if port_entry(port) not in named]
+    unmatched = [port for port in before.endpoint.ports if port_entry(port) not in named]
     for port in spec.endpoint.ports:
-        asked = port.protocol, port.target, port.mode
-        old = next((old for old in left if (old.protocol, old.target, old.mode) == asked), None)
+        key = port.protocol, port.target, port.mode
+        old = next((old for old in unmatched if (old.protocol, old.target, old.mode) == key), None)
         if not port.published and old is not None:
             port.published = old.published
-            left.remove(old)
+            unmatched.remove(old)
 
 
-def _make_network(transaction: Transaction, now: float) -> types.Network:
+def _create_mesh_network(transaction: Transaction, now: float) -> types.Network:
     if any(each.name == INGRESS for each in transaction.scan(types.Network)):
         raise FailedPrecondition(
-            f"network {INGRESS} is in the way of the routing mesh's",
-            hint="Make one of another name: `swarmnet network create --ingress --opt encrypted NAME`.",
+            f"cannot create the routing mesh: a network named {INGRESS} exists",
+            hint="Use another name for it: `swarmnet network create --ingress --opt encrypted NAME`.",
         )
     network = types.Network(
         meta=types.Meta(id=new_id()),
@@ -105,11 +108,11 @@ def _make_network(transaction: Transaction, now: float) -> types.Network:
     return network
 
 
-def _make_service(transaction: Transaction, mesh: types.Network) -> None:
+def _create_mesh_service(transaction: Transaction, mesh: types.Network) -> None:
     spec = types.ServiceSpec(
         name=INGRESS,
         image="host",
-        command=_HOLDER,
+        command=_MESH_COMMAND,
         mode=types.SERVICE_MODE_GLOBAL,
         networks=[mesh.meta.id],
         mesh=True,
@@ -117,17 +120,20 @@ def _make_service(transaction: Transaction, mesh: types.Network) -> None:
     transaction.put(types.Service(meta=types.Meta(id=new_id()), spec=checked(spec), spec_version=1))
 
 
-def _others_at(transaction: Transaction, port: types.PublishedPort, service_id: str) -> list[types.Service]:
-    """The other services that publish the port. If another one comes to publish it meanwhile, this is decided
-    anew."""
+def _other_publishers(
+    transaction: Transaction, port: types.PublishedPort, service_id: str
+) -> list[types.Service]:
+    """Return the other services that publish a port. A concurrent change to them retries the transaction."""
     return [
         each for each in services_using(transaction, "port", port_entry(port)) if each.meta.id != service_id
     ]
 
 
 def _check_free(port: types.PublishedPort, others: Iterable[types.Service]) -> None:
-    """InvalidArgument if the port is taken. Services may publish the same port of different hosts: the
-    scheduler keeps them apart."""
+    """Raise InvalidArgument if one of `others` conflicts with the port.
+
+    Services may share a port in host mode, because the scheduler places them on different nodes.
+    """
     for service in others:
         taken = next(each for each in service.spec.endpoint.ports if port_entry(each) == port_entry(port))
         if not port.mode == taken.mode == types.PUBLISH_MODE_HOST:
@@ -135,19 +141,19 @@ def _check_free(port: types.PublishedPort, others: Iterable[types.Service]) -> N
             raise InvalidArgument(
                 f"port '{port.published}' is already in use by service '{service.spec.name}' "
                 f"({service.meta.id}) as {kind} port",
-                hint="Publish another port, or none: the swarm then chooses a free one.",
+                hint="Publish another port, or omit the number to get a free one.",
             )
 
 
-def _choose(transaction: Transaction, service_id: str, spec: types.ServiceSpec) -> None:
+def _allocate_ports(transaction: Transaction, service_id: str, spec: types.ServiceSpec) -> None:
     entries = {port_entry(port) for port in spec.endpoint.ports}
-    numbers = {protocol: iter(_CHOSEN) for protocol in types.PortProtocol.values()}
+    numbers = {protocol: iter(_DYNAMIC_PORTS) for protocol in types.PortProtocol.values()}
     for port in spec.endpoint.ports:
         while not port.published:
             chosen = types.PublishedPort(protocol=port.protocol, published=next(numbers[port.protocol], 0))
             if not chosen.published:
-                raise ResourceExhausted("no published port is left to choose", hint="Name one below 30000.")
+                raise ResourceExhausted("no free port is left to publish", hint="Specify a port below 30000.")
             users = transaction.get_index(References).users("port", port_entry(chosen)).keys() - {service_id}
             if port_entry(chosen) not in entries and not users:
-                _others_at(transaction, chosen, service_id)
+                _other_publishers(transaction, chosen, service_id)
                 port.published = chosen.published

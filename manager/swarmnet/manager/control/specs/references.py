@@ -1,6 +1,6 @@
-"""What services refer to, and what therefore cannot be removed.
+"""The in-use check that protects networks, secrets and configs from removal.
 
-A service refers to what its spec names, and until its update is over also to what that may be rolled back to.
+A service uses the objects in its spec and, until an update finishes, those in its rollback target.
 """
 
 from __future__ import annotations
@@ -21,27 +21,29 @@ def check_unused(
     what: Literal["config", "secret", "network"],
     ids: Callable[[types.ServiceSpec], Iterable[str]],
 ) -> None:
-    """InUse while a service refers to the object. A service that is created meanwhile has read the object:
-    one of the two commands is rejected."""
+    """Raise InUse if a service refers to the object. `ids` returns the IDs of that kind in a spec.
+
+    A concurrently created service has read the object, so one of the two Raft commands is rejected.
+    """
     services = services_using(transaction, what, obj.meta.id)
     if users := [service.spec.name for service in services if obj.meta.id in ids(service.spec)]:
-        way = f"update --{what}-rm {obj.name}" if what != "network" else "rm"
+        command = f"update --{what}-rm {obj.name}" if what != "network" else "rm"
         raise InUse(
             f"{what} {obj.name} is in use by service {', '.join(sorted(users))}",
-            hint=f"{'Remove' if way == 'rm' else 'Take it from'} the service first: "
-            f"`swarmnet service {way} {min(users)}`.",
+            hint=f"{'Remove' if command == 'rm' else 'Detach it from'} the service first: "
+            f"`swarmnet service {command} {min(users)}`.",
         )
     for service in services:
         if any(obj.meta.id in ids(spec) for spec in specs_held(service)):
             name = service.spec.name
             raise InUse(
-                f"{what} {obj.name} is in use by service {name} until its update is over: a rollback would "
-                "bring it back",
-                hint=f"`swarmnet service ps {name}` shows how far that is. If it is paused, "
-                f"`swarmnet service update {name}` goes on.",
+                f"{what} {obj.name} is in use by service {name} until its update finishes: a rollback would "
+                "need it",
+                hint=f"Run `swarmnet service ps {name}` to see the progress. If the update is paused, run "
+                f"`swarmnet service update {name}` to resume it.",
             )
 
 
 def files(references: Iterable[types.FileReference]) -> set[str]:
-    """The ids of secrets or configs."""
+    """Return the IDs of the referenced secrets or configs."""
     return {each.id for each in references}

@@ -1,5 +1,4 @@
-"""What the images of services are pulled with: kept like a secret, sent like one to nodes with a task, and in
-no answer of the API."""
+"""Registry credentials of services. Like secrets, they go only to nodes with a task; no RPC returns them."""
 
 from __future__ import annotations
 
@@ -18,15 +17,18 @@ def keep_credentials(
     before: types.ServiceSpec | None,
     request: control.CreateServiceRequest | control.UpdateServiceRequest,
 ) -> None:
-    """Have the spec name what was given, or else what it had before, which no other registry is shown. What
-    nobody names any more the reaper takes away."""
-    known = before is not None and registry_of(before.image) == registry_of(spec.image)
-    spec.registry_auth = before.registry_auth if before is not None and known else ""
+    """Store the request's registry credentials, if any, and make `spec` refer to them.
+
+    Without new credentials, the previous ones are kept unless the image's registry changed. The reaper
+    deletes credentials that no spec refers to.
+    """
+    same_registry = before is not None and registry_of(before.image) == registry_of(spec.image)
+    spec.registry_auth = before.registry_auth if before is not None and same_registry else ""
     if not request.HasField("registry_auth"):
         return
     given = request.registry_auth.SerializeToString(deterministic=True)
-    kept = transaction.peek(store.SecretData, spec.registry_auth)
-    if kept is None or kept.data != given:
+    stored = transaction.peek(store.SecretData, spec.registry_auth)
+    if stored is None or stored.data != given:
         spec.registry_auth = new_id()
         transaction.put(store.SecretData(meta=types.Meta(id=spec.registry_auth), data=given))
 
@@ -39,9 +41,9 @@ def check_same_credentials(
 ) -> None:
     """Raise InvalidArgument if a retry has other credentials than its first try, which the call's digest does
     not show. `first_index` is 0 unless the request is a retry."""
-    kept = transaction.peek(store.SecretData, spec.registry_auth)
-    if not first_index or not request.HasField("registry_auth") or kept is None:
+    stored = transaction.peek(store.SecretData, spec.registry_auth)
+    if not first_index or not request.HasField("registry_auth") or stored is None:
         return
-    unchanged_since = kept.meta.version <= first_index
-    if unchanged_since and types.RegistryAuth.FromString(kept.data) != request.registry_auth:
+    unchanged_since = stored.meta.version <= first_index
+    if unchanged_since and types.RegistryAuth.FromString(stored.data) != request.registry_auth:
         raise reused(request.request_id)

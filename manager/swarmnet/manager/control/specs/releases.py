@@ -1,4 +1,4 @@
-"""Refuses options of services and networks that a 0.1.0 manager would misread, while there is one."""
+"""Rejection of service and network options that a 0.1.0 manager would misread, while the swarm has one."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _KEYS: Final = ("node.id", "node.hostname", "node.role", "node.labels.")
 
 
 def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
-    """FailedPrecondition names a manager whose release does not know what the service asks for."""
-    _check(transaction, _new(transaction, spec))
+    """Raise FailedPrecondition, naming the manager, if a manager's release lacks an option in the spec."""
+    _check(transaction, _newer_options(transaction, spec))
 
 
 def check_managers_of_network(transaction: Transaction, network: types.Network) -> None:
-    """FailedPrecondition names a manager whose release would give tasks addresses that others have."""
+    """Raise FailedPrecondition if the network reserves addresses that an older manager would allocate."""
     if any(
         allocatable_range(each) != allocatable_range(types.Subnet(cidr=each.cidr)) for each in network.subnets
     ):
@@ -35,16 +35,16 @@ def check_managers_of_network(transaction: Transaction, network: types.Network) 
 
 
 def _check(transaction: Transaction, new: Iterable[str]) -> None:
-    if not is_enabled(transaction, Feature.SPEC_OPTIONS) and (asked := sorted(set(new))):
+    if not is_enabled(transaction, Feature.SPEC_OPTIONS) and (options := sorted(set(new))):
         node = managers_without(transaction, Feature.SPEC_OPTIONS)[0]
         raise FailedPrecondition(
-            f"manager {describe_node(node)} does not support {', '.join(asked)}",
+            f"manager {describe_node(node)} does not support {', '.join(options)}",
             hint=f"Upgrade it to {format_version(Feature.SPEC_OPTIONS.since)}.0 or later. If it is gone, "
             "remove it: `swarmnet node rm`.",
         )
 
 
-def _new(transaction: Transaction, spec: types.ServiceSpec) -> Iterator[str]:
+def _newer_options(transaction: Transaction, spec: types.ServiceSpec) -> Iterator[str]:
     yield from required_features(spec)
     for constraint in parse_constraints(spec.constraints):
         if not constraint.key.startswith(_KEYS):

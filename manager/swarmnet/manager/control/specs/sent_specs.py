@@ -1,5 +1,7 @@
-"""Specs as clients sent them, given back beside those with the managers' defaults. The state has the
-difference only."""
+"""Specs as clients sent them, which responses include next to the specs with defaults applied.
+
+The replicated state stores only the difference between the two.
+"""
 
 from __future__ import annotations
 
@@ -11,39 +13,42 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.store.state import Transaction
 
-_OWN: Final = ("sent", "as_given")
-"""Fields that no client says by the spec itself."""
+_BOOKKEEPING_FIELDS: Final = ("sent", "as_given")
+"""Bookkeeping fields of ServiceSpec, which clients do not set directly."""
 _NAMES: Final[Mapping[int, Any]] = {each.number: each.name for each in types.ServiceSpec.DESCRIPTOR.fields}
 
 
 def note_service(transaction: Transaction, spec: types.ServiceSpec, sent: types.ServiceSpec) -> None:
-    """Record in the completed spec how the client sent it. Skipped while there is a 0.1.0 manager, which
-    would take the unknown fields for a change and replace all tasks at the next update."""
+    """Record in `spec` how it differs from `sent`, the spec as the client sent it.
+
+    Skipped while there is a 0.1.0 manager, which would treat the unknown fields as a change and replace all
+    tasks at the next update.
+    """
     if not is_enabled(transaction, Feature.SENT_SPECS):
-        for name in _OWN:
+        for name in _BOOKKEEPING_FIELDS:
             spec.ClearField(name)
         return
-    said = _bare(sent)
-    before, after = _fields(said), _fields(_bare(spec))
+    original = _without_bookkeeping(sent)
+    before, after = _fields(original), _fields(_without_bookkeeping(spec))
     changed = {each for each in before.keys() | after.keys() if before.get(each) != after.get(each)}
     for number in before.keys() - changed:
-        said.ClearField(_NAMES[number])
-    said.DiscardUnknownFields()  # the spec has them, too
-    spec.sent.CopyFrom(types.SentFields(numbers=sorted(changed), values=said if changed else None))
+        original.ClearField(_NAMES[number])
+    original.DiscardUnknownFields()  # `spec` already has them
+    spec.sent.CopyFrom(types.SentFields(numbers=sorted(changed), values=original if changed else None))
 
 
 def is_same(one: types.ServiceSpec, other: types.ServiceSpec) -> bool:
-    """Whether two specs say the same, however they were sent."""
-    alike = types.ServiceSpec()
-    alike.CopyFrom(one)
-    alike.ClearField("sent")
+    """Report whether two specs are equal, ignoring the record of how they were sent."""
+    copy = types.ServiceSpec()
+    copy.CopyFrom(one)
+    copy.ClearField("sent")
     if other.HasField("sent"):
-        alike.sent.CopyFrom(other.sent)
-    return alike == other
+        copy.sent.CopyFrom(other.sent)
+    return copy == other
 
 
 def tell_service(service: types.Service) -> None:
-    """Puts into an answer what a client expects there, in place of what only the state needs."""
+    """Prepare a service for a response: fill in `sent_spec` and clear the internal `sent` fields."""
     if service.spec.HasField("sent"):
         service.sent_spec.CopyFrom(sent_form(service.spec))
     service.spec.ClearField("sent")
@@ -52,8 +57,8 @@ def tell_service(service: types.Service) -> None:
 
 
 def sent_form(spec: types.ServiceSpec) -> types.ServiceSpec:
-    """What the client sent, of a spec that knows it."""
-    sent = _bare(spec)
+    """Reconstruct the spec that the client sent from a stored spec and its recorded difference."""
+    sent = _without_bookkeeping(spec)
     for number in spec.sent.numbers:
         if number in _NAMES:
             sent.ClearField(_NAMES[number])
@@ -61,10 +66,10 @@ def sent_form(spec: types.ServiceSpec) -> types.ServiceSpec:
     return sent
 
 
-def _bare(spec: types.ServiceSpec) -> types.ServiceSpec:
+def _without_bookkeeping(spec: types.ServiceSpec) -> types.ServiceSpec:
     bare = types.ServiceSpec()
     bare.CopyFrom(spec)
-    for name in _OWN:
+    for name in _BOOKKEEPING_FIELDS:
         bare.ClearField(name)
     return bare
 
@@ -76,15 +81,17 @@ def _fields(spec: types.ServiceSpec) -> dict[int, Any]:
 def note_network(
     transaction: Transaction, network: types.Network, request: control.CreateNetworkRequest
 ) -> None:
-    """Record the fields of the request that the network does not keep as sent. Skipped while there is a
-    0.1.0 manager, which would return only these fields to clients."""
+    """Record the fields of a creation request that the network does not store verbatim.
+
+    Skipped while there is a 0.1.0 manager, which would return only these fields to clients.
+    """
     if is_enabled(transaction, Feature.SENT_SPECS):
         sent = types.NetworkSpec(driver=request.driver, subnets=request.subnets, details=request.details)
         network.sent_spec.CopyFrom(sent)
 
 
 def tell_network(network: types.Network) -> None:
-    """Completes what a client sent, in an answer."""
+    """Prepare a network for a response: complete its `sent_spec` from the network's own fields."""
     if network.HasField("sent_spec"):
         network.sent_spec.MergeFrom(
             types.NetworkSpec(

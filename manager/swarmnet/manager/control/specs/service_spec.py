@@ -1,4 +1,4 @@
-"""What a service's specification must be like, and the defaults of what it leaves out."""
+"""Validation and defaults of a service spec."""
 
 from __future__ import annotations
 
@@ -24,14 +24,15 @@ HOST_IMAGE: Final = "host"
 
 
 def checked(spec: types.ServiceSpec) -> types.ServiceSpec:
-    """A copy with the defaults filled in. InvalidArgument names what is wrong."""
+    """Return a copy of a service spec with defaults filled in. Raise InvalidArgument if it is invalid."""
     out = types.ServiceSpec()
     out.CopyFrom(spec)
     check_texts(out)
     check_name(out.name, "service")
     if not out.image:
         raise InvalidArgument(
-            f"service {out.name} has no image", hint='Name an image; "host" stands for the host\'s programs.'
+            f"service {out.name} has no image",
+            hint='Specify an image, or "host" to run the host\'s programs.',
         )
     _check_mode(out)
     _check_environment(out.env)
@@ -43,34 +44,37 @@ def checked(spec: types.ServiceSpec) -> types.ServiceSpec:
     _check_policy(out.update, "update")
     _check_policy(out.rollback, "rollback")
     _check_endpoint(out)
-    _fill(
+    _default_or_check(
         out.stop_grace_period,
         "stop grace period",
         STOP_GRACE_PERIOD_S,
         given=out.HasField("stop_grace_period"),
     )
-    _fill(out.restart.delay, "restart delay", RESTART_DELAY_S, given=out.restart.HasField("delay"))
+    _default_or_check(
+        out.restart.delay, "restart delay", RESTART_DELAY_S, given=out.restart.HasField("delay")
+    )
     check_time(out.restart.window, "restart window")
     return out
 
 
 def _check_policy(policy: types.UpdatePolicy, what: str) -> None:
-    """InvalidArgument for what cannot be so. Defaults are filled in."""
+    """Fill in the defaults of an update or rollback policy. Raise InvalidArgument if it is invalid."""
     if not policy.HasField("parallelism"):
         policy.parallelism = 1
-    _fill(policy.delay, f"{what} delay", 0, given=policy.HasField("delay"))
-    _fill(policy.monitor, f"{what} monitor time", UPDATE_MONITOR_S, given=policy.HasField("monitor"))
+    _default_or_check(policy.delay, f"{what} delay", 0, given=policy.HasField("delay"))
+    _default_or_check(
+        policy.monitor, f"{what} monitor time", UPDATE_MONITOR_S, given=policy.HasField("monitor")
+    )
     if not 0 <= policy.max_failure_ratio <= 1:
         raise InvalidArgument(
-            f"a {what} failure ratio of {policy.max_failure_ratio:g}", hint="Use a number from 0 to 1."
+            f"invalid {what} failure ratio {policy.max_failure_ratio:g}", hint="Use a number from 0 to 1."
         )
     if what == "rollback" and policy.failure_action == types.FAILURE_ACTION_ROLLBACK:
         raise InvalidArgument("a rollback cannot be rolled back", hint="Use pause or continue.")
 
 
 def _check_endpoint(spec: types.ServiceSpec) -> None:
-    """InvalidArgument for a mode that does not go with the ports. Which ports are published is the mesh's to
-    check."""
+    """Raise InvalidArgument if a service in DNSRR mode publishes a port in ingress mode."""
     ingress = any(port.mode == types.PUBLISH_MODE_INGRESS for port in spec.endpoint.ports)
     if ingress and spec.endpoint.mode == types.ENDPOINT_MODE_DNSRR:
         raise InvalidArgument(
@@ -82,7 +86,7 @@ def _check_endpoint(spec: types.ServiceSpec) -> None:
 def _check_mode(spec: types.ServiceSpec) -> None:
     if spec.max_concurrent and spec.mode != types.SERVICE_MODE_REPLICATED_JOB:
         raise InvalidArgument(
-            "max-concurrent can only be used with replicated-job mode", hint="Leave --max-concurrent out."
+            "max-concurrent can only be used with replicated-job mode", hint="Omit --max-concurrent."
         )
     if is_job(spec):
         _check_job(spec)
@@ -92,32 +96,32 @@ def _check_mode(spec: types.ServiceSpec) -> None:
         raise InvalidArgument(f"unknown service mode {spec.mode}", hint=f"Use {', '.join(MODES)}.")
     elif spec.replicas:
         raise InvalidArgument(
-            "replicas can only be used with replicated mode", hint="Leave --replicas out of a global service."
+            "replicas can only be used with replicated mode", hint="Omit --replicas for a global service."
         )
     elif spec.max_replicas_per_node:
         raise InvalidArgument(
-            "a global service has one task on each node", hint="Leave --replicas-max-per-node out."
+            "a global service cannot limit its replicas per node", hint="Omit --replicas-max-per-node."
         )
 
 
 def _check_job(spec: types.ServiceSpec) -> None:
-    """InvalidArgument for what a job has no use for, if it was said."""
+    """Make a job restart only on failure. Raise InvalidArgument if it has an update or rollback policy."""
     if spec.restart.condition == types.RESTART_CONDITION_ANY:
         spec.restart.condition = types.RESTART_CONDITION_ON_FAILURE
     for policy, what in ((spec.update, "update"), (spec.rollback, "rollback")):
-        usual = types.UpdatePolicy()
-        _check_policy(usual, what)
-        if policy != types.UpdatePolicy() and policy != usual:
+        default = types.UpdatePolicy()
+        _check_policy(default, what)
+        if policy != types.UpdatePolicy() and policy != default:
             raise InvalidArgument(
-                f"a job has no {what} policy: an update runs all of it anew",
-                hint=f"Leave the --{what}-* options out.",
+                f"a job has no {what} policy: an update reruns the whole job",
+                hint=f"Omit the --{what}-* options.",
             )
 
 
 def check_replicas(replicas: int) -> None:
     if replicas > MAX_REPLICAS:
         raise InvalidArgument(
-            f"{replicas} replicas are above the limit of {MAX_REPLICAS}", hint="Ask for fewer replicas."
+            f"{replicas} replicas are above the limit of {MAX_REPLICAS}", hint="Use fewer replicas."
         )
 
 
@@ -130,7 +134,7 @@ def _check_environment(env: Sequence[str]) -> None:
             )
 
 
-def _fill(duration: Duration, what: str, default_s: float, *, given: bool) -> None:
+def _default_or_check(duration: Duration, what: str, default_s: float, *, given: bool) -> None:
     if not given:
         duration.FromNanoseconds(int(default_s * 1e9))
     else:
@@ -138,25 +142,30 @@ def _fill(duration: Duration, what: str, default_s: float, *, given: bool) -> No
 
 
 def check_own_health(spec: types.ServiceSpec) -> None:
-    """InvalidArgument for times of a check that there is not: other images may have one of their own."""
+    """Raise InvalidArgument if a spec with the image `host` sets health check options but no command.
+
+    Other images may define their own health check, which those options would adjust.
+    """
     if spec.image == HOST_IMAGE and spec.health.ListFields() and not spec.health.test:
         raise InvalidArgument(
-            f"image {HOST_IMAGE} has no health check whose times and retries could be changed",
-            hint="Name one: --health-cmd COMMAND.",
+            f"image {HOST_IMAGE} has no health check, so health check options need a command",
+            hint="Add --health-cmd COMMAND.",
         )
 
 
 def check_host_tasks(spec: types.ServiceSpec, before: types.ServiceSpec | None = None) -> None:
-    """InvalidArgument for what tasks of the image `host` cannot have, as these are processes on every node.
-    What the service had `before` stays: release 0.1.0 accepted it."""
+    """Raise InvalidArgument if a spec with the image `host` has options that process tasks do not support.
+
+    Options already in `before` are allowed, because release 0.1.0 accepted them.
+    """
     known = set(unsupported_options(before)) if before is not None and before.image == HOST_IMAGE else set()
-    for why in unsupported_options(spec) if spec.image == HOST_IMAGE else ():
-        if why not in known:
-            raise InvalidArgument(why)
+    for reason in unsupported_options(spec) if spec.image == HOST_IMAGE else ():
+        if reason not in known:
+            raise InvalidArgument(reason)
 
 
 def check_image(image: str, nodes: Iterable[types.Node]) -> None:
-    """FailedPrecondition when there are workers up and none of them has the image."""
+    """Raise FailedPrecondition if there are ready workers and none of them has the image."""
     workers = [
         each for each in nodes if each.role == types.ROLE_WORKER and each.state == types.NODE_STATE_READY
     ]
@@ -166,12 +175,12 @@ def check_image(image: str, nodes: Iterable[types.Node]) -> None:
     if pinned and any(has_image(each.capabilities, plain) for each in workers):
         raise FailedPrecondition(
             f"no node has the image {image}",
-            hint=f"Nodes have {plain}, of which they know no digest. Ask for that: `docker service create "
+            hint=f"Nodes have {plain} without a digest. Request it by tag: `docker service create "
             "--no-resolve-image`, `docker stack deploy --resolve-image never`.",
         )
     known = sorted({HOST_IMAGE, *(name for each in workers for name in each.capabilities.images)})
     raise FailedPrecondition(
         f"no node has the image {image}",
-        hint=f"`docker save {image} | swarmnet image load --all` puts it there, "
-        f"workers with an engine (--docker-host) pull it. There are: {', '.join(known)}.",
+        hint=f"Load it with `docker save {image} | swarmnet image load --all`, or use workers with an "
+        f"engine (--docker-host), which pull it. Available images: {', '.join(known)}.",
     )

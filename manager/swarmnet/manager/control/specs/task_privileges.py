@@ -19,18 +19,18 @@ from swarmnet.core.orchestrator.privileges import (
     is_namespaced,
 )
 
-_MOST_RESOLVERS: Final = 3
+_MAX_DNS_SERVERS: Final = 3
 
 
 def check_privileges(spec: types.ServiceSpec) -> None:
-    """Names of capabilities get the form that they have here. InvalidArgument."""
-    _name_capabilities(spec.cap_add)
-    _name_capabilities(spec.cap_drop)
+    """Validate a spec's capabilities, ulimits, sysctls and DNS settings, and normalize capability names."""
+    _normalize_capabilities(spec.cap_add)
+    _normalize_capabilities(spec.cap_drop)
     for name in spec.cap_add:
         if name not in DEFAULT_CAPABILITIES | OPTIONAL_CAPABILITIES:
             raise InvalidArgument(
-                f"capability {name} is not for tasks: with it one could undo its network or get at its host",
-                hint=f"Tasks may have in addition: {', '.join(sorted(OPTIONAL_CAPABILITIES))}.",
+                f"capability {name} is not allowed: a task could reconfigure its network or access the host",
+                hint=f"Capabilities that can be added: {', '.join(sorted(OPTIONAL_CAPABILITIES))}.",
             )
     for ulimit in spec.ulimits:
         _check_ulimit(ulimit)
@@ -38,8 +38,8 @@ def check_privileges(spec: types.ServiceSpec) -> None:
         name, equals, value = sysctl.partition("=")
         if not equals or "\x00" in value or not is_namespaced(name):
             raise InvalidArgument(
-                f"invalid sysctl {sysctl!r}: not NAME=VALUE of a setting that tasks have for themselves",
-                hint="Those are net.*, fs.mqueue.*, and of kernel.* the ones for messages, semaphores and "
+                f"invalid sysctl {sysctl!r}: expected NAME=VALUE for a namespaced setting",
+                hint="Use net.*, fs.mqueue.*, or the kernel.* settings for message queues, semaphores and "
                 "shared memory.",
             )
     _check_dns(spec.dns)
@@ -47,34 +47,36 @@ def check_privileges(spec: types.ServiceSpec) -> None:
         _check_host(host)
 
 
-def _name_capabilities(names: RepeatedScalarFieldContainer[str]) -> None:
-    for place, text in enumerate(names):
+def _normalize_capabilities(names: RepeatedScalarFieldContainer[str]) -> None:
+    for index, text in enumerate(names):
         if not (name := capability_name(text)):
             raise InvalidArgument(
-                f"unknown capability {text!r}", hint="capabilities(7) has them, e.g. NET_RAW."
+                f"unknown capability {text!r}", hint="Use a name from capabilities(7), such as NET_RAW."
             )
-        names[place] = name
+        names[index] = name
 
 
 def _check_ulimit(ulimit: types.Ulimit) -> None:
     if ulimit.name not in LIMITS:
-        raise InvalidArgument(f"invalid ulimit type: {ulimit.name}", hint=f"There are {', '.join(LIMITS)}.")
+        raise InvalidArgument(f"invalid ulimit type: {ulimit.name}", hint=f"Use one of {', '.join(LIMITS)}.")
     soft, hard = (value if value >= 0 else float("inf") for value in (ulimit.soft, ulimit.hard))
     if min(ulimit.soft, ulimit.hard) < -1 or soft > hard:
         raise InvalidArgument(
             f"invalid ulimit {ulimit.name}={ulimit.soft}:{ulimit.hard}",
-            hint="The soft limit is at most the hard one; -1 is none.",
+            hint="The soft limit must not exceed the hard limit. Use -1 for unlimited.",
         )
 
 
 def _check_dns(dns: types.DnsConfig) -> None:
-    if len(dns.servers) > _MOST_RESOLVERS:
-        raise InvalidArgument(f"{len(dns.servers)} DNS servers", hint=f"Give at most {_MOST_RESOLVERS}.")
+    if len(dns.servers) > _MAX_DNS_SERVERS:
+        raise InvalidArgument(
+            f"too many DNS servers: {len(dns.servers)}", hint=f"Use at most {_MAX_DNS_SERVERS}."
+        )
     for server in dns.servers:
         try:
             ip_address(server)
         except ValueError:
-            raise InvalidArgument(f"invalid DNS server {server!r}", hint="Give its IP address.") from None
+            raise InvalidArgument(f"invalid DNS server {server!r}", hint="Use an IP address.") from None
     _check_words(dns.search, "DNS search domain")
     _check_words(dns.options, "DNS option")
 
@@ -90,7 +92,7 @@ def _check_host(text: str) -> None:
 
 
 def _check_words(words: Iterable[str], what: str) -> None:
-    """InvalidArgument for what is not one word: these become part of a line of resolv.conf."""
+    """Raise InvalidArgument unless each value is a single word that is safe to write into resolv.conf."""
     for word in words:
         if not word.isprintable() or len(word.split()) != 1 or word[0] in "#;":
-            raise InvalidArgument(f"invalid {what} {word!r}", hint="Write one word.")
+            raise InvalidArgument(f"invalid {what} {word!r}", hint="Use a single word.")

@@ -1,7 +1,4 @@
-"""What a service asks for each of its tasks: resources, mounts, health checks, files.
-
-InvalidArgument names what is wrong with it, and what is right.
-"""
+"""Validation of a service's per-task options: resources, mounts, privileges, health checks and files."""
 
 from __future__ import annotations
 
@@ -25,26 +22,28 @@ from swarmnet.manager.control import lookup
 _MIN_MEMORY_BYTES: Final = 4 * 1024 * 1024
 _SECRETS: Final = "/run/secrets/"
 _NONE: Final = "NONE"
-_FORMS: Final = {_NONE: 1, "CMD": 2, "CMD-SHELL": 2}
-"""Kinds of health checks, and how many words each has at least."""
-_MOST_NS: Final = 1 << 63
-"""docker has no longer times either."""
+_MIN_TEST_WORDS: Final = {_NONE: 1, "CMD": 2, "CMD-SHELL": 2}
+"""The minimum length of a health check's `test`, by its first word."""
+_MAX_DURATION_NS: Final = 1 << 63
+"""The limit on durations, as in Docker: they must fit in a signed 64-bit count of nanoseconds."""
 BlobT = TypeVar("BlobT", types.Secret, types.Config)
 
 
 def check_time(value: Duration, what: str) -> None:
-    """InvalidArgument for one that nobody can wait."""
+    """Raise InvalidArgument if a duration is negative or too long. `what` names it in the error."""
     if value.ToNanoseconds() < 0:
-        raise InvalidArgument(f"a negative {what}", hint="Use a time of zero or more, such as 10s.")
-    if value.ToNanoseconds() >= _MOST_NS:
-        raise InvalidArgument(f"the {what} is above the limit of 292 years", hint="Use a shorter one.")
+        raise InvalidArgument(
+            f"negative {what} is not allowed", hint="Use a duration of zero or more, such as 10s."
+        )
+    if value.ToNanoseconds() >= _MAX_DURATION_NS:
+        raise InvalidArgument(f"the {what} is above the limit of 292 years", hint="Use a shorter duration.")
 
 
 def check_texts(value: object, name: str = "") -> None:
-    """No text of a service's holds a NUL character: to the kernel, a text ends with its first."""
+    """Raise InvalidArgument if any string in a message has a NUL, at which the kernel would truncate it."""
     match value:
         case str() if "\0" in value:
-            raise InvalidArgument(f"{name} has a NUL character", hint="Leave it out.")
+            raise InvalidArgument(f"{name} has a NUL character", hint="Remove the NUL character.")
         case Message():
             for field, inner in value.ListFields():
                 check_texts(inner, f"{name}.{field.name}" if name else field.name)
@@ -56,11 +55,13 @@ def check_texts(value: object, name: str = "") -> None:
 
 
 def check_task(spec: types.ServiceSpec) -> None:
-    """Checks all but the references to secrets and configs."""
+    """Raise InvalidArgument if a per-task option is invalid. Secrets and configs are checked separately."""
     _check_resources(spec.limits, "limit")
     _check_resources(spec.reservations, "reservation")
     if spec.limits.generic:
-        raise InvalidArgument("generic resources have no limits", hint="Reserve them: --generic-resource.")
+        raise InvalidArgument(
+            "generic resources cannot be limited", hint="Reserve them with --generic-resource."
+        )
     parse_wanted(f"{kind}={number}" for kind, number in spec.reservations.generic.items())
     if spec.reservations.pids:
         raise InvalidArgument("pids cannot be reserved", hint="Use --limit-pids.")
@@ -71,10 +72,10 @@ def check_task(spec: types.ServiceSpec) -> None:
                 f"more {what} reserved than the limit allows", hint="Reserve at most as much as the limit."
             )
     _check_swap(spec.limits)
-    _check_output(spec)
+    _check_oom_and_logging(spec)
     for mount in spec.mounts:
         _check_mount(mount)
-    _check_once((mount.target for mount in spec.mounts), "mount")
+    _check_unique_targets((mount.target for mount in spec.mounts), "mount")
     _check_health(spec.health)
     _check_stop_signal(spec.stop_signal)
     if spec.hostname:
@@ -83,12 +84,12 @@ def check_task(spec: types.ServiceSpec) -> None:
         if "=" not in label[1:]:
             raise InvalidArgument(f"invalid container label {label!r}", hint="Write KEY=VALUE.")
     if spec.workdir and not spec.workdir.startswith("/"):
-        raise InvalidArgument(f"working directory {spec.workdir!r} is not absolute", hint="Begin it with /.")
+        raise InvalidArgument(f"working directory {spec.workdir!r} is not absolute", hint="Start it with /.")
 
 
 def _check_resources(resources: types.Resources, what: str) -> None:
     if min(resources.nano_cpus, resources.memory_bytes, resources.pids) < 0:
-        raise InvalidArgument(f"a negative {what}", hint="Use 0 for none.")
+        raise InvalidArgument(f"negative resource {what} is not allowed", hint="Use 0 for none.")
     if 0 < resources.memory_bytes < _MIN_MEMORY_BYTES:
         raise InvalidArgument(
             f"a memory {what} of {resources.memory_bytes} bytes: must be at least 4MiB",
@@ -96,10 +97,12 @@ def _check_resources(resources: types.Resources, what: str) -> None:
         )
 
 
-def _check_output(spec: types.ServiceSpec) -> None:
-    """Checks the log driver, and what is killed first."""
+def _check_oom_and_logging(spec: types.ServiceSpec) -> None:
+    """Raise InvalidArgument if the OOM score adjustment or the log driver's options are invalid."""
     if not -1000 <= spec.oom_score_adj <= 1000:
-        raise InvalidArgument(f"oom-score-adj {spec.oom_score_adj}", hint="Use a number from -1000 to 1000.")
+        raise InvalidArgument(
+            f"invalid oom-score-adj {spec.oom_score_adj}", hint="Use a number from -1000 to 1000."
+        )
     if spec.log_driver.name in FILE_DRIVERS:
         rotation(spec.log_driver)
 
@@ -117,11 +120,11 @@ def _check_stop_signal(text: str) -> None:
 def _check_swap(limits: types.Resources) -> None:
     if limits.HasField("swap_bytes") and (limits.swap_bytes < -1 or not limits.memory_bytes):
         raise InvalidArgument(
-            "a limit of swap is one beside that of memory",
-            hint="Use --limit-memory, too; -1 is no limit of swap.",
+            "a swap limit must be -1 or more, and requires a memory limit",
+            hint="Add --limit-memory. Use -1 for unlimited swap.",
         )
     if limits.swappiness > 100:
-        raise InvalidArgument(f"swappiness {limits.swappiness}", hint="Use a number from 0 to 100.")
+        raise InvalidArgument(f"invalid swappiness {limits.swappiness}", hint="Use a number from 0 to 100.")
 
 
 def _check_mount(mount: types.Mount) -> None:
@@ -137,40 +140,48 @@ def _check_mount(mount: types.Mount) -> None:
         check_name(mount.source, "volume")
     check_options(mount)
     if mount.type == types.MOUNT_TYPE_TMPFS and mount.source:
-        raise InvalidArgument("a tmpfs mount has no source", hint="Leave source= out.")
+        raise InvalidArgument("a tmpfs mount cannot have a source", hint="Omit source=.")
     if mount.type != types.MOUNT_TYPE_TMPFS and (mount.tmpfs_size_bytes or mount.tmpfs_mode):
-        raise InvalidArgument("tmpfs options of a mount that is none", hint="Write type=tmpfs.")
+        raise InvalidArgument("tmpfs options require a tmpfs mount", hint="Set type=tmpfs.")
 
 
 def _is_path(text: str) -> bool:
     return text.startswith("/") and ".." not in text.split("/")
 
 
-def _check_once(targets: Iterable[str], what: str) -> None:
-    twice = [target for target, count in Counter(targets).items() if count > 1]
-    if twice:
-        raise InvalidArgument(f"two {what}s at {twice[0]}", hint="Give each a target of its own.")
+def _check_unique_targets(targets: Iterable[str], what: str) -> None:
+    duplicates = [target for target, count in Counter(targets).items() if count > 1]
+    if duplicates:
+        raise InvalidArgument(
+            f"two {what}s have the target {duplicates[0]}", hint="Give each a different target."
+        )
 
 
 def _check_health(health: types.HealthCheck) -> None:
     test = list(health.test)
-    if test and len(test) < _FORMS.get(test[0], len(test) + 1):
+    if test and len(test) < _MIN_TEST_WORDS.get(test[0], len(test) + 1):
         raise InvalidArgument(
-            f"invalid health check {test}", hint="Write CMD and its arguments, CMD-SHELL and a line, or NONE."
+            f"invalid health check {test}",
+            hint="Use CMD with arguments, CMD-SHELL with a command line, or NONE.",
         )
     for name in ("interval", "timeout", "start_period", "start_interval"):
         check_time(getattr(health, name), f"health {name}")
     if test[:1] == [_NONE] and len(health.ListFields()) > 1:
-        raise InvalidArgument("a health check that is off has no options", hint="Leave the others out.")
+        raise InvalidArgument(
+            "a disabled health check cannot have options", hint="Omit the other health options."
+        )
 
 
 def resolve_files(transaction: Transaction, spec: types.ServiceSpec) -> None:
-    """Replace names by ids, and choose targets where none is given. What is referred to becomes a
-    precondition: it cannot be removed meanwhile. NotFound, InvalidArgument."""
+    """Resolve a spec's secret and config references to IDs, and fill in default target paths.
+
+    Each object becomes a precondition of the transaction, so that it cannot be removed concurrently. Raise
+    NotFound for an unknown object, and InvalidArgument for a bad target or mode.
+    """
     _resolve(transaction, spec.secrets, lookup.secret, types.Secret, _SECRETS)
     _resolve(transaction, spec.configs, lookup.config, types.Config, "/")
     mounts = (mount.target for mount in spec.mounts)
-    _check_once((*(each.target for each in (*spec.secrets, *spec.configs)), *mounts), "file")
+    _check_unique_targets((*(each.target for each in (*spec.secrets, *spec.configs)), *mounts), "file")
 
 
 def _resolve(
@@ -191,4 +202,6 @@ def _resolve(
                 f"invalid target {target!r} of {blob.name}", hint="Use the path of a file, without `..`."
             )
         if reference.mode > 0o7777:
-            raise InvalidArgument(f"invalid mode {reference.mode:o} of {blob.name}", hint="Use e.g. 0440.")
+            raise InvalidArgument(
+                f"invalid mode {reference.mode:o} of {blob.name}", hint="Use an octal mode such as 0440."
+            )

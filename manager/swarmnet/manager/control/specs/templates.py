@@ -1,4 +1,4 @@
-"""What templates of services, secrets and configs must be like: held against a made-up task."""
+"""Validation of the templates in services, secrets and configs, by expanding them for a sample task."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from swarmnet.core.store.state import Transaction
 
 
 class _EveryLabel(dict[str, str]):
-    """The labels of a service that is not known yet."""
+    """A label map that contains every key, standing in for the labels of a service that is not known yet."""
 
     def __contains__(self, _: object) -> bool:
         return True
@@ -37,28 +37,33 @@ class _EveryLabel(dict[str, str]):
 
 
 def check_template(driver: str, data: bytes) -> None:
-    """Checks the template in a secret or config. What it asks for of a service is checked again with each
-    service that uses it."""
+    """Raise InvalidArgument if a secret's or config's template driver or template is invalid.
+
+    References to a service's labels and files are checked later, for each service that uses the template.
+    """
     if driver not in ("", GOLANG):
         raise InvalidArgument(f"unknown template driver {driver!r}", hint=f"Use {GOLANG}, or none.")
     if driver:
         if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
             raise InvalidArgument(
-                "the template is in UTF-16, where no placeholder is found", hint="Save it as UTF-8."
+                "the template is in UTF-16, so its placeholders cannot be recognized",
+                hint="Save it as UTF-8.",
             )
-        nothing = types.ServiceSpec()
-        facts = replace(sample_context(nothing), labels=_EveryLabel())
-        _measure([as_text(data)], file_context(facts, nothing, lambda kind, path: b""), "it")
+        empty_spec = types.ServiceSpec()
+        context = replace(sample_context(empty_spec), labels=_EveryLabel())
+        _check_expanded_size(
+            [as_text(data)], file_context(context, empty_spec, lambda kind, path: b""), "the template"
+        )
 
 
 def sample(spec: types.ServiceSpec) -> types.ServiceSpec:
-    """The spec as one of its tasks could have it. InvalidArgument."""
+    """Return the spec with its templates expanded for a sample task. Raise InvalidArgument if that fails."""
     if not (number := count_placeholders(spec)):
         return spec
     if number > MAX_PLACEHOLDERS:
         raise InvalidArgument(
-            f"a service can have {MAX_PLACEHOLDERS} placeholders, and this one has {number}",
-            hint="Put long texts into a config.",
+            f"a service can have at most {MAX_PLACEHOLDERS} placeholders, but this one has {number}",
+            hint="Move long templates into a config.",
         )
     filled = types.ServiceSpec()
     filled.CopyFrom(spec)
@@ -69,31 +74,34 @@ def sample(spec: types.ServiceSpec) -> types.ServiceSpec:
 def check_templates(
     transaction: Transaction, spec: types.ServiceSpec, before: types.ServiceSpec | None = None
 ) -> None:
-    """`before`: what the service was. Its environment may have what a release took that knew no templates:
-    what had no meaning then needs none."""
+    """Check that the templates in a spec's environment, secrets and configs expand within the size limit.
+
+    Environment entries that were already invalid in `before`, the previous spec, are skipped: a release
+    without templates may have accepted them.
+    """
     old = set[str]()
     if before is not None:
-        then = sample_context(before)
-        old = {entry for entry in before.env if OPENING in entry and not _has_meaning(entry, then)}
-    subject = sample_context(spec)
-    _measure((entry for entry in spec.env if entry not in old), subject, "the environment")
+        old_context = sample_context(before)
+        old = {entry for entry in before.env if OPENING in entry and not _is_expandable(entry, old_context)}
+    context = sample_context(spec)
+    _check_expanded_size((entry for entry in spec.env if entry not in old), context, "the environment")
     filled = sample(spec)
-    inside = file_context(subject, filled, partial(contents.read_at_path, transaction, spec))
+    file_scope = file_context(context, filled, partial(contents.read_at_path, transaction, spec))
     for _, each in contents.templates(transaction, spec):
-        _measure([as_text(contents.read_data(transaction, each))], inside, each.name)
+        _check_expanded_size([as_text(contents.read_data(transaction, each))], file_scope, each.name)
 
 
-def _has_meaning(text: str, subject: TemplateContext) -> bool:
+def _is_expandable(text: str, context: TemplateContext) -> bool:
     try:
-        return all(piece is not None for piece in expand_pieces(text, subject))
+        return all(piece is not None for piece in expand_pieces(text, context))
     except InvalidArgument:
         return False
 
 
-def _measure(texts: Iterable[str], subject: TemplateContext, what: str) -> None:
-    left = MAX_FILLED_BYTES
+def _check_expanded_size(texts: Iterable[str], context: TemplateContext, what: str) -> None:
+    remaining = MAX_FILLED_BYTES
     for text in texts:
-        for piece in expand_pieces(text, subject) if OPENING in text else ():
-            left -= len(piece)
-            if left < 0:
+        for piece in expand_pieces(text, context) if OPENING in text else ():
+            remaining -= len(piece)
+            if remaining < 0:
                 raise too_long_error(what)

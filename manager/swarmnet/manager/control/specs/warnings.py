@@ -1,4 +1,4 @@
-"""What somebody should know of a service that was taken, but will not do all that it says."""
+"""Warnings about a service that was accepted but cannot run as specified."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from swarmnet.manager.control.specs.ports import INGRESS
 
 
 def warnings_of(transaction: Transaction, spec: types.ServiceSpec) -> list[str]:
-    """Why tasks of an encrypted network would stay pending: no node that could take them has ESP."""
+    """Return a warning for each encrypted network in the spec if no worker's kernel supports ESP."""
     networks = [lookup.network(transaction, ref) for ref in spec.networks]
     encrypted = [each for each in networks if each.encrypted]
     workers = [each for each in transaction.scan(types.Node) if each.role == types.ROLE_WORKER]
@@ -20,14 +20,15 @@ def warnings_of(transaction: Transaction, spec: types.ServiceSpec) -> list[str]:
 
 
 def _warning(network: types.Network, service: str) -> str:
-    """The routing mesh's network is one that nobody asked for by name: so here is how to have another."""
+    """Format the no-ESP warning. For the implicit ingress network, explain how to disable encryption."""
     plain = (
-        f". Published ports lead over it; to have them without encryption: `swarmnet service rm {service} "
-        f"{INGRESS}`, `swarmnet network rm {network.name}`, "
-        f"`swarmnet network create --ingress --opt {ENCRYPTED}=false {network.name}`, then create it again"
+        f". Published ports use this network. To publish them without encryption, run "
+        f"`swarmnet service rm {service} {INGRESS}`, `swarmnet network rm {network.name}`, "
+        f"`swarmnet network create --ingress --opt {ENCRYPTED}=false {network.name}`, "
+        "then create the service again"
     )
     return (
-        f"network {network.name} is encrypted and no node's kernel can do ESP: the tasks stay pending "
-        f"(`swarmnet service ps {service}` says which node lacks what)"
+        f"network {network.name} is encrypted and no node's kernel supports ESP: the tasks will stay pending "
+        f"(`swarmnet service ps {service}` shows what each node lacks)"
         f"{plain if network.ingress else ''}"
     )
