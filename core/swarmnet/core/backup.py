@@ -1,7 +1,4 @@
-"""The file of a backup: how it is sealed, and what is wrong with one that cannot be opened.
-
-backup.proto specifies the format. What is sealed is opaque here.
-"""
+"""Encryption and decryption of backup files. backup.proto specifies the format; the state is opaque here."""
 
 from __future__ import annotations
 
@@ -35,43 +32,43 @@ _LENGTH: Final = struct.Struct("!I")
 _TAG_BYTES: Final = 16
 _CHECK_BYTES: Final = 16
 _MAX_HEADER_BYTES: Final = 4096
-_ANOTHER: Final = "Take another backup: nothing of this one can be used."
+_UNUSABLE_HINT: Final = "Use another backup. No part of this one can be restored."
 
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """The contents of a backup file. `state` was sealed in it."""
+    """A decrypted backup file: its header and the encoded state."""
 
     header: BackupHeader
     state: bytes
 
 
 def make_recovery_key(random32: bytes) -> SecretBytes:
-    """A passphrase that nobody has to think of: 256 random bits, as `SWMREC-1-` and 50 base36 digits."""
+    """Return a generated backup passphrase: `SWMREC-1-` and 256 random bits as 50 base36 digits."""
     return SecretBytes(f"SWMREC-1-{to_base36(random32, 50)}".encode())
 
 
 def derive_key(passphrase: SecretBytes, salt: bytes) -> SecretBytes:
-    """The key of a backup, made of its passphrase. This takes half a second and 128 MiB, so that passphrases
-    cannot be tried fast.
+    """Derive a backup's key from its passphrase. Raise InvalidArgument if the passphrase is too short.
 
-    InvalidArgument for a passphrase that could be guessed all the same.
+    scrypt takes half a second and 128 MiB, which slows down guessing.
     """
     if len(passphrase) < MIN_PASSPHRASE_BYTES:
         raise InvalidArgument(
             f"a passphrase of {len(passphrase)} characters could be guessed",
-            hint=f"Use {MIN_PASSPHRASE_BYTES} or more, or none: then a recovery key is made and printed.",
+            hint=f"Use at least {MIN_PASSPHRASE_BYTES} characters, or omit it to get a generated "
+            "recovery key.",
         )
     return SecretBytes(Scrypt(salt=salt, length=KEY_BYTES, n=1 << 17, r=8, p=1).derive(passphrase.reveal()))
 
 
 def seal(header: BackupHeader, state: bytes, key: SecretBytes) -> Iterator[bytes]:
-    """The file in pieces of about a megabyte; sets the header's key_check.
+    """Encrypt the state, and yield the backup file in chunks of about 1 MiB. Sets `header.key_check`.
 
-    The nonces are the same in every file. So each file has a key of its own, made of the caller's `key` and
-    the header's random bytes, which are new for each file.
+    All files use the same nonces, so each is encrypted with its own key, derived from `key` and the header's
+    fresh random bytes.
     """
-    key = _own_key(header, key)
+    key = _file_key(header, key)
     header.key_check = _expand(key, b"check", _CHECK_BYTES)
     encoded = header.SerializeToString()
     start = _PREAMBLE.pack(_MAGIC, state_format(header.cluster_version), len(encoded)) + encoded
@@ -85,27 +82,30 @@ def seal(header: BackupHeader, state: bytes, key: SecretBytes) -> Iterator[bytes
 
 
 def read_header(raw: bytes) -> BackupHeader:
-    """The header at the start of a file. InvalidArgument for what is no backup, or of another format."""
-    return _start_of(raw)[0]
+    """Return a backup's header. Raise InvalidArgument if the file is not a backup or its
+    format is unknown."""
+    return _parse_header(raw)[0]
 
 
 def unseal(raw: bytes, key: SecretBytes) -> Backup:
-    """What is in a file. FailedPrecondition for a wrong key, InvalidArgument for a file that is not whole."""
-    header, start = _start_of(raw)
-    key = _own_key(header, key)
+    """Decrypt a backup file. Raise FailedPrecondition for a wrong key, InvalidArgument for a damaged file."""
+    header, start = _parse_header(raw)
+    key = _file_key(header, key)
     if SecretBytes(_expand(key, b"check", _CHECK_BYTES)) != SecretBytes(header.key_check):
         raise FailedPrecondition(
             "this is not the passphrase or recovery key of the backup",
-            hint="Give the one that the backup was made with. Without it the backup cannot be opened.",
+            hint="Use the passphrase or recovery key that the backup was made with.",
         )
     cipher = AESGCM(_expand(key, b"seal", KEY_BYTES))
-    return Backup(header, b"".join(_frames(raw, start, cipher)))
+    return Backup(header, b"".join(_decrypt_frames(raw, start, cipher)))
 
 
-def _start_of(raw: bytes) -> tuple[BackupHeader, bytes]:
-    """The header, and all before the frames."""
+def _parse_header(raw: bytes) -> tuple[BackupHeader, bytes]:
+    """Return the parsed header and all bytes before the first frame."""
     if len(raw) < _PREAMBLE.size or not raw.startswith(_MAGIC):
-        raise InvalidArgument("this file is no backup of a swarm", hint="`swarmnet swarm backup` makes one.")
+        raise InvalidArgument(
+            "this file is not a swarm backup", hint="Create one with `swarmnet swarm backup`."
+        )
     _, number, length = _PREAMBLE.unpack_from(raw)
     if not 1 <= number <= (newest := state_format(CURRENT)):
         raise InvalidArgument(
@@ -121,23 +121,23 @@ def _start_of(raw: bytes) -> tuple[BackupHeader, bytes]:
         raise _damaged(_PREAMBLE.size) from None
 
 
-def _frames(raw: bytes, start: bytes, cipher: AESGCM) -> Iterator[bytes]:
+def _decrypt_frames(raw: bytes, start: bytes, cipher: AESGCM) -> Iterator[bytes]:
     at, number, last = len(start), 0, False
     while not last:
         if at + _LENGTH.size > len(raw):
-            raise _cut_off(at)
+            raise _truncated(at)
         (length,) = _LENGTH.unpack_from(raw, at)
         sealed = raw[at + _LENGTH.size : at + _LENGTH.size + length]
         if length > FRAME_BYTES + _TAG_BYTES:
             raise _damaged(at)
         if len(sealed) < length:
-            raise _cut_off(len(raw))
+            raise _truncated(len(raw))
         last = at + _LENGTH.size + length == len(raw)
-        yield _opened(cipher, sealed, start, at=at, number=number, last=last)
+        yield _decrypt_frame(cipher, sealed, start, at=at, number=number, last=last)
         at, number = at + _LENGTH.size + length, number + 1
 
 
-def _opened(cipher: AESGCM, sealed: bytes, start: bytes, *, at: int, number: int, last: bool) -> bytes:
+def _decrypt_frame(cipher: AESGCM, sealed: bytes, start: bytes, *, at: int, number: int, last: bool) -> bytes:
     try:
         return cipher.decrypt(_nonce(number, last=last), sealed, start)
     except InvalidTag:
@@ -146,16 +146,15 @@ def _opened(cipher: AESGCM, sealed: bytes, start: bytes, *, at: int, number: int
         cipher.decrypt(_nonce(number, last=not last), sealed, start)
     except InvalidTag:
         raise _damaged(at) from None
-    raise _cut_off(at) if last else _damaged(at + _LENGTH.size + len(sealed))
+    raise _truncated(at) if last else _damaged(at + _LENGTH.size + len(sealed))
 
 
 def _nonce(number: int, *, last: bool) -> bytes:
     return number.to_bytes(11, "big") + bytes([last])
 
 
-def _own_key(header: BackupHeader, key: SecretBytes) -> SecretBytes:
-    """The key of this one file. Files of release 0.1.0 have no random bytes, and are sealed under the
-    caller's key."""
+def _file_key(header: BackupHeader, key: SecretBytes) -> SecretBytes:
+    """Derive the per-file key. Backups of release 0.1.0 have no random bytes and use `key` directly."""
     if not header.random:
         return key
     return SecretBytes(_expand(key, b"file" + header.random, KEY_BYTES))
@@ -166,8 +165,8 @@ def _expand(key: SecretBytes, purpose: bytes, length: int) -> bytes:
 
 
 def _damaged(at: int) -> InvalidArgument:
-    return InvalidArgument(f"the backup is damaged at byte {at}", hint=_ANOTHER)
+    return InvalidArgument(f"the backup is damaged at byte {at}", hint=_UNUSABLE_HINT)
 
 
-def _cut_off(at: int) -> InvalidArgument:
-    return InvalidArgument(f"the backup is cut off at byte {at}: its end is missing", hint=_ANOTHER)
+def _truncated(at: int) -> InvalidArgument:
+    return InvalidArgument(f"the backup is truncated at byte {at}", hint=_UNUSABLE_HINT)

@@ -1,33 +1,33 @@
-"""Every way swarmnet says no, one name per cause.
+"""The error classes of swarmnet, one per cause.
 
     SwarmnetError
-     ├─ InvalidArgument       the request itself is wrong; repeating it cannot help
-     │   ├─ MalformedToken    a join token that is not one
-     │   └─ UnknownOption     a driver option that nothing here understands
-     ├─ NotFound              no such network, config, service, node, task, image
-     ├─ AlreadyExists         the name or the swarm is there already
-     ├─ FailedPrecondition    right request, wrong moment
-     │   ├─ InUse             something still refers to it
-     │   ├─ SwarmLocked       this manager's files are sealed, and nobody has given it the unlock key yet
-     │   ├─ SwarmScoped       only a task may join that network
-     │   ├─ MissedChanges     a watch cannot go on where it was: list everything again
-     │   ├─ LaterRelease      the swarm's state has what only a later release understands
-     │   └─ NotSupportedHere  this kernel or host cannot do it
-     ├─ NotAManager           a cluster command given to a worker, or to a host outside any swarm
-     ├─ Unauthenticated       no identity that this cluster issued
-     │   ├─ BadToken          a well-formed join token that this cluster does not honour
-     │   └─ BadUnlockKey      a well-formed unlock key that does not open this manager
-     ├─ PermissionDenied      an identity of the wrong role
-     ├─ ResourceExhausted     a limit of core/limits.py, a full disk, an empty pool
-     ├─ Conflict              somebody changed it first; read again and retry
-     ├─ DeadlineExceeded      the caller's time is over; the request may or may not have been applied
-     ├─ OutcomeUnknown        the request may or may not have been applied; ask, or retry with its request id
-     ├─ Unavailable           try again, here or elsewhere
-     │   ├─ NoLeader          no majority of managers
-     │   └─ NotLeader         another manager leads
-     └─ Internal              a defect, or damage on a disk; never retried
+     ├─ InvalidArgument       the request is invalid; retrying cannot help
+     │   ├─ MalformedToken    the join token has the wrong format
+     │   └─ UnknownOption     unknown network driver option
+     ├─ NotFound              no such network, config, service, node, task or image
+     ├─ AlreadyExists         the name or the swarm already exists
+     ├─ FailedPrecondition    the request is valid, but the current state does not allow it
+     │   ├─ InUse             another object still refers to this one
+     │   ├─ SwarmLocked       this manager needs the unlock key
+     │   ├─ SwarmScoped       only service tasks may join the network
+     │   ├─ MissedChanges     a watch cannot resume; list everything again
+     │   ├─ LaterRelease      the replicated state needs a later release
+     │   ├─ NotSupportedHere  this kernel or host lacks a required feature
+     │   └─ NotAManager       a cluster command was sent to a worker, or to a host outside any swarm
+     ├─ Unauthenticated       the caller has no valid identity from this cluster
+     │   ├─ BadToken          a well-formed join token that this cluster rejects
+     │   └─ BadUnlockKey      a well-formed unlock key that does not unlock this manager
+     ├─ PermissionDenied      the caller's role does not allow the call
+     ├─ ResourceExhausted     a limit of core/limits.py, a full disk or an empty address pool
+     ├─ Conflict              a concurrent change came first; read again and retry
+     ├─ DeadlineExceeded      the call timed out; the request may or may not have been applied
+     ├─ OutcomeUnknown        the request may have been applied; check, or retry with its request id
+     ├─ Unavailable           a temporary failure; retry here or on another manager
+     │   ├─ NoLeader          the managers have no quorum
+     │   └─ NotLeader         another manager is the leader
+     └─ Internal              a bug or corrupt data on disk; never retried
 
-The message says what failed and why; `hint` says what the operator does next. Neither ever holds a secret.
+The message says what failed and why; `hint` says what the operator should do. Neither may contain a secret.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from typing import ClassVar, Self
 
 
 class SwarmnetError(Exception):
-    """Base of all errors that reach an operator or an API client.
+    """Base class of all errors that reach an operator or an API client.
 
-    `reason` is stable and meant for programs; `status` is the name of the gRPC status code it travels as.
+    `reason` is a stable identifier for programs; `status` is the name of the gRPC status code.
     """
 
     reason: ClassVar[str] = "INTERNAL"
@@ -102,8 +102,10 @@ class SwarmScoped(FailedPrecondition):
 
     @classmethod
     def of_network(cls, name: str, what: str) -> Self:
-        """The error for something that wants to join the network and is no task. `what`: image and command
-        for a service."""
+        """Return the error for a standalone container or command that tries to join a non-attachable network.
+
+        `what` is the image and command to suggest in the hint.
+        """
         return cls(
             f"swarm-scoped network ({name}) is not compatible with `swarmnet create` or "
             "`swarmnet run`. This network can only be used by a swarm service.",
@@ -120,8 +122,8 @@ class LaterRelease(FailedPrecondition):
 
     def __init__(self, message: str = "", *, hint: str = "") -> None:
         super().__init__(
-            message or "a manager of a later release has changed what this release does not know",
-            hint=hint or "Upgrade this manager: it goes on from where it is.",
+            message or "the swarm's state contains changes from a later release, which this one cannot apply",
+            hint=hint or "Upgrade this manager. It keeps its state.",
         )
 
 
@@ -196,9 +198,11 @@ class Internal(SwarmnetError):
     reason = "INTERNAL"
 
 
-def _tree(root: type[SwarmnetError]) -> list[type[SwarmnetError]]:
-    return [root, *(leaf for child in root.__subclasses__() for leaf in _tree(child))]
+def _with_subclasses(root: type[SwarmnetError]) -> list[type[SwarmnetError]]:
+    return [root, *(leaf for child in root.__subclasses__() for leaf in _with_subclasses(child))]
 
 
-BY_REASON: dict[str, type[SwarmnetError]] = {cls.reason: cls for cls in reversed(_tree(SwarmnetError))}
-"""The class a client raises again for the reason it received."""
+BY_REASON: dict[str, type[SwarmnetError]] = {
+    cls.reason: cls for cls in reversed(_with_subclasses(SwarmnetError))
+}
+"""Error classes by `reason`, for clients that decode a status."""

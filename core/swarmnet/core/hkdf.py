@@ -1,4 +1,4 @@
-"""HKDF-SHA256 (RFC 5869) without salt, as every derivation here uses it."""
+"""HKDF-SHA256 (RFC 5869) without salt, used for all key derivation."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ _BLOCK_BYTES: Final = 32
 
 
 def hkdf(secret: bytes, info: bytes, length: int) -> bytes:
-    """`length` bytes made of the secret, for the purpose that `info` names.
+    """Derive `length` bytes from the secret, for the purpose that `info` names.
 
-    The library makes one block after the other in the same place of the stack, and the last one stays there
-    for anybody who reads the process's memory. So there is one more, which nobody uses.
+    The library leaves its last output block on the stack, where a memory dump would reveal it. One extra,
+    unused block is derived to overwrite it.
     """
     blocks = -(-length // _BLOCK_BYTES) + 1
     return HKDF(SHA256(), blocks * _BLOCK_BYTES, salt=None, info=info).derive(secret)[:length]

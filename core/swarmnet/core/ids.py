@@ -1,4 +1,4 @@
-"""Identifiers: 128 random bits written as 25 characters of base36, as docker's swarm writes them."""
+"""Object ids (128 random bits as 25 base36 digits, as in docker swarm) and name validation."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ ID_LENGTH: Final = 25
 SHORT_ID_LENGTH: Final = 12
 _SERVICE_DIGITS: Final = 9
 NO_SERVICE: Final = "0" * _SERVICE_DIGITS
-"""The mark of tasks that belong to no service."""
+"""The id suffix of tasks that belong to no service."""
 _DIGITS: Final = "0123456789abcdefghijklmnopqrstuvwxyz"
 
 
 def to_base36(raw: bytes, length: int) -> str:
-    """Write `raw`, a big-endian number, as `length` base36 digits. ValueError when it does not fit."""
+    """Encode a big-endian number as `length` base36 digits. Raise ValueError if it does not fit."""
     number = int.from_bytes(raw, "big")
     digits = []
     for _ in range(length):
@@ -28,7 +28,7 @@ def to_base36(raw: bytes, length: int) -> str:
 
 
 def from_base36(text: str, size: int) -> bytes:
-    """Read what to_base36 wrote. ValueError for another alphabet or a number above `size` bytes."""
+    """Decode base36 digits to `size` bytes. Raise ValueError for other characters or on overflow."""
     if not text or any(c not in _DIGITS for c in text):
         raise ValueError("not base36")
     try:
@@ -38,7 +38,7 @@ def from_base36(text: str, size: int) -> bytes:
 
 
 def make_id(random16: bytes) -> str:
-    """An identifier from 16 random bytes."""
+    """Return the object id that encodes 16 random bytes."""
     if len(random16) != 16:
         raise ValueError("an id takes 16 random bytes")
     return to_base36(random16, ID_LENGTH)
@@ -49,18 +49,18 @@ def id_of_request(request_id: str, random16: bytes) -> str:
 
     The caller can choose such an id; see core/store/calls.py. A request without an id gets a random one.
     """
-    from hashlib import sha256  # with OpenSSL, which most commands do without
+    from hashlib import sha256  # imported late: it loads OpenSSL, which most commands do not need
 
     made = sha256(b"swarmnet/1 request" + request_id.encode()).digest()[:16] if request_id else random16
     return make_id(made)
 
 
 def make_task_id(random16: bytes, service_id: str) -> str:
-    """The id of a service's task, which ends with the same digits as the service's id.
+    """Return a task id that ends in the same nine digits as its service's id.
 
-    The managers' signature of an endpoint covers the task id, so it also says, without an extra byte, which
-    service the endpoint belongs to. No caller may therefore be able to choose these digits, in the id of a
-    service or of an attachment. 16 random digits are left, which is 82 bits.
+    The managers' signature of an endpoint covers the task id, so it also binds the endpoint to its service at
+    no extra size. Callers must therefore be unable to choose these digits in a service or attachment id. The
+    remaining 16 random digits carry 82 bits.
     """
     return make_id(random16)[:-_SERVICE_DIGITS] + service_id[-_SERVICE_DIGITS:]
 
@@ -71,7 +71,7 @@ def make_attachment_id(random16: bytes) -> str:
 
 
 def service_mark(id_: str) -> str:
-    """The digits that the ids of a service and of its tasks have in common."""
+    """Return the id suffix that a service shares with its tasks."""
     return id_[-_SERVICE_DIGITS:]
 
 
@@ -80,7 +80,10 @@ def is_id(text: str) -> bool:
 
 
 def check_name(text: str, what: str, *, longest: int = MAX_NAME_LENGTH) -> str:
-    """A name an operator gave: letters, digits, `_`, `.` and `-`, starting with a letter or digit."""
+    """Return `text` if it is a valid object name; otherwise raise InvalidArgument.
+
+    A name consists of letters, digits, `_`, `.` and `-`, and starts with a letter or digit.
+    """
     allowed = all(c.isascii() and (c.isalnum() or c in "_.-") for c in text)
     if not text or len(text) > longest or not allowed or not text[0].isalnum():
         raise InvalidArgument(

@@ -1,18 +1,18 @@
-"""The numbers of swarmnet, in one place: what the formats give room for, and what operators can count on.
+"""Limits, defaults, ports and field sizes.
 
-Units stand last in each name. A limit that is reached raises ResourceExhausted and changes nothing.
+Each name ends with its unit. A request that exceeds a limit raises ResourceExhausted and changes nothing.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-# Formats. An SPI is network index, node index and epoch. RFC 7348 has the VNI, RFC 4303 and 4106 have ESP.
+# Formats. An SPI consists of network index, node index and epoch. VNI: RFC 7348. ESP: RFC 4303 and 4106.
 NETWORK_INDEX_BITS: Final = 12
 NODE_INDEX_BITS: Final = 16
 EPOCH_BITS: Final = 4
 MAX_NETWORKS: Final = (1 << NETWORK_INDEX_BITS) - 1
-"""Index 0 is never given out: SPIs below 256 are reserved (RFC 4303, section 2.1)."""
+"""Network index 0 is never assigned, because SPIs below 256 are reserved (RFC 4303, section 2.1)."""
 MAX_NODES: Final = (1 << NODE_INDEX_BITS) - 1
 FIRST_VNI: Final = 4096
 EPOCH_SECRET_BYTES: Final = 32
@@ -28,24 +28,25 @@ MANAGER_PORT: Final = 2377
 BOOTSTRAP_PORT: Final = 2378
 RAFT_PORT: Final = 2374
 METRICS_PORT: Final = 9477
-"""The port of a manager's metrics, on the loopback of its host."""
+"""The loopback port of a manager's metrics."""
 WORKER_METRICS_PORT: Final = 9478
-"""The port of a worker's metrics, on the loopback of its host."""
+"""The loopback port of a worker's metrics."""
 GOSSIP_PORT: Final = 7946
 PLAIN_VXLAN_PORT: Final = 4789
 ESP_IN_UDP_PORT: Final = 4500
-"""RFC 3948; for ESP where the network between the hosts passes nothing but UDP."""
+"""The port of UDP-encapsulated ESP (RFC 3948), for underlays that pass only UDP."""
 RESOLVER_ADDRESS: Final = "127.0.0.11"
-"""The address at which each task asks for names, in its own namespace and at the usual port, as in docker."""
+"""The address of the embedded DNS resolver in each task's network namespace, as in docker."""
 RESOLVER_PORT: Final = 61053
-"""The port to which these questions are redirected. It is above the ports that the kernel gives out, and the
-usual port stays free for tasks."""
+"""The port to which tasks' DNS queries are redirected. It is above the ephemeral range, and leaves port 53
+free for tasks.
+"""
 ENCRYPTED_PORT_FIRST: Final = 20000
 ENCRYPTED_PORT_LAST: Final = 24095
-"""One UDP port per encrypted network: exactly as many as network indices; it never shows on the wire."""
+"""End of the range of VXLAN ports, one per encrypted network. ESP hides them on the wire."""
 PUBLISHED_PORT_FIRST: Final = 30000
 PUBLISHED_PORT_LAST: Final = 32767
-"""Published ports that the managers choose, as docker does."""
+"""End of the range from which managers assign published ports, as in docker."""
 
 # Key epochs.
 MAX_LIVE_EPOCHS: Final = 3
@@ -53,18 +54,21 @@ KEY_ROTATION_PERIOD_S: Final = 12 * 3600
 MIN_KEY_ROTATION_PERIOD_S: Final = 60
 MAX_KEY_ROTATION_PERIOD_S: Final = 30 * 24 * 3600
 EPOCHS_SKIPPED: Final = 1 << 20
-"""How many numbers a swarm skips when it goes on from an older state: two years of rotations at the shortest
-period."""
+"""Epoch numbers skipped when a swarm is recovered from an older state: two years of rotations at the shortest
+period.
+"""
 EPOCHS_PER_MILLISECOND: Final = 16
-"""No swarm makes more epochs. A swarm that goes on from an older state numbers its first epoch by the time in
-these units: two swarms that go on from the same state never give one number to two keys."""
+"""Upper bound on the rate of new epochs. A recovered swarm numbers its first epoch by the clock in these
+units, so two swarms recovered from one state never use one number for different keys.
+"""
 RETIRE_GRACE_S: Final = 10
-"""How long an epoch is still received after the last node stopped sending with it."""
+"""How long an epoch's keys still decrypt packets after the last node stopped sending with them."""
 MIN_RETIRE_GRACE_S: Final = 1
 MAX_RETIRE_GRACE_S: Final = 3600
 SHORT_RETIRE_GRACE_S: Final = 2
-"""The grace time if another rotation waits already, as after a node's removal: no packet is under way for
-longer."""
+"""The retire grace period when another rotation is already queued, as after a node's removal. No packet is in
+flight for longer.
+"""
 ROTATION_DEADLINE_S: Final = 300
 MIN_ROTATION_DEADLINE_S: Final = 10
 MAX_ROTATION_DEADLINE_S: Final = 3600
@@ -78,12 +82,12 @@ MIN_CERTIFICATE_LIFETIME_S: Final = 3600
 MAX_CERTIFICATE_LIFETIME_S: Final = 10 * 365 * 24 * 3600
 ROOT_LIFETIME_S: Final = 20 * 365 * 24 * 3600
 MIN_ROOT_LIFETIME_S: Final = 365 * 24 * 3600
-"""How long the root certificate of an operator must still be valid."""
+"""The minimum remaining validity of a root certificate that an operator supplies."""
 RENEW_BETWEEN: Final = (0.5, 0.8)
 MAX_CLIENTS: Final = 10_000
-"""Clients in the list, with those that were removed. A script that makes a certificate an hour has 2,160."""
+"""Stored clients, including removed ones. A script that creates one certificate an hour needs 2,160."""
 CLOCK_SKEW_S: Final = 3600
-"""How long before its issue a certificate is valid already, for hosts whose clocks are behind."""
+"""How far certificates are backdated, for hosts whose clocks are behind."""
 
 # Managers and workers.
 HEARTBEAT_PERIOD_S: Final = 5.0
@@ -94,72 +98,71 @@ RECONNECT_LIMIT_S: Final = 3600.0
 MIN_RECONNECT_LIMIT_S: Final = 60
 MAX_RECONNECT_LIMIT_S: Final = 30 * 86400
 MAX_COMMAND_BYTES: Final = 512 * 1024
-"""One Raft entry; a larger change is refused before it is proposed."""
+"""The maximum size of a Raft command. A larger change is refused before it is proposed."""
 MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
-"""The largest message that managers accept from anybody."""
+"""The largest gRPC message that a manager accepts."""
 MAX_ANSWER_BYTES: Final = 32 * 1024 * 1024
-"""The largest message that is accepted from a manager that has proved to be one: a list of 10,000 tasks is 5
-MB."""
+"""The largest gRPC message accepted from an authenticated manager. A list of 10,000 tasks is 5 MB."""
 PIPELINE_CALLS: Final = 1024
-"""Calls of one stream that a manager works on at once; it reads no further meanwhile."""
+"""Concurrent calls in one pipeline stream. At this limit the manager stops reading the stream."""
 PIPELINE_CALL_BYTES: Final = MAX_MESSAGE_BYTES - 4096
-"""The largest request in a pipeline: with what is around it, it fits into one message."""
+"""The largest request in a pipeline. With its envelope it fits into one message."""
 PIPELINE_ANSWER_BYTES: Final = MAX_ANSWER_BYTES - 4096
 PIPELINE_SHARED_BYTES: Final = 256 * 1024
-"""Calls or answers share a message up to this size. A larger message would keep the others waiting."""
+"""Pipelined calls or responses are batched up to this size. A larger message would delay the others."""
 MAX_CONFIG_BYTES: Final = 500 * 1024
-"""Data of one config: with its name and labels it fits into one command. docker takes 1,000 KB."""
+"""The maximum size of a config, so that it fits one command with name and labels. docker allows 1,000 KB."""
 MIN_TASK_MTU: Final = 576
-"""The smallest MTU that IPv4 hosts must accept whole (RFC 791)."""
+"""The datagram size that every IPv4 host must accept (RFC 791)."""
 MIN_TASK_MTU_V6: Final = 1280
 """The smallest MTU of IPv6 links (RFC 8200, section 5)."""
 MAX_TASK_MTU: Final = 65_000
 MAX_NODE_QUERIES: Final = 8
-"""How many questions a worker looks up at a time, and so how many operators may ask it at once."""
+"""Queries from managers that a worker handles concurrently."""
 NODE_QUERY_TIMEOUT_S: Final = 8.0
 EXECUTION_TIMEOUT_S: Final = 6.0
-"""The time for a command inside of a task, so that its node answers in time."""
+"""The timeout of a one-shot command in a task, short enough for the node to answer the query in time."""
 EXECUTION_BYTES: Final = 1024 * 1024
-"""The limit of a command's standard output, and that of its standard error."""
+"""The limit for each of a one-shot command's stdout and stderr."""
 MAX_EXEC_SESSIONS: Final = 32
-"""Commands in a node's tasks that operators talk with at a time."""
+"""Concurrent interactive exec sessions on one node."""
 MAX_ATTACHMENTS: Final = 1000
-"""Commands and containers that one worker has on attachable networks."""
+"""Standalone commands and containers that one worker may attach to networks."""
 MAX_ATTACHMENT_BYTES: Final = 16 * 1024 * 1024
-"""The size of those tasks together."""
+"""The total stored size of one worker's attachments."""
 CALLER_RUNNING_CALLS: Final = 16
-"""Calls of one worker or read-only client that a manager works on, or holds unsent answers for."""
+"""Calls of one worker or read-only client that a manager is processing or holds unsent responses for."""
 CALLER_OPEN_CALLS: Final = 4 * PIPELINE_CALLS
-"""The same, with the calls that wait for their turn."""
+"""Calls of one worker or read-only client that are running or queued."""
 CALLER_REQUEST_BYTES: Final = 2 * MAX_MESSAGE_BYTES
-"""The size of that caller's open requests together."""
+"""The total size of one worker's or read-only client's open requests."""
 WORKER_STREAMS: Final = 2 * MAX_EXEC_SESSIONS
 READER_STREAMS: Final = 256
 """Open streams of one worker, and of one read-only client, at one manager."""
 MAX_NAME_LENGTH: Final = 63
 MAX_REPLICAS: Final = 10_000
 MAX_SECRET_BYTES: Final = 500 * 1024
-"""Data of one secret, as docker has it."""
+"""The maximum size of a secret, as in docker."""
 MAX_FILLED_BYTES: Final = 1024 * 1024
-"""The limit of a secret or config that is a template, after it is filled in; also that of a service's
-environment."""
+"""The maximum size of a templated secret or config, and of a service's environment, after expansion."""
 MAX_PLACEHOLDERS: Final = 10_000
-"""The limit for a service, its files not counted."""
+"""Template placeholders in a service spec, excluding its secrets and configs."""
 UPDATE_MONITOR_S: Final = 5.0
-"""How long a new task is watched: one that ends sooner has failed."""
+"""How long a rolling update monitors a new task. A task that exits sooner counts as failed."""
 UPDATE_PACE_S: Final = 1.0
-"""How long a new task has to run before the next place is touched. Otherwise a bad image would have replaced
-every task before the first failure is reported."""
+"""How long a new task must run before a rolling update moves to the next slot. Otherwise a bad image would
+replace every task before the first failure is reported.
+"""
 TASK_HISTORY: Final = 5
 MAX_TASK_HISTORY: Final = 100
 RESTART_DELAY_S: Final = 5.0
 STOP_GRACE_PERIOD_S: Final = 10.0
 NETWORK_REMOVAL_S: Final = 150.0
-"""The time that commands give the removal of a network, which waits for the last tasks on it."""
+"""The client's timeout for removing a network, which waits for the network's last tasks to stop."""
 ADDRESS_POOL: Final = "10.0.0.0/8"
 SUBNET_PREFIX_LENGTH: Final = 24
 
-# Events: the oldest of a category go first. A rotation of 1,000 scopes takes about 300 kB.
+# Event retention by category. A rotation of 1,000 scopes takes about 300 kB.
 KEPT_KEY_EVENTS: Final = 10_000
 KEPT_REFUSALS: Final = 1_000
 KEPT_NOTICES: Final = 1_000
@@ -167,6 +170,6 @@ KEPT_ACCESSES: Final = 5_000
 KEPT_EXECUTIONS: Final = 1_000
 KEPT_OTHER_EVENTS: Final = 5_000
 KEPT_EVENT_BYTES: Final = 8 * 1024 * 1024
-"""The limit for each category of events."""
+"""The size limit of each event category."""
 EVENT_SHARES: Final = 4
-"""When a category is full, the events of one worker or client keep at most one of this many equal shares."""
+"""When a category is full, one worker or client keeps at most 1/EVENT_SHARES of it."""

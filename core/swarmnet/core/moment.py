@@ -1,8 +1,8 @@
-"""The time as control loops get it: what the wall clock says, and a clock that nobody can set.
+"""A wall-clock time paired with a monotonic time, as passed to control loops.
 
-Wall clocks are set: by an operator, by NTP after a start, or in effect when another manager becomes the
-leader. Times in the state are those of a wall clock. So a loop that waits for such a time notes by the other
-clock how long it has to wait, and waits no longer than that.
+Times in the replicated state are wall-clock times, which jump when an operator or NTP sets the clock, or
+another manager becomes the leader. A loop that waits for such a time therefore bounds its wait with the
+monotonic clock.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Self
 
 
 class Moment(float):
-    """Seconds since 1970 by the wall clock, and `steady`: the same moment in seconds by a monotonic clock."""
+    """A Unix time in seconds. `steady` is the same instant on the monotonic clock."""
 
     __slots__ = ("steady",)
     steady: float
@@ -23,5 +23,5 @@ class Moment(float):
 
 
 def steady(now: float) -> float:
-    """The moment by the monotonic clock. A plain number, as in a simulation, is the time of both clocks."""
+    """Return the monotonic time of a Moment. A plain float, as in simulations, serves as both clocks."""
     return now.steady if isinstance(now, Moment) else now

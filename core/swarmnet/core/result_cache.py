@@ -1,7 +1,6 @@
-"""Results that are kept as long as they are asked for with the same inputs.
+"""Memoization of a pure function, with one cached result per key.
 
-A pass of the agent has thousands of endpoints before it, of which few have changed or none; what is made of
-them is on the event loop's time.
+A worker's reconciliation pass runs on the event loop and covers thousands of endpoints, of which few change.
 """
 
 from __future__ import annotations
@@ -14,7 +13,9 @@ Result = TypeVar("Result")
 
 
 class ResultCache(Generic[P, Result]):
-    """The last result of a pure function for each key. Inputs are compared by value: no iterators."""
+    """Caches the last result of a pure function for each key. Arguments are compared by value, so they must
+    not be iterators.
+    """
 
     def __init__(self, function: Callable[P, Result]) -> None:
         self._function = function
@@ -28,6 +29,6 @@ class ResultCache(Generic[P, Result]):
         return known[1]
 
     def keep_only(self, keys: Collection[str]) -> None:
-        """Forget the others."""
+        """Drop the cached results of all other keys."""
         for gone in self._known.keys() - set(keys):
             del self._known[gone]

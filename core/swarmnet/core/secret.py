@@ -7,10 +7,9 @@ from typing import NoReturn
 
 
 class SecretBytes:
-    """Bytes whose repr, str and format hide them; `reveal` is the only way to read them.
+    """Bytes that repr, str and format hide. Only `reveal` returns them.
 
-    Comparison takes the same time wherever the first difference is. `erase` overwrites this copy; copies
-    that `reveal` handed out are the caller's to drop.
+    Comparison takes constant time. `erase` overwrites this copy, but not those that `reveal` returned.
     """
 
     __slots__ = ("_raw",)
@@ -31,7 +30,7 @@ class SecretBytes:
         return isinstance(other, SecretBytes) and hmac.compare_digest(self._raw, other._raw)
 
     def __hash__(self) -> NoReturn:
-        raise TypeError("a secret is no dictionary key")
+        raise TypeError("a secret cannot be hashed")
 
     def __repr__(self) -> str:
         return f"<secret, {len(self._raw)} bytes>"

@@ -1,6 +1,6 @@
-"""Errors on the wire: google.rpc.Status with one ErrorInfo, the form that gRPC clients of any language read.
+"""The wire encoding of errors: a google.rpc.Status with one ErrorInfo, which any gRPC client can read.
 
-https://google.aip.dev/193: domain "swarmnet", a stable reason, and the next step as metadata "hint".
+As in https://google.aip.dev/193, it has the domain "swarmnet", a stable reason, and the metadata key "hint".
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ DOMAIN: Final = "swarmnet"
 TRAILER: Final = "grpc-status-details-bin"
 """The trailing metadata key that carries an encoded Status."""
 RENEW: Final = "swarmnet-renew"
-"""The trailing metadata key by which a manager tells a client that its certificate should be renewed."""
+"""The trailing metadata key with which a manager asks a client to renew its certificate."""
 _TRAILERS_BYTES: Final = 7500
-"""gRPC's clients take 8 KiB of trailing metadata. Of more they tell only that it was too large."""
+"""gRPC clients accept 8 KiB of trailing metadata. Beyond that they report only a size error."""
 _SHORTENED_BYTES: Final = 1200
 _PRINTABLE: Final = frozenset(range(0x20, 0x7F)) - {ord("%")}
 
 
 class Refusal(NamedTuple):
-    """What a call ends with for an error, and nothing else of it.
+    """The status code, message and trailers with which to abort a failed call.
 
-    gRPC keeps a server's last call until the next one comes, with any error that was being handled when it
-    was aborted, and so with all that the error went through: connections, secrets. A server therefore takes
-    this out of its `except`, and aborts after it.
+    gRPC keeps a server's last call until the next one arrives, including any exception that was being handled
+    at the abort. Its traceback would keep connections and secrets alive. So a server builds a Refusal inside
+    its `except` block and aborts after it.
     """
 
     status: str
@@ -40,19 +40,21 @@ class Refusal(NamedTuple):
 
 
 def refusal_of(error: SwarmnetError) -> Refusal:
-    said = _fitting(error)
-    return Refusal(error.status, said.message, ((TRAILER, encode(said)),))
+    fitted = _fit_to_trailers(error)
+    return Refusal(error.status, fitted.message, ((TRAILER, encode(fitted)),))
 
 
-def _fitting(error: SwarmnetError) -> SwarmnetError:
-    """The error, without the middle of its texts if these are too long to arrive."""
+def _fit_to_trailers(error: SwarmnetError) -> SwarmnetError:
+    """Return the error, with its message and hint shortened if they would exceed gRPC's metadata limit."""
     escaped = sum(1 if byte in _PRINTABLE else 3 for byte in error.message.encode())  # as `grpc-message`
     if escaped + len(encode(error)) * 4 // 3 <= _TRAILERS_BYTES:  # in base64
         return error
-    return BY_REASON.get(error.reason, SwarmnetError)(_shortened(error.message), hint=_shortened(error.hint))
+    return BY_REASON.get(error.reason, SwarmnetError)(
+        _elide_middle(error.message), hint=_elide_middle(error.hint)
+    )
 
 
-def _shortened(text: str) -> str:
+def _elide_middle(text: str) -> str:
     raw, half = text.encode(), _SHORTENED_BYTES // 2
     if len(raw) <= _SHORTENED_BYTES:
         return text
@@ -60,7 +62,7 @@ def _shortened(text: str) -> str:
 
 
 def encode(error: SwarmnetError) -> bytes:
-    """The encoded Status of an error."""
+    """Encode an error as a google.rpc.Status."""
     info = ErrorInfo(reason=error.reason, domain=DOMAIN, metadata={"hint": error.hint} if error.hint else {})
     status = Status(code=Code.Value(error.status), message=error.message)
     status.details.add().Pack(info)
@@ -68,7 +70,7 @@ def encode(error: SwarmnetError) -> bytes:
 
 
 def decode(raw: bytes) -> SwarmnetError | None:
-    """The error that `encode` saw; None when the bytes are not one of ours."""
+    """Decode a google.rpc.Status. Return None if it is malformed or not a swarmnet error."""
     try:
         status = Status.FromString(raw)
         info = ErrorInfo()
@@ -82,7 +84,7 @@ def decode(raw: bytes) -> SwarmnetError | None:
 
 
 def error_in(trailing_metadata: Iterable[Any] | None) -> SwarmnetError | None:
-    """The error of swarmnet's that came with the end of a call, if there was one."""
+    """Return the swarmnet error in a call's trailing metadata, or None."""
     for key, value in trailing_metadata or ():
         if key == TRAILER and isinstance(value, bytes) and (error := decode(value)) is not None:
             return error

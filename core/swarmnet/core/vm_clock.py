@@ -1,5 +1,5 @@
-"""What a hypervisor tells its guest by the page of Linux' VM clock (linux/vmclock-abi.h): whether the machine
-was loaded from a saved state. A live migration and a pause do not count as that.
+"""Parser for the Linux vmclock page (linux/vmclock-abi.h), through which a hypervisor reports that the VM was
+restored from a snapshot. A live migration or a pause does not count as a restore.
 """
 
 from __future__ import annotations
@@ -11,21 +11,24 @@ _MAGIC: Final = b"VCLK"
 _LAYOUT: Final = struct.Struct("<4sI16xQ72xQ")
 """The page's magic, its size, flags, and the VM's generation."""
 PAGE_BYTES: Final = _LAYOUT.size
-"""The size of the part of the page that is read here."""
+"""The number of bytes of the page that the parser needs."""
 _HAS_GENERATION: Final = 1 << 8
 _NOTIFIES: Final = 1 << 9
 
 
 class VmClock(NamedTuple):
-    """`generation` is another one each time that the VM was loaded from a saved state; `notifies`: the device
-    is readable as soon as the page has changed."""
+    """The contents of a vmclock page.
+
+    `generation` changes each time the VM is restored from a snapshot. If `notifies` is set, the device
+    becomes readable when the page changes.
+    """
 
     generation: int
     notifies: bool
 
 
 def read_page(page: bytes) -> VmClock | None:
-    """None if the hypervisor does not tell the generation."""
+    """Parse a vmclock page. Return None if it is invalid or has no generation counter."""
     if len(page) < PAGE_BYTES:
         return None
     magic, size, flags, generation = _LAYOUT.unpack_from(page)

@@ -1,4 +1,4 @@
-"""A manager in a swarm: its store, Raft, servers, and the control loops while it leads."""
+"""A manager that is part of a swarm: its store, Raft node, servers and, while it leads, control loops."""
 
 from __future__ import annotations
 
@@ -73,11 +73,11 @@ from swarmnet.manager.store import Store
 
 log = structlog.get_logger()
 Join: TypeAlias = Callable[[], Awaitable[Joined]]
-"""Asks the leader to add this manager; returns the members."""
+"""A function that asks the leader to add this manager to Raft, and returns the members."""
 
 
 class ActiveManager:
-    """`start` brings all of it up or nothing; after `stop` it is done with."""
+    """The running parts of a manager in a swarm. `start` starts all or none; `stop` is final."""
 
     def __init__(self, settings: Settings, files: ManagerFiles, credentials: Identity) -> None:
         self._settings = settings
@@ -85,7 +85,7 @@ class ActiveManager:
         self._renewal = Renewal(
             credentials,
             files,
-            lambda: [self._settings.address],  # our own port asks the leader, wherever that is
+            lambda: [self._settings.address],  # our own listener forwards to the leader
             random.Random(),  # noqa: S311 - spreads load, keeps no secret
             key_derivation=types.KEY_DERIVATION_GOSSIP,  # else a 0.2.0 leader assumes release 0.1.0
         )
@@ -99,13 +99,13 @@ class ActiveManager:
         self._security = PeerSecurity(lambda: self.credentials, self._local_keys.judge)
         self._wire = Wire(me, self._security, self.refused)
         self._lag = LoopLag()
-        self._refusals = Refusals(self._tell_refusals)
+        self._refusals = Refusals(self._record_refusals)
         self._notices = ManagerNotices(self.store.state, self.store.record_events, self.leads)
         self._dispatcher = DispatcherService(
             self.store, self._manager_addresses, self._lag.responsive_time, self._refusals.note_attachment
         )
         self._streams = OpenStreams(self._check_member)
-        self._crowds = ConnectionLimiter(settings.open_ports, max_connections_per_address())
+        self._connection_limiter = ConnectionLimiter(settings.open_ports, max_connections_per_address())
         self._leadership = Leadership(self.store, self._make_leader)
         self._servicers = self._make_servicers()
         self._pipelines = Pipelines()
@@ -116,7 +116,7 @@ class ActiveManager:
 
     @property
     def credentials(self) -> Identity:
-        """The identity with the certificate that was renewed last."""
+        """This manager's identity, with its most recently renewed certificate."""
         return self._renewal.identity
 
     def _make_leader(self) -> Leader:
@@ -147,11 +147,11 @@ class ActiveManager:
             CONTROL: Control(context),
             DISPATCHER: self._dispatcher,
             AUTHORITY: CertificateService(self.store, issuer, self.node_id),
-            BOOTSTRAP: BootstrapService(self.store, issuer, self._named_root),
+            BOOTSTRAP: BootstrapService(self.store, issuer, self._pinned_root),
         }
 
-    def _named_root(self) -> bytes:
-        """The root that join tokens name: the one that is being replaced, while one is."""
+    def _pinned_root(self) -> bytes:
+        """Return the root certificate that join tokens pin. During a root rotation, that is the old root."""
         cluster = self.store.state.cluster()
         return cluster.root_certificate_pem.encode() if cluster is not None else self.credentials.root_pem
 
@@ -170,9 +170,9 @@ class ActiveManager:
         return self.peers.leader_pipe()
 
     async def admit_leading(self, rpc: Rpc) -> None:
-        """Refuses who is no longer what its certificate says.
+        """Check the current caller's membership, role and key before serving its call as the leader.
 
-        A worker's session waits for the control loops: what it reports before they begin would be forgotten.
+        Dispatcher calls are refused until the control loops run, because earlier reports would be lost.
         """
         caller = current_caller()
         confirms_itself = hasattr(getattr(self._servicers[rpc.service], rpc.name), "confirms_itself")
@@ -183,7 +183,7 @@ class ActiveManager:
         self._check_member(caller, rpc.service)
         node = self.store.state.get(types.Node, caller.node_id) if rpc.service == DISPATCHER else None
         if node is not None and node.role != types.ROLE_WORKER:
-            return  # a promoted worker is told so, though its key is no longer listed
+            return  # a promoted worker must learn of its promotion, though its key is no longer listed
         try:
             check_key(self.store.state, caller)
         except UnlistedKey:
@@ -193,7 +193,10 @@ class ActiveManager:
         await list_older_client(self.store, caller)
 
     def check_known(self, caller: Caller, service: str) -> None:
-        """Raft's service checks membership itself: a node that is to become a manager is none yet."""
+        """Check a caller's membership and key against the local state, for a call served without the leader.
+
+        The Raft service checks membership itself, because a joining manager is not a member yet.
+        """
         if service != RAFT:
             self._check_member(caller, service)
         elif not self.leads() and not self.peers.is_member(caller.node_id):
@@ -201,7 +204,7 @@ class ActiveManager:
         try:
             self._local_keys.check(caller)
         except UnlistedKey as error:
-            if self.leads():  # it does not lag: no reason to wait
+            if self.leads():  # the leader's state is current, so waiting cannot help
                 raise Unauthenticated(error.message, hint=error.hint) from None
             if service == RAFT:
                 raise Unavailable(error.message, hint="Ask the leader: this manager may lag.") from None
@@ -214,7 +217,9 @@ class ActiveManager:
         return self.leads() or self._wire.is_listed(self.peers.leader_id())
 
     def _note_unlisted_peer(self, error: Unauthenticated, node_id: str) -> None:
-        """Called on Raft's thread. Only the leader makes an event of it: a follower may lag."""
+        """Record that Raft refused a peer's key. Runs on Raft's thread; only on the leader, as a follower may
+        lag.
+        """
         if self.leads():
             self._loop.call_soon_threadsafe(partial(self._refusals.note, error, node_id=node_id))
 
@@ -227,7 +232,7 @@ class ActiveManager:
         check_key(self.store.state, current_caller())
         check_supported(self.store.state, requested_version(version), f"the manager of node {node_id}")
 
-    async def _tell_refusals(self, events: Sequence[types.Event], request_id: str) -> None:
+    async def _record_refusals(self, events: Sequence[types.Event], request_id: str) -> None:
         if self.leads():
             await self.store.record_events(events, request_id)
             return
@@ -238,13 +243,13 @@ class ActiveManager:
             control_pb2_grpc.ControlStub(channel).NoteRefusals(request, timeout=10), "the leader"
         )
 
-    # Life
+    # Lifecycle
 
     async def start(self, *, bootstrap: bool = False, join: Join | None = None) -> None:
-        """Opens the ports first: without them nothing else is begun, and a leader adds only whom it can
-        reach.
+        """Start the listeners, then Raft and the background tasks.
 
-        `join` is called when they are open.
+        `join` is called once the listeners are open, because the leader adds only a manager that it can
+        reach.
         """
         settings, credentials = self._settings, lambda: self.credentials
         service = RaftService(self._admit_member)
@@ -257,19 +262,19 @@ class ActiveManager:
                 refused=self.refused,
                 pipelines=self._pipelines,
                 note=self._refusals.note_call,
-                mark_authenticated=self._crowds.mark_authenticated,
+                mark_authenticated=self._connection_limiter.mark_authenticated,
             )
             self._servers.append(nodes)
-            joiners = await make_bootstrap_server(
+            bootstrap_server = await make_bootstrap_server(
                 settings.bootstrap, credentials, lambda: self, self.refused, note=self._refusals.note_call
             )
-            self._servers.append(joiners)
+            self._servers.append(bootstrap_server)
             raft_pb2_grpc.add_RaftServicer_to_server(service, nodes)
             await nodes.start()
             await self._wire.open(settings.raft)
             joined = await join() if join is not None else None
             await self._start_raft(service, joined, bootstrap=bootstrap)
-            await joiners.start()
+            await bootstrap_server.start()
         except BaseException:
             await self.stop()
             raise
@@ -279,9 +284,9 @@ class ActiveManager:
         self._run(self._notices.run())
         self._run(self._local_keys.run())
         self._run(self._lag.run())
-        self._run(self._keep_certificate())
+        self._run(self._renew_certificate())
         self._run(self._streams.run(self.store))
-        self._run(self._crowds.run())
+        self._run(self._connection_limiter.run())
         assert self._raft is not None, "it was started above"
         self._run(erase_removed_secrets(self.store, self._raft))
         self._run(follow_addresses(self.store, self._raft.addresses))
@@ -309,7 +314,7 @@ class ActiveManager:
             on_notice=self._notices.note,
             servicer=service,
         )
-        raft.failed.add_done_callback(self._ended)
+        raft.failed.add_done_callback(self._on_task_done)
         self.store.attach(raft)
         self.peers.attach(raft)
 
@@ -321,17 +326,20 @@ class ActiveManager:
 
     def _run(self, work: object) -> None:
         task: asyncio.Task[None] = asyncio.create_task(work)  # type: ignore[arg-type]
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         self._tasks.append(task)
 
-    def _ended(self, part: asyncio.Future[None]) -> None:
-        """A part that dies takes the manager down: its supervisor starts it again, from what is on disk."""
+    def _on_task_done(self, part: asyncio.Future[None]) -> None:
+        """Fail the manager if one of its tasks failed. Its supervisor restarts it from the state on disk."""
         if not part.cancelled() and (error := part.exception()) is not None and not self.failed.done():
             self.failed.set_exception(error)
 
     async def stop(self) -> None:
-        """A leader hands over first: the next one needs this one's servers to be elected, and clients are
-        sent on to it meanwhile."""
+        """Transfer leadership, if held, and then stop everything.
+
+        The servers stay up during the transfer, because the election needs them and they forward clients'
+        calls.
+        """
         if self._raft is not None:
             await self._raft.hand_over()
         for task in self._tasks:
@@ -346,28 +354,28 @@ class ActiveManager:
             await self._wire.close()
 
     def is_duplicate(self) -> bool:
-        """Whether another host is this manager, and the others listen to that one."""
+        """Report whether the other managers are talking to another host that has this manager's identity."""
         return self._raft is not None and self._raft.duplicate_address() != ""
 
     def blocked_reason(self) -> str:
-        """Why this manager does not take part yet, and what to do; empty when it does."""
+        """Return why this manager cannot take part in Raft, with the remedy; empty if it can."""
         if self._raft is None or not (missing := self._raft.missing()):
             return ""
-        if rival := self._raft.duplicate_address():
+        if duplicate := self._raft.duplicate_address():
             return (
-                f"another host, at {rival}, is this manager, too: one directory is a copy of the other. That "
-                "one is in use: keep it. If nothing is missing there (`swarmnet service ls`): `swarmnet "
-                "swarm leave --force` here, then join again"
+                f"another host, at {duplicate}, is running as this manager: one state directory is a copy of "
+                "the other. Keep that host, which is in use. If no changes are missing there (`swarmnet "
+                "service ls`), run `swarmnet swarm leave --force` here and join again"
             )
         return (
-            "this state directory is a copy, or this machine was set back to a snapshot. It may lack what "
-            "was agreed on since. Start the managers at "
-            f"{' and '.join(each.address for each in missing)}, which know. If they are lost for good: "
-            f'{page("recovery.md")}, "Lost quorum"'
+            "this state directory is a copy, or this machine was restored from a snapshot, so it may lack "
+            "committed changes. Start the managers at "
+            f"{' and '.join(each.address for each in missing)}, which have them. If they are permanently "
+            f'lost, see {page("operating-managers.md")}, "A lost majority"'
         )
 
     def move(self, settings: Settings) -> None:
-        """This host has another address."""
+        """Advertise this host's new address to the other managers."""
         self._settings = settings
         if self._raft is not None:
             self._raft.addresses.move(settings.member(self.node_id))
@@ -379,13 +387,12 @@ class ActiveManager:
         await report_worker(self.credentials, self._settings.address, worker_id)
 
     async def reconnect(self, addresses: Sequence[str]) -> list[str]:
-        """Look for the other managers at these addresses, too. Returns and raises what addresses.reconnect
-        does."""
-        places = self.peers.raft().addresses
-        return await reconnect(places, self.credentials, self._settings.address, addresses)
+        """Look for the other managers at these addresses too. See `addresses.reconnect`."""
+        known_addresses = self.peers.raft().addresses
+        return await reconnect(known_addresses, self.credentials, self._settings.address, addresses)
 
     async def reading(self) -> Reading:
-        """The values for metrics. Unavailable when Raft does not answer."""
+        """Collect the values for metrics. Raise Unavailable if Raft does not respond."""
         if (raft := self._raft) is None:
             return Reading(refused=dict(self.refused), lag=self._lag)
         others = {each: raft.reachable(each) for each in raft.members if each != self.node_id}
@@ -394,16 +401,17 @@ class ActiveManager:
         return Reading(raft_reading, dict(self.refused), lag=self._lag, swarm=swarm)
 
     async def wait_until_leading(self, timeout_s: float) -> None:
-        """NoLeader when that long has passed."""
+        """Wait until this manager is the leader. Raise NoLeader on timeout."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         while not self.leads():
             if asyncio.get_running_loop().time() > deadline:
                 raise NoLeader
             await asyncio.sleep(0.01)
 
-    async def _keep_certificate(self) -> None:
-        """Renews the certificate once the state has this node as a manager: the leader does not talk to it
-        before."""
+    async def _renew_certificate(self) -> None:
+        """Keep this manager's certificate renewed. Start once the state lists the node as a manager, because
+        the leader refuses its calls until then.
+        """
         with self.store.subscribe(types.Node) as changes:
             while (me := self.store.state.get(types.Node, self.node_id)) is None or (
                 me.role != types.ROLE_MANAGER

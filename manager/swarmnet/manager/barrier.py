@@ -1,4 +1,4 @@
-"""One read barrier of Raft for all calls that wait when it begins."""
+"""Batching of Raft read barriers among concurrent callers."""
 
 from __future__ import annotations
 
@@ -7,30 +7,33 @@ from collections.abc import Awaitable, Callable
 
 
 class SharedBarrier:
-    """While one is under way, calls that come in share the next one: what it promises holds for each of them,
-    as it begins after they came. The load on Raft does not grow with the number of readers.
+    """Lets all callers that arrive during one Raft read barrier share the next one.
+
+    That barrier starts after they arrived, so it is valid for each. The load on Raft does not grow with the
+    number of readers.
     """
 
-    def __init__(self, ask: Callable[[], Awaitable[None]]) -> None:
-        self._ask = ask
+    def __init__(self, read_barrier: Callable[[], Awaitable[None]]) -> None:
+        self._read_barrier = read_barrier
         self._running: asyncio.Task[None] | None = None
         self._next: asyncio.Task[None] | None = None
 
     async def wait(self) -> None:
-        """Waits for a barrier that began after the call; raises what that barrier raises."""
+        """Wait for a read barrier that starts after this call, and raise its error if it fails."""
         if self._next is None:
             self._next = asyncio.create_task(self._begin(self._running))
-            self._next.add_done_callback(_look_at)
+            self._next.add_done_callback(_consume_exception)
         await asyncio.shield(self._next)
 
     async def _begin(self, running: asyncio.Task[None] | None) -> None:
         if running is not None:
             await asyncio.wait((running,))
         self._running, self._next = self._next, None
-        await self._ask()
+        await self._read_barrier()
 
 
-def _look_at(done: asyncio.Task[None]) -> None:
-    """Takes the barrier's error, which its callers raise; when all of them have gone, nobody needs it."""
+def _consume_exception(done: asyncio.Task[None]) -> None:
+    """Retrieve a failed barrier's exception, so that asyncio does not log it if all
+    callers were cancelled."""
     if not done.cancelled():
         done.exception()

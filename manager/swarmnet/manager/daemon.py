@@ -1,4 +1,4 @@
-"""swarmnet-manager as a whole: outside of a swarm, or in one, and the ways between."""
+"""The swarmnet-manager daemon: its state outside and inside a swarm, and the transitions between them."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ log = structlog.get_logger()
 
 
 class Daemon:
-    """One operation at a time changes what it is; each leaves it either as it was or fully changed."""
+    """The manager process. Operations such as init, join and leave run one at a time, and each is atomic."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -75,14 +75,14 @@ class Daemon:
         self._change = RoleChangeFile(settings.state_dir)
         self._active: ActiveManager | None = None
         self._credentials: Identity | None = None
-        """The identity while the role changes: this host is in no swarm then."""
-        self._offered: SigningRequest | None = None
+        """The node's identity during a promotion or demotion, while no ActiveManager runs."""
+        self._signing_request: SigningRequest | None = None
         self._background: asyncio.Task[None] | None = None
         self._state = "inactive"
         self._error = ""
         self._unusable: FailedPrecondition | None = None
         self._attempts = Attempts()
-        self._locked_door = LockedListener(settings.raft)
+        self._locked_listener = LockedListener(settings.raft)
         self._changing = asyncio.Lock()
         self._pipelines = Pipelines()
         self._socket: grpc.aio.Server | None = None
@@ -91,23 +91,25 @@ class Daemon:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def start(self) -> None:
-        """Goes on in the swarm that the state directory knows, if any; then answers on the unix socket."""
+        """Rejoin the swarm recorded in the state directory, if any, and then serve the unix socket."""
         if self._settings.metrics:
             self._metrics.start(self._settings.metrics)
         await asyncio.to_thread(self._files.clean_up_after_crash)
         if self._files.lock.needs_unlock_key:
             self._state = "locked"
-            await self._locked_door.open()
+            await self._locked_listener.open()
         else:
-            await self._come_back()
+            await self._resume()
         self._socket = await make_socket_server(self._settings.socket, self._swarm, self._pipelines)
         local_pb2_grpc.add_LocalServicer_to_server(LocalService(self), self._socket)
         await self._socket.start()
         log.info("manager started", state=self._state, socket=str(self._settings.socket))
 
-    async def _come_back(self) -> None:
-        """Goes on in the swarm of the files, which can be opened now. If they cannot be used, the daemon says
-        so and waits for the operator, and nothing takes their place."""
+    async def _resume(self) -> None:
+        """Rejoin the swarm recorded in the unlocked state directory.
+
+        If the directory is unusable, enter the error state and leave it untouched for the operator.
+        """
         self._state, self._unusable = "inactive", None
         try:
             credentials = await asyncio.to_thread(
@@ -120,14 +122,14 @@ class Daemon:
         if credentials is None:
             return
         if (change := self._change.load()) is not None:
-            self._go_on(change, credentials)
+            self._continue_role_change(change, credentials)
         else:
             active = ActiveManager(self._settings, self._files, credentials)
             await active.start()
             self._enter(active)
 
     def move(self, settings: Settings) -> None:
-        """This host has another address."""
+        """Advertise this host's new address."""
         self._settings = settings
         if self._active is not None:
             self._active.move(settings)
@@ -141,7 +143,7 @@ class Daemon:
         if self._active is not None:
             await self._active.stop()
         await self._metrics.stop()
-        await self._locked_door.close()
+        await self._locked_listener.close()
         os.close(self._lock)
         log.info("manager stopped")
 
@@ -161,14 +163,14 @@ class Daemon:
         return self._active
 
     def _enter(self, active: ActiveManager) -> None:
-        active.failed.add_done_callback(self._pass_on)
+        active.failed.add_done_callback(self._propagate_failure)
         self._active, self._state, self._error = active, "active", ""
         self._run(self._step_down(active))
-        log.info("in a swarm", node=active.node_id, cluster=active.cluster_id)
+        log.info("joined the swarm", node=active.node_id, cluster=active.cluster_id)
 
     def _run(self, work: Coroutine[Any, Any, None]) -> None:
         self._background = asyncio.create_task(work)
-        self._background.add_done_callback(self._pass_on)
+        self._background.add_done_callback(self._propagate_failure)
 
     async def _end_background(self) -> None:
         if self._background is not None:
@@ -176,7 +178,7 @@ class Daemon:
             await asyncio.gather(self._background, return_exceptions=True)
             self._background = None
 
-    def _pass_on(self, failed: asyncio.Future[None]) -> None:
+    def _propagate_failure(self, failed: asyncio.Future[None]) -> None:
         if not failed.cancelled() and (error := failed.exception()) and not self.failed.done():
             self.failed.set_exception(error)
 
@@ -184,8 +186,8 @@ class Daemon:
 
     def info(self) -> local_pb2.LocalInfo:
         info = local_pb2.LocalInfo(state=self._state, error=self._error, advertised=self._settings.advertise)
-        if (who := self._credentials or self._locked_subject()) is not None:
-            info.node_id, info.cluster_id = who.node_id, who.cluster_id
+        if (identity_info := self._credentials or self._locked_subject()) is not None:
+            info.node_id, info.cluster_id = identity_info.node_id, identity_info.cluster_id
         if self._active is not None:
             info.node_id, info.cluster_id = self._active.node_id, self._active.cluster_id
             info.manager_id = self._active.peers.leader_id()
@@ -205,7 +207,7 @@ class Daemon:
         async with self._changing:
             if self._state != "locked":
                 raise FailedPrecondition(
-                    "swarm is not locked", hint="There is nothing to unlock: see `swarmnet info`."
+                    "swarm is not locked", hint="Run `swarmnet info` to see this node's state."
                 )
             self._attempts.check()
             try:
@@ -213,12 +215,12 @@ class Daemon:
             except BadUnlockKey:
                 self._attempts.failed()
                 raise
-            await self._locked_door.close()
+            await self._locked_listener.close()
             try:
-                await self._come_back()
+                await self._resume()
             except BaseException:
                 self._files.lock.close()
-                await self._locked_door.open()
+                await self._locked_listener.open()
                 raise
             log.info("unlocked")
 
@@ -232,14 +234,14 @@ class Daemon:
         async with self._changing:
             self._check_usable()
             if request.force_new_cluster:
-                return await self._refound(request)
-            await self._check_free()
+                return await self._force_new_cluster(request)
+            await self._check_can_join()
             options = parse_cluster_options(request)
             active = await init_swarm(self._settings, self._files, options)
             self._enter(active)
-            return self._initialized(active)
+            return self._init_response(active)
 
-    def _initialized(self, active: ActiveManager) -> local_pb2.InitResponse:
+    def _init_response(self, active: ActiveManager) -> local_pb2.InitResponse:
         transaction = Transaction(active.store.state)
         token = token_of(types.ROLE_WORKER, transaction.cluster(), secrets_of(transaction))
         return local_pb2.InitResponse(
@@ -249,8 +251,8 @@ class Daemon:
             address=self._settings.bootstrap_address,
         )
 
-    async def _refound(self, request: local_pb2.InitRequest) -> local_pb2.InitResponse:
-        """Go on as the only manager. If that cannot be, the manager starts again as it was."""
+    async def _force_new_cluster(self, request: local_pb2.InitRequest) -> local_pb2.InitResponse:
+        """Make this manager the only one (`--force-new-cluster`). On failure, restart it unchanged."""
         if (active := self._active) is None:
             raise FailedPrecondition(
                 "This node is not part of a swarm, so there is none to recover.",
@@ -259,10 +261,12 @@ class Daemon:
         if request != local_pb2.InitRequest(force_new_cluster=True):
             raise InvalidArgument(
                 "--force-new-cluster keeps the swarm's settings",
-                hint="Give no other option with it; `swarmnet swarm update` changes settings.",
+                hint="Omit the other options, and change settings later with `swarmnet swarm update`.",
             )
         status = await check_majority_lost(active)
-        log.warning("going on as the only manager", node=active.node_id, committed=status.commit_index)
+        log.warning(
+            "forcing a new cluster with this manager only", node=active.node_id, committed=status.commit_index
+        )
         self._active = None
         await self._end_background()
         await active.stop()
@@ -270,9 +274,9 @@ class Daemon:
             kek = directory.find_kek(self._settings.raft_dir, self._files.lock.keks())
             done = await asyncio.to_thread(force_new_cluster, self._settings, active.node_id, kek)
         finally:
-            active = await self._started_again()
+            active = await self._restart()
         await active.wait_until_leading(FIRST_LEAD_S)
-        answer = self._initialized(active)
+        answer = self._init_response(active)
         answer.recovered.MergeFrom(
             local_pb2.Recovered(
                 committed_index=status.commit_index, last_index=done.last_index, removed=done.removed
@@ -280,13 +284,13 @@ class Daemon:
         )
         return answer
 
-    async def _started_again(self) -> ActiveManager:
+    async def _restart(self) -> ActiveManager:
         credentials = self._files.load()
         assert credentials is not None, "it was in a swarm"
         active = ActiveManager(self._settings, self._files, credentials)
         try:
             await active.start()
-        except Exception as error:  # better no process, which is started again, than one that does nothing
+        except Exception as error:  # exit, so that the supervisor restarts the process
             self.failed.set_exception(error)
             raise
         self._enter(active)
@@ -294,7 +298,7 @@ class Daemon:
 
     async def restore(self, key: SecretBytes, raw: bytes, *, keep_workers: bool) -> local_pb2.RestoreResponse:
         async with self._changing:
-            await self._check_free()
+            await self._check_can_join()
             backup = await asyncio.to_thread(unseal, raw, key)
             active, removed = await restore_swarm(
                 self._settings, self._files, backup, keep_workers=keep_workers
@@ -313,7 +317,7 @@ class Daemon:
 
     async def join(self, request: local_pb2.JoinRequest) -> local_pb2.JoinResponse:
         async with self._changing:
-            await self._check_free()
+            await self._check_can_join()
             token = parse_token(request.token)
             self._state, self._error = "pending", ""
             try:
@@ -334,8 +338,8 @@ class Daemon:
             )
         return await self._active.reconnect(addresses)
 
-    async def _check_free(self) -> None:
-        """FailedPrecondition unless this host is in no swarm, and free to enter one."""
+    async def _check_can_join(self) -> None:
+        """Raise FailedPrecondition if this host is in a swarm or uses a cluster store."""
         self._check_inactive()
         await check_no_cluster_store(self._settings.worker_socket)
 
@@ -356,56 +360,63 @@ class Daemon:
                 return
             if (active := self._active) is None:
                 raise FailedPrecondition(
-                    "This node is not part of a swarm", hint="There is nothing to leave: see `swarmnet info`."
+                    "This node is not part of a swarm", hint="Run `swarmnet info` to see this node's state."
                 )
             if not force:
                 check_may_leave(active)
-            await _part(active, force=force)
+            await _remove_from_swarm(active, force=force)
             self._active, self._state = None, "inactive"
             await self._end_background()
             await active.stop()
             self._files.erase()
             log.info("left the swarm", node=active.node_id)
 
-    # A change of this host's role
+    # Promotion and demotion
 
     def prepare_take_over(self) -> local_pb2.PrepareTakeOverResponse:
         self._check_inactive()
-        self._offered = make_request()
+        self._signing_request = make_request()
         return local_pb2.PrepareTakeOverResponse(
-            csr_pem=self._offered.pem.decode(), bootstrap_address=self._settings.bootstrap_address
+            csr_pem=self._signing_request.pem.decode(), bootstrap_address=self._settings.bootstrap_address
         )
 
     async def take_over(self, request: local_pb2.TakeOverRequest) -> None:
-        """Saves what is to be done, then the identity: what a crash leaves is nothing, or can go on."""
+        """Accept the identity of this host's promoted worker, and start joining Raft.
+
+        The role change is saved before the identity, so a crash leaves either no identity or a resumable
+        change.
+        """
         async with self._changing:
-            await self._check_free()
-            identity, self._offered = identity_from_take_over(request, self._offered, MANAGER), None
+            await self._check_can_join()
+            identity, self._signing_request = (
+                identity_from_take_over(request, self._signing_request, MANAGER),
+                None,
+            )
             change = RoleChange(CallerRole.MANAGER, tuple(request.manager_addresses))
             self._files.erase()
             self._change.save(change)
             self._files.save(identity)
-            self._go_on(change, identity)
+            self._continue_role_change(change, identity)
 
-    def _go_on(self, change: RoleChange, credentials: Identity) -> None:
+    def _continue_role_change(self, change: RoleChange, credentials: Identity) -> None:
         self._credentials, self._state, self._error = credentials, "pending", ""
         work = self._become_manager if change.to is CallerRole.MANAGER else self._hand_over
         self._run(work(credentials, change.managers))
 
     async def _become_manager(self, credentials: Identity, managers: Sequence[str]) -> None:
         try:
-            active = await become_manager(self._settings, self._files, credentials, managers, self._say)
+            active = await become_manager(self._settings, self._files, credentials, managers, self._set_error)
         except SwarmnetError as error:
-            self._forget(error.message)
-            log.warning("not to be a manager any more", error=error.message)
+            self._reset(error.message)
+            log.warning("promotion was cancelled", error=error.message)
             return
         self._credentials = None
         self._change.erase()
         self._enter(active)
 
     async def _step_down(self, active: ActiveManager) -> None:
-        """Runs while this node is a manager: waits for its demotion, which leaves nothing here but the
-        identity."""
+        """Wait until this node is demoted, then stop the manager and hand its identity to
+        the host's worker."""
         managers = await wait_for_demotion(active, self._settings.worker_socket)
         async with self._changing:
             if self._active is not active:
@@ -418,35 +429,37 @@ class Daemon:
 
     async def _hand_over(self, credentials: Identity, managers: Sequence[str]) -> None:
         await asyncio.to_thread(self._files.forget_swarm)
-        self._state = "demoted"  # only now: killed before this, it would come back locked
+        self._state = "demoted"  # set only now: until the erase, a restart would come back locked
         try:
-            await hand_over(self._settings.worker_socket, credentials, managers, self._say)
+            await hand_over(self._settings.worker_socket, credentials, managers, self._set_error)
         except Unauthenticated as error:
-            self._forget(error.message)
+            self._reset(error.message)
             log.warning("removed from the swarm", error=error.message)
             return
-        self._forget("")
+        self._reset("")
         log.info("handed over to the worker", node=credentials.node_id)
 
     async def _abandon(self) -> None:
-        """Leaves the swarm because the operator has given the node up, for example while it is locked or its
-        role changes."""
-        await self._locked_door.close()
+        """Erase the local state without contacting the swarm, as when leaving while locked
+        or changing roles."""
+        await self._locked_listener.close()
         await self._end_background()
-        self._forget("")
+        self._reset("")
         log.info("left the swarm")
 
-    def _forget(self, why: str) -> None:
+    def _reset(self, why: str) -> None:
         self._files.erase()
         self._credentials, self._state, self._error, self._unusable = None, "inactive", why, None
 
-    def _say(self, what: str) -> None:
+    def _set_error(self, what: str) -> None:
         self._error = what
 
 
-async def _part(active: ActiveManager, *, force: bool) -> None:
-    """Takes this manager out of the swarm; with `force` it leaves even when no other manager agrees. A copy
-    of a manager takes nobody out."""
+async def _remove_from_swarm(active: ActiveManager, *, force: bool) -> None:
+    """Remove this manager from the swarm. With `force`, ignore a failure to reach a leader.
+
+    A duplicate of a manager removes nothing, since the original still uses the node.
+    """
     if len(active.peers.members()) <= 1 or active.is_duplicate():
         return
     try:
@@ -454,7 +467,7 @@ async def _part(active: ActiveManager, *, force: bool) -> None:
     except SwarmnetError as error:
         if not force:
             raise
-        log.warning("left without the others' consent", node=active.node_id, error=str(error))
+        log.warning("left the swarm without being removed from it", node=active.node_id, error=str(error))
 
 
 async def check_no_cluster_store(worker: Path) -> None:

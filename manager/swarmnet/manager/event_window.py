@@ -1,4 +1,4 @@
-"""Events that may come in any number: equal ones within a window of time become one event with a count."""
+"""Aggregation of frequent audit events: equal events within a time window become one event with a count."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ log = structlog.get_logger()
 WINDOW_S: Final = 10.0
 
 Deliver: TypeAlias = Callable[[Sequence[types.Event], str], Awaitable[object]]
-"""Commit these events, once for the request id. SwarmnetError: not now."""
+"""A function that commits events, at most once per request id. It raises SwarmnetError to be retried later.
+"""
 Key: TypeAlias = tuple[str, ...]
 
 
 class EventWindow:
-    """`name` is what the log calls them. Event loop only."""
+    """Counts equal audit events and delivers them once per window. `name` labels logs. Not thread-safe."""
 
     def __init__(self, name: str, deliver: Deliver, window_s: float = WINDOW_S) -> None:
         self.name = name
@@ -38,27 +39,29 @@ class EventWindow:
         return key in self._pending
 
     def add(self, key: Key, make: Callable[[], types.Event]) -> None:
-        """Counts one more event with that key; `make` makes the event if it is the first in this window."""
+        """Count an event under `key`. `make` builds it if it is the first in this window."""
         if (event := self._pending.get(key)) is None:
             event = self._pending[key] = make()
         event.count += 1
         self._wake.set()
 
     async def run(self) -> None:
-        """Delivers the events of a window at its end, or as soon as somebody can take them. Never returns."""
+        """Deliver each window's events when it ends, retrying until that succeeds. Never returns."""
         while True:
             await self._wake.wait()
             self._wake.clear()
             await asyncio.sleep(self._window_s)
             events, self._pending = list(self._pending.values()), {}
-            await self._tell(events, secrets.token_hex(16))
+            await self._deliver_with_retries(events, secrets.token_hex(16))
 
-    async def _tell(self, events: Sequence[types.Event], request_id: str) -> None:
+    async def _deliver_with_retries(self, events: Sequence[types.Event], request_id: str) -> None:
         while True:
             try:
                 await self._deliver(events, request_id)
             except SwarmnetError as error:
-                log.warning("events not told yet", of=self.name, events=len(events), error=error.message)
+                log.warning(
+                    "failed to record events; retrying", of=self.name, events=len(events), error=error.message
+                )
             else:
                 return
             await asyncio.sleep(self._window_s)

@@ -37,42 +37,48 @@ _NAME: Final = "swarmnet-manager"
 def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="swarmnet-manager",
-        description="A manager of a swarm: agrees with the others on everything, and hands out keys.",
+        description="Run a swarm manager, which replicates the cluster state and distributes keys.",
     )
     parser.add_argument(
         "--state-dir",
         type=Path,
         default=Path("/var/lib/swarmnet/manager"),
         metavar="DIR",
-        help="directory of the swarm's state and keys, sealed; default: %(default)s",
+        help="directory for the encrypted state and keys; default: %(default)s",
     )
     parser.add_argument(
         "--run-dir",
         type=Path,
         default=Path("/run/swarmnet"),
         metavar="DIR",
-        help="directory of its socket, where `swarmnet` on this host looks for it; default: %(default)s",
+        help="directory for the unix socket that `swarmnet` connects to; default: %(default)s",
     )
-    for option, port, whom in (
+    for option, port, callers in (
         ("--listen-addr", MANAGER_PORT, "workers, managers and clients"),
-        ("--bootstrap-addr", BOOTSTRAP_PORT, "hosts that join"),
+        ("--bootstrap-addr", BOOTSTRAP_PORT, "joining hosts"),
         ("--raft-addr", RAFT_PORT, "Raft between managers"),
     ):
         parser.add_argument(
-            option, default=f"0.0.0.0:{port}", metavar="HOST:PORT", help=f"for {whom}; default: %(default)s"
+            option,
+            default=f"0.0.0.0:{port}",
+            metavar="HOST:PORT",
+            help=f"listen address for {callers}; default: %(default)s",
         )
     parser.add_argument(
         ADVERTISE,
         default="",
         metavar="ADDR",
-        help="address at which all of these reach this host; default: the address of the default route",
+        help="address that other nodes and clients connect to; default: the address of the default route",
     )
     add_common_options(parser, METRICS_PORT)
     return parser
 
 
 def settings_of(arguments: argparse.Namespace) -> Settings:
-    """InvalidArgument for impossible addresses, FailedPrecondition for directories it cannot use."""
+    """Validate the arguments, prepare the directories and return the settings.
+
+    Raise InvalidArgument for a bad address, and FailedPrecondition for an unusable directory.
+    """
     settings = Settings(
         state_dir=arguments.state_dir.absolute(),
         run_dir=arguments.run_dir.absolute(),
@@ -90,16 +96,16 @@ def settings_of(arguments: argparse.Namespace) -> Settings:
 
 
 def prepare_grpc() -> None:
-    """Must be called before grpc is imported.
+    """Configure gRPC through environment variables. Call this before importing grpc.
 
-    Its own log says every failed handshake at length: junk at a port would fill the disk.
+    gRPC's own log is disabled, because it records every failed handshake and junk traffic could fill the
+    disk.
 
-    gRPC has no setting for the lowest TLS version. Its list of TLS 1.2 cipher suites is the way: the one left
-    there needs an RSA certificate, which no node has, so TLS 1.2 finds no suite and only 1.3 remains.
-    The servers' admission looks at the version once more.
+    gRPC has no setting for the minimum TLS version. The only TLS 1.2 cipher suite allowed here needs an RSA
+    certificate, which no node has, so only TLS 1.3 remains. Admission checks the version again.
 
-    What arrives passes two more threads in its newer engine for connections than in the one before, which
-    waits where the message is wanted: some 6% of the time that a write takes.
+    gRPC's event engine is disabled for connections, because it passes each message through two more threads,
+    which adds about 6% to a write.
     """
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_client,-event_engine_listener")
@@ -107,14 +113,15 @@ def prepare_grpc() -> None:
 
 
 class ManagerLoop(uvloop.Loop):
-    """uvloop's. A write takes many turns of it, and they cost less than those of asyncio's own."""
+    """The manager's uvloop event loop. A write takes many loop iterations, which are
+    cheaper than asyncio's."""
 
     def add_reader(self, fd: int | HasFileno, callback: Callable[[*Ts], Any], *args: *Ts) -> None:
         super().add_reader(fd, wrap_grpc_reader(fd, callback), *args)
 
 
 async def _serve(settings: Settings) -> None:
-    """Returns after SIGTERM or SIGINT; raises when a part of the daemon fails."""
+    """Run the daemon until SIGTERM or SIGINT. Raise if one of its parts fails."""
     from swarmnet.manager.cluster.address_change import follow_host
     from swarmnet.manager.daemon import Daemon
 

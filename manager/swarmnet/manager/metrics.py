@@ -1,4 +1,4 @@
-"""What a manager tells Prometheus: of Raft, of its event loop, and of the swarm as its state has it."""
+"""The manager's Prometheus metrics: Raft, event loop lag and swarm objects."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ K = TypeVar("K", bound=tuple[str, ...])
 
 @dataclass(frozen=True, slots=True)
 class RaftReading:
-    """`reachable`: the other managers by node id, and whether there is a connection."""
+    """Raft's values for one scrape. `reachable` maps each other manager's id to whether it is connected."""
 
     status: RaftStatus
     sizes: Sizes
@@ -40,9 +40,11 @@ class RaftReading:
 
 @dataclass(frozen=True, slots=True)
 class SwarmReading:
-    """Counts of workers and tasks by state; by scope when its next rotation is due, and how many nodes still
-    owe the present step; by hostname when a certificate expires. Times are since 1970. `lifetime_s`: of the
-    certificates that are issued now."""
+    """The swarm's values for one scrape. Times are Unix seconds.
+
+    Workers and tasks are counted by state. Rotation due times and the number of nodes yet to acknowledge are
+    by key scope, and certificate expiry times by hostname. `lifetime_s` is that of newly issued certificates.
+    """
 
     workers: Mapping[tuple[str], int]
     tasks: Mapping[tuple[str], int]
@@ -53,8 +55,10 @@ class SwarmReading:
 
 
 async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) -> SwarmReading:
-    """Reads this manager's state, in several turns of the loop. `waiting_for` has the
-    workers' reports on the leader only."""
+    """Collect the swarm's metric values from the local state, yielding to the event loop in between.
+
+    `waiting_for` returns the nodes that a scope's rotation waits for, which only the leader knows.
+    """
     workers: Counter[int] = Counter()
     ends: dict[tuple[str], float] = {}
     async for node in in_slices(list(state.all(types.Node))):
@@ -73,8 +77,8 @@ async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) 
         if scope.HasField("due_at"):
             due[name,] = seconds(scope.due_at)
     return SwarmReading(
-        workers=_by_word(types.NodeState, "NODE_STATE_", +workers),
-        tasks=_by_word(types.TaskState, "TASK_STATE_", tasks),
+        workers=_by_state_name(types.NodeState, "NODE_STATE_", +workers),
+        tasks=_by_state_name(types.TaskState, "TASK_STATE_", tasks),
         rotations_due_s=due,
         waiting=waiting,
         certificates_end_s=ends,
@@ -86,17 +90,16 @@ def _lifetime_s(cluster: types.Cluster | None) -> float:
     return (seconds(cluster.certificate_lifetime) if cluster is not None else 0) or CERTIFICATE_LIFETIME_S
 
 
-def _by_word(kind: Any, prefix: str, counts: Mapping[int, int]) -> dict[tuple[str], int]:
+def _by_state_name(kind: Any, prefix: str, counts: Mapping[int, int]) -> dict[tuple[str], int]:
     return {(str(kind.Name(state)).removeprefix(prefix).lower(),): count for state, count in counts.items()}
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """`raft`, `lag`, `swarm`: None outside of a swarm, and of a locked manager. `refused`: calls from other
-    hosts, by the reason of the error.
+    """All values for one scrape, collected on the event loop and rendered on another thread.
 
-    Made on the event loop and told by another thread, while the loop goes on measuring its `lag`: what that
-    is now is taken down at once.
+    `raft`, `lag` and `swarm` are None outside a swarm and while locked. `refused` counts refused remote calls
+    by error reason. The lag metrics are copied immediately, because the loop keeps updating them.
     """
 
     raft: RaftReading | None = None
@@ -104,13 +107,13 @@ class Reading:
     locked: bool = False
     lag: InitVar[LoopLag | None] = None
     swarm: SwarmReading | None = None
-    of_lag: tuple[Metric, ...] = field(init=False)
+    lag_metrics: tuple[Metric, ...] = field(init=False)
 
     def __post_init__(self, lag: LoopLag | None) -> None:
-        object.__setattr__(self, "of_lag", () if lag is None else tuple(_of_lag(lag)))
+        object.__setattr__(self, "lag_metrics", () if lag is None else tuple(_lag_metrics(lag)))
 
     def not_ready_reason(self) -> str:
-        """Why this manager is not ready; empty when it is."""
+        """Return why this manager is not ready; empty if it is."""
         if self.locked:
             return "this manager is locked"
         if self.raft is None:
@@ -121,74 +124,74 @@ class Reading:
         refused = {(reason.lower(),): count for reason, count in self.refused.items()}
         help_ = "Calls from other hosts that were refused."
         yield labelled(CounterMetricFamily, "swarmnet_refused_calls", help_, ("reason",), refused)
-        yield from self.of_lag
+        yield from self.lag_metrics
         if self.raft is not None:
-            yield from _of_status(self.raft.status)
-            yield from _of_disk(self.raft)
-            yield from _of_peers(self.raft)
-            yield from _of_measures(self.raft.metrics)
+            yield from _status_metrics(self.raft.status)
+            yield from _disk_metrics(self.raft)
+            yield from _peer_metrics(self.raft)
+            yield from _activity_metrics(self.raft.metrics)
         if self.swarm is not None:
-            yield from _of_swarm(self.swarm)
+            yield from _swarm_metrics(self.swarm)
 
 
-def _of_swarm(swarm: SwarmReading) -> Iterator[Metric]:
+def _swarm_metrics(swarm: SwarmReading) -> Iterator[Metric]:
     def gauges(name: str, help_: str, labels: tuple[str, ...], values: Mapping[K, float]) -> Metric:
         return labelled(GaugeMetricFamily, f"swarmnet_{name}", help_, labels, values)
 
     ends_s = swarm.certificates_end_s
     yield gauges("workers", "Workers of the swarm.", ("state",), swarm.workers)
     yield gauges("tasks", "Tasks of the swarm.", ("state",), swarm.tasks)
-    due = "When the next rotation of a scope's keys is due."
+    due = "Time of the scope's next scheduled key rotation."
     yield gauges("key_rotation_due_timestamp_seconds", due, ("scope",), swarm.rotations_due_s)
-    waiting = "Nodes that a rotation waits for; told by the leader only."
+    waiting = "Nodes that a rotation waits for; reported by the leader only."
     yield gauges("key_rotation_waiting_nodes", waiting, ("scope",), swarm.waiting)
-    yield gauges("certificate_expiry_timestamp_seconds", "When a certificate ends.", ("node",), ends_s)
+    yield gauges("certificate_expiry_timestamp_seconds", "Certificate expiry time.", ("node",), ends_s)
     yield GaugeMetricFamily(
         "swarmnet_certificate_lifetime_seconds",
-        "How long certificates last that are issued now.",
+        "Lifetime of newly issued certificates.",
         value=swarm.lifetime_s,
     )
 
 
-def _of_lag(lag: LoopLag) -> Iterable[Metric]:
+def _lag_metrics(lag: LoopLag) -> Iterable[Metric]:
     late_s, working_s = lag.longest_s()
     yield GaugeMetricFamily(
-        "swarmnet_event_loop_lag_max_seconds", "The latest tick of the last ten seconds.", value=late_s
+        "swarmnet_event_loop_lag_max_seconds", "Longest event loop delay in 10 s.", value=late_s
     )
     yield GaugeMetricFamily(
         "swarmnet_event_loop_busy_max_seconds",
-        "The latest tick of the last ten seconds, without the time that other processes of the host used.",
+        "Longest event loop delay in 10 s, excluding CPU time used by other processes.",
         value=working_s,
     )
-    yield _histogram("event_loop_lag_seconds", "How late the event loop is, at every tick.", lag.late, of="")
+    yield _histogram("event_loop_lag_seconds", "Event loop delay per tick.", lag.late, of="")
 
 
-def _of_status(status: RaftStatus) -> Iterable[Metric]:
+def _status_metrics(status: RaftStatus) -> Iterable[Metric]:
     yield _gauge("term", "Raft's term.", status.term)
     yield _gauge("is_leader", "1 while this manager leads.", status.leads)
-    yield _gauge("has_leader", "1 while this manager knows who leads.", status.leader_id is not None)
-    yield _gauge("commit_index", "The last entry known to be agreed on.", status.commit_index)
-    yield _gauge("applied_index", "The last entry in this manager's state.", status.applied_index)
-    yield _gauge("last_index", "The last entry in this manager's journal.", status.last_index)
+    yield _gauge("has_leader", "1 while a leader is known.", status.leader_id is not None)
+    yield _gauge("commit_index", "Index of the last committed entry.", status.commit_index)
+    yield _gauge("applied_index", "Index of the last applied entry.", status.applied_index)
+    yield _gauge("last_index", "Index of the last entry in the journal.", status.last_index)
     yield _gauge("journal_entries", "Entries in the journal.", status.journal_entries)
-    yield _gauge("snapshot_index", "The last entry in the snapshot, 0 without one.", status.snapshot_index)
+    yield _gauge("snapshot_index", "Last index in the snapshot, 0 without one.", status.snapshot_index)
 
 
-def _of_disk(raft: RaftReading) -> Iterable[Metric]:
+def _disk_metrics(raft: RaftReading) -> Iterable[Metric]:
     yield _gauge("journal_bytes", "Size of the journal on disk.", raft.sizes.journal_bytes)
     yield _gauge("snapshot_bytes", "Size of the snapshot on disk.", raft.sizes.snapshot_bytes)
 
 
-def _of_peers(raft: RaftReading) -> Iterable[Metric]:
+def _peer_metrics(raft: RaftReading) -> Iterable[Metric]:
     reachable = GaugeMetricFamily(
-        "swarmnet_raft_peer_reachable", "1 with a connection to that manager.", labels=["node"]
+        "swarmnet_raft_peer_reachable", "1 while connected to that manager.", labels=["node"]
     )
     for node_id, up in raft.reachable.items():
         reachable.add_metric([node_id], up)
     yield reachable
     lag = GaugeMetricFamily(
         "swarmnet_raft_peer_lag_entries",
-        "Entries that the leader does not know that manager to have; told by the leader only.",
+        "Entries that the manager has not acknowledged; reported by the leader only.",
         labels=["node"],
     )
     for node_id, index in raft.status.matched.items():
@@ -196,15 +199,15 @@ def _of_peers(raft: RaftReading) -> Iterable[Metric]:
     yield lag
 
 
-def _of_measures(metrics: RaftMetrics) -> Iterable[Metric]:
-    yield _counter("elections", "How often this manager stood for election.", metrics.elections)
-    yield _counter("leader_changes", "How often this manager saw a new leader.", metrics.leader_changes)
-    yield _counter("proposals_failed", "Proposals here that failed or were refused.", metrics.failed)
+def _activity_metrics(metrics: RaftMetrics) -> Iterable[Metric]:
+    yield _counter("elections", "Elections that this manager started.", metrics.elections)
+    yield _counter("leader_changes", "Leader changes seen by this manager.", metrics.leader_changes)
+    yield _counter("proposals_failed", "Proposals that failed or were refused.", metrics.failed)
     yield _histogram(
-        "commit_duration_seconds", "From a proposal to its being applied, on the leader.", metrics.commits
+        "commit_duration_seconds", "Time from proposal to apply, on the leader.", metrics.commits
     )
     yield _histogram(
-        "journal_sync_duration_seconds", "Sealing, writing and syncing the journal.", metrics.syncs
+        "journal_sync_duration_seconds", "Time to encrypt, write and sync the journal.", metrics.syncs
     )
 
 

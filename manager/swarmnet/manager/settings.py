@@ -1,4 +1,4 @@
-"""What a manager is started with, and which address it tells others."""
+"""A manager's startup settings, and the addresses that it advertises."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ ADVERTISE: Final = "--advertise-addr"
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Addresses are host:port, except `advertise`: a host, which the ports of the listeners go with.
+    """A manager's directories and addresses.
 
-    `metrics` empty: none are served.
+    `advertise` is a host, which is combined with each listener's port. The other addresses are host:port. An
+    empty `metrics` disables the metrics server.
     """
 
     state_dir: Path
@@ -27,7 +28,7 @@ class Settings:
     advertise: str
     metrics: str = ""
     address_detected: bool = False
-    """`advertise` is the host's own choice, and follows it."""
+    """If set, `advertise` was detected, not configured, and follows the host's address changes."""
 
     @property
     def raft_dir(self) -> Path:
@@ -44,7 +45,7 @@ class Settings:
 
     @property
     def address(self) -> str:
-        """host:port at which others reach this manager's API."""
+        """The advertised host:port of this manager's API."""
         return self._advertised(self.listen)
 
     @property
@@ -53,7 +54,7 @@ class Settings:
 
     @property
     def raft_address(self) -> str:
-        """host:port at which other managers reach this one's Raft."""
+        """The advertised host:port of this manager's Raft listener."""
         return self._advertised(self.raft)
 
     def _advertised(self, listener: str) -> str:
@@ -61,9 +62,9 @@ class Settings:
 
     @property
     def open_ports(self) -> frozenset[int]:
-        """The API's ports, to which anybody may connect."""
+        """The API and bootstrap ports, which accept connections from any host."""
         return frozenset(hostport.split(each, 0)[1] for each in (self.listen, self.bootstrap))
 
     def member(self, node_id: str) -> Member:
-        """This manager as Raft's members know it."""
+        """Return this manager's entry in the Raft member list."""
         return Member(node_id, self.address, self.raft_address)

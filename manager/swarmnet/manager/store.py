@@ -1,6 +1,6 @@
-"""The manager's store: the replicated state, transactions on it, and the events that wake its loops.
+"""The manager's store: the replicated state, transactions on it, and change subscriptions.
 
-Everything here runs on the event loop's thread. One store is the only meeting place of the control loops.
+Everything here runs on the event loop's thread. Control loops communicate only through the store.
 """
 
 from __future__ import annotations
@@ -36,29 +36,30 @@ T = TypeVar("T")
 _ATTEMPTS: Final = 20
 _BACKLOG_EVENTS: Final = 100_000
 _BACKLOG_BYTES: Final = 64 * 1024 * 1024
-"""Of the commands that brought the events, whose memory these hold."""
+"""The limit on the commands behind a subscriber's unread changes, whose memory those changes pin."""
 
 
 class Proposer(Protocol):
-    """What the store needs of Raft."""
+    """The part of the Raft node that the store uses."""
 
     async def propose(self, command: bytes, timeout_s: float = 5.0) -> object: ...
     async def read_barrier(self, timeout_s: float = 5.0) -> None: ...
 
 
 class Subscription:
-    """Events since it was opened, in order. A reader too slow to keep up is cut off."""
+    """An ordered queue of object changes for one reader. If it overflows, the reader must
+    reread the state."""
 
     def __init__(self, *, indices: bool = False) -> None:
         self.indices = indices
-        """Whether a cluster that only gives out an index is told of."""
+        """If set, Cluster changes that only allocate a network or node index are delivered too."""
         self._events: list[Event] = []
         self._bytes = 0
         self._wake = asyncio.Event()
         self._lost = False
 
     def add(self, event: Event, size: int) -> None:
-        """`size` is the event's share of the bytes of its command."""
+        """Queue a change. `size` is its share of its command's bytes."""
         self._bytes += size
         if len(self._events) == _BACKLOG_EVENTS or self._bytes > _BACKLOG_BYTES:
             self._lost, self._bytes = True, 0
@@ -68,25 +69,25 @@ class Subscription:
         self._wake.set()
 
     def reset(self) -> None:
-        """The state was replaced as a whole: wake the reader, who must read everything again."""
+        """Wake the reader and make it reread the state, which was replaced by a snapshot."""
         self._lost = True
         self._wake.set()
 
     def wake(self) -> None:
-        """Wake the reader, though nothing has changed."""
+        """Wake the reader without queueing a change."""
         self._wake.set()
 
     async def next(self) -> list[Event] | None:
-        """Wait for events and take all of them; None when some were lost: read the state again."""
+        """Wait for changes and take them all. Return None if some were lost and the state must be reread."""
         await self.wait()
         return self.take()
 
     async def wait(self) -> None:
-        """Returns when there is something to take."""
+        """Wait until changes are queued or the subscription is woken."""
         await self._wake.wait()
 
     def take(self) -> list[Event] | None:
-        """What there is now, maybe nothing; None when some were lost."""
+        """Return and clear the queued changes, or return None if some were lost."""
         self._wake.clear()
         events, self._events, self._bytes = self._events, [], 0
         if self._lost:
@@ -95,25 +96,25 @@ class Subscription:
         return events
 
     async def within(self, longest_s: float) -> None:
-        """Wait for events, but not for longer than that; what they were is dropped."""
+        """Wait up to `longest_s` for changes, and discard them."""
         with suppress(TimeoutError):
             async with asyncio.timeout(longest_s):
                 await self.next()
 
 
 class Store:
-    """A State machine for Raft (apply, freeze, restore), and the transactions of this manager."""
+    """Raft's state machine (`apply`, `freeze`, `restore`), with transactions and subscriptions on top."""
 
     def __init__(self, state: State, clock: Callable[[], float] = time.time) -> None:
         self.state = state
         self._raft: Proposer | None = None
         self._barrier: SharedBarrier | None = None
         self._subscriptions: dict[type[Object], list[Subscription]] = defaultdict(list)
-        """Subscriptions by the kind of objects that they are told of."""
+        """Subscriptions by the kind of object that they follow."""
         self._clock = clock
         self._contended = asyncio.Lock()
         self.turns = Turns(apart=CALLER_TURNS)
-        """Those in which control loops plan."""
+        """Shares the event loop among the control loops' planning passes."""
 
     def attach(self, raft: Proposer) -> None:
         self._raft = raft
@@ -123,14 +124,14 @@ class Store:
         seconds, nanos = divmod(int(self._clock() * 1e9), 1_000_000_000)
         return Timestamp(seconds=seconds, nanos=nanos)
 
-    # Raft's side
+    # Called by Raft
 
     def apply(self, index: int, command: bytes) -> Applied | Rejected:
         outcome = self.state.apply(index, command)
         if isinstance(outcome, Applied):
             share = len(command) // (len(outcome.events) or 1)
             for event in outcome.events:
-                is_index = _only_gives_index(event)
+                is_index = _only_allocates_index(event)
                 for subscription in self._subscriptions[event.kind]:
                     if subscription.indices or not is_index:
                         subscription.add(event, share)
@@ -140,7 +141,7 @@ class Store:
         return outcome
 
     def since(self, index: int, kinds: Collection[type[Object]]) -> list[Event] | None:
-        """What changed after a Raft index, of these kinds; None if not all of it is known any more."""
+        """Return the changes to these kinds after a Raft index, or None if some were already evicted."""
         changes = self.state.history.since(index, kinds)
         events = self.state.events_since(index) if types.Event in kinds else []
         if changes is None or events is None:
@@ -155,12 +156,15 @@ class Store:
         for subscription in chain.from_iterable(self._subscriptions.values()):
             subscription.reset()
 
-    # The loops' and the API's side
+    # Called by control loops and the API
 
     @contextmanager
     def subscribe(self, *kinds: type[Object], indices: bool = False) -> Iterator[Subscription]:
-        """Events of these kinds from now on. Each new network or node has an index, which the cluster gives
-        out: that this changes the cluster is told only to who asks for `indices`."""
+        """Subscribe to future changes of these kinds.
+
+        Each new network or node changes an index counter in the Cluster object. Such changes are delivered
+        only if `indices` is set.
+        """
         subscription = Subscription(indices=indices)
         for kind in kinds:
             self._subscriptions[kind].append(subscription)
@@ -171,18 +175,18 @@ class Store:
                 self._subscriptions[kind].remove(subscription)
 
     async def transact(self, decide: Callable[[Transaction], T], call: Call = NO_CALL) -> T:
-        """Run `decide` on the state until its changes commit on what it read; return what it returned.
+        """Run `decide` in a transaction and commit it, retrying on conflicts. Return the result of `decide`.
 
-        `decide` may run several times and has no other effect than through its transaction. Raises what it
-        raises; NotLeader, NoLeader and OutcomeUnknown of propose; ResourceExhausted for a change that is
-        too large; Conflict; InvalidArgument if a different call has used the request id.
+        `decide` may run several times, so it must have no side effects. Besides its errors, this raises
+        NotLeader, NoLeader or OutcomeUnknown from Raft, ResourceExhausted for an oversized change, Conflict
+        after too many retries, and InvalidArgument if a different call has used the request id.
         """
         return (await self.transact_at(decide, call))[0]
 
     async def record_events(
         self, events: Sequence[types.Event], request_id: str, digest: bytes = b""
     ) -> None:
-        """Commit events that no change of an object makes; once for the id. Raises as `transact`."""
+        """Commit explicit audit events, at most once per request id. Raises like `transact`."""
 
         def decide(transaction: Transaction) -> None:
             for event in events:
@@ -191,15 +195,20 @@ class Store:
         await self.transact(decide, Call(request_id, digest))
 
     async def transact_at(self, decide: Callable[[Transaction], T], call: Call = NO_CALL) -> tuple[T, int]:
-        """Does what `transact` does, and also returns the index of the commit, which is the version of what
-        it wrote. The index is 0 if nothing changed."""
+        """Run `transact`, and return its result with the commit's Raft index, or 0 if nothing changed.
+
+        The index is also the new version of the written objects.
+        """
         if (done := await self._attempt(decide, call)) is not None:
             return done
-        async with self._contended:  # one after the other: together they would keep each other from it
+        async with self._contended:  # retry one at a time, or the retries would conflict with each other
             for _ in range(_ATTEMPTS):
                 if (done := await self._attempt(decide, call)) is not None:
                     return done
-        raise Conflict("others kept changing the same objects", hint="Run the command again.")
+        raise Conflict(
+            "the change kept conflicting with concurrent changes to the same objects",
+            hint="Run the command again.",
+        )
 
     async def _attempt(self, decide: Callable[[Transaction], T], call: Call) -> tuple[T, int] | None:
         check_same_call(self.state, call)
@@ -213,10 +222,11 @@ class Store:
     async def transact_unconfirmed(
         self, decide: Callable[[Transaction], T], call: Call = NO_CALL
     ) -> tuple[T, int]:
-        """Does what `transact_at` does, for callers that waited for no read barrier: a commit confirms what
-        it was decided on.
+        """Run `transact_at` without a prior read barrier. A successful commit proves that its reads were
+        current.
 
-        What changes nothing, or is refused, may rest on an old state: after a barrier it is decided anew.
+        An error or a no-op may come from stale state, so in those cases `decide` runs again after a read
+        barrier.
         """
         transaction = Transaction(self.state)
         try:
@@ -231,7 +241,7 @@ class Store:
         return await self.transact_at(decide, call)
 
     async def _commit(self, transaction: Transaction, call: Call) -> int | None:
-        """The index of the commit; None if what the transaction read has changed."""
+        """Propose the transaction. Return the commit's Raft index, or None if a precondition failed."""
         if self._raft is None:
             raise Internal("this manager is not part of a swarm")
         command = transaction.command(self.now(), call.key, call.digest)
@@ -239,22 +249,24 @@ class Store:
         raw = command.SerializeToString()
         if len(raw) > MAX_COMMAND_BYTES:
             raise ResourceExhausted(
-                f"a change of {len(raw)} bytes is above the limit of {MAX_COMMAND_BYTES}",
-                hint="Make it in smaller steps: fewer tasks, labels or networks at once.",
+                f"a change of {len(raw)} bytes exceeds the limit of {MAX_COMMAND_BYTES}",
+                hint="Split it into smaller changes, with fewer tasks, labels or networks each.",
             )
         outcome = await self._raft.propose(raw)
         check_same_call(self.state, call)  # a concurrent call with the same id may have been applied first
         return outcome.index if isinstance(outcome, Applied) else None
 
     async def read_barrier(self) -> None:
-        """After this, what the state says is no older than the call. NotLeader or NoLeader otherwise."""
+        """Wait until the state includes every change committed before this call. Raise NotLeader or NoLeader
+        if this manager cannot confirm that.
+        """
         if self._barrier is None:
             raise Internal("this manager is not part of a swarm")
         await self._barrier.wait()
 
 
-def _only_gives_index(event: Event) -> bool:
-    """Whether the cluster has given out an index, and is as before in all else."""
+def _only_allocates_index(event: Event) -> bool:
+    """Report whether the change only advances the Cluster's network or node index counter."""
     old, new = event.old, event.new
     if not isinstance(old, types.Cluster) or not isinstance(new, types.Cluster):
         return False

@@ -1,8 +1,8 @@
-"""Certificates as all sides look at them: who issued one, which roots vouch for it, when to renew.
+"""X.509 helpers for all nodes: parsing, issuer checks, root digests and renewal times.
 
-Everything is PEM. A chain is a node's certificate and, while the root is being replaced, the new root's key
-certified by the old root (a cross-certificate, RFC 5280): with it, a peer that trusts only the old root
-accepts the new one. Roots are the certificates to trust; the first of them issues.
+All arguments are PEM. A chain is a node's certificate, followed during a root rotation by the new root
+cross-signed by the old one (RFC 5280), so that peers that trust only the old root accept it. `roots_pem`
+holds the trusted roots, of which the first issues certificates.
 """
 
 from __future__ import annotations
@@ -18,8 +18,7 @@ from swarmnet.core.limits import CLOCK_SKEW_S, RENEW_BETWEEN
 
 
 def parse_certificates(pem: bytes) -> list[x509.Certificate]:
-    """The certificates, at least one. ValueError for anything else, also where the library raises another
-    error."""
+    """Parse one or more PEM certificates. Raise ValueError for any invalid input."""
     try:
         return x509.load_pem_x509_certificates(pem)
     except x509.InvalidVersion as error:
@@ -27,12 +26,12 @@ def parse_certificates(pem: bytes) -> list[x509.Certificate]:
 
 
 def is_anchored(chain_pem: bytes, roots_pem: bytes) -> bool:
-    """Whether one of the roots vouches for the chain's first certificate, through the rest if need be.
+    """Report whether a trusted root issued the chain's first certificate, directly or through the chain.
 
-    ValueError for what is no PEM certificate.
+    Raise ValueError for invalid PEM.
     """
-    certificate, *between = parse_certificates(chain_pem)
-    for issuer in between:
+    certificate, *intermediates = parse_certificates(chain_pem)
+    for issuer in intermediates:
         if not is_anchored_directly(certificate, roots_pem) and _issued(issuer, certificate):
             certificate = issuer
     return is_anchored_directly(certificate, roots_pem)
@@ -43,54 +42,54 @@ def is_anchored_directly(certificate: x509.Certificate, roots_pem: bytes) -> boo
 
 
 def is_issued_by_first_root(chain_pem: bytes, roots_pem: bytes) -> bool:
-    """Whether the first of the roots issued the certificate."""
+    """Report whether the first trusted root directly issued the chain's first certificate."""
     return _issued(parse_certificates(roots_pem)[0], parse_certificates(chain_pem)[0])
 
 
 def issuing_root_digest(chain_pem: bytes, roots_pem: bytes) -> str:
-    """Digest of the root that issued the certificate itself; empty if none of them did."""
+    """Return the digest of the root that directly issued the chain's first certificate; empty if none did."""
     certificate = parse_certificates(chain_pem)[0]
     found = (root for root in parse_certificates(roots_pem) if _issued(root, certificate))
     return next((root_digest(root.public_bytes(Encoding.DER)) for root in found), "")
 
 
 def digest_of(root_pem: bytes) -> str:
-    """The digest that join tokens carry, of the first root. ValueError for what is no certificate."""
+    """Return the first root's digest, as used in join tokens. Raise ValueError for invalid PEM."""
     return digests_of(root_pem)[0]
 
 
-def pinned_root(answer_pem: bytes, digest: str) -> bytes:
-    """The root that a token pins, encoded anew from the one certificate in a stranger's answer.
+def pinned_root(response_pem: bytes, digest: str) -> bytes:
+    """Return the root certificate from an unauthenticated response, if it matches a join token's digest.
 
-    A TLS library trusts every certificate of what it is given, so nothing of the answer itself is returned.
-    ValueError, which says what was there instead, for any answer but that root alone.
+    The certificate is re-encoded, because a TLS library would trust any other certificate in the response
+    too. Unless the response is exactly that root, raise ValueError with a description of its contents.
     """
     try:
-        roots = parse_certificates(answer_pem)
+        roots = parse_certificates(response_pem)
     except ValueError:
         raise ValueError("no certificate") from None
     if len(roots) != 1:
         raise ValueError(f"{len(roots)} certificates instead of one")
     root_der = roots[0].public_bytes(Encoding.DER)
-    if (answered := root_digest(root_der)) != digest:
-        raise ValueError(answered)
+    if (actual_digest := root_digest(root_der)) != digest:
+        raise ValueError(actual_digest)
     return roots[0].public_bytes(Encoding.PEM)
 
 
 def digests_of(roots_pem: bytes) -> list[str]:
-    """The digests of all roots, in their order."""
+    """Return the digest of each root certificate, in order."""
     return [root_digest(root.public_bytes(Encoding.DER)) for root in parse_certificates(roots_pem)]
 
 
 def expires_at(chain_pem: bytes) -> datetime:
-    """The end of the chain's first certificate."""
+    """Return the expiry time of the chain's first certificate."""
     return parse_certificates(chain_pem)[0].not_valid_after_utc
 
 
 def renew_at(chain_pem: bytes, point: float) -> datetime:
-    """When to renew, `point` (0 to 1) of the way through the part of its life that is allowed for it.
+    """Return when to renew a certificate: the fraction `point` (0 to 1) into its renewal window.
 
-    Its life begins when it was issued; that it is valid earlier is for hosts whose clocks are behind.
+    The window is measured from the time of issue, without the backdating for clock skew.
     """
     certificate = parse_certificates(chain_pem)[0]
     issued_at = certificate.not_valid_before_utc + timedelta(seconds=CLOCK_SKEW_S)

@@ -1,9 +1,8 @@
-"""The clients of a swarm: operators and programs that have a certificate of it.
+"""The list of a swarm's clients: the operators and programs that hold a client certificate.
 
-Release 0.1.0 kept no list, so its clients are added when they call, for as long as listed_keys.py accepts
-their certificates. A removed client stays in the list, marked as removed, as long as a certificate of it
-could be valid. A restore removes all clients, also those that are not in the list: the state may be older
-than a removal.
+Release 0.1.0 kept no list, so its clients are added on their first call, while listed_keys.py accepts their
+certificates. A removed client stays in the list, marked as removed, until its certificates have expired. A
+restore removes all clients, including unlisted ones, because the backup may predate a removal.
 """
 
 from __future__ import annotations
@@ -33,8 +32,8 @@ CLIENT_KINDS: Final = (store.ClientRecord, store.ScopeSecrets)
 """The kinds of objects that may hold a client."""
 CLIENT_ADDED: Final = "clients"
 """The conflict key that each new client changes."""
-_UNKNOWN: Final = ""
-"""The id of the entry that stands for all clients that are not in the list."""
+_UNLISTED: Final = ""
+"""The id of the entry that stands for all unlisted clients."""
 
 
 class Reader(Protocol):
@@ -44,7 +43,7 @@ class Reader(Protocol):
 
 
 def known_client(reader: Reader, id_: str) -> types.Client | None:
-    """The client's entry in the list, also if it was removed; None if it has none."""
+    """Return the client's entry, even if it is marked as removed, or None if the client is unlisted."""
     found = reader.peek(store.ClientRecord, record_id(id_)) or reader.peek(
         store.ScopeSecrets, LEGACY_PREFIX + id_
     )
@@ -52,20 +51,20 @@ def known_client(reader: Reader, id_: str) -> types.Client | None:
 
 
 def is_client_accepted(reader: Reader, id_: str) -> bool:
-    """Whether to accept a certificate of the swarm that names this client."""
-    found = known_client(reader, id_) or known_client(reader, _UNKNOWN)
+    """Report whether the client has not been removed, so that its certificates may be accepted."""
+    found = known_client(reader, id_) or known_client(reader, _UNLISTED)
     return found is None or not found.removed
 
 
 def clients(transaction: Transaction, now: float) -> list[types.Client]:
-    """The clients that may have a valid certificate, removed ones included."""
+    """Return the clients whose certificates have not all expired, including removed clients."""
     return [row.client for row in _rows(transaction) if seconds(row.client.expires_at) > now]
 
 
 def _rows(transaction: Transaction) -> list[Row]:
     """Return the rows of all clients from both tables, without the entry for unlisted clients."""
     rows: list[Row] = [*transaction.scan(store.ClientRecord), *legacy_rows(transaction)]
-    return [row for row in rows if row.client.id != _UNKNOWN]
+    return [row for row in rows if row.client.id != _UNLISTED]
 
 
 def put_client(transaction: Transaction, client: types.Client) -> None:
@@ -80,29 +79,29 @@ def put_client(transaction: Transaction, client: types.Client) -> None:
 
 
 def add_client(transaction: Transaction, client: types.Client, now: float, *, limited: bool = True) -> None:
-    """Adds a new client under its name, or under a free name if it has none. AlreadyExists for a name in use.
-    ResourceExhausted if there are too many and the client is `limited`, as all are that have no certificate
-    yet.
+    """Add a new client, with a generated name if it has none, and delete the entries of expired clients.
 
-    Clients whose certificates have all expired are removed from the list here.
+    Raise AlreadyExists if the name is taken, and ResourceExhausted if the list is full. `limited=False` skips
+    the size limit, for clients that already have a certificate.
     """
     for row in _rows(transaction):
         if seconds(row.client.expires_at) + CLOCK_SKEW_S <= now:
             transaction.remove(row)
-    there = clients(transaction, now)
-    if limited and len(there) >= MAX_CLIENTS:
+    unexpired = clients(transaction, now)
+    if limited and len(unexpired) >= MAX_CLIENTS:
         raise ResourceExhausted(
-            f"there are {MAX_CLIENTS} clients, those among them that were removed less than 90 days ago",
-            hint="Use a certificate for longer than one call: `swarmnet swarm credentials ls` lists them.",
+            f"the swarm has reached its limit of {MAX_CLIENTS} clients, including those removed in "
+            "the last 90 days",
+            hint="Reuse existing certificates. List them with `swarmnet swarm credentials ls`.",
         )
-    taken = {each.name for each in there}
+    taken = {each.name for each in unexpired}
     transaction.require_unchanged(CLIENT_ADDED)
     if client.name:
         check_name(client.name, "client")
-        if client.name in {each.name for each in there if not each.removed}:
+        if client.name in {each.name for each in unexpired if not each.removed}:
             raise AlreadyExists(
                 f"client with name {client.name} already exists",
-                hint=f"Take another name, or `swarmnet swarm credentials rm {client.name}` first.",
+                hint=f"Choose another name, or run `swarmnet swarm credentials rm {client.name}` first.",
             )
     else:
         client.name = next(name for n in range(1, len(taken) + 2) if (name := f"client-{n}") not in taken)
@@ -110,19 +109,19 @@ def add_client(transaction: Transaction, client: types.Client, now: float, *, li
 
 
 def legacy_client(id_: str, now: float, *, read_only: bool = False) -> types.Client:
-    """The entry for a client that 0.1.0 created. Its certificate was issued before now."""
+    """Return a new entry for a client whose certificate release 0.1.0 issued without listing it."""
     return types.Client(
         id=id_, read_only=read_only, created_at=stamp(now), expires_at=stamp(now + CERTIFICATE_LIFETIME_S)
     )
 
 
 def remove_all_clients(transaction: Transaction) -> None:
-    """Removes all clients, also those that are not in the list."""
+    """Mark all clients as removed, including unlisted ones."""
     for row in _rows(transaction):
         if not row.client.removed:
             put_client(transaction, _removed(row.client))
-    if known_client(transaction, _UNKNOWN) is None:
-        put_client(transaction, types.Client(id=_UNKNOWN, removed=True))
+    if known_client(transaction, _UNLISTED) is None:
+        put_client(transaction, types.Client(id=_UNLISTED, removed=True))
 
 
 def remove_client(transaction: Transaction, client: types.Client) -> None:
@@ -130,10 +129,10 @@ def remove_client(transaction: Transaction, client: types.Client) -> None:
 
 
 def _removed(client: types.Client) -> types.Client:
-    gone = types.Client()
-    gone.CopyFrom(client)
-    gone.removed = True
-    return gone
+    removed_client = types.Client()
+    removed_client.CopyFrom(client)
+    removed_client.removed = True
+    return removed_client
 
 
 def client_conflict_keys(old: Row | None, new: Row) -> list[tuple[str, ...]]:

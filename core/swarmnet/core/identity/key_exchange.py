@@ -1,11 +1,11 @@
-"""The key exchange group of a TLS 1.3 connection. Python's ssl does not report it; the handshake does."""
+"""Finds the key exchange group of a TLS 1.3 connection in its handshake. Python's ssl does not report it."""
 
 from __future__ import annotations
 
 from typing import Final
 
 HYBRID: Final = "X25519MLKEM768"
-"""What gRPC negotiates. It brings its own TLS library, so the host's OpenSSL has no say."""
+"""The group that gRPC negotiates. gRPC bundles its own TLS library, so the host's OpenSSL does not matter."""
 _NAMES: Final = {
     0x0017: "secp256r1",
     0x0018: "secp384r1",
@@ -18,7 +18,7 @@ _NAMES: Final = {
 }
 """From IANA's registry of TLS supported groups."""
 _SESSION_ID_AT: Final = 5 + 4 + 2 + 32
-"""After the record's header, the message's header, the version and the random value (RFC 8446, 4.1.3)."""
+"""Offset of the session id: after record header, message header, version and random (RFC 8446, 4.1.3)."""
 _KEY_SHARE: Final = 51
 
 

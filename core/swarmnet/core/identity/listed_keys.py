@@ -1,11 +1,11 @@
-"""Which certificates are accepted: those whose public key the replicated state lists for the node or client.
+"""The certificate allowlist: a certificate is accepted only if the replicated state lists its public key.
 
 The root's signature is not enough. It is also on a certificate that a node has replaced, on one that a
 restored copy of the swarm issued, and on one made with a stolen root key.
 
 A node has one current key. A renewal adds a pending key, which replaces the others once the node uses it. So
-a kill or a lost answer leaves the node with a listed key, whichever one is on its disk. A client may have
-several keys, because its copies renew independently.
+after a crash or a lost response, whichever key is on the node's disk is listed. A client may have several
+keys, because its copies renew independently.
 
 Keys are listed from cluster version 0.3 on. Older certificates are listed when they are first used.
 """
@@ -26,12 +26,13 @@ from swarmnet.core.limits import CERTIFICATE_LIFETIME_S, CLOCK_SKEW_S
 from swarmnet.core.store.state import Transaction
 
 PENDING_KEYS: Final = 4
-"""For each node and role. A request that timed out may still commit after the one that repeated it."""
+"""Pending keys kept per node and role. A request that timed out may still commit after its retry."""
 CLIENT_KEYS: Final = 32
 
 
 class Credential(NamedTuple):
-    """What the check needs of a certificate: the SHA-256 of its public key in hex, and its Unix times."""
+    """A certificate's public key fingerprint (SHA-256 in hex) and its issue and expiry times
+    in Unix seconds."""
 
     fingerprint: str
     issued_at: int
@@ -76,7 +77,7 @@ def is_listed(
 
 
 def accepts_node(node: types.Node, credential: Credential | None, role: int) -> bool:
-    """Report whether the node may show this credential in that role."""
+    """Report whether the node's allowlist accepts this certificate for the role."""
     keys = node.listed_keys
     if not keys or is_listed(keys, credential, role):
         return True
@@ -102,7 +103,8 @@ def confirm_node_key(node: types.Node, credential: Credential, role: types.Role.
 
 
 def add_node_key(node: types.Node, credential: Credential, role: types.Role.ValueType) -> None:
-    """List a newly certified key as pending. A node whose list is empty is accepted without."""
+    """List a newly certified key as pending. Do nothing if the node's list is empty and so
+    accepts any key."""
     if not node.listed_keys or is_listed(node.listed_keys, credential, role):
         return
     keys = [*node.listed_keys, _entry(credential, role, pending=True)]
@@ -111,7 +113,8 @@ def add_node_key(node: types.Node, credential: Credential, role: types.Role.Valu
 
 
 def mark_keys_stale(transaction: Transaction) -> None:
-    """Let each node report a newer certificate than the listed one: the state is from an earlier moment."""
+    """Let every node present a newer certificate than the listed one, after a recovery from
+    an older state."""
     for node in transaction.scan(types.Node):
         if not awaits_report(node):
             changed = transaction.edit(node)

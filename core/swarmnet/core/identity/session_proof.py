@@ -1,7 +1,8 @@
-"""A worker's proof that a hello or a renewal comes from the boot of the host that registered last.
+"""Signatures that prove a worker's hello or renewal comes from the same host boot that registered last.
 
-The signing key is never on a disk, so a copy of the worker's certificate cannot make the proof. A signature
-covers the hello's key offer, or the renewal's request: a replay gets an answer for somebody else's key.
+The signing key is never on disk, so a copy of the worker's certificate cannot produce them. A signature
+covers the hello's key offer or the renewal's signing request, so a replay gets a response for a key that the
+attacker does not have.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ _SECRET_DIGITS: Final = 25
 
 
 def root_digest(root_der: bytes) -> str:
-    """The 50 base36 digits that pin a root certificate (DER)."""
+    """Return the SHA-256 of a DER root certificate as 50 base36 digits."""
     return to_base36(hashlib.sha256(root_der).digest(), _DIGEST_DIGITS)
 
 
@@ -30,12 +30,12 @@ class JoinToken:
     secret: SecretBytes
 
     def text(self) -> str:
-        """The token as operators pass it; it is a secret."""
+        """Format the token for the operator. The result is secret."""
         return f"{_PREFIX}-{self.digest}-{to_base36(self.secret.reveal(), _SECRET_DIGITS)}"
 
 
 def parse_token(text: str) -> JoinToken:
-    """The token that the text is. MalformedToken, which never repeats the text, if it has another form."""
+    """Parse a join token. Raise MalformedToken, without quoting the text, if it is malformed."""
     parts = text.strip().rsplit("-", 2)
     try:
         prefix, digest, secret = parts

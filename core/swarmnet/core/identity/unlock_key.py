@@ -1,4 +1,4 @@
-"""The key that opens an autolocked swarm's managers: `SWMKEY-1-` and 32 bytes in base64, as docker has it."""
+"""The text form of an autolocked swarm's unlock key: `SWMKEY-1-` and 32 bytes in base64, as in docker."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ _PREFIX: Final = "SWMKEY-1-"
 
 
 def unlock_key_text(key: SecretBytes) -> str:
-    """The key as operators keep it; it is a secret."""
+    """Format an unlock key for the operator. The result is secret."""
     return _PREFIX + b64encode(key.reveal()).decode().rstrip("=")
 
 
 def parse_unlock_key(text: str) -> SecretBytes:
-    """The key that the text is. InvalidArgument, which never repeats the text, if it has another form."""
+    """Parse an unlock key. Raise InvalidArgument, without quoting the text, if it is malformed."""
     encoded = text.strip().removeprefix(_PREFIX)
     try:
         raw = b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
@@ -29,6 +29,6 @@ def parse_unlock_key(text: str) -> SecretBytes:
         raise InvalidArgument(
             "invalid unlock key",
             hint=f"An unlock key looks like {_PREFIX}<43 characters>. "
-            "`swarmnet swarm unlock-key` prints it on a manager that is not locked.",
+            "Print it with `swarmnet swarm unlock-key` on an unlocked manager.",
         )
     return SecretBytes(raw)

@@ -1,9 +1,8 @@
-"""Repeated calls: a request id repeats only the call that first used it.
+"""Idempotent API calls: a request id may repeat only the call that first used it.
 
-The state remembers a digest of each applied call beside its request id (core/store/requests.py), and the
-store
-refuses another call with that id. Request ids are forgotten eventually, so the id of a created object is also
-derived from the call, and a late retry still finds its object:
+The state stores a digest of each applied call with its request id (requests.py), and the store refuses a
+different call with that id. Request ids are eventually evicted, so the id of a created object is also derived
+from the call, and a late retry still finds its object:
 
     cluster version 0.3     HMAC(ClusterSecrets.id_key, request id and digest), which no caller can predict
     before                  SHA-256(request id), which is where managers of 0.1.0 and 0.2.0 look for it

@@ -1,14 +1,11 @@
-"""Preconditions on what there is not: that a name is free, or that nobody uses a network.
+"""Preconditions on absence, such as "this name is free" or "no service uses this network".
 
-When two commands are decided at the same time, the second must not take effect if the first changed what it
-was decided on. Where there are objects, their versions ensure that. For "the service named web" there may be
-no object, so an entry stands for it: databases call that to materialize a conflict. A command that adds
-something to an entry changes its version; a command that needs the entry empty has its version as a
-precondition.
+Object versions detect concurrent changes only to objects that exist. A conflict key, such as ("network",
+"web"), stands in where there may be none (a materialized conflict). A command that adds something to a key
+raises the key's version, and a command that needs the key unchanged has that version as a precondition.
 
-Entries share a few rows, chosen by a hash, so that there are never many. If two entries share a row, a
-command may have to be decided twice. The rows are in a table that release 0.1.0 knows, under ids that
-no scope has, because managers of all releases must apply every command the same way.
+Keys are hashed to a fixed number of conflict rows. A collision only causes a retry. Commands and snapshots
+encode the rows as ScopeSecrets with reserved ids, because managers of 0.1.0 must apply them too.
 """
 
 from __future__ import annotations
@@ -29,9 +26,9 @@ _PREFIX: Final = "~"
 _ROWS: Final = 4096
 
 
-def row_of(*entry: str) -> str:
-    """The id of the row that stands for an entry, such as ("service", "web")."""
-    return f"{_PREFIX}{crc32('/'.join(entry).encode()) % _ROWS}"
+def row_of(*conflict_key: str) -> str:
+    """Return the id of the conflict row for a conflict key, such as ("network", "web")."""
+    return f"{_PREFIX}{crc32('/'.join(conflict_key).encode()) % _ROWS}"
 
 
 def is_row(table: str, id_: str) -> bool:

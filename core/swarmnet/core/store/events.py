@@ -1,7 +1,7 @@
-"""Events: how they are collected, how many are kept, and which are dropped first.
+"""The audit event log: grouping, retention limits and eviction order.
 
-Most changes make an event, and hardly anybody reads it. So an event is kept as some hundred bytes, and its
-message, which takes ten times as many, is made when somebody asks.
+Most changes produce an event, and few events are ever read. So an event is stored in a compact form of a few
+hundred bytes, and its protobuf message, ten times as large, is built on demand.
 """
 
 from __future__ import annotations
@@ -26,15 +26,16 @@ from swarmnet.core.limits import (
 )
 
 Subject: TypeAlias = tuple[str, str, int]
-"""(id, name, epoch)"""
+"""The object that an event is about: (id, name, key epoch)."""
 
 
 NOTICES: Final = frozenset({"repair", "path"})
 """Actions of events that nodes report about themselves."""
 DUPLICATE: Final = "duplicate"
 OUTDATED: Final = "outdated"
-"""Actions of events about nodes: another host has the same identity; a manager runs on an old state
-directory."""
+"""Actions of node events. DUPLICATE: another host has the same identity. OUTDATED: a manager runs on an old
+copy of its state directory.
+"""
 EXEC: Final = "exec"
 CREDENTIALS_RENEW: Final = "credentials-renew"
 _MANAGERS_REASONS: Final = frozenset(
@@ -45,11 +46,11 @@ _MANAGERS_REASONS: Final = frozenset(
 )
 """Reasons of key events that no worker can cause."""
 _ROTATIONS: Final = "rotations"
-"""The common source of rotations that workers cause: their events do not say which worker did."""
+"""The source shared by all rotations that workers cause, since their events do not name the worker."""
 
 
 class Facts(NamedTuple):
-    """What an event tells."""
+    """The contents of an audit event, without its id and time."""
 
     type: types.EventType.ValueType
     action: str
@@ -59,15 +60,17 @@ class Facts(NamedTuple):
     subjects: list[Subject]
 
 
-_Alike: TypeAlias = tuple[types.EventType.ValueType, str, tuple[str, ...], str, tuple[tuple[str, str], ...]]
-"""Facts without their subjects."""
+_GroupKey: TypeAlias = tuple[
+    types.EventType.ValueType, str, tuple[str, ...], str, tuple[tuple[str, str], ...]
+]
+"""Facts without their subjects: the key by which events are grouped."""
 
 
 class CollectedEvents:
-    """Collects the events of a change. Events that differ only in their subjects become one."""
+    """Collects the audit events of one command, and merges those that differ only in their subjects."""
 
     def __init__(self) -> None:
-        self._subjects: dict[_Alike, list[Subject]] = {}
+        self._subjects: dict[_GroupKey, list[Subject]] = {}
 
     def add(
         self,
@@ -78,17 +81,18 @@ class CollectedEvents:
         reason: str = "",
         **attributes: str,
     ) -> None:
-        alike = (type_, action, tuple(sorted(nodes)), reason, tuple(sorted(attributes.items())))
-        self._subjects.setdefault(alike, []).append(subject)
+        group = (type_, action, tuple(sorted(nodes)), reason, tuple(sorted(attributes.items())))
+        self._subjects.setdefault(group, []).append(subject)
 
     def facts(self) -> list[Facts]:
-        return [Facts(*alike, subjects) for alike, subjects in self._subjects.items()]
+        return [Facts(*group, subjects) for group, subjects in self._subjects.items()]
 
 
 class LoggedEvent:
-    """The event `number` of the change at a Raft index; `at`: seconds and nanoseconds.
+    """An audit event in compact form: event `number` of the command at Raft index `index`.
 
-    `message`: the event as it was received, with the fields that a later release may have added.
+    `at` is (seconds, nanoseconds). `message`, if given, is kept as received, which preserves fields that a
+    later release added.
     """
 
     def __init__(
@@ -100,14 +104,14 @@ class LoggedEvent:
         self.category = _category_of(facts)
         self.source = _source_of(facts)
         self._received = message is not None
-        self._kept = marshal.dumps((at, *facts)) if message is None else message.SerializeToString()
+        self._encoded = marshal.dumps((at, *facts)) if message is None else message.SerializeToString()
 
     def message(self) -> types.Event:
-        """The event as a message of its own."""
+        """Build the event's protobuf message."""
         if self._received:
-            return types.Event.FromString(self._kept)
-        kept = marshal.loads(self._kept)  # noqa: S302 - it never leaves this process
-        at, type_, action, nodes, reason, attributes, subjects = kept
+            return types.Event.FromString(self._encoded)
+        fields = marshal.loads(self._encoded)  # noqa: S302 - it never leaves this process
+        at, type_, action, nodes, reason, attributes, subjects = fields
         event = types.Event(
             type=type_, action=action, reason=reason, nodes=nodes, attributes=dict(attributes)
         )
@@ -118,14 +122,14 @@ class LoggedEvent:
 
 
 def stamp(event: types.Event, index: int, number: int, at: Timestamp) -> None:
-    """Sets the event's id, version and times. Ids ascend, also when they are compared as text."""
+    """Set the event's id, version and times. Ids sort in event order, also as text."""
     event.meta.id, event.meta.version = f"{index:016x}{number:04x}", index
     event.meta.created_at.CopyFrom(at)
     event.meta.updated_at.CopyFrom(at)
 
 
 def logged_event(event: types.Event) -> LoggedEvent:
-    """The LoggedEvent of an event that has its id and times."""
+    """Convert an event message that already has its id and times to a LoggedEvent."""
     facts = Facts(
         event.type,
         event.action,
@@ -139,7 +143,9 @@ def logged_event(event: types.Event) -> LoggedEvent:
 
 
 def _size_of(facts: Facts) -> int:
-    """The approximate size in bytes. It is the same on every manager, whether that has the message or not."""
+    """Estimate an event's size in bytes. The result is the same on every manager, however it stores the
+    event.
+    """
     size = 64 + len(facts.reason)
     for node_id in facts.nodes:
         size += len(node_id)
@@ -158,8 +164,9 @@ _CAPACITIES: Final[Mapping[str, int]] = {
     "executions": KEPT_EXECUTIONS,
     "others": KEPT_OTHER_EVENTS,
 }
-"""The categories of events, and how many of each are kept. Neither refusals nor a faulty node push out the
-history, nor can a script that runs commands in tasks push out who took a backup."""
+"""The number of events kept per category. Separate limits stop a flood of refusals, node notices or exec
+calls from evicting other events, such as who took a backup.
+"""
 
 
 class _Share:
@@ -171,8 +178,9 @@ class _Share:
 
 
 class _Category:
-    """The events of one category. Which one is dropped depends only on those that are kept, so a manager
-    that starts from a snapshot drops the same ones as the others."""
+    """The events of one category. Eviction depends only on the retained events, so a manager that starts from
+    a snapshot evicts the same ones as the others.
+    """
 
     def __init__(self, name: str) -> None:
         self.events: OrderedDict[LoggedEvent, None] = OrderedDict()
@@ -214,8 +222,9 @@ class _Category:
 
 
 class EventLog:
-    """The events that are kept. A full category drops its oldest events, first those of a worker or client
-    that has more than its share."""
+    """The retained audit events. A full category evicts its oldest, starting with any worker or client that
+    exceeds its share.
+    """
 
     def __init__(self) -> None:
         self._categories = {name: _Category(name) for name in _CAPACITIES}
@@ -229,7 +238,7 @@ class EventLog:
             self.begins = max(self.begins, category.drop().index)
 
     def all(self) -> list[LoggedEvent]:
-        """All events, oldest first."""
+        """Return all retained events, oldest first."""
         found = [each for category in self._categories.values() for each in category.events]
         return sorted(found, key=lambda each: (each.index, each.number))
 

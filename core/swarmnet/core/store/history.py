@@ -1,8 +1,7 @@
-"""The last changes of the state, for clients that were away for a moment. Kinds that have secrets are left
-out.
+"""A bounded history of recent object changes, from which watches and control loops resume.
 
-An object holds the memory of the whole command that brought it, some kilobytes. So only the newest changes,
-which control loops are about to read, are kept as objects. The others are kept encoded.
+Kinds that hold secrets are left out. A decoded object pins the memory of its whole command, several
+kilobytes. So only the newest changes, which control loops are about to read, stay decoded.
 """
 
 from __future__ import annotations
@@ -15,18 +14,17 @@ from swarmnet.core.store.objects import Event, Object
 
 KEPT_CHANGES: Final = 4096
 KEPT_BYTES: Final = 16 * 1024 * 1024
-"""Of encoded objects. Large ones, such as configs, are forgotten sooner."""
+"""The size limit of the encoded changes."""
 _FRESH_CHANGES: Final = 128
 _FRESH_BYTES: Final = 256 * 1024
-"""Of commands. With so many changes or bytes, those that are objects are encoded when the next one comes."""
+"""When the decoded changes reach this many command bytes, or _FRESH_CHANGES, the next commit encodes them."""
 
 _Encoded: TypeAlias = tuple[int, type[Object], bytes | None, bytes | None]
-"""The index, the kind, the old object and the new one."""
+"""(Raft index, kind, old object, new object)"""
 
 
 class History:
-    """The last changes of objects of these kinds. `begins` is a Raft index: all changes after it are
-    known."""
+    """The recent changes to objects of the given kinds. It has all changes after Raft index `begins`."""
 
     def __init__(self, kinds: Iterable[type[Object]], most: int = KEPT_CHANGES, begins: int = 0) -> None:
         self._kinds = frozenset(kinds)
@@ -35,10 +33,10 @@ class History:
         self._fresh: deque[Event] = deque()
         self._older_bytes = self._fresh_bytes = 0
         self.begins = self.ends = begins
-        """`ends` is the index of the last change that is known."""
+        """`ends` is the Raft index of the newest change."""
 
     def add(self, changes: Collection[Event], command_bytes: int) -> None:
-        """Adds the changes of one commit."""
+        """Record the changes of one command."""
         if not (kept := [each for each in changes if each.kind in self._kinds]):
             return
         if len(self._fresh) >= _FRESH_CHANGES or self._fresh_bytes >= _FRESH_BYTES:
@@ -47,21 +45,21 @@ class History:
         self._fresh_bytes += command_bytes
         self.ends = kept[-1].index
         while len(self._older) + len(self._fresh) > self._most or self._older_bytes > KEPT_BYTES:
-            self._forget_one()
+            self._evict_oldest()
 
     def restart(self, index: int) -> None:
-        """Starts again after the whole state was replaced by the state of this index."""
+        """Clear the history after the state was replaced by a snapshot at this Raft index."""
         self._older.clear()
         self._fresh.clear()
         self._older_bytes = self._fresh_bytes = 0
         self.begins = self.ends = index
 
     def since(self, index: int, kinds: Collection[type[Object]]) -> list[Event] | None:
-        """The changes after the index, in order; None if some of them are forgotten."""
+        """Return the changes after a Raft index, in order, or None if some were already evicted."""
         if index < self.begins:
             return None
         changes: list[Event] = []
-        for change in reversed(self._fresh):  # it costs what is new, not what is kept
+        for change in reversed(self._fresh):  # from the end, so the cost is proportional to the result
             if change.index <= index:
                 return changes[::-1]
             if change.kind in kinds:
@@ -81,7 +79,7 @@ class History:
         self._fresh.clear()
         self._fresh_bytes = 0
 
-    def _forget_one(self) -> None:
+    def _evict_oldest(self) -> None:
         if self._older:
             oldest = self._older.popleft()
             self._older_bytes -= _size(oldest)
@@ -103,7 +101,7 @@ def _size(change: _Encoded) -> int:
 
 
 class Follower:
-    """Remembers how much of a history it has seen."""
+    """A reader's position in a History."""
 
     def __init__(self, kinds: Iterable[type[Object]]) -> None:
         self._kinds = frozenset(kinds)
@@ -111,9 +109,12 @@ class Follower:
         self._seen = 0
 
     def take(self, history: History) -> list[Event] | None:
-        """The changes since the last call. None at first, after a change to another history, and if some are
-        forgotten."""
-        known = history is self._history
-        new = history.since(self._seen, self._kinds) if known else None
+        """Return the changes since the last call.
+
+        Return None if the caller must reread the state: on the first call, for a different History, or if
+        changes were evicted.
+        """
+        is_same_history = history is self._history
+        new = history.since(self._seen, self._kinds) if is_same_history else None
         self._history, self._seen = history, history.ends
         return new

@@ -1,4 +1,4 @@
-"""The kinds of objects of which the replicated state is made, and how their changes are told."""
+"""The kinds of objects in the replicated state, and the types that describe their changes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ TABLES: Final[Mapping[type[Message], str]] = {
     store.ClientRecord: "client",
     types.Event: "event",
 }
-"""The kinds of objects and the names of their tables: the fields of store.proto's Change."""
+"""The table name of each kind of object. The names are the fields of Change in store.proto."""
 
 WATCHABLE: Final[frozenset[type[Object]]] = frozenset(
     {
@@ -60,7 +60,7 @@ WATCHABLE: Final[frozenset[type[Object]]] = frozenset(
         types.Event,
     }
 )
-"""The kinds whose changes clients may watch, and the history remembers: none that has secrets."""
+"""The kinds that clients may watch and the history records. None of them holds secrets."""
 M = TypeVar("M", bound=Object)
 NAMES: Final[Mapping[str, Callable[..., str]]] = {
     "node": lambda node: node.hostname,
@@ -69,11 +69,11 @@ NAMES: Final[Mapping[str, Callable[..., str]]] = {
     "secret": lambda secret: secret.name,
     "service": lambda service: service.spec.name,
 }
-"""The name of an object, for the tables whose objects can be found by name."""
+"""For each table with named objects, the function that returns an object's name."""
 
 
 class Written(NamedTuple):
-    """An object as a command has it, to be put or removed."""
+    """One write of a command: an object to put into a table, or to remove from it."""
 
     table: str
     object: Object
@@ -81,18 +81,18 @@ class Written(NamedTuple):
 
 
 class Event(NamedTuple):
-    """One object changed, at a Raft index: `old` is None for a new one, `new` for a removed one."""
+    """A change to one object at a Raft index. `old` is None for a creation, `new` for a removal."""
 
     kind: type[Object]
     old: Object | None
     new: Object | None
-    index: int = 0  # type: ignore[assignment]  # Raft's word; tuple.index is of no use here
+    index: int = 0  # type: ignore[assignment]  # shadows tuple.index, which is not needed
 
 
 class Applied(NamedTuple):
-    """The command took effect at `index` (its first time, for a repeated request id).
+    """The result of a command that took effect at Raft index `index` (the first time, if it was repeated).
 
-    `events`: the objects that it changed; `logged`: the events of `swarmnet events` about them.
+    `events` are its object changes, and `logged` its audit events.
     """
 
     index: int  # type: ignore[assignment]
@@ -102,7 +102,7 @@ class Applied(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """A precondition no longer held; nothing changed."""
+    """The result of a command whose precondition on this table and id failed. Nothing changed."""
 
     kind: str
     id: str
@@ -115,6 +115,5 @@ def copy_of(obj: M) -> M:
 
 
 def event_as_change(event: LoggedEvent) -> Event:
-    """The event as a change of the state: for clients that watch changes it is a new object, like any
-    other."""
+    """Represent an audit event as the creation of an Event object, which is how watches deliver it."""
     return Event(types.Event, None, event.message(), event.index)

@@ -1,7 +1,7 @@
-"""The ids of requests that were applied, so that a command that comes again has no second effect.
+"""The ids of applied requests, kept so that a repeated command is not applied twice.
 
-Every snapshot holds them all, and one is taken every few thousand writes: if it encoded them anew, that would
-cost more than the writes. So it is done once, as they come in, for many at a time.
+Every snapshot contains all ids, and one is taken every few thousand writes. Encoding the ids each time would
+cost more than the writes, so they are encoded once, in blocks, as they arrive.
 """
 
 from __future__ import annotations
@@ -14,48 +14,48 @@ from typing import Final
 from swarmnet.api.v1 import store_pb2 as store
 
 REMEMBERED: Final = 100_000
-"""How many ids are remembered. While managers make as many writes as they can, an id is forgotten after some
-15 s, otherwise after hours."""
+"""The number of ids kept: about 15 s of writes at the maximum rate, and usually hours."""
 BLOCK: Final = 1000
 _UNKNOWN: Final = (0, b"")
 
 
 class AppliedRequests:
-    """The ids of up to `limit` requests, at least a BLOCK, each with its Raft index and its call's digest."""
+    """The last `limit` request ids, each with its Raft index and call digest. `limit` is at least BLOCK."""
 
     def __init__(self, limit: int = REMEMBERED) -> None:
         self._limit = limit
         self._applied: OrderedDict[str, tuple[int, bytes]] = OrderedDict()
         self._unblocked = 0
-        """How many of the oldest ids are left of a block whose other ids are forgotten."""
+        """The number of oldest ids whose encoded block was dropped, and which `freeze` must encode again."""
         self._blocks: deque[bytes] = deque()
         self._newest: list[tuple[str, tuple[int, bytes]]] = []
 
     def index_of(self, request_id: str) -> int:
-        """The Raft index of the request's command; 0 if it was not applied, or is forgotten."""
+        """Return the Raft index at which the request was applied, or 0 if its id is unknown."""
         return self._applied.get(request_id, _UNKNOWN)[0]
 
     def digest_of(self, request_id: str) -> bytes:
-        """The digest of the request's call; empty if it is not known, or its command had none."""
+        """Return the digest of the request's call; empty if the id is unknown or its command
+        had no digest."""
         return self._applied.get(request_id, _UNKNOWN)[1]
 
     def add(self, request_id: str, index: int, digest: bytes = b"") -> None:
-        """Remembers a request that is not there yet."""
+        """Record a new request id, and evict the oldest one if over the limit."""
         entry = self._applied[request_id] = (index, digest)
         self._newest.append((request_id, entry))
         if len(self._newest) == BLOCK:
             self._blocks.append(_encoded(self._newest))
             self._newest = []
         if len(self._applied) > self._limit:
-            self._forget_one()
+            self._evict_oldest()
 
     def freeze(self) -> Callable[[], list[bytes]]:
-        """A cheap copy; calling it, on any thread, returns the parts of an encoded Snapshot that has them."""
+        """Take a cheap copy, and return a function that encodes it as Snapshot parts on any thread."""
         oldest = list(islice(self._applied.items(), self._unblocked))
         blocks, newest = list(self._blocks), list(self._newest)
         return lambda: [_encoded(oldest), *blocks, _encoded(newest)]
 
-    def _forget_one(self) -> None:
+    def _evict_oldest(self) -> None:
         self._applied.popitem(last=False)
         if self._unblocked == 0:
             self._blocks.popleft()

@@ -15,15 +15,16 @@ from google.protobuf.message import Message
 from swarmnet.api.v1 import store_pb2 as store
 
 _KINDS: Final = (store.ClusterSecrets, store.ScopeSecrets, store.SecretData)
-"""The kinds that only managers may see. A marked field of another kind must not be logged, and that is
-all."""
+"""The kinds that only managers may see, and whose secrets are erased from disk after removal. Marked fields
+of other kinds are only redacted.
+"""
 _SECRETS: Final[Mapping[type[Message], Sequence[FieldDescriptor]]] = {
     kind: [field for field in kind.DESCRIPTOR.fields if field.GetOptions().debug_redact] for kind in _KINDS
 }
 
 
 def secrets_in(message: Message) -> frozenset[bytes]:
-    """The secrets that an object of the state holds now."""
+    """Return the values of a stored object's secret fields."""
     return frozenset(filter(None, _values(message)))
 
 
@@ -36,20 +37,20 @@ def redact(original: M) -> M:
 
     Lists keep their length. Environment variables and maps keep their names, as in `KEY=[redacted]`.
     """
-    shown = type(original)()
-    shown.CopyFrom(original)
-    _redact(shown)
-    return shown
+    message_copy = type(original)()
+    message_copy.CopyFrom(original)
+    _redact(message_copy)
+    return message_copy
 
 
-def _redact(shown: Message) -> None:
-    for field, is_marked in _fields_with_secrets(shown.DESCRIPTOR):
+def _redact(message_copy: Message) -> None:
+    for field, is_marked in _fields_with_secrets(message_copy.DESCRIPTOR):
         if not field.is_repeated:
             if is_marked:
-                shown.ClearField(field.name)
-            elif shown.HasField(field.name):
-                _redact(getattr(shown, field.name))
-        elif not (values := getattr(shown, field.name)):
+                message_copy.ClearField(field.name)
+            elif message_copy.HasField(field.name):
+                _redact(getattr(message_copy, field.name))
+        elif not (values := getattr(message_copy, field.name)):
             continue
         elif is_marked:
             _hide_values(field, values)

@@ -1,12 +1,10 @@
-"""The replicated state: typed tables, and commands that change them the same way everywhere.
+"""The replicated state: typed tables, and the transactions and commands that change them.
 
-A transaction reads the tables, decides, and collects changes; what it read becomes the command's
-preconditions. The command goes through Raft's log. Applying it checks the preconditions first and is all or
-nothing, so whatever happened between deciding and applying, either the decision still stands or nothing
-changed (optimistic concurrency). A decision can also rest on there being nothing: conflicts.py.
+A transaction reads the tables and collects changes. What it read becomes the preconditions of a command,
+which goes through the Raft log. A command is applied atomically, and only if its preconditions still hold
+(optimistic concurrency). conflicts.py adds preconditions on the absence of objects.
 
-Messages in the tables are never modified, only replaced: a reader may keep one as long as it likes, and a
-snapshot is a shallow copy.
+Stored messages are replaced, never modified. So a reader may keep one, and a snapshot is a shallow copy.
 """
 
 from __future__ import annotations
@@ -58,7 +56,7 @@ __all__ = [
 ]
 
 T = TypeVar("T")
-_ROWS_AT_ONCE: Final = 100
+_ROWS_PER_PART: Final = 100
 """Rows in one part of a snapshot: whoever encodes it holds up the event loop for as long as a part takes."""
 
 
@@ -81,7 +79,7 @@ class Schema:
 
 
 class State:
-    """The tables. `apply` is deterministic and never raises for a command that State itself encoded."""
+    """The tables of the replicated state. `apply` is deterministic and does not raise for a valid command."""
 
     def __init__(self, schema: Schema) -> None:
         self.schema = schema
@@ -94,7 +92,7 @@ class State:
         self._requests = AppliedRequests()
         self._event_log = EventLog()
         self._rows: dict[str, int] = {}
-        """Versions of the rows that stand for entries: conflicts.py."""
+        """Versions of the conflict rows (conflicts.py)."""
         self._indexes: dict[type[Any], Any] = {}
         self._updaters: dict[str, list[tuple[Callable[[Any, Any, Any], None], Any]]] = {
             name: [] for name in self._tables
@@ -106,7 +104,7 @@ class State:
         self.history = History(WATCHABLE)
         self.index = 0
         self.erased_index = 0
-        """The index of the last command that took a secret out of the state."""
+        """The Raft index of the last command that removed a secret value from the state."""
 
     def get(self, kind: type[M], id_: str) -> M | None:
         return cast("M | None", self._tables[TABLES[kind]].get(id_))
@@ -119,48 +117,50 @@ class State:
         return self._tables[table].get(id_)
 
     def peek(self, kind: type[M], id_: str) -> M | None:
-        """The object, as from the method of a transaction. Here no read makes a precondition."""
+        """Return the object, like `get`. This lets a State stand in for a Transaction in read-only code."""
         return self.get(kind, id_)
 
     def all(self, kind: type[M]) -> Iterable[M]:
-        """Every object of the kind, oldest first. This is the only way to read events."""
+        """Return all objects of a kind, oldest first. Unlike `get`, this also works for audit events."""
         if kind is types.Event:
             return cast("Iterable[M]", (each.message() for each in self._event_log.all()))
         return cast("Iterable[M]", self._tables[TABLES[kind]].values())
 
     def ids(self, kind: type[Object]) -> list[str]:
-        """The ids of `all`, without reading any object. Not for events."""
+        """Return the ids of all objects of a kind, other than audit events, without reading the objects."""
         return list(self._tables[TABLES[kind]])
 
     def events_since(self, index: int) -> list[Event] | None:
-        """The events after this index, as changes; None if some of them are forgotten."""
+        """Return the audit events after a Raft index as changes, or None if some were already evicted."""
         if index < self._event_log.begins:
             return None
         return [event_as_change(each) for each in self._event_log.all() if each.index > index]
 
     def named(self, kind: type[M], name: str) -> Iterable[M]:
-        """Every object of the kind with that name. Only for kinds that have names."""
+        """Return all objects of a kind that have this name. The kind must be in NAMES."""
         return cast("Iterable[M]", self._named[TABLES[kind]].get(name, {}).values())
 
     def cluster(self) -> types.Cluster | None:
         return next(iter(self.all(types.Cluster)), None)
 
     def table_version(self, kind: type[Message]) -> int:
-        """Index of the last change of any object of the kind."""
+        """Return the Raft index of the last change to any object of a kind."""
         return self._versions[TABLES[kind]]
 
     def applied(self, request_id: str) -> int:
-        """Index at which the request took effect; 0 if it has not, or is forgotten."""
+        """Return the Raft index at which the request was applied, or 0 if its id is unknown."""
         return self._requests.index_of(request_id)
 
     def request_digest(self, request_id: str) -> bytes:
-        """Digest of the call that used the request id (core/store/calls.py); empty if it is not known."""
+        """Return the digest of the call that used a request id (calls.py); empty if the id is unknown."""
         return self._requests.digest_of(request_id)
 
     def apply(self, index: int, raw: bytes) -> Applied | Rejected:
-        """Apply an encoded Command at a Raft index. LaterRelease, with nothing applied, for unknown kinds."""
+        """Apply an encoded Command at a Raft index. For an unknown kind, raise LaterRelease and apply
+        nothing.
+        """
         command = store.Command.FromString(raw)
-        # Slices: protobuf's own iterators end with an exception each, whose text is made for nobody.
+        # Slicing is faster than protobuf's iterators, which each end by formatting an exception.
         written = [_written(change) for change in command.changes[:]]
         self.index = index
         request_id = command.request_id
@@ -172,7 +172,7 @@ class State:
         audit, at = self.schema.audit(self, written), command.at
         changes = [event for each in written if (event := self._change(each, index, at)) is not None]
         self.history.add(changes, len(raw))
-        events = self._tell(audit.facts(changes), command.events[:], index, at)
+        events = self._log_events(audit.facts(changes), command.events[:], index, at)
         if request_id:
             self._requests.add(request_id, index, command.request_digest)
         return Applied(index, tuple(changes), events)
@@ -191,7 +191,7 @@ class State:
         return self._rows.get(id_, 0)
 
     def _change(self, written: Written, index: int, at: Timestamp) -> Event | None:
-        """Applies one change. None for a row that stands for entries, which is no object."""
+        """Apply one write and return the change, or None for a conflict row."""
         name, new, remove = written
         meta = new.meta
         self._versions[name] = index
@@ -210,10 +210,10 @@ class State:
         self._replace(name, old, new)
         return Event(type(new), old, new, index)
 
-    def _tell(
+    def _log_events(
         self, facts: Sequence[Facts], events: Sequence[types.Event], index: int, at: Timestamp
     ) -> tuple[LoggedEvent, ...]:
-        """Keeps the events. The oldest ones are dropped if there are too many."""
+        """Add a command's derived and explicit audit events to the event log, and return them."""
         if not facts and not events:
             return ()
         moment = (at.seconds, at.nanos)
@@ -227,8 +227,7 @@ class State:
         return tuple(logged)
 
     def _replace(self, table: str, old: Object | None, new: Object | None) -> None:
-        """Puts or removes an object. This is the one place that changes a table, its indexes and its
-        names."""
+        """Put or remove an object, and update the indexes. All table changes go through here."""
         if new is not None:
             self._tables[table][new.meta.id] = new
         elif old is not None:
@@ -239,17 +238,19 @@ class State:
             return
         names = self._named[table]
         name = name_of(new) if new is not None else None
-        if old is not None and (former := name_of(old)) != name:
-            same = names[former]
+        if old is not None and (old_name := name_of(old)) != name:
+            same = names[old_name]
             del same[old.meta.id]
             if not same:
-                del names[former]
+                del names[old_name]
         if new is not None and name is not None:
             names.setdefault(name, {})[new.meta.id] = new
 
     def freeze(self, join: Callable[[Iterable[bytes]], bytes] = b"".join) -> Callable[[], bytes]:
-        """A cheap copy. The function that it returns encodes the state as it is now, on any thread. `join`
-        gets the encoded parts and puts them together."""
+        """Take a cheap copy of the state, and return a function that encodes it as a Snapshot on any thread.
+
+        `join` concatenates the encoded parts.
+        """
         frozen = FrozenState(
             store.Snapshot(index=self.index, table_versions=self._versions, erased_index=self.erased_index),
             {name: list(table.values()) for name, table in self._tables.items()},
@@ -260,7 +261,7 @@ class State:
         return partial(frozen.encoded, join)
 
     def restore(self, raw: bytes) -> None:
-        """Become what `freeze` saw."""
+        """Replace the whole state with an encoded Snapshot."""
         snapshot = store.Snapshot.FromString(raw)
         self._clear()
         self.index, self.erased_index = snapshot.index, snapshot.erased_index
@@ -275,7 +276,7 @@ class State:
             elif is_row(written.table, written.object.meta.id):
                 self._rows[written.object.meta.id] = written.object.meta.version
             else:
-                # A copy: a part of a message keeps the memory of the whole for as long as it lives.
+                # Copied, because a submessage would keep the whole snapshot in memory.
                 self._replace(written.table, None, copy_of(written.object))
 
 
@@ -286,14 +287,11 @@ def _written(change: store.Change) -> Written:
 
 
 class Transaction:
-    """A decision in the making. Reads through it see its own changes and become preconditions.
+    """An optimistic transaction: it collects writes, and its reads see those writes.
 
-    `get`, `with_name` and `all` promise that what they return stays so until the commit; `peek`,
-    `named`, `scan` and the indexes promise nothing. `all` is for what really rests on every object there
-    is.
-
-    Every object that is put or removed is a precondition too, by the version it was read with. `scan` reads a
-    whole table without promising that it stays so: for loops whose decision rests on the objects they change.
+    `get`, `with_name` and `all` add preconditions, so the commit is rejected if their result changes first.
+    `peek`, `named`, `scan` and the indexes add none. Each object that is put or removed adds a precondition
+    on the version that was read. Prefer `scan` to `all` unless the decision depends on the whole table.
     """
 
     def __init__(self, state: State) -> None:
@@ -303,7 +301,7 @@ class Transaction:
         self._events: list[types.Event] = []
 
     def cluster(self) -> types.Cluster:
-        """The cluster object; there is one in every swarm."""
+        """Return the swarm's one Cluster object, without a precondition."""
         cluster = next(iter(self.scan(types.Cluster)), None)
         assert cluster is not None, "no cluster object in a swarm"
         return cluster
@@ -314,12 +312,12 @@ class Transaction:
 
     @property
     def history(self) -> History:
-        """What changed before this transaction."""
+        """The changes that were committed before this transaction."""
         return self._state.history
 
     def version(self, kind: type[Message]) -> int:
-        """The index of the last change of any object of the kind before this transaction, without a
-        precondition."""
+        """Return the Raft index of the last committed change to any object of a kind,
+        without a precondition."""
         return self._state.table_version(kind)
 
     def get(self, kind: type[M], id_: str) -> M | None:
@@ -331,18 +329,19 @@ class Transaction:
         return subject
 
     def all(self, kind: type[M]) -> list[M]:
-        """Every object of the kind. The commit is rejected if any of them changes before it."""
+        """Return all objects of a kind. The commit is rejected if the table changes first."""
         self._read.setdefault((TABLES[kind], ""), self._state.table_version(kind))
         return self.scan(kind)
 
     def with_name(self, kind: type[M], name: str) -> list[M]:
-        """Every object with this name: a network, config, secret or node. The commit is rejected if another
-        one gets the name before it."""
+        """Return the networks, configs, secrets or nodes with this name. The commit is rejected if another
+        object takes the name first.
+        """
         self.require_unchanged(TABLES[kind], name)
         return self.named(kind, name)
 
     def require_no_new_endpoint(self, node_id: str) -> None:
-        """Rejects the commit if the node gets a task on a network before it."""
+        """Reject the commit if the node gains an endpoint, and so possibly network keys, first."""
         self.require_unchanged("keys", node_id)
 
     def require_unchanged(self, *conflict_key: str) -> None:
@@ -351,43 +350,47 @@ class Transaction:
         self._read.setdefault((CONFLICTS, row), self._state.version_of_row(row))
 
     def scan(self, kind: type[M]) -> list[M]:
-        """Every object of the kind, without a precondition."""
+        """Return all objects of a kind, without a precondition."""
         return self.with_changes(kind, self._state.all(kind))
 
     def ids(self, kind: type[Object]) -> list[str]:
-        """The ids of `scan`. Before the first change no object is read for them."""
+        """Return the ids of all objects of a kind, without a precondition. This is cheaper than `scan`."""
         return [each.meta.id for each in self.scan(kind)] if self._changes else self._state.ids(kind)
 
     def peek(self, kind: type[M], id_: str) -> M | None:
-        """An object without a precondition."""
+        """Return an object, or None, without a precondition."""
         return self.get(kind, id_) if (TABLES[kind], id_) in self._changes else self._state.get(kind, id_)
 
     def named(self, kind: type[M], name: str) -> list[M]:
-        """Every object with that name, without a precondition. Only for kinds that have names."""
+        """Return all objects of a kind that have this name, without a precondition. The kind must be in
+        NAMES.
+        """
         name_of = NAMES[TABLES[kind]]
         found = self.with_changes(kind, self._state.named(kind, name))
         return [each for each in found if name_of(each) == name] if self._changes else found
 
     def with_changes(self, kind: type[M], stored: Iterable[M]) -> list[M]:
-        """The stored objects that this transaction does not change, and all objects of the kind that it
-        puts."""
+        """Overlay this transaction's writes of a kind on `stored`: omit changed objects, and
+        append all puts."""
         if not self._changes:
             return list(stored)
         table = TABLES[kind]
-        mine = {id_: c for (name, id_), c in self._changes.items() if name == table}
-        found = [each for each in stored if each.meta.id not in mine]
-        return found + [cast("M", getattr(c, table)) for c in mine.values() if not c.remove]
+        writes = {id_: c for (name, id_), c in self._changes.items() if name == table}
+        found = [each for each in stored if each.meta.id not in writes]
+        return found + [cast("M", getattr(c, table)) for c in writes.values() if not c.remove]
 
     def put_objects(self, kind: type[M]) -> list[M]:
-        """The objects of the kind that this transaction puts."""
+        """Return the objects of a kind that this transaction creates or replaces."""
         return self.with_changes(kind, ())
 
     def edit(self, obj: M) -> M:
-        """A copy that may be modified and then put."""
+        """Return a copy of a stored object, to modify and then `put`."""
         return copy_of(obj)
 
     def put(self, obj: Object) -> None:
-        """Creates or replaces an object. meta.version is the version that was read (0 = new)."""
+        """Create or replace an object. `meta.version` must be the version that was read, or 0 for a new
+        object.
+        """
         self._write(obj, remove=False)
 
     def remove(self, obj: Object) -> None:
@@ -400,8 +403,8 @@ class Transaction:
         getattr(change, table).CopyFrom(obj)
 
     def add_event(self, event: types.Event) -> None:
-        """Adds an event about something that no object shows. Changes of objects make their events
-        themselves: core/audit.py."""
+        """Add an explicit audit event. Events about object changes are
+        derived automatically (core/audit.py)."""
         self._events.append(event)
 
     @property
@@ -409,7 +412,7 @@ class Transaction:
         return bool(self._changes or self._events)
 
     def command(self, at: Timestamp, request_id: str = "", digest: bytes = b"") -> store.Command | None:
-        """What to propose; None when nothing changed."""
+        """Build the Raft command for this transaction, or return None if it changed nothing."""
         if not self.changed:
             return None
         command = store.Command(request_id=request_id, request_digest=digest)
@@ -447,7 +450,7 @@ class FrozenState:
             for each in objects:
                 yield _part(name, each)
         left = iter(self.rows.items())
-        while some := list(islice(left, _ROWS_AT_ONCE)):
+        while some := list(islice(left, _ROWS_PER_PART)):
             yield _encoded_rows(some)
         for event in self.events:
             yield _part("event", event.message())

@@ -1,6 +1,6 @@
-"""The parts of an address with its prefix length.
+"""Cached parsing of addresses in CIDR notation.
 
-Each pass of a worker goes through the addresses of all its tasks. Parsing them anew would take a tenth of it.
+A worker's reconciliation pass reads the addresses of all its tasks. Parsing would take a tenth of its time.
 """
 
 from __future__ import annotations
@@ -9,21 +9,23 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_interface
 from typing import Final
 
-_KNOWN: Final = 4096
+_CACHE_SIZE: Final = 4096
 
 
-@lru_cache(_KNOWN)
+@lru_cache(_CACHE_SIZE)
 def ip_of(cidr: str) -> IPv4Address | IPv6Address:
-    """
+    """Return the address without its prefix length.
+
     >>> ip_of("10.0.1.3/24")
     IPv4Address('10.0.1.3')
     """
     return ip_interface(cidr).ip
 
 
-@lru_cache(_KNOWN)
+@lru_cache(_CACHE_SIZE)
 def subnet_of(cidr: str) -> str:
-    """
+    """Return the subnet that contains the address.
+
     >>> subnet_of("10.0.1.3/24")
     '10.0.1.0/24'
     """

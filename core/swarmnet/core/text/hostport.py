@@ -1,4 +1,4 @@
-"""Addresses as operators write them: HOST, HOST:PORT, [V6]:PORT, or a bare IPv6 address."""
+"""Parsing and formatting of HOST, HOST:PORT, [V6]:PORT and bare IPv6 addresses."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from typing import Final
 from swarmnet.core.errors import InvalidArgument
 
 _LONGEST_LABEL: Final = 63
-"""The limit of a label in a DNS name (RFC 1035). Resolvers fail on a longer one, each in its own way."""
+"""The maximum length of a DNS label (RFC 1035). Resolvers fail on longer ones in different ways."""
 
 
 def split(text: str, default_port: int) -> tuple[str, int]:
-    """The host and the port. InvalidArgument for anything else. With a default of 0 the text must have a
-    port."""
+    """Split an address into host and port. Raise InvalidArgument if it is malformed.
+
+    If `default_port` is 0, the address must have a port.
+    """
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]") or (":" in host and not host.startswith("[")):
         host, port = text, str(default_port)
@@ -30,10 +32,10 @@ def join(host: str, port: int) -> str:
 
 
 def with_port(text: str, default_port: int) -> str:
-    """HOST:PORT, with the default where no port was given. InvalidArgument as `split`."""
+    """Return the address as HOST:PORT, adding the default port if it has none. Raises like `split`."""
     return join(*split(text, default_port))
 
 
 def host_of(address: str) -> str:
-    """The host of HOST:PORT; empty for an address that is not known."""
+    """Return the host of HOST:PORT, or an empty string for an empty address."""
     return address.rpartition(":")[0].strip("[]")

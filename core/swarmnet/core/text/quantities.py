@@ -1,4 +1,4 @@
-"""Times and sizes as people write them: `1m30s`, `64MiB`."""
+"""Parsing of durations and sizes such as `1m30s` and `64MiB`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _UNITS_NS: Final = {
     "ns": 1,
     "us": 10**3,
     "µs": 10**3,
-    "\u03bcs": 10**3,  # Greek mu: others write the sign for micro, which looks the same
+    "\u03bcs": 10**3,  # Greek mu, which looks the same as the micro sign above
     "ms": 10**6,
     "s": 10**9,
     "m": 60 * 10**9,
@@ -21,12 +21,11 @@ _PART: Final = re.compile(rf"{_NUMBER}({'|'.join(_UNITS_NS)})", re.ASCII)
 _SIZE: Final = re.compile(rf"{_NUMBER}\s*([bkmgtp]?)(?:i?b)?", re.ASCII | re.IGNORECASE)
 _POWERS: Final = {"": 0, "b": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 _LIMIT: Final = 2**63
-"""The API and the kernel count in 64 bits with a sign."""
+"""The API and the kernel use signed 64-bit integers."""
 
 
 def duration_ns(text: str) -> int | None:
-    """The nanoseconds of a Go duration such as `1.5h`, `2h45m` or `0`, or of days: `30d`. None for anything
-    else."""
+    """Parse a Go duration (`1.5h`, `2h45m`, `0`) or days (`30d`) to nanoseconds. Return None if invalid."""
     if text == "0":
         return 0
     text = text.removeprefix("+")
@@ -38,8 +37,10 @@ def duration_ns(text: str) -> int | None:
 
 
 def size_bytes(text: str, base: int = 1024) -> int | None:
-    """The bytes of a size such as `512M`, `1.5g` or `64MiB`. None for anything else. As in docker, the units
-    are powers of 1024, and of 1000 only for the size of logs."""
+    """Parse a size such as `512M`, `1.5g` or `64MiB` to bytes. Return None if invalid.
+
+    As in docker, units are powers of 1024, except for log sizes, which use 1000.
+    """
     found = _SIZE.fullmatch(text)
     size = float(found[1]) * base ** _POWERS[found[2].lower()] if found else _LIMIT
     return int(size) if size < _LIMIT else None

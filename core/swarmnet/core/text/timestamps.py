@@ -1,4 +1,4 @@
-"""Protobuf's times as seconds and back, exact to the microsecond."""
+"""Conversion between seconds and protobuf's Timestamp and Duration, with microsecond precision."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 
 def stamp(seconds: float) -> Timestamp:
-    """Seconds since 1970 as a Timestamp."""
+    """Convert Unix seconds to a Timestamp."""
     timestamp = Timestamp()
     timestamp.FromMicroseconds(round(seconds * 1e6))
     return timestamp
 
 
 def seconds(of: Timestamp | Duration) -> float:
-    """A Timestamp as seconds since 1970, or a Duration as seconds."""
+    """Convert a Timestamp to Unix seconds, or a Duration to seconds."""
     return of.ToMicroseconds() / 1e6
 
 

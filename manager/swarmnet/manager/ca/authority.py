@@ -1,7 +1,7 @@
-"""The cluster's certificate authority: one ECDSA P-256 root, and the certificates it issues.
+"""The cluster's certificate authority: an ECDSA P-256 root, and the certificates that it issues.
 
-A certificate's subject is the identity that every server of the cluster goes by: CN = node id, OU = role,
-O = cluster id. The subject is chosen here; of a request only the public key is used.
+A certificate's subject is the holder's identity: CN = node id, OU = role, O = cluster id. The authority sets
+the subject, and uses only the public key of a signing request.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _MAX_CSR_BYTES: Final = 16 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """Whom a certificate names."""
+    """The identity in a certificate: node or client id, role and cluster."""
 
     node_id: str
     role: CallerRole
@@ -61,7 +61,7 @@ class Authority:
 
     @classmethod
     def create(cls, cluster_id: str, now: datetime) -> Authority:
-        """A new root, valid for 20 years from `now`."""
+        """Generate a new root CA, valid for 20 years from `now`."""
         key = new_key()
         name = x509.Name(
             [
@@ -80,7 +80,7 @@ class Authority:
 
     @classmethod
     def load(cls, root_pem: bytes, key_pem: SecretBytes) -> Authority:
-        """The authority whose `root_pem` and `key_pem` these are."""
+        """Load a root CA from its PEM certificate and private key."""
         key = load_pem_private_key(key_pem.reveal(), None)
         assert isinstance(key, ec.EllipticCurvePrivateKey), "roots are made here, with EC keys"
         return cls(x509.load_pem_x509_certificate(root_pem), key)
@@ -92,10 +92,10 @@ class Authority:
     def issue(
         self, csr_pem: bytes, subject: Subject, now: datetime, lifetime_s: float = CERTIFICATE_LIFETIME_S
     ) -> bytes:
-        """A certificate (PEM) for the request's public key; it ends with the root at the latest.
+        """Issue a PEM certificate for a signing request's key. It expires no later than the root.
 
-        InvalidArgument for what is no request, is not ECDSA P-256, or does not prove that whoever sent it has
-        the private key.
+        Raise InvalidArgument if the request is malformed, not for an ECDSA P-256 key, or not signed with that
+        key.
         """
         public = _public_key(csr_pem)
         lifetime_s = min(lifetime_s, (self._root.not_valid_after_utc - now).total_seconds())
@@ -112,8 +112,10 @@ class Authority:
         return certificate.public_bytes(Encoding.PEM)
 
     def certify(self, root_pem: bytes, now: datetime) -> bytes:
-        """Another root's name and key as certified by this root (PEM): who trusts this one believes what that
-        one issues. It ends when the first of the two does."""
+        """Cross-sign another root, so that peers that trust this root accept the other's certificates.
+
+        Return the PEM cross-certificate, which expires with the earlier of the two roots.
+        """
         other = x509.load_pem_x509_certificate(root_pem)
         until = min(self._root.not_valid_after_utc, other.not_valid_after_utc)
         public = other.public_key()
@@ -135,7 +137,9 @@ class Authority:
         return certificate.public_bytes(Encoding.PEM)
 
     def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
-        """The one in the root, whichever way it was made: verifiers compare them (RFC 5280, 4.2.1.1)."""
+        """Return the root's own key identifier, however it was computed. Verifiers match it (RFC 5280,
+        4.2.1.1).
+        """
         return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(key_identifier(self._root))
 
 
@@ -147,7 +151,7 @@ def key_identifier(certificate: x509.Certificate) -> x509.SubjectKeyIdentifier:
 
 
 def subject_of(certificate: x509.Certificate) -> Subject:
-    """Internal for a certificate that no authority of ours made."""
+    """Return the identity in a certificate's subject. Raise Internal if it is not a swarmnet identity."""
     try:
         cluster_id, role, node_id = (
             str(certificate.subject.get_attributes_for_oid(oid)[0].value)
@@ -160,7 +164,7 @@ def subject_of(certificate: x509.Certificate) -> Subject:
         return Subject(node_id, CallerRole(role), cluster_id)
     except (IndexError, ValueError) as error:
         raise Internal(
-            "the certificate names no node, role and cluster", hint="Leave the swarm and join again."
+            "the certificate's subject lacks a node, role or cluster", hint="Leave the swarm and join again."
         ) from error
 
 
@@ -172,7 +176,7 @@ def _public_key(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
         csr = x509.load_pem_x509_csr(csr_pem)
         proven = csr.is_signature_valid
         public = csr.public_key()
-    except Exception as error:  # the parser's errors are many, and all mean the same to the sender
+    except Exception as error:  # the parser raises many types, which all mean a malformed request
         raise InvalidArgument("not a certificate signing request", hint=hint) from error
     if not isinstance(public, ec.EllipticCurvePublicKey) or not isinstance(public.curve, ec.SECP256R1):
         raise InvalidArgument("the certificate signing request is not for an ECDSA P-256 key", hint=hint)

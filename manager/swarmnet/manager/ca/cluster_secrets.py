@@ -1,4 +1,4 @@
-"""The swarm's secrets in the state: the keys of its CA and of endpoints, its join tokens, its unlock key."""
+"""Access to the cluster's secrets: CA key, endpoint signing key, join tokens and unlock key."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from swarmnet.core.store.state import Transaction
 
 
 def secrets_of(transaction: Transaction) -> store.ClusterSecrets:
-    """The secrets, as a precondition: what was decided on former ones is decided anew."""
+    """Return the cluster's secrets. The commit is rejected if they change first."""
     held = transaction.get(store.ClusterSecrets, transaction.cluster().meta.id)
     assert held is not None, "a cluster without its secrets"
     return held

@@ -1,6 +1,6 @@
-"""A manager's state directory, but for Raft's part of it: its identity, and the key-encryption key `kek`.
+"""The files in a manager's state directory other than Raft's: its identity and the key file `kek`.
 
-The private key is sealed under that one, as the data keys of Raft are (keyfile.py).
+The private key is encrypted with the key-encryption key, as Raft's data keys are (keyfile.py).
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ _NODE_ID: Final = "node-id"
 _SPARE_KEY: Final = "node-key"
 _ERASING: Final = "erasing"
 _ENTERING: Final = "entering"
-_OF_THE_SWARM: Final = frozenset(
+_SWARM_FILES: Final = frozenset(
     ("certificates", "kek", "raft", "role-change.json", _NODE_ID, _SPARE_KEY, _ERASING, _ENTERING)
 )
-"""Nothing else is ever erased: an operator may keep a backup here, or a directory that was moved away."""
+"""The only names that are ever erased. An operator may keep a backup or an old directory next to them."""
 
 
 class Sealed:
-    """The private key under the newest key-encryption key; any that is there opens it."""
+    """Encrypts the private key with the newest key-encryption key, and decrypts it with any of them."""
 
     def __init__(self, lock: KeyFile) -> None:
         self._lock = lock
@@ -52,7 +52,7 @@ class Sealed:
 
 
 class ManagerFiles:
-    """`lock` opens them. Blocks; any thread."""
+    """The identity files and key file (`lock`) in a manager's state directory. Blocking and thread-safe."""
 
     def __init__(self, state_dir: Path) -> None:
         self._state_dir = state_dir
@@ -61,39 +61,41 @@ class ManagerFiles:
         self._identity = IdentityFiles(state_dir, Sealed(self.lock))
 
     def subject(self) -> Subject | None:
-        """The subject of this manager's certificate, which is no secret; None when there is no certificate
-        yet."""
+        """Return the subject of this manager's certificate, or None if it has none. This
+        works while locked."""
         path = self._identity.certificate
         return subject_of(parse_certificates(path.read_bytes())[0]) if path.exists() else None
 
     def node_id(self) -> str:
-        """Who this manager is, also when its certificate is lost; empty if nothing here tells."""
+        """Return this manager's node id, even if its certificate is lost; empty if no file records it."""
         try:
             if (subject := self.subject()) is not None:
                 return subject.node_id
-        except ValueError:  # no certificate any more
+        except ValueError:  # the certificate is corrupt
             pass
         path = self._state_dir / _NODE_ID
         return path.read_text().strip() if path.exists() else ""
 
     def remember(self, node_id: str) -> None:
-        """Keep the node's id beside the certificate, too."""
+        """Write the node id to a separate file, which survives the loss of the certificate."""
         path = self._state_dir / _NODE_ID
         if not path.exists() or path.read_text().strip() != node_id:
             replace_file(path, f"{node_id}\n".encode())
 
     def spare_key(self) -> SecretBytes | None:
-        """Return the copy of the private key that outlasts the loss of `certificates/`. The other managers
-        accept only a key that the state lists."""
+        """Return the copy of the private key that survives the loss of `certificates/`, or None.
+
+        A replacement certificate must be for this key, because the other managers accept only listed keys.
+        """
         path = self._state_dir / _SPARE_KEY
         return next(Sealed(self.lock).open(path.read_bytes()), None) if path.exists() else None
 
     def load(self) -> Identity | None:
-        """The identity on disk, as IdentityFiles.load returns it. SwarmLocked while it cannot be opened."""
+        """Load this manager's identity, or return None if it has none. Raise SwarmLocked while locked."""
         return self._identity.load()
 
     def save(self, identity: Identity) -> None:
-        """Saves the identity. From then on this manager is in a swarm."""
+        """Save this manager's identity, which completes an init, join or restore."""
         with self._changing:
             replace_file(self._state_dir / _SPARE_KEY, Sealed(self.lock).seal(identity.key))
             self._identity.save(identity)
@@ -101,14 +103,15 @@ class ManagerFiles:
             (self._state_dir / _ENTERING).unlink(missing_ok=True)
 
     def reseal(self) -> None:
-        """Have the private key sealed under the newest key-encryption key."""
+        """Re-encrypt the private key with the newest key-encryption key."""
         with self._changing:
             if (identity := self.load()) is not None:
                 self.save(identity)
 
     def forget_swarm(self) -> None:
-        """Erase the state of the swarm, its keys first. The identity stays, and needs no unlock key any more:
-        it is to be a worker's."""
+        """Erase Raft's state, keys first, after a demotion. Keep the identity, unlocked, for the host's
+        worker.
+        """
         with self._changing:
             (self._state_dir / "raft" / "data.keys").unlink(missing_ok=True)
             shutil.rmtree(self._state_dir / "raft", ignore_errors=True)
@@ -119,19 +122,19 @@ class ManagerFiles:
             self.lock.forget_old()
 
     def erase(self) -> None:
-        """Take all that is of the swarm out of the state directory; the rest stays.
+        """Delete the swarm's files from the state directory, and leave any others.
 
-        A note says so until it is done, so that what a crash leaves is not taken for a damaged state. The
-        certificate goes first, then the key.
+        A marker file exists until this is done, so that a crash is not mistaken for corruption. The
+        certificate is deleted first, then the key file.
         """
         with self._changing:
-            if not self._parts():
+            if not self._swarm_files():
                 return
             replace_file(self._state_dir / _ERASING, b"")
             self._identity.certificate.unlink(missing_ok=True)
             self.lock.path.unlink(missing_ok=True)
             self.lock.close()
-            for entry in self._parts():
+            for entry in self._swarm_files():
                 if entry.is_dir() and not entry.is_symlink():
                     shutil.rmtree(entry)
                 elif entry.name != _ERASING:
@@ -141,20 +144,21 @@ class ManagerFiles:
             (self._state_dir / _ERASING).unlink()
             sync_folder(self._state_dir)
 
-    def _parts(self) -> list[Path]:
-        """Also files that a crash left half written."""
+    def _swarm_files(self) -> list[Path]:
+        """Return the swarm's files and directories, including files that a crash left half written."""
         entries = self._state_dir.iterdir()
-        return [each for each in entries if each.name.removesuffix(".new") in _OF_THE_SWARM]
+        return [each for each in entries if each.name.removesuffix(".new") in _SWARM_FILES]
 
     def begin(self) -> None:
-        """Called before this manager enters a swarm: until `save`, nothing of that swarm is worth keeping."""
+        """Erase old state and mark the start of an init, join or restore. A crash before
+        `save` discards it."""
         self.erase()
         replace_file(self._state_dir / _ENTERING, b"")
 
     def clean_up_after_crash(self) -> None:
-        """Take away what a crash left of `erase`, and of an attempt to enter a swarm.
+        """Finish an interrupted `erase`, or discard an interrupted init, join or restore.
 
-        An attempt that has an identity was successful, whatever is lost later.
+        An attempt that saved its certificate succeeded, and is kept.
         """
         if self._identity.certificate.exists():
             (self._state_dir / _ENTERING).unlink(missing_ok=True)

@@ -1,8 +1,8 @@
-"""The file `kek`: the key that opens a manager's other secret files; with autolock, itself sealed.
+"""The file `kek`: the key-encryption keys for a manager's other secret files. Autolock encrypts it too.
 
-A change of the lock replaces this one file, at one stroke, by one with a new key beside the old one. Then the
-other files are sealed under the new one, and then the old one is forgotten. So whenever a manager is stopped,
-its files open with exactly one unlock key, or without any.
+A change of the unlock key atomically replaces this file with one that holds a new key as well as the old one.
+The other files are then re-encrypted, and finally the old key is dropped. So whenever a manager stops, its
+files open with exactly one unlock key, or need none.
 """
 
 from __future__ import annotations
@@ -26,14 +26,17 @@ _CONTEXT: Final = b"swarmnet key-encryption keys 1 "
 
 
 class KeyFile:
-    """Blocks; not for two threads at once. `generation` is the one of the lock that the file follows."""
+    """A manager's key-encryption keys on disk. Blocking, and not thread-safe.
+
+    `generation` is the `Cluster.lock_generation` that the file reflects.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.close()
 
     def close(self) -> None:
-        """Forget what was read or opened."""
+        """Drop the keys from memory."""
         self._keys: tuple[SecretBytes, ...] = ()
         self._unlock_key: SecretBytes | None = None
         self.generation = 0
@@ -44,16 +47,17 @@ class KeyFile:
 
     @property
     def needs_unlock_key(self) -> bool:
-        """Whether `keks` cannot be had without `unlock`."""
+        """True if the file is encrypted and `unlock` has not been called yet."""
         return not self._keys and (found := self._read()) is not None and found.locked
 
     @property
     def locks(self) -> bool:
-        """Whether the unlock key will be needed again after a restart. Known once the file is open."""
+        """True if a restart will require the unlock key. Valid only once the file is open."""
         return self._unlock_key is not None
 
     def unlock(self, unlock_key: SecretBytes) -> None:
-        """Opens the file. BadUnlockKey for a wrong key: nothing has changed then."""
+        """Decrypt the file with the unlock key. Raise BadUnlockKey, and change nothing, if the
+        key is wrong."""
         stored = self._read()
         assert stored is not None, "there is a lock to open"
         try:
@@ -62,35 +66,37 @@ class KeyFile:
             raise BadUnlockKey(
                 "swarm could not be unlocked: invalid key provided",
                 hint="Use the unlock key of this swarm. A manager that was down while the key was rotated "
-                "still opens with the one before.",
+                "still needs the previous key.",
             ) from None
-        self._take(stored, opened, unlock_key)
+        self._load_keys(stored, opened, unlock_key)
 
     def keks(self) -> Sequence[SecretBytes]:
-        """All of them, the newest last; the first one is made on first use. SwarmLocked before `unlock`."""
+        """Return the key-encryption keys, newest last, creating one if needed. Raise SwarmLocked while
+        locked.
+        """
         if not self._keys and (stored := self._read()) is not None:
             if stored.locked:
                 raise SwarmLocked
-            self._take(stored, stored.keys, None)
+            self._load_keys(stored, stored.keys, None)
         if not self._keys:
             self.make(0, None)
         return self._keys
 
     def make(self, generation: int, unlock_key: SecretBytes | None) -> None:
-        """Makes the first key."""
-        self._store((_fresh(),), generation, unlock_key)
+        """Create the file with one new key, encrypted with `unlock_key` if that is given."""
+        self._store((_new_key(),), generation, unlock_key)
 
     def add_key(self, generation: int, unlock_key: SecretBytes | None) -> None:
-        """Adds a new key to the old ones. From then on the file opens with this unlock key; without one if it
-        is None."""
-        self._store((*self.keks(), _fresh()), generation, unlock_key)
+        """Add a new key-encryption key, and encrypt the file with `unlock_key`, or not at all if
+        it is None."""
+        self._store((*self.keks(), _new_key()), generation, unlock_key)
 
     def forget_old(self) -> None:
-        """Keep only the newest: nothing is sealed under the others any more."""
-        *gone, newest = self.keks()
-        if gone:
+        """Drop all keys but the newest. Call this once no file is encrypted with the others."""
+        *old_keys, newest = self.keks()
+        if old_keys:
             self._store((newest,), self.generation, self._unlock_key)
-        for each in gone:
+        for each in old_keys:
             each.erase()
 
     def _store(self, keys: tuple[SecretBytes, ...], generation: int, unlock_key: SecretBytes | None) -> None:
@@ -101,7 +107,7 @@ class KeyFile:
         self._keys, self.generation, self._unlock_key = keys, generation, unlock_key
 
     def _read(self) -> store.KeyEncryptionFile | None:
-        """What the file says; None when there is no file."""
+        """Parse the file, or return None if it does not exist."""
         try:
             stored = store.KeyEncryptionFile.FromString(self.path.read_bytes())
         except FileNotFoundError:
@@ -110,7 +116,7 @@ class KeyFile:
             raise self._damaged() from None
         return stored
 
-    def _take(self, file: store.KeyEncryptionFile, plain: bytes, unlock_key: SecretBytes | None) -> None:
+    def _load_keys(self, file: store.KeyEncryptionFile, plain: bytes, unlock_key: SecretBytes | None) -> None:
         try:
             keys = store.KeyEncryptionKeys.FromString(plain).keys
         except DecodeError:
@@ -123,8 +129,8 @@ class KeyFile:
     def _damaged(self) -> Internal:
         return Internal(
             f"{self.path} is damaged",
-            hint="Put this one file back from a backup of this host, not the whole directory. If there is "
-            "none, remove this manager on another one. Once that is done, erase its state with `swarmnet "
+            hint="Restore only this file from a backup of this host, not the whole directory. Without a "
+            "backup, remove this manager on another one. Once that is done, erase its state with `swarmnet "
             "swarm leave --force`, and join again.",
         )
 
@@ -133,5 +139,5 @@ def _context(generation: int) -> bytes:
     return _CONTEXT + generation.to_bytes(8, "little")
 
 
-def _fresh() -> SecretBytes:
+def _new_key() -> SecretBytes:
     return SecretBytes(os.urandom(KEK_BYTES))

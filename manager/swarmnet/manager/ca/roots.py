@@ -1,4 +1,4 @@
-"""Which roots are to be trusted, which one issues, and what makes a certificate fit to be a root here."""
+"""The cluster's trusted and issuing roots, and validation of a root that an operator supplies."""
 
 from __future__ import annotations
 
@@ -23,14 +23,17 @@ from swarmnet.manager.ca.authority import Authority
 E = TypeVar("E", bound=x509.ExtensionType)
 _LONGEST_PEM: Final = 64 * 1024
 _HINT: Final = (
-    "Give one certificate that signed itself, ECDSA P-256, which may sign certificates and one intermediate "
-    "authority, is valid for another year, and its unencrypted key."
+    "Provide one self-signed ECDSA P-256 certificate and its unencrypted key. It must be allowed to sign "
+    "certificates and one intermediate authority, and be valid for another year."
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Issuing:
-    """`chain_pem` goes behind every certificate; of `roots_pem`, the roots to trust, the first one issues."""
+    """The parameters for issuing certificates.
+
+    `chain_pem` is appended to each certificate. `roots_pem` holds the trusted roots, the issuing one first.
+    """
 
     authority: Authority
     chain_pem: bytes
@@ -39,7 +42,7 @@ class Issuing:
 
 
 def issuing(cluster: types.Cluster, secrets: store.ClusterSecrets) -> Issuing:
-    """How certificates are issued now: by the new root, while there is one."""
+    """Return the current parameters for issuing certificates. During a root rotation, the new root issues."""
     lifetime_s = seconds(cluster.certificate_lifetime) or CERTIFICATE_LIFETIME_S
     root, key, chain = cluster.root_certificate_pem, secrets.root_key_pem, b""
     if cluster.HasField("root_rotation"):
@@ -50,14 +53,14 @@ def issuing(cluster: types.Cluster, secrets: store.ClusterSecrets) -> Issuing:
 
 
 def trusted_roots(cluster: types.Cluster) -> bytes:
-    """PEM of the roots to trust, the one that issues first."""
+    """Return the cluster's trusted root certificates as PEM, the issuing one first."""
     new = cluster.root_rotation.root_certificate_pem
     return (new + cluster.root_certificate_pem).encode()
 
 
 def checked_root(root_pem: bytes, key_pem: SecretBytes, now: datetime) -> Authority:
-    """A root that an operator brought along. InvalidArgument unless everything here can work with it."""
-    root, key = _loaded(root_pem, key_pem)
+    """Validate and load a root certificate and key from an operator. Raise InvalidArgument if unusable."""
+    root, key = _load_root(root_pem, key_pem)
     constraints = _extension(root, x509.BasicConstraints)
     usage = _extension(root, x509.KeyUsage)
     may_sign = constraints is not None and constraints.ca and (usage is None or usage.key_cert_sign)
@@ -73,18 +76,19 @@ def checked_root(root_pem: bytes, key_pem: SecretBytes, now: datetime) -> Author
 
 
 def check_may_certify(old_pem: bytes, new_pem: bytes) -> None:
-    """FailedPrecondition if the present root allows no intermediate authority of the new one's name."""
+    """Raise FailedPrecondition if the old root's path length constraint forbids cross-signing
+    the new root."""
     old, new = (x509.load_pem_x509_certificate(each) for each in (old_pem, new_pem))
     constraints = _extension(old, x509.BasicConstraints)
     if constraints is not None and constraints.path_length == 0 and old.subject != new.subject:
         raise FailedPrecondition(
             "the present root certificate allows no intermediate authority of another name",
-            hint=f"Give a root certificate with the subject {old.subject.rfc4514_string()}, or first "
-            "`swarmnet swarm ca --rotate` to one that the managers make.",
+            hint=f"Provide a root certificate with the subject {old.subject.rfc4514_string()}, or first run "
+            "`swarmnet swarm ca --rotate` to switch to a generated root.",
         )
 
 
-def _loaded(root_pem: bytes, key_pem: SecretBytes) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+def _load_root(root_pem: bytes, key_pem: SecretBytes) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     if len(root_pem) > _LONGEST_PEM or len(key_pem) > _LONGEST_PEM:
         raise InvalidArgument("the root certificate or its key is too long", hint=_HINT)
     try:
@@ -96,7 +100,7 @@ def _loaded(root_pem: bytes, key_pem: SecretBytes) -> tuple[x509.Certificate, ec
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
         raise InvalidArgument("the root's key is not an ECDSA P-256 key", hint=_HINT)
     if key.public_key() != root.public_key():
-        raise InvalidArgument("the root's key is not that of the certificate", hint=_HINT)
+        raise InvalidArgument("the root's key does not match the certificate", hint=_HINT)
     return root, key
 
 

@@ -1,4 +1,4 @@
-"""Which role a join token opens, if any."""
+"""The cluster's current join tokens, and the check of a presented one."""
 
 from __future__ import annotations
 
@@ -15,14 +15,17 @@ TOKEN_BYTES: Final = 16
 
 
 def token_of(role: types.Role.ValueType, cluster: types.Cluster, secrets: store.ClusterSecrets) -> JoinToken:
-    """The current token of a role."""
+    """Return the current join token for a role."""
     manager = role == types.ROLE_MANAGER
     raw = secrets.manager_token_secret if manager else secrets.worker_token_secret
     return JoinToken(cluster.root_digest, SecretBytes(raw))
 
 
 def role_of(token: JoinToken, cluster: types.Cluster, secrets: store.ClusterSecrets) -> types.Role.ValueType:
-    """BadToken for another cluster's or a rotated token. Takes the same time whichever part is wrong."""
+    """Return the role that a join token grants, comparing in constant time.
+
+    Raise BadToken if the token belongs to another cluster or was rotated.
+    """
     digest_fits = SecretBytes(token.digest.encode()) == SecretBytes(cluster.root_digest.encode())
     worker_fits = token.secret == SecretBytes(secrets.worker_token_secret)
     manager_fits = token.secret == SecretBytes(secrets.manager_token_secret)
@@ -32,6 +35,6 @@ def role_of(token: JoinToken, cluster: types.Cluster, secrets: store.ClusterSecr
         return types.ROLE_WORKER
     raise BadToken(
         "A valid join token is necessary to join this cluster",
-        hint="The token is of another swarm or was rotated. Print the current one on a manager: "
+        hint="The token is for another swarm or was rotated. Print the current one on a manager: "
         "`swarmnet swarm join-token worker` (or `manager`).",
     )

@@ -1,4 +1,4 @@
-"""A manager whose address was found, and not named, goes with its host to another one: DHCP may give it one.
+"""Follows changes of the host's address, as by DHCP, if the manager's advertised address was detected.
 
 Workers do the same (worker/host_address.py).
 """
@@ -18,25 +18,27 @@ from swarmnet.manager.settings import ADVERTISE, Settings
 
 log = structlog.get_logger()
 
-_LOOK_S: Final = 5.0
+_POLL_S: Final = 5.0
 
 
 async def follow_host(settings: Settings, moved: Callable[[Settings], None]) -> None:
-    """Calls `moved` when this host has another address. Never returns. An address may be taken away and given
-    again at once: it is lost when two looks miss it."""
+    """Call `moved` with new settings whenever the host's address changes. Never returns.
+
+    An address may disappear briefly, so it counts as lost only after two polls miss it.
+    """
     if not settings.address_detected:
         await asyncio.Event().wait()
     missed = False
     while True:
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_S)
         try:
-            is_there = settings.advertise in own_address.addresses()
-            fresh = own_address.detect(ADVERTISE) if missed and not is_there else ""
+            is_present = settings.advertise in own_address.addresses()
+            new_address = own_address.detect(ADVERTISE) if missed and not is_present else ""
         except (InvalidArgument, OSError) as error:
-            log.debug("this host has no clear address", error=str(error))
+            log.debug("failed to detect the host's address", error=str(error))
             continue
-        if fresh:
-            log.warning("this host has another address", lost=settings.advertise, now=fresh)
-            settings = replace(settings, advertise=fresh)
+        if new_address:
+            log.warning("host address changed", lost=settings.advertise, now=new_address)
+            settings = replace(settings, advertise=new_address)
             moved(settings)
-        missed = not is_there
+        missed = not is_present

@@ -1,4 +1,4 @@
-"""Where the other managers are: by the state, which all agree on, and by what an operator says."""
+"""Gives Raft the other managers' addresses, from the replicated state and from `swarmnet swarm reconnect`."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from swarmnet.manager.raft.member import Member, from_messages
 from swarmnet.manager.store import Store
 
 MAX_ADDRESSES: Final = 16
-_ANSWER_S: Final = 5.0
+_CALL_TIMEOUT_S: Final = 5.0
 
 
 class ManagerAddresses(Protocol):
-    """Where Raft's connections look for managers."""
+    """The addresses at which Raft's transport dials the other managers."""
 
     def set_from_state(self, addresses: Mapping[str, str]) -> None: ...
     def add_reported(self, members: Sequence[Member]) -> None: ...
 
 
 async def follow_addresses(store: Store, addresses: ManagerAddresses) -> None:
-    """Has Raft look for managers where the state says that they are. Never returns."""
+    """Pass the managers' addresses from the replicated state to Raft whenever they change. Never returns."""
     with store.subscribe(types.Node) as changes:
         while True:
             managers = (each for each in store.state.all(types.Node) if _address_of(each))
@@ -39,28 +39,30 @@ async def follow_addresses(store: Store, addresses: ManagerAddresses) -> None:
 
 
 def _address_of(node: object) -> str:
-    """A manager's address; empty for workers, which change all the time and are passed over."""
+    """Return a manager's address, or an empty string for a worker."""
     return node.address if isinstance(node, types.Node) and node.role == types.ROLE_MANAGER else ""
 
 
 async def reconnect(
     known: ManagerAddresses, identity: Identity, own_address: str, addresses: Sequence[str]
 ) -> list[str]:
-    """Ask the managers at these addresses where they all are; returns those at which one answered.
+    """Ask the managers at these addresses for all managers' addresses, and pass those to Raft.
 
-    InvalidArgument for what is no address of another manager; the error of the first address if no manager
-    answered.
+    Return the addresses that answered. Raise InvalidArgument for an invalid address or this manager's own,
+    and the first address's error if none answered.
     """
     if not 0 < len(addresses) <= MAX_ADDRESSES:
         raise InvalidArgument(
             f"{len(addresses)} addresses of managers were given",
             hint=f"Give one to {MAX_ADDRESSES}: `swarmnet swarm reconnect HOST[:PORT]...`.",
         )
-    asked = list(dict.fromkeys(hostport.with_port(each, MANAGER_PORT) for each in addresses))
-    if own_address in asked:
-        raise _is_itself(own_address)
-    answers = await asyncio.gather(*(_ask(each, identity) for each in asked))
-    answered = {place: each for place, each in zip(asked, answers, strict=True) if isinstance(each, list)}
+    targets = list(dict.fromkeys(hostport.with_port(each, MANAGER_PORT) for each in addresses))
+    if own_address in targets:
+        raise _own_address_error(own_address)
+    answers = await asyncio.gather(*(_locate_members(each, identity) for each in targets))
+    answered = {
+        address: each for address, each in zip(targets, answers, strict=True) if isinstance(each, list)
+    }
     if not answered and isinstance(answers[0], SwarmnetError):
         raise answers[0]
     for members in answered.values():
@@ -68,23 +70,24 @@ async def reconnect(
     return list(answered)
 
 
-async def _ask(address: str, identity: Identity) -> list[Member] | SwarmnetError:
-    """Where managers are, according to the one at `address`; or why it does not say.
+async def _locate_members(address: str, identity: Identity) -> list[Member] | SwarmnetError:
+    """Return the members as the manager at `address` knows them, or the error of the call.
 
-    It counts as being at `address`, whatever it says: it takes a while to see that its host has another
-    address.
+    That manager is also listed at `address`, because it may not have noticed its own address change yet.
     """
     async with node_channel(identity, address) as channel:
-        asking = raft_pb2_grpc.RaftStub(channel).Locate(raft_pb2.RaftLocateRequest(), timeout=_ANSWER_S)
+        call = raft_pb2_grpc.RaftStub(channel).Locate(raft_pb2.RaftLocateRequest(), timeout=_CALL_TIMEOUT_S)
         try:
-            answer = await await_response(asking, address)
+            answer = await await_response(call, address)
         except SwarmnetError as error:
             return error
     if answer.node_id == identity.node_id:
-        return _is_itself(address)
+        return _own_address_error(address)
     members = from_messages(answer.members)
     return [*members, *(each.seen_at(address) for each in members if each.node_id == answer.node_id)]
 
 
-def _is_itself(address: str) -> InvalidArgument:
-    return InvalidArgument(f"{address} is this manager itself", hint="Say where the other managers are.")
+def _own_address_error(address: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"{address} is this manager itself", hint="Give the addresses of the other managers."
+    )

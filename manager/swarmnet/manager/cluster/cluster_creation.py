@@ -1,4 +1,4 @@
-"""The first objects of a new cluster, put in one command."""
+"""The options of `swarm init`, and the command that creates a new cluster's first objects."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.network.keymanager import create_scope
 
 FIRST_LOCK: Final = 1
-"""The lock's generation in a swarm that is autolocked from the start."""
+"""The lock generation of a swarm that is created with autolock."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterOptions:
-    """What an operator chose for a new cluster."""
+    """The validated options for a new cluster."""
 
     rotation_period: Duration
     rotation_deadline: Duration
@@ -53,11 +53,11 @@ class ClusterOptions:
     pools: tuple[str, ...]
     subnet_prefix_length: int
     unlock_key: SecretBytes | None = None
-    """The key of a swarm with autolock from the start; None without."""
+    """The initial unlock key, or None without autolock."""
 
 
 def parse_cluster_options(request: local_pb2.InitRequest) -> ClusterOptions:
-    """The operator's wishes, with defaults filled in. InvalidArgument names what is wrong."""
+    """Validate an init request and fill in defaults. Raise InvalidArgument for an invalid option."""
     period = duration(KEY_ROTATION_PERIOD_S)
     if request.HasField("key_rotation_period"):
         period = request.key_rotation_period
@@ -101,7 +101,7 @@ def create_cluster(
     options: ClusterOptions,
     node: types.Node,
 ) -> None:
-    """Put the cluster, its secrets, its first manager and the gossip scope."""
+    """Create the cluster object, its secrets, its first manager and the gossip key scope."""
     locked = options.unlock_key is not None
     signing_key = SecretBytes(Ed25519PrivateKey.generate().private_bytes_raw())
     transaction.put(

@@ -28,8 +28,11 @@ _RETRY_S: Final = 10.0
 
 
 class VersionMonitor:
-    """`reported` returns the version that a manager last sent over Raft: 0 from releases 0.1.0 and 0.2.0,
-    None if it has not connected. Workers' versions are recorded when they register."""
+    """The control loop that raises the cluster version and then migrates the state.
+
+    `reported` returns the version that a manager last sent over Raft: 0 from releases 0.1.0 and 0.2.0, None
+    if it has not connected. Workers' versions are recorded when they register.
+    """
 
     def __init__(self, reported: Callable[[str], int | None]) -> None:
         self._reported = reported

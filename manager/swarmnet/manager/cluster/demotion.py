@@ -1,7 +1,7 @@
-"""The manager's part when it is demoted: notice it, and hand the node's identity to the worker on its host.
+"""The manager's side of a demotion: detect it, and hand the node's identity to the worker on its host.
 
-The leader has taken it out of Raft by then; nothing here can hurt the others. It may have happened while this
-manager was away, so it asks whenever no other manager talks to it.
+The leader has already removed the node from Raft, so nothing here affects the quorum. The demotion may have
+happened while this manager was down, so it asks for its role whenever it can reach no other manager.
 """
 
 from __future__ import annotations
@@ -26,44 +26,45 @@ from swarmnet.manager.cluster.roles import wanted_role
 
 log = structlog.get_logger()
 T = TypeVar("T")
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 _RETRY_S: Final = 1.0
 _REMOVED_S: Final = 10.0
-"""The pause between the questions of a manager that the others do not know any more."""
+"""The polling interval after the other managers have rejected this node as unknown."""
 _CALL_S: Final = 5.0
 _LOCAL_S: Final = 30.0
 _NO_WORKER: Final = (
-    "this manager was demoted, and no swarmnet-worker answers on this host to take its place: start it, or "
-    "give the node up with `swarmnet swarm leave --manager` and `swarmnet node rm`"
+    "this manager was demoted, but no swarmnet-worker answers on this host to take its place: start it, or "
+    "remove the node with `swarmnet swarm leave --manager` and `swarmnet node rm`"
 )
 
 
 async def wait_for_demotion(active: ActiveManager, worker: Path) -> tuple[str, ...]:
-    """Wait until the leader says that this node is a worker; returns where the managers are.
+    """Wait until the leader reports that this node is a worker, and return the managers' addresses.
 
-    `worker` is the socket of the worker on this host."""
-    pause_s = _LOOK_S
+    `worker` is the unix socket of the worker on this host.
+    """
+    pause_s = _POLL_S
     while True:
         await asyncio.sleep(pause_s)
-        pause_s = _LOOK_S
-        if not _has_doubts(active):
+        pause_s = _POLL_S
+        if not _may_be_demoted(active):
             continue
         others = [each.address for id_, each in active.peers.members().items() if id_ != active.node_id]
         try:
-            answer = await _role(active.credentials, others)
-        except Unauthenticated:  # removed, or a worker that has registered already
+            answer = await _get_role(active.credentials, others)
+        except Unauthenticated:  # the node was removed, or its worker has already registered
             if await _is_taken_over(worker, active.node_id):
                 return tuple(others)
             pause_s = _REMOVED_S
         except SwarmnetError as error:
-            log.debug("own role not known", error=error.message)
+            log.debug("failed to get this node's role", error=error.message)
         else:
             if answer.role == types.ROLE_WORKER:
                 return tuple(answer.manager_addresses)
 
 
-def _has_doubts(active: ActiveManager) -> bool:
-    """Whether the state here says that this node is to be a worker, or no other manager talks to it."""
+def _may_be_demoted(active: ActiveManager) -> bool:
+    """Report whether the local state wants this node as a worker, or no other manager is reachable."""
     me = active.store.state.get(types.Node, active.node_id)
     if me is not None and wanted_role(me) == types.ROLE_WORKER:
         return True
@@ -72,11 +73,11 @@ def _has_doubts(active: ActiveManager) -> bool:
 
 
 async def hand_over(
-    worker: Path, credentials: Identity, managers: Sequence[str], say: Callable[[str], None]
+    worker: Path, credentials: Identity, managers: Sequence[str], report_error: Callable[[str], None]
 ) -> None:
-    """Returns once the worker on this host is this node, however long that takes.
+    """Transfer this node's identity to the worker on its host, retrying until that succeeds.
 
-    Unauthenticated when the node was removed meanwhile. `say` is told what is in the way.
+    `report_error` is called with each failure. Raise Unauthenticated if the node was removed meanwhile.
     """
     while True:
         try:
@@ -85,7 +86,7 @@ async def hand_over(
             if not await _is_taken_over(worker, credentials.node_id):
                 raise
         except SwarmnetError as error:
-            say(error.message)
+            report_error(error.message)
             await asyncio.sleep(_RETRY_S)
             continue
         return
@@ -94,23 +95,25 @@ async def hand_over(
 async def _hand_over(worker: Path, credentials: Identity, managers: Sequence[str]) -> None:
     if await _is_taken_over(worker, credentials.node_id):
         return
-    await _role(credentials, managers)  # a node that was removed has nothing to hand over
+    await _get_role(credentials, managers)  # raises if the node was removed
     async with _local_channel(worker) as channel:
         daemon = local_pb2_grpc.LocalStub(channel)
-        offer = await _answer_of(daemon.PrepareTakeOver(local_pb2.PrepareTakeOverRequest(), timeout=_LOCAL_S))
+        offer = await _await_worker(
+            daemon.PrepareTakeOver(local_pb2.PrepareTakeOverRequest(), timeout=_LOCAL_S)
+        )
         request = ca_pb2.RenewCertificateRequest(csr_pem=offer.csr_pem, role=types.ROLE_WORKER)
         issued = await _ask_managers(
             credentials, managers, lambda stub: stub.RenewCertificate(request, timeout=_CALL_S)
         )
-        taking = local_pb2.TakeOverRequest(
+        take_over = local_pb2.TakeOverRequest(
             certificate_pem=issued.certificate_pem,
             root_certificate_pem=issued.root_certificate_pem,
             manager_addresses=issued.manager_addresses,
         )
-        await _answer_of(daemon.TakeOver(taking, timeout=_LOCAL_S))
+        await _await_worker(daemon.TakeOver(take_over, timeout=_LOCAL_S))
 
 
-async def _role(credentials: Identity, managers: Sequence[str]) -> ca_pb2.GetRoleResponse:
+async def _get_role(credentials: Identity, managers: Sequence[str]) -> ca_pb2.GetRoleResponse:
     request = ca_pb2.GetRoleRequest()
     return await _ask_managers(credentials, managers, lambda stub: stub.GetRole(request, timeout=_CALL_S))
 
@@ -118,7 +121,7 @@ async def _role(credentials: Identity, managers: Sequence[str]) -> ca_pb2.GetRol
 async def _ask_managers(
     credentials: Identity, managers: Sequence[str], ask: Callable[[Any], Awaitable[T]]
 ) -> T:
-    """The answer of the first manager that gives one."""
+    """Call the certificate authority of each manager in turn, and return the first response."""
     return await ask_any(
         managers,
         lambda address: node_channel(credentials, address),
@@ -127,12 +130,12 @@ async def _ask_managers(
 
 
 async def _is_taken_over(worker: Path, node_id: str) -> bool:
-    """Whether the worker on this host is this node already."""
+    """Report whether the worker on this host already has this node id."""
     async with _local_channel(worker) as channel:
         daemon = local_pb2_grpc.LocalStub(channel)
         try:
-            info = await _answer_of(daemon.GetInfo(local_pb2.GetInfoRequest(), timeout=_CALL_S))
-        except SwarmnetError:  # none there
+            info = await _await_worker(daemon.GetInfo(local_pb2.GetInfoRequest(), timeout=_CALL_S))
+        except SwarmnetError:  # no worker is running
             return False
     return info.node_id == node_id
 
@@ -141,8 +144,8 @@ def _local_channel(path: Path) -> grpc.aio.Channel:
     return grpc.aio.insecure_channel(f"unix:{path}", options=(DIRECT,))
 
 
-async def _answer_of(pending: Awaitable[T]) -> T:
-    """The worker's answer, or its error; Unavailable says what to do where there is no worker."""
+async def _await_worker(pending: Awaitable[T]) -> T:
+    """Await a call to the local worker. Raise its error, or Unavailable if no worker is running."""
     try:
         return await pending
     except grpc.aio.AioRpcError as error:

@@ -1,4 +1,4 @@
-"""How a manager takes leave of the others: never at the cost of the swarm's majority, unless forced."""
+"""A manager's departure from its swarm, which must not break the quorum unless forced."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _WARNING: Final = "You are attempting to leave the swarm on a node that is parti
 
 
 def check_may_leave(active: ActiveManager) -> None:
-    """FailedPrecondition when it is the last manager, or those that remain would have no majority."""
+    """Raise FailedPrecondition if this is the last manager, or the remaining ones would have no quorum."""
     others = [node_id for node_id in active.peers.members() if node_id != active.node_id]
     if not others:
         raise FailedPrecondition(
@@ -46,9 +46,9 @@ def check_may_leave(active: ActiveManager) -> None:
 
 
 async def depart(active: ActiveManager) -> None:
-    """Leave Raft, then have the node object removed. Unavailable when no leader agreed in time.
+    """Leave Raft, and then have the node object removed. Raise Unavailable if no leader does so in time.
 
-    The leader is asked; if that is this manager, it hands over first and the next one is.
+    If this manager is the leader, it first transfers leadership.
     """
     deadline = asyncio.get_running_loop().time() + LEAVE_S
     failure: SwarmnetError = NoLeader()
@@ -56,7 +56,7 @@ async def depart(active: ActiveManager) -> None:
         for member in active.peers.members().values():
             try:
                 await _leave_at(active, member)
-            except Unavailable as error:  # not the leader, or gone: ask the next
+            except Unavailable as error:  # not the leader, or unreachable: try the next
                 failure = error
             else:
                 return
@@ -65,7 +65,7 @@ async def depart(active: ActiveManager) -> None:
 
 
 async def _leave_at(active: ActiveManager, leader: Member) -> None:
-    """The operator asked for it on our own socket: the node is removed in the operator's name."""
+    """Ask the leader to remove this node from Raft and from the state, on behalf of the local operator."""
     operator = ((FORWARDED_NODE, ""), (FORWARDED_ROLE, CallerRole.CLIENT.value))
     leaving = raft_pb2.RaftLeaveRequest(node_id=active.node_id)
     removal = control_pb2.RemoveNodeRequest(ref=active.node_id, force=True)
@@ -74,5 +74,5 @@ async def _leave_at(active: ActiveManager, leader: Member) -> None:
         try:
             stub = control_pb2_grpc.ControlStub(channel)
             await await_response(stub.RemoveNode(removal, timeout=LEAVE_S, metadata=operator), leader.address)
-        except (NotFound, Unauthenticated):  # the latter: demoted meanwhile
-            log.info("this node was removed already", node=active.node_id)
+        except (NotFound, Unauthenticated):  # Unauthenticated: the node was demoted meanwhile
+            log.info("this node was already removed", node=active.node_id)

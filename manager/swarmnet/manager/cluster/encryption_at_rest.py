@@ -1,12 +1,11 @@
-"""What a manager's disk gives away: nothing without the unlock key, and nothing that has left the state.
+"""Keeps a manager's disk unreadable without the unlock key, and erases secrets that left the state.
 
-The swarm's lock is in the replicated state: whether a manager needs an unlock key after a restart, and which
-one. Each manager that sees a later generation of it than its key file has turns that file, seals its other
-files under the new key, and says so. Any of it may be interrupted: what is still to be done shows in the
-files and in the state.
+The autolock setting and the unlock key are in the replicated state. When a manager sees a newer lock
+generation than its key file has, it rewrites that file, re-encrypts its other files, and reports the
+generation. Any step may be interrupted, because the files and the state show what remains to be done.
 
-What is taken out of the state becomes unreadable soon, and not too often. This, too, goes by what the state
-and the disk say, not by events: a manager that was down, or got a snapshot, sees it as well.
+Removed secrets are erased by replacing Raft's data key, at a limited rate. That too is driven by the state
+and the disk, not by events, so it also works on a manager that was down or received a snapshot.
 """
 
 from __future__ import annotations
@@ -31,44 +30,47 @@ from swarmnet.manager.store import Store
 
 log = structlog.get_logger()
 _RETRY_S: Final = 1.0
-_LOOK_S: Final = 0.2
+_POLL_S: Final = 0.2
 _CALL_S: Final = 10.0
 
 SETTLING_S: Final = 20.0
-"""What was left to forget before a start waits so long: it takes a snapshot, and the workers come first."""
+"""The delay of a pending erasure after a start. It takes a snapshot, and reconnecting workers come first."""
 PERIOD_S: Final = 60.0
-"""A thousand scopes that retire an epoch each cost one new data key and one snapshot, not a thousand."""
-HOLDERS: Final = tuple(
+"""The minimum interval between erasures, so that a thousand retired epochs cost one data key and snapshot."""
+_KINDS_WITH_SECRETS: Final = tuple(
     cast("type[Object]", kind) for kind in TABLES if kind.DESCRIPTOR.file is store.DESCRIPTOR
 )
-"""Every kind of object that holds a secret: those of store.proto, which no API returns."""
+"""The kinds of objects that may hold secrets: those defined in store.proto."""
 
 
 class Sealed(Protocol):
-    """Raft's files."""
+    """Raft's encrypted files, whose data key can be replaced."""
 
     @property
     def data_key(self) -> DataKey:
-        """The newest key. What left the state before this key was made is on its way to become unreadable."""
+        """The newest data key. Secrets removed before it was created are erased, or being erased."""
 
     def renew_data_key(self) -> None: ...
 
 
 class RaftFiles(Sealed, Protocol):
-    """Raft's part of the state directory."""
+    """Raft's encrypted files, whose key-encryption key can be replaced too."""
 
     async def seal_under(self, kek: SecretBytes) -> None: ...
 
 
 class Renewing(Protocol):
-    """Keeps this manager's certificate and private key."""
+    """The owner of this manager's certificate and private key."""
 
     async def replace_key(self) -> None:
-        """SwarmnetError when the key cannot be replaced now: it is done later."""
+        """Replace the private key. If that fails, raise SwarmnetError and retry in the background."""
 
 
 class AutolockReconciler:
-    """`report` tells the swarm which generation this disk follows."""
+    """Re-encrypts this manager's files when the swarm's unlock key or autolock setting changes.
+
+    `report` sends the leader the lock generation that the files now reflect.
+    """
 
     def __init__(
         self,
@@ -88,30 +90,30 @@ class AutolockReconciler:
         self._report = report
 
     async def run(self) -> None:
-        """Follows the swarm's lock. Never returns. What fails now is logged, and tried again."""
+        """Apply each change of the swarm's lock, logging and retrying failures. Never returns."""
         with self._store.subscribe(types.Cluster, types.Node) as changes:
             while True:
                 try:
-                    await self._follow()
+                    await self._reconcile()
                 except SwarmnetError as error:
-                    log.warning("the lock is not followed yet", error=error.message)
+                    log.warning("failed to apply the autolock setting", error=error.message)
                     await asyncio.sleep(_RETRY_S)
                     continue
                 await changes.next()
 
-    async def _follow(self) -> None:
+    async def _reconcile(self) -> None:
         if (cluster := self._store.state.cluster()) is None:
             return
         lock = self._files.lock
         if lock.generation < cluster.lock_generation:
             await asyncio.to_thread(lock.add_key, cluster.lock_generation, self._unlock_key(cluster))
-            log.info("lock turned", generation=cluster.lock_generation, autolock=cluster.autolock)
-        old = len(lock.keks()) > 1
-        if old:
+            log.info("key file re-encrypted", generation=cluster.lock_generation, autolock=cluster.autolock)
+        has_old_keys = len(lock.keks()) > 1
+        if has_old_keys:
             await self._raft.seal_under(lock.keks()[-1])
             await asyncio.to_thread(self._files.reseal)
-        await self._say(cluster.lock_generation)
-        if old:
+        await self._report_generation(cluster.lock_generation)
+        if has_old_keys:
             await self._replace_secrets()
             await asyncio.to_thread(lock.forget_old)
 
@@ -122,26 +124,27 @@ class AutolockReconciler:
         assert secrets is not None, "a cluster without its secrets"
         return SecretBytes(secrets.unlock_key)
 
-    async def _say(self, generation: int) -> None:
+    async def _report_generation(self, generation: int) -> None:
         me = self._store.state.get(types.Node, self._node_id)
         if me is not None and me.role == types.ROLE_MANAGER and me.lock_generation < generation:
             await self._report(generation)
 
     async def _replace_secrets(self) -> None:
-        """Replaces the data key and the private key: what a copy of the files from before the turn gives away
-        is of no use for later ones."""
+        """Replace the data key and the private key, so that an older copy of the files cannot decrypt newer
+        data.
+        """
         before = self._raft.data_key.number
         while self._raft.data_key.number == before:
             self._raft.renew_data_key()
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         try:
             await self._identity.replace_key()
         except SwarmnetError as error:
-            log.warning("private key not replaced", error=error.message)
+            log.warning("failed to replace the private key", error=error.message)
 
 
 async def report_lock(credentials: Callable[[], Identity], address: str, generation: int) -> None:
-    """Tells the leader, through this manager's own port at `address`."""
+    """Report this manager's lock generation to the leader, through its own listener at `address`."""
     request = control_pb2.ReportLockRequest(generation=generation)
     async with node_channel(credentials(), address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)
@@ -151,12 +154,14 @@ async def report_lock(credentials: Callable[[], Identity], address: str, generat
 async def erase_removed_secrets(
     store: Store, files: Sealed, wait: Callable[[float], Awaitable[None]] = asyncio.sleep
 ) -> None:
-    """Renews the data key after secrets have left the state. Never returns. No subscription is open while
-    there is something to forget: changes would pile up, with secrets."""
+    """Replace Raft's data key whenever secrets have been removed from the state. Never returns.
+
+    No subscription stays open during the waits, because its queued changes would keep secrets in memory.
+    """
     if store.state.erased_index > files.data_key.made_at:
         await wait(SETTLING_S)
     while True:
-        with store.subscribe(*HOLDERS) as changes:
+        with store.subscribe(*_KINDS_WITH_SECRETS) as changes:
             while store.state.erased_index <= files.data_key.made_at:
                 await changes.next()
         log.info("data key renewed", erased_index=store.state.erased_index)

@@ -1,4 +1,4 @@
-"""How a manager comes into a swarm: it makes a new one (`swarm init`), or joins one (`swarm join`)."""
+"""`swarm init` and `swarm join` on a manager."""
 
 from __future__ import annotations
 
@@ -35,15 +35,17 @@ _PAUSE_S: Final = 0.1
 
 
 async def init_swarm(settings: Settings, files: ManagerFiles, options: ClusterOptions) -> ActiveManager:
-    """Makes a cluster of this one manager. The identity is saved last: before, there is nothing to start
-    from."""
+    """Create a new swarm with this manager as its only node.
+
+    The identity is saved last, so an interrupted attempt is discarded at the next start.
+    """
     files.begin()
     if options.unlock_key is not None:
         files.lock.make(FIRST_LOCK, options.unlock_key)
     cluster_id, node_id = make_id(secrets.token_bytes(16)), make_id(secrets.token_bytes(16))
     authority = Authority.create(cluster_id, datetime.now(UTC))
-    by = Issuing(authority, b"", authority.root_pem, seconds(options.certificate_lifetime))
-    credentials = own_credentials(by, node_id, cluster_id)
+    issuer = Issuing(authority, b"", authority.root_pem, seconds(options.certificate_lifetime))
+    credentials = own_credentials(issuer, node_id, cluster_id)
     node = types.Node(
         meta=types.Meta(id=node_id),
         role=types.ROLE_MANAGER,
@@ -69,18 +71,20 @@ async def init_swarm(settings: Settings, files: ManagerFiles, options: ClusterOp
     return active
 
 
-def own_credentials(by: Issuing, node_id: str, cluster_id: str, key: SecretBytes | None = None) -> Identity:
-    """Return the identity that a manager with the authority issues to itself, for `key` or a new one."""
-    mine = make_request(key)
+def own_credentials(
+    issuer: Issuing, node_id: str, cluster_id: str, key: SecretBytes | None = None
+) -> Identity:
+    """Return a manager identity signed locally with the root key, for `key` or a new private key."""
+    request = make_request(key)
     subject = Subject(node_id, CallerRole.MANAGER, cluster_id)
-    certificate = by.authority.issue(mine.pem, subject, datetime.now(UTC), by.lifetime_s)
-    return Identity(certificate + by.chain_pem, mine.key, by.roots_pem)
+    certificate = issuer.authority.issue(request.pem, subject, datetime.now(UTC), issuer.lifetime_s)
+    return Identity(certificate + issuer.chain_pem, request.key, issuer.roots_pem)
 
 
 async def join_swarm(
     settings: Settings, files: ManagerFiles, token: JoinToken, addresses: Sequence[str]
 ) -> ActiveManager:
-    """Gets a certificate for the join token, then a place in Raft."""
+    """Join a swarm as a manager: exchange the join token for a certificate, then become a Raft member."""
     files.begin()
     request = ca_pb2.IssueCertificateRequest(
         hostname=socket.gethostname(),
@@ -106,8 +110,9 @@ async def join_swarm(
 
 
 async def join_raft(enrolment: Enrolment, me: Member) -> Joined:
-    """Ask the managers, in rounds, until the leader among them has added us."""
-    others = [each for each in enrolment.managers if each != me.address]  # who know our own by now
+    """Ask each manager in turn, until the leader adds this one to Raft or the timeout expires."""
+    # the list already includes this manager
+    others = [each for each in enrolment.managers if each != me.address]
     request = raft_pb2.RaftJoinRequest(member=message_of(me), cluster_version=CURRENT)
     deadline = asyncio.get_running_loop().time() + _JOIN_S
     while True:
@@ -123,5 +128,5 @@ async def join_raft(enrolment: Enrolment, me: Member) -> Joined:
                 raise
         await asyncio.sleep(_PAUSE_S)
     if me.node_id not in {each.node_id for each in answer.members}:
-        raise Internal("the managers added another node than this one")
+        raise Internal("the leader's member list does not include this node")
     return Joined(tuple(member_of(each) for each in answer.members), end_of(answer.at))

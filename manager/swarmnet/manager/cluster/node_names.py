@@ -1,7 +1,8 @@
-"""Names of nodes: a worker gives its own, and services are constrained to them.
+"""Protection against duplicate worker hostnames.
 
-Whoever has a join token could call a worker as another one is called, and be given the tasks that are meant
-for that, with their secrets. So the name is that of who had it first, until an operator says otherwise.
+A worker reports its own hostname, and placement constraints match it. Anyone with a join token could
+therefore take another worker's name and receive its tasks and secrets. So a name belongs to its first holder
+until an operator decides otherwise.
 """
 
 from __future__ import annotations
@@ -11,8 +12,9 @@ from swarmnet.core.store.state import Transaction
 
 
 def claim_name(transaction: Transaction, node: types.Node) -> None:
-    """Called for a worker that is about to be put with a new name: notes if another worker has that name, as
-    an event, too."""
+    """Set `name_taken` on a new or renamed worker, and add an audit event, if another worker has its
+    hostname.
+    """
     others = transaction.with_name(types.Node, node.hostname)
     node.name_taken = any(each.meta.id != node.meta.id and each.role == types.ROLE_WORKER for each in others)
     if node.name_taken:

@@ -1,4 +1,4 @@
-"""What managers notice of each other's hosts, as events of the swarm."""
+"""Audit events about managers that Raft detects as duplicated or restored from a snapshot."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ from swarmnet.manager.event_window import Deliver, EventWindow
 
 _WINDOW_S: Final = 1.0
 _REASONS: Final = {
-    DUPLICATE: "another host, at {}, has the identity of this manager, too, and is refused. `swarmnet info` "
-    "there says what to do.",
-    OUTDATED: "its state directory is a copy, or its machine was set back to a snapshot. It takes part again "
-    "once the other managers have told it what it lacks.",
+    DUPLICATE: "another host, at {}, has this manager's identity and is refused. Run `swarmnet info` on that "
+    "host for the remedy.",
+    OUTDATED: "its state directory is a copy, or its machine was restored from a snapshot. It rejoins once "
+    "it has caught up with the other managers.",
 }
 
 
 class ManagerNotices:
-    """All managers notice the same; the one that leads tells it."""
+    """Records Raft's notices as audit events. All managers see the same notices; only the leader records
+    them.
+    """
 
     def __init__(
         self, state: State, deliver: Deliver, leads: Callable[[], bool], window_s: float = _WINDOW_S
@@ -29,18 +31,18 @@ class ManagerNotices:
         self._state = state
         self._deliver = deliver
         self._leads = leads
-        self._pending = EventWindow("managers", self._tell, window_s)
+        self._pending = EventWindow("managers", self._deliver_if_leader, window_s)
 
     def note(self, node_id: str, action: str, address: str) -> None:
-        """Takes what Raft notices (`raft.node.Notice`)."""
+        """Queue a notice from Raft (`raft.node.Notice`), if this manager is the leader."""
         if self._leads():
             self._pending.add((node_id, action, address), partial(self._event, node_id, action, address))
 
     async def run(self) -> None:
-        """Tells the notices of each window as events. Never returns."""
+        """Record the queued notices once per window. Never returns."""
         await self._pending.run()
 
-    async def _tell(self, events: Sequence[types.Event], request_id: str) -> None:
+    async def _deliver_if_leader(self, events: Sequence[types.Event], request_id: str) -> None:
         if self._leads():
             await self._deliver(events, request_id)
 

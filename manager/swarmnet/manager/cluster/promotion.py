@@ -1,6 +1,6 @@
-"""The manager's part when its host's worker is promoted: take over the identity, and bring it into Raft.
+"""The manager's side of a promotion: join Raft with the identity of this host's worker.
 
-Until Raft has this manager as a member the worker stays what it was, and either side can begin again.
+The worker keeps its role until this manager is a Raft member, so either side can restart the process.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from swarmnet.manager.settings import Settings
 
 log = structlog.get_logger()
 _RETRY_S: Final = 0.5
-_FOR_GOOD: Final = (PermissionDenied, Unauthenticated, NotFound)
-"""How the leader refuses a node that is not to be a manager (any more)."""
+_PERMANENT_ERRORS: Final = (PermissionDenied, Unauthenticated, NotFound)
+"""The errors with which the leader permanently refuses a node as a manager."""
 
 
 async def become_manager(
@@ -33,28 +33,29 @@ async def become_manager(
     files: ManagerFiles,
     credentials: Identity,
     managers: Sequence[str],
-    say: Callable[[str], None],
+    report_error: Callable[[str], None],
 ) -> ActiveManager:
-    """Take part in the swarm, however often it takes. Raises only when the leader refuses this node for good.
+    """Start as a manager and join Raft, retrying until that succeeds or the leader permanently refuses.
 
-    `say` is told what is in the way.
+    `report_error` is called with each temporary failure.
     """
     while True:
         try:
-            return await _take_part(settings, files, credentials, managers)
-        except _FOR_GOOD:
+            return await _resume_or_join(settings, files, credentials, managers)
+        except _PERMANENT_ERRORS:
             raise
         except SwarmnetError as error:
-            say(error.message)
-            log.warning("not a manager yet", node=credentials.node_id, error=error.message)
+            report_error(error.message)
+            log.warning(
+                "failed to join as a manager; retrying", node=credentials.node_id, error=error.message
+            )
         await asyncio.sleep(_RETRY_S)
 
 
-async def _take_part(
+async def _resume_or_join(
     settings: Settings, files: ManagerFiles, credentials: Identity, managers: Sequence[str]
 ) -> ActiveManager:
-    """A manager with a log was a member when the log ended, and goes on. One without a log has promised
-    nothing yet, and joins."""
+    """Resume from the Raft log if there is one. Without a log this manager has never voted, and joins."""
     active = ActiveManager(settings, files, credentials)
     if directory.has_log(settings.raft_dir):
         await active.start()

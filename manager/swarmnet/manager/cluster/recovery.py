@@ -1,7 +1,7 @@
-"""A manager that becomes the only one: of a swarm that lost its majority, or of one that is restored.
+"""Disaster recovery: `--force-new-cluster` after the quorum is lost, and restore from a backup.
 
-Either way the state may be older than what the workers have seen, and the other managers have all its
-secrets. So these are taken out, and every key is replaced by a new one that no node has ever used.
+In both cases the state may be older than what the workers have seen, and the other managers know all its
+secrets. So those managers are removed, and every key is replaced with one that no node has used.
 """
 
 from __future__ import annotations
@@ -45,14 +45,16 @@ from swarmnet.manager.settings import Settings
 
 log = structlog.get_logger()
 _UNCONFIRMED: Final = (
-    "the swarm was restored from a backup, which does not know whether this worker was removed since: "
-    "`swarmnet node update --availability active` lets it in again"
+    "the swarm was restored from a backup, and this worker may have been removed since: run "
+    "`swarmnet node update --availability active` to admit it"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class ForcedCluster:
-    """`last_index`: where the journal ended before; `removed`: hostnames of the other managers."""
+    """The result of `--force-new-cluster`: the journal's previous last index, and the removed managers'
+    names.
+    """
 
     last_index: int
     removed: tuple[str, ...]
@@ -65,9 +67,12 @@ def become_only_manager(
     index: int,
     change: Callable[[Transaction], None] = lambda _: None,
 ) -> None:
-    """Leave `me` as the only manager and replace all keys, as of `index`. `change` is made with it."""
+    """Make `me` the only manager and replace all keys, in one command applied locally at Raft index `index`.
+
+    `change` may add further writes to that command.
+    """
     transaction = Transaction(state)
-    _take_over(transaction, me)
+    _replace_managers(transaction, me)
     mark_keys_stale(transaction)
     change(transaction)
     replace_endpoint_key(transaction, now, older_state=True)
@@ -77,11 +82,11 @@ def become_only_manager(
     command = transaction.command(stamp(now))
     assert command is not None, "keys to replace"
     outcome = state.apply(index, command.SerializeToString())
-    assert isinstance(outcome, Applied), "nobody else changes the state here"
+    assert isinstance(outcome, Applied), "no concurrent writer exists"
 
 
 def other_managers(state: State, node_id: str) -> tuple[str, ...]:
-    """Hostnames of all managers but this one."""
+    """Return the hostnames of all managers except this one."""
     return tuple(
         node.hostname
         for node in state.all(types.Node)
@@ -89,9 +94,11 @@ def other_managers(state: State, node_id: str) -> tuple[str, ...]:
     )
 
 
-def _take_over(transaction: Transaction, me: types.Node) -> None:
-    told = {each.address for each in transaction.scan(types.Node) if each.role == types.ROLE_MANAGER}
-    strand_workers(transaction, told, [me.address])
+def _replace_managers(transaction: Transaction, me: types.Node) -> None:
+    known_addresses = {
+        each.address for each in transaction.scan(types.Node) if each.role == types.ROLE_MANAGER
+    }
+    strand_workers(transaction, known_addresses, [me.address])
     for node in transaction.scan(types.Node):
         if node.role == types.ROLE_MANAGER and node.meta.id != me.meta.id:
             transaction.remove(node)
@@ -101,7 +108,7 @@ def _take_over(transaction: Transaction, me: types.Node) -> None:
         changed.index = next_node_index(transaction)
     changed.address, changed.bootstrap_address = me.address, me.bootstrap_address
     changed.capabilities.cluster_version = CURRENT
-    changed.role, changed.desired_role = me.role, types.ROLE_UNSPECIFIED  # whatever was on its way
+    changed.role, changed.desired_role = me.role, types.ROLE_UNSPECIFIED  # cancel any pending role change
     transaction.put(changed)
 
 
@@ -116,9 +123,9 @@ def _this_manager(settings: Settings, node_id: str) -> types.Node:
 
 
 def state_on_disk(settings: Settings, kek: SecretBytes) -> State:
-    """The state that this manager, whose Raft is stopped, would start with. Blocks.
+    """Load the replicated state from a stopped manager's Raft directory. Blocks.
 
-    SwarmnetError when there is none, or a damaged one.
+    Raise SwarmnetError if it is missing or damaged.
     """
     stored = directory.open_existing(settings.raft_dir, kek)
     try:
@@ -127,12 +134,14 @@ def state_on_disk(settings: Settings, kek: SecretBytes) -> State:
         stored.close()
 
 
-# A lost majority
+# Lost quorum
 
 
 async def check_majority_lost(active: ActiveManager) -> RaftStatus:
-    """Raft's status, if nobody leads. FailedPrecondition while a manager leads, or while the others listen
-    to another host with this manager's identity: nothing is lost then."""
+    """Return Raft's status if the quorum is lost.
+
+    Raise FailedPrecondition if there is a leader, or if this manager is a duplicate of one that is in use.
+    """
     if active.is_duplicate():
         raise FailedPrecondition(
             active.blocked_reason(), hint="Nothing is lost: the swarm has that other manager."
@@ -141,16 +150,15 @@ async def check_majority_lost(active: ActiveManager) -> RaftStatus:
     if status.leader_id is not None:
         raise FailedPrecondition(
             f"the swarm has a leader, {status.leader_id}: its majority is not lost",
-            hint="Take managers that are gone out with `swarmnet node rm --force`; new ones can join then.",
+            hint="Remove lost managers with `swarmnet node rm --force`, then join new ones.",
         )
     return status
 
 
 def force_new_cluster(settings: Settings, node_id: str, kek: SecretBytes) -> ForcedCluster:
-    """Make this manager, whose Raft is stopped, the only member of its swarm. Blocks.
+    """Rewrite a stopped manager's Raft directory so that it is the only member. Blocks, and is atomic.
 
-    Killed at any instant it was done wholly or not at all. Internal for a damaged directory, OSError for a
-    full disk: nothing has changed then.
+    Raise Internal for a damaged directory and OSError for a full disk, with nothing changed.
     """
     stored = directory.open_existing(settings.raft_dir, kek)
     try:
@@ -164,7 +172,7 @@ def force_new_cluster(settings: Settings, node_id: str, kek: SecretBytes) -> For
 
 
 def _state_of(stored: directory.Storage) -> State:
-    """The state that the snapshot and all of the journal make, agreed on or not."""
+    """Build the state from the snapshot and all journal entries, including uncommitted ones."""
     state, covered = new_state(), entries.FIRST_INDEX
     if stored.snapshot is not None:
         state.restore(stored.snapshot.state)
@@ -176,24 +184,27 @@ def _state_of(stored: directory.Storage) -> State:
         assert isinstance(content, bytes), "the kind of the entry says so"
         try:
             state.apply(entry.index, content)
-        except Exception:  # as RaftNode has it: a command that cannot be applied changes nothing
+        except Exception:  # as in RaftNode, a command that cannot be applied changes nothing
             log.exception("a command could not be applied", index=entry.index)
     return state
 
 
-# A backup
+# Restore from a backup
 
 
 async def restore_swarm(
     settings: Settings, files: ManagerFiles, backup: Backup, *, keep_workers: bool
 ) -> tuple[ActiveManager, tuple[str, ...]]:
-    """Makes a swarm of this one manager; returns it, and the hostnames of the managers in the backup. The
-    identity is saved last: before, there is nothing to start from."""
+    """Restore a backup as a swarm with this one manager. Return it and the hostnames of the removed managers.
+
+    The identity is saved last, so an interrupted attempt is discarded at the next start.
+    """
     if time.time() < backup.header.created_at.ToSeconds():
         raise FailedPrecondition(
-            f"the backup was made at {backup.header.created_at.ToJsonString()}, and this host's clock is not "
-            "there yet",
-            hint="Set the clock. New keys are numbered by it, so that none has the number of an older one.",
+            f"the backup was made at {backup.header.created_at.ToJsonString()}, which is later than this "
+            "host's clock",
+            hint="Correct the clock. New key epochs are numbered by it, so that they never repeat "
+            "older ones.",
         )
     files.begin()
     state = _state_in(backup)
@@ -202,8 +213,8 @@ async def restore_swarm(
     cluster, known = transaction.cluster(), secrets_of(transaction)
     if cluster.autolock:
         files.lock.make(cluster.lock_generation, SecretBytes(known.unlock_key))
-    by = issuing(cluster, known)
-    credentials = own_credentials(by, node_id, cluster.meta.id)
+    issuer = issuing(cluster, known)
+    credentials = own_credentials(issuer, node_id, cluster.meta.id)
     removed = other_managers(state, node_id)
     change = revoke_credentials if keep_workers else revoke_credentials_and_workers
     await asyncio.to_thread(_write_log, settings, files, state, node_id, change)
@@ -219,8 +230,9 @@ async def restore_swarm(
 
 
 def revoke_credentials(transaction: Transaction) -> None:
-    """Replaces the join tokens and removes all clients. Since the backup a token may have been replaced
-    because somebody knew it, and a client removed."""
+    """Replace the join tokens and remove all clients, since any of them may have been revoked after the
+    backup.
+    """
     remove_all_clients(transaction)
     held = transaction.edit(secrets_of(transaction))
     held.worker_token_secret, held.manager_token_secret = (secrets.token_bytes(TOKEN_BYTES) for _ in range(2))
@@ -228,8 +240,10 @@ def revoke_credentials(transaction: Transaction) -> None:
 
 
 def revoke_credentials_and_workers(transaction: Transaction) -> None:
-    """Revoke credentials, and mark all workers as unconfirmed: any of them may have been removed since the
-    backup, so an operator must confirm each."""
+    """Revoke credentials as `revoke_credentials` does, and mark all workers as unconfirmed.
+
+    Any worker may have been removed after the backup, so an operator must confirm each.
+    """
     revoke_credentials(transaction)
     for node in transaction.scan(types.Node):
         if node.role == types.ROLE_WORKER:
@@ -241,7 +255,7 @@ def revoke_credentials_and_workers(transaction: Transaction) -> None:
 
 
 def unconfirmed_workers(state: State) -> list[str]:
-    """Hostnames of the workers that wait for an operator's word."""
+    """Return the hostnames of the workers that an operator has yet to confirm after a restore."""
     return sorted(node.hostname for node in state.all(types.Node) if node.unconfirmed)
 
 
@@ -267,7 +281,7 @@ def _state_in(backup: Backup) -> State:
     if state.cluster() is None:
         raise InvalidArgument(
             "the backup opens, but holds no swarm",
-            hint="Restore it with the version of swarmnet that made it, or take another backup.",
+            hint="Restore it with the version of swarmnet that made it, or use another backup.",
         )
     check_supported(state, CURRENT, "this manager")
     return state

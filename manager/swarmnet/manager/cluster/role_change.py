@@ -1,4 +1,4 @@
-"""A change of this host's role that is under way, on disk: what a restarted manager goes on with."""
+"""The on-disk record of a promotion or demotion in progress, from which a restarted manager resumes."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _FILE: Final = "role-change.json"
 
 @dataclass(frozen=True, slots=True)
 class RoleChange:
-    """`managers` are host:port of others.
+    """A promotion or demotion in progress. `managers` are the other managers' addresses.
 
-    `to` MANAGER: the identity is a manager's and not in Raft yet. `to` WORKER: it has left Raft, and waits
-    for its host's worker to take it over.
+    If `to` is MANAGER, the node has a manager's identity and has yet to join Raft. If it is WORKER, the node
+    has left Raft and waits for its host's worker to take over.
     """
 
     to: CallerRole
@@ -27,7 +27,7 @@ class RoleChange:
 
 
 class RoleChangeFile:
-    """The note in one state directory. What erases the directory removes the note, too."""
+    """The file in a state directory that records a RoleChange."""
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / _FILE
@@ -37,7 +37,7 @@ class RoleChangeFile:
         replace_file(self._path, json.dumps(fields).encode())
 
     def load(self) -> RoleChange | None:
-        """The change under way; None when there is none. Internal for a damaged file."""
+        """Return the role change in progress, or None. Raise Internal if the file is damaged."""
         if not self._path.exists():
             return None
         try:

@@ -1,8 +1,8 @@
-"""Makes roles come true, as swarmkit's role manager does: the wishes in the state against Raft's members.
+"""Reconciles the nodes' desired roles with Raft's membership, as swarmkit's role manager does.
 
-A worker that is wanted as a manager brings itself into Raft; once it is a member, it is a manager. A manager
-that is not wanted as one is taken out of Raft; once it is no member, it is a worker. One node at a time, and
-never at the cost of the majority. A leader that is to go hands over first, and the next one carries it out.
+A promoted worker joins Raft itself, and becomes a manager once it is a member. A demoted manager is removed
+from Raft, and then becomes a worker. Managers are removed one at a time, and never at the cost of the quorum.
+A demoted leader first transfers leadership, and its successor removes it.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ from swarmnet.manager.store import Store, Subscription
 
 log = structlog.get_logger()
 
-_LOOK_S: Final = (0.2, 5.0)
-"""How often Raft's members are looked at: while a change is on its way, and otherwise."""
+_POLL_S: Final = (0.2, 5.0)
+"""The interval for polling Raft's members: during a role change, and otherwise."""
 _DEMOTED: Final = (
-    "demoted: no swarmnet-worker has taken over on its host yet. Start it there to have a worker, or remove "
-    "the node: `swarmnet node rm`"
+    "demoted: no swarmnet-worker has taken over on its host yet. Start it there, or remove the node with "
+    "`swarmnet node rm`"
 )
-_OF_A_CERTIFICATE: Final = ("certificate_root", "certificate_expires_at", "trusted_roots")
-"""Fields that are told again by the daemon that the node is from now on."""
+_CERTIFICATE_FIELDS: Final = ("certificate_root", "certificate_expires_at", "trusted_roots")
+"""The Node fields that the daemon of the new role reports again."""
 
 
 class Managers(Protocol):
-    """The managers as Raft sees them."""
+    """Raft's membership, as the role manager needs it."""
 
     def members(self) -> Mapping[str, Member]: ...
     def reachable(self, node_id: str) -> bool: ...
     async def remove(self, node_id: str) -> None:
-        """NotLeader for this manager itself, which hands over then."""
+        """Remove a Raft member. For this manager itself, transfer leadership and raise NotLeader."""
 
 
 class RoleManager:
-    """Runs on the leader. `node_id` is this manager."""
+    """The leader's control loop for promotions and demotions. `node_id` is this manager's id."""
 
     name = "roles"
 
@@ -59,8 +59,7 @@ class RoleManager:
         self._last_error = ""
 
     async def run(self) -> None:
-        """Returns when this manager no longer leads. What cannot be done now is logged once, and tried
-        again."""
+        """Reconcile roles until leadership is lost. Log each distinct failure once, and retry."""
         with self._store.subscribe(types.Node) as changes:
             while True:
                 try:
@@ -70,52 +69,53 @@ class RoleManager:
                     return
                 except SwarmnetError as error:
                     self._log(error)
-                await _until_concerned(changes, _LOOK_S[0] if self._unfinished() else _LOOK_S[1])
+                await _wait_for_role_change(changes, _POLL_S[0] if self._has_pending_change() else _POLL_S[1])
 
     async def reconcile(self) -> None:
-        """Write down what has come true, then take at most one manager out of Raft."""
+        """Record completed role changes, then remove at most one demoted manager from Raft."""
         await self._store.read_barrier()
         members = self._managers.members()
-        await self._settle(members)
+        await self._apply_membership(members)
         nodes = (self._store.state.get(types.Node, node_id) for node_id in members)
         leaving = [each for each in nodes if each is not None and wanted_role(each) == types.ROLE_WORKER]
         if leaving:
-            await self._take_out(min(leaving, key=lambda each: each.meta.id == self._node_id), members)
+            await self._remove_from_raft(
+                min(leaving, key=lambda each: each.meta.id == self._node_id), members
+            )
 
-    async def _take_out(self, node: types.Node, members: Mapping[str, Member]) -> None:
+    async def _remove_from_raft(self, node: types.Node, members: Mapping[str, Member]) -> None:
         check_majority(node, members.keys() - {node.meta.id}, self._managers.reachable)
         await self._managers.remove(node.meta.id)
-        log.info("manager taken out of raft", node=node.meta.id, hostname=node.hostname)
+        log.info("manager removed from raft", node=node.meta.id, hostname=node.hostname)
         rest = self._managers.members()
-        await self._settle(rest)
+        await self._apply_membership(rest)
 
-    async def _settle(self, members: Mapping[str, Member]) -> None:
+    async def _apply_membership(self, members: Mapping[str, Member]) -> None:
         present = [each.address for id_, each in members.items() if self._managers.reachable(id_)]
         now = seconds(self._store.now())
         await self._store.transact(
             lambda transaction: apply_raft_membership(transaction, members, present, now)
         )
 
-    def _unfinished(self) -> bool:
+    def _has_pending_change(self) -> bool:
         return any(each.desired_role for each in self._store.state.all(types.Node))
 
     def _log(self, error: SwarmnetError) -> None:
         if error.message != self._last_error:
-            log.warning("a change of roles has to wait", reason=error.message)
+            log.warning("role change is blocked", reason=error.message)
         self._last_error = error.message
 
 
-async def _until_concerned(changes: Subscription, longest_s: float) -> None:
-    """Returns when a change of a node may be one for its role (workers change all the time), after
-    `longest_s` at the latest."""
+async def _wait_for_role_change(changes: Subscription, longest_s: float) -> None:
+    """Wait until a node's role or a manager's address changes, or for at most `longest_s`."""
     with suppress(TimeoutError):
         async with asyncio.timeout(longest_s):
             while (events := await changes.next()) is not None:
-                if any(_of_role(event.old) != _of_role(event.new) for event in events):
+                if any(_role_fields(event.old) != _role_fields(event.new) for event in events):
                     return
 
 
-def _of_role(node: object) -> tuple[object, ...] | None:
+def _role_fields(node: object) -> tuple[object, ...] | None:
     if not isinstance(node, types.Node):
         return None
     return node.role, node.desired_role, node.address if node.role == types.ROLE_MANAGER else ""
@@ -124,21 +124,21 @@ def _of_role(node: object) -> tuple[object, ...] | None:
 def apply_raft_membership(
     transaction: Transaction, members: Mapping[str, Member], present: Collection[str], now: float
 ) -> None:
-    """Give every node the role, and every manager the address, that Raft's members say it has. `present`: the
-    addresses of those that can be reached.
+    """Update the nodes' roles and the managers' addresses to match Raft's members.
 
-    A worker counts as a manager for as long as the one on its host is one.
+    `present` holds the addresses of the reachable members. A worker loses its `host_manager_id` when that
+    manager is no longer a member.
     """
     addresses, moved = set[str](), False
     for node in transaction.scan(types.Node):
         member = members.get(node.meta.id)
-        left_alone = bool(node.host_manager_id) and node.host_manager_id not in members
-        if member is None and node.role == types.ROLE_WORKER and not (node.desired_role or left_alone):
-            continue  # as nearly all are
+        host_manager_left = bool(node.host_manager_id) and node.host_manager_id not in members
+        if member is None and node.role == types.ROLE_WORKER and not (node.desired_role or host_manager_left):
+            continue  # the common case
         changed = transaction.edit(node)
-        if left_alone:
+        if host_manager_left:
             changed.ClearField("host_manager_id")
-        _settle(changed, member)
+        _apply_membership(changed, member)
         if node.role == types.ROLE_MANAGER:
             addresses.add(node.address)
             moved |= changed.role == node.role and changed.address != node.address
@@ -155,13 +155,13 @@ def apply_raft_membership(
         strand_workers(transaction, addresses, present)
 
 
-def _settle(node: types.Node, member: Member | None) -> None:
+def _apply_membership(node: types.Node, member: Member | None) -> None:
     wanted = wanted_role(node)
     if member is not None and wanted == types.ROLE_MANAGER:
         if node.role == types.ROLE_WORKER:
             _become_manager(node)
         if node.address != member.address:
-            node.bootstrap_address = _moved(node.bootstrap_address, member.address)
+            node.bootstrap_address = _with_new_host(node.bootstrap_address, member.address)
             node.address = member.address
     elif member is None and wanted == types.ROLE_WORKER and node.role == types.ROLE_MANAGER:
         _become_worker(node)
@@ -172,19 +172,19 @@ def _settle(node: types.Node, member: Member | None) -> None:
 def _become_manager(node: types.Node) -> None:
     node.role, node.state = types.ROLE_MANAGER, types.NODE_STATE_READY
     node.fenced, node.demoted, node.message = False, False, ""
-    for of_a_worker in ("data_path_address", "capabilities", "host_manager_id", *_OF_A_CERTIFICATE):
-        node.ClearField(of_a_worker)
+    for worker_field in ("data_path_address", "capabilities", "host_manager_id", *_CERTIFICATE_FIELDS):
+        node.ClearField(worker_field)
 
 
 def _become_worker(node: types.Node) -> None:
     node.role, node.state = types.ROLE_WORKER, types.NODE_STATE_DOWN
     node.demoted, node.message = True, _DEMOTED
-    for of_a_manager in ("address", "bootstrap_address", *_OF_A_CERTIFICATE):
-        node.ClearField(of_a_manager)
+    for manager_field in ("address", "bootstrap_address", *_CERTIFICATE_FIELDS):
+        node.ClearField(manager_field)
 
 
-def _moved(bootstrap: str, address: str) -> str:
-    """The bootstrap port's address once the manager has this address: both ports are at one host."""
+def _with_new_host(bootstrap: str, address: str) -> str:
+    """Return the bootstrap address with its host replaced by that of the manager's new address."""
     if not bootstrap:
         return ""
     return hostport.join(hostport.host_of(address), hostport.split(bootstrap, 0)[1])

@@ -1,4 +1,4 @@
-"""A node's role: what it is, what it is wanted to be, and the arithmetic that protects the majority."""
+"""Helpers for a node's current and desired role, and the checks before a promotion or demotion."""
 
 from __future__ import annotations
 
@@ -12,18 +12,17 @@ ROLES = (types.ROLE_MANAGER, types.ROLE_WORKER)
 
 
 def wanted_role(node: types.Node) -> types.Role.ValueType:
-    """The role that the node has, unless the operator wishes for another one."""
+    """Return the node's desired role, or its current role if no change is pending."""
     return node.desired_role or node.role
 
 
 def is_being_promoted(node: types.Node) -> bool:
-    """Whether the node is a worker that is to become a manager: it gives up its tasks first."""
+    """Report whether the node is a worker that is being promoted, and so must be drained of tasks."""
     return node.role == types.ROLE_WORKER and wanted_role(node) == types.ROLE_MANAGER
 
 
 def is_on_managers_host(node: types.Node) -> bool:
-    """Whether the node is a worker beside a manager. Tasks that are for managers run there, since managers
-    run none."""
+    """Report whether the node is a worker on a manager's host. Tasks constrained to managers run there."""
     return node.role == types.ROLE_WORKER and bool(node.host_manager_id)
 
 
@@ -33,11 +32,11 @@ def check_role(role: types.Role.ValueType) -> None:
 
 
 def check_promotable(node: types.Node) -> None:
-    """FailedPrecondition unless it is a ready worker with an idle manager daemon beside it."""
+    """Raise FailedPrecondition unless the node is a ready worker whose host runs an idle manager daemon."""
     name = node.hostname
     if node.role == types.ROLE_MANAGER:
         raise FailedPrecondition(
-            f"node {name} is just being demoted",
+            f"node {name} is being demoted",
             hint="Wait until `swarmnet node ls` shows it ready as a worker, then promote it.",
         )
     if node.state != types.NODE_STATE_READY or node.fenced:
@@ -54,7 +53,8 @@ def check_promotable(node: types.Node) -> None:
 
 
 def check_majority(node: types.Node, left: Collection[str], reachable: Callable[[str], bool]) -> None:
-    """FailedPrecondition if the managers `left` without the node could not agree on anything."""
+    """Raise FailedPrecondition if the managers in `left`, which remain after demoting `node`,
+    have no quorum."""
     if not left:
         raise FailedPrecondition(
             "attempting to demote the last manager of the swarm",
@@ -65,6 +65,6 @@ def check_majority(node: types.Node, left: Collection[str], reachable: Callable[
         raise FailedPrecondition(
             f"demoting {node.hostname} would leave {up} of {len(left)} managers reachable, "
             f"and a swarm of {len(left)} needs {needed} to agree",
-            hint="Bring the other managers back first. Those that are lost for good: "
+            hint="Bring the other managers back first. Remove permanently lost ones with "
             "`swarmnet node rm --force NODE`.",
         )

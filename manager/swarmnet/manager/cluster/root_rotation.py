@@ -1,13 +1,14 @@
-"""How the cluster's root certificate is replaced, as swarmkit does it: all nodes move, then the old one goes.
+"""Rotation of the cluster's root certificate, as in swarmkit.
 
     the old root issues
-      |  an operator asks
-    the new root issues, the old one vouches for it     until every node uses a certificate of the new one
-      |
-    the new root is the cluster's; join tokens are new, and soon the key that signs endpoints
+      |  an operator requests a rotation
+    the new root issues, cross-signed by the old one
+      |  every node uses a certificate from the new root
+    the old root is dropped; the join tokens and the endpoint signing key are replaced
 
-All of it is in the replicated state, so whoever leads goes on with it. What a node has moved to is what it
-told over a connection of its new certificate; one that is away is waited for, one that was removed is not.
+All progress is in the replicated state, so any leader can continue. A node counts as rotated once it reports
+its new certificate over a connection that uses it. The rotation waits for nodes that are down, but not for
+removed ones.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ KINDS = (types.Cluster, types.Node)
 
 
 def begin(transaction: Transaction, new: Authority, now: float) -> None:
-    """Move every node to another root; what was being moved to before counts no more.
+    """Start rotating to a new root, replacing any rotation in progress.
 
-    The root that the cluster still has ends a rotation: who has moved already moves back.
+    Passing the current root cancels the rotation, and nodes that have already rotated switch back.
     """
     cluster, held = transaction.edit(transaction.cluster()), transaction.edit(secrets_of(transaction))
     cluster.ClearField("root_rotation")
-    cluster.ClearField("unlisted_clients_before")  # whoever has the old root's key could backdate one
+    cluster.ClearField("unlisted_clients_before")  # a holder of the old root key could backdate a certificate
     held.ClearField("next_root_key_pem")
     if new.digest != cluster.root_digest:
         old_pem = cluster.root_certificate_pem.encode()
@@ -61,28 +62,28 @@ def begin(transaction: Transaction, new: Authority, now: float) -> None:
 
 
 def has_moved(node: types.Node, root_digest: str) -> bool:
-    """Whether nothing of the node depends on another root than this.
+    """Report whether the node depends only on the root with this digest.
 
-    One whose role is changing has a second daemon, which may hold a certificate from before.
+    A node that is changing roles has a second daemon, which may still hold an older certificate.
     """
     return node.certificate_root == root_digest and wanted_role(node) == node.role
 
 
 def plan(transaction: Transaction, now: float) -> float | None:
-    """End the rotation that is in progress if every node has moved."""
+    """Finish the root rotation in progress, if every node has rotated."""
     cluster = next(iter(transaction.scan(types.Cluster)), None)
     if cluster is None or not cluster.HasField("root_rotation"):
         return None
     new = cluster.root_rotation
-    # All nodes become preconditions: one that joins just now is not to be left behind.
+    # `all` makes the commit fail if a node joins concurrently with an old certificate.
     if all(has_moved(node, new.root_digest) for node in transaction.all(types.Node)):
-        _end(transaction, transaction.edit(cluster))
+        _finish(transaction, transaction.edit(cluster))
         replace_endpoint_key(transaction, now)
         log.info("root certificate replaced", old=cluster.root_digest, new=new.root_digest)
     return None
 
 
-def _end(transaction: Transaction, cluster: types.Cluster) -> None:
+def _finish(transaction: Transaction, cluster: types.Cluster) -> None:
     held = transaction.edit(secrets_of(transaction))
     cluster.root_certificate_pem = cluster.root_rotation.root_certificate_pem
     cluster.root_digest = cluster.root_rotation.root_digest

@@ -1,7 +1,7 @@
-"""Workers that cannot know where the managers are: none is at an address that was ever told to them.
+"""Handling of stranded workers, for which every known manager address is out of date.
 
-It takes somebody who says it on their hosts, so they are not given up like others that are silent. Liveness
-marks them (Node.stranded) until they come back, or their time is over.
+An operator has to run `swarmnet swarm reconnect` on their hosts, so they get longer than other silent workers
+before their tasks are replaced. The liveness loop sets Node.stranded until they return or time out.
 """
 
 from __future__ import annotations
@@ -19,22 +19,21 @@ from swarmnet.core.text.timestamps import seconds
 log = structlog.get_logger()
 
 STRANDED_MESSAGE: Final = "never told where managers are: `swarmnet swarm reconnect` there"
-"""Why such a worker is away. How long it has is a setting, which `swarmnet status` reads."""
+"""The status message of a stranded worker."""
 
 
 def reconnect_limit_s(cluster: types.Cluster | None) -> float:
-    """How long stranded workers have to come back."""
+    """Return how long stranded workers have to reconnect, in seconds."""
     return (seconds(cluster.reconnect_limit) if cluster is not None else 0) or RECONNECT_LIMIT_S
 
 
 def strand_workers(transaction: Transaction, known: Collection[str], present: Collection[str]) -> None:
-    """Give workers time if managers are `present` at none of the addresses that were `known`: those that the
-    state had."""
+    """Mark the cluster as stranded if no reachable manager (`present`) is at a previously `known` address."""
     cluster = transaction.cluster()
     if not known or cluster.stranded or not set(known).isdisjoint(present):
         return
     log.warning(
-        "workers were never told where managers are: `swarmnet swarm reconnect` on their hosts does that",
+        "workers know no current manager address; run `swarmnet swarm reconnect` on their hosts",
         given_up_after_s=reconnect_limit_s(cluster),
     )
     changed = transaction.edit(cluster)

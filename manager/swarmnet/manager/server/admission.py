@@ -1,8 +1,8 @@
-"""Who may call what at each of the manager's three doors: nodes (2377), bootstrap (2378) and the unix socket.
+"""Authentication and role checks on the manager's listeners: nodes (2377), bootstrap (2378), unix socket.
 
-Each rpc's .proto names the roles that may call it. The identity is the peer's certificate, which TLS has
-already checked against the cluster's root: its subject, and for what a fellow manager forwards, the caller
-that manager names in the metadata.
+Each rpc's .proto lists the roles that may call it. The caller is the subject of the peer's certificate, which
+TLS has verified against the cluster's root. For a call that a manager forwards, the caller is in the
+metadata.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _ANONYMOUS: Final = ""
 
 
 class PeerContext(Protocol):
-    """What admission reads of grpc's ServicerContext."""
+    """The part of gRPC's ServicerContext that admission uses."""
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]: ...
     def peer(self) -> str: ...
@@ -42,15 +42,19 @@ class PeerContext(Protocol):
 
 
 Admit = Callable[[str, PeerContext], Caller]
-"""(path of the rpc, context) -> the caller; Unauthenticated or PermissionDenied."""
+"""A function of (rpc path, context) that returns the caller, or raises Unauthenticated or PermissionDenied.
+"""
 
 
 def nodes_admission(cluster_id: str) -> Admit:
-    """mTLS: the roles of the rpc decide. What anyone may call is for managers only here: they forward it."""
+    """Return the admission check of the mTLS listener, which enforces each rpc's roles.
+
+    Only managers may call the unauthenticated bootstrap rpcs here, since they forward them to the leader.
+    """
 
     def admit(path: str, context: PeerContext) -> Caller:
-        peer = _certified(context, cluster_id)
-        caller = _forwarded(peer, context)
+        peer = _authenticate(context, cluster_id)
+        caller = _resolve_forwarded(peer, context)
         roles = roles_of(path)
         if roles.anyone:
             _check(path, peer, Roles(manager=True))
@@ -62,16 +66,17 @@ def nodes_admission(cluster_id: str) -> Admit:
 
 
 def bootstrap_admission(limit: Callable[[str], None]) -> Admit:
-    """No client certificate: only what anyone may call, and not too often from one address."""
+    """Return the admission check of the bootstrap listener: only unauthenticated rpcs,
+    limited per address."""
 
     def admit(path: str, context: PeerContext) -> Caller:
         if not roles_of(path).anyone:
             raise Unauthenticated(
                 f"{path} needs a certificate of this swarm",
                 hint="Call it on the managers' port 2377 with a client certificate: "
-                "`swarmnet swarm credentials DIR` makes one.",
+                "create one with `swarmnet swarm credentials DIR`.",
             )
-        _check_version(context.auth_context())
+        _check_tls_version(context.auth_context())
         limit(peer_host(context.peer()))
         return Caller(_ANONYMOUS, CallerRole.CLIENT)
 
@@ -79,7 +84,7 @@ def bootstrap_admission(limit: Callable[[str], None]) -> Admit:
 
 
 def admit_local(path: str, context: PeerContext) -> Caller:
-    """The unix socket (0600): root on this host is an operator."""
+    """Admit a call on the unix socket. Its mode is 0600, so the caller is root and counts as an operator."""
     caller = Caller(_ANONYMOUS, CallerRole.CLIENT)
     roles = roles_of(path)
     if not roles.anyone:
@@ -88,47 +93,49 @@ def admit_local(path: str, context: PeerContext) -> Caller:
 
 
 def peer_host(peer: str) -> str:
-    """The address in grpc's `ipv4:192.0.2.1:55555` or `ipv6:%5B::1%5D:55555`."""
+    """Return the host in a gRPC peer string such as `ipv4:192.0.2.1:55555` or `ipv6:%5B::1%5D:55555`."""
     return peer.partition(":")[2].rpartition(":")[0] or peer
 
 
 def claimed_caller(context: PeerContext) -> Caller | None:
-    """Who a refused caller says it is, by a certificate that TLS has checked; None without one."""
+    """Return the identity in a refused caller's TLS-verified certificate, or None if it has none."""
     subject = b"".join(context.auth_context().get("x509_subject", ()))
     match = _SUBJECT.fullmatch(subject.decode("utf-8", "replace"))
     try:
-        return _forwarded(Caller(match["node"], _role(match["role"])), context) if match else None
+        return _resolve_forwarded(Caller(match["node"], _role(match["role"])), context) if match else None
     except SwarmnetError:
         return None
 
 
-def _certified(context: PeerContext, cluster_id: str) -> Caller:
-    facts = context.auth_context()
-    caller = _named(
-        b"".join(facts.get("x509_subject", ())), b"".join(facts.get("x509_pem_cert", ())), cluster_id
+def _authenticate(context: PeerContext, cluster_id: str) -> Caller:
+    auth_context = context.auth_context()
+    caller = _caller_from_certificate(
+        b"".join(auth_context.get("x509_subject", ())),
+        b"".join(auth_context.get("x509_pem_cert", ())),
+        cluster_id,
     )
-    _check_version(facts)
+    _check_tls_version(auth_context)
     return caller
 
 
 @lru_cache(maxsize=1024)
-def _named(subject: bytes, certificate_pem: bytes, cluster_id: str) -> Caller:
+def _caller_from_certificate(subject: bytes, certificate_pem: bytes, cluster_id: str) -> Caller:
     match = _SUBJECT.fullmatch(subject.decode("utf-8", "replace"))
     if match is None or match["cluster"] != cluster_id:
         raise Unauthenticated(
             "the certificate names no node of this swarm",
-            hint="Use a certificate that this swarm issued: join it, or `swarmnet swarm credentials DIR`.",
+            hint="Join this swarm, or create a client certificate with `swarmnet swarm credentials DIR`.",
         )
     credential = credential_in(certificate_pem) if certificate_pem else None
     return Caller(match["node"], _role(match["role"]), credential=credential)
 
 
-def _check_version(facts: Mapping[str, Iterable[bytes]]) -> None:
-    if list(facts.get("ssl_tls_version", ())) != [b"TLSv1.3"]:
+def _check_tls_version(auth_context: Mapping[str, Iterable[bytes]]) -> None:
+    if list(auth_context.get("ssl_tls_version", ())) != [b"TLSv1.3"]:
         raise Unauthenticated("the connection is not TLS 1.3", hint="Use a client that speaks TLS 1.3.")
 
 
-def _forwarded(peer: Caller, context: PeerContext) -> Caller:
+def _resolve_forwarded(peer: Caller, context: PeerContext) -> Caller:
     if not (given := context.invocation_metadata()):
         return peer
     metadata = dict(given)
@@ -149,7 +156,7 @@ def _role(name: str) -> CallerRole:
     try:
         return CallerRole(name)
     except ValueError:
-        raise Unauthenticated(f"{name} is no role of this swarm", hint="Join the swarm again.") from None
+        raise Unauthenticated(f"{name} is not a known role", hint="Join the swarm again.") from None
 
 
 def _check(path: str, caller: Caller, roles: Roles) -> None:
@@ -158,7 +165,8 @@ def _check(path: str, caller: Caller, roles: Roles) -> None:
     named = " or ".join(role.value for role in CallerRole if _includes(roles, role)) or "no role at all"
     raise PermissionDenied(
         f"a certificate of role {caller.role.value} may not call {path}",
-        hint=f"It is for {named}. An operator's certificate: `swarmnet swarm credentials DIR` on a manager.",
+        hint=f"It requires {named}. For an operator's certificate, run `swarmnet swarm credentials "
+        "DIR` on a manager.",
     )
 
 
@@ -176,7 +184,8 @@ def _includes(roles: Roles, role: CallerRole) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Rpc:
-    """One method of one service. `roles` with nothing set: refused to all. `reads`: it changes nothing."""
+    """The description of one gRPC method. Empty `roles` refuse every caller; `reads` means
+    no side effects."""
 
     path: str
     service: str
@@ -223,16 +232,16 @@ _STANDARD: Final = {
     "grpc.health.v1.Health": _ANY_CERTIFICATE,
     "grpc.reflection.v1alpha.ServerReflection": options_pb2.Roles(manager=True, client=True, reader=True),
 }
-"""Services that are not ours to annotate."""
+"""The allowed roles of standard gRPC services, whose .proto files cannot be annotated."""
 
 
 def service_of(path: str) -> str:
-    """The service's name in an rpc's path."""
+    """Return the service name in an rpc's path."""
     return path.strip("/").partition("/")[0]
 
 
 def roles_of(path: str) -> options_pb2.Roles:
-    """Who may call the rpc at this path; nobody, when nothing says so."""
+    """Return the roles that may call the rpc at this path; none for an unknown rpc."""
     if (rpc := RPCS.get(path)) is not None:
         return rpc.roles
     return _STANDARD.get(service_of(path), options_pb2.Roles())

@@ -1,4 +1,4 @@
-"""Certificates for others: for a joining node against its token, and renewals for those that have one."""
+"""The certificate services: issuance to joining nodes in exchange for a token, and renewal."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ _ROLES = {types.ROLE_MANAGER: CallerRole.MANAGER, types.ROLE_WORKER: CallerRole.
 _NAMES = {types.ROLE_MANAGER: "manager", types.ROLE_WORKER: "worker"}
 _LONGEST_HOSTNAME = 253
 _LONGEST_ADDRESS = 300
-_MOST_ROOTS = 4
+_MAX_ROOTS = 4
 
 
 class Issuer:
-    """Signs with the root key that the replicated state holds."""
+    """Issues certificates with the root key in the replicated state."""
 
     def __init__(self, store: Store, managers: Callable[[], Sequence[str]]) -> None:
-        """`managers`: host:port of every manager's API, as of now."""
+        """`managers` returns the current host:port of every manager's API."""
         self._store = store
         self._managers = managers
 
@@ -57,7 +57,7 @@ class Issuer:
     def answer(
         self, csr_pem: str, node_id: str, role: CallerRole, lifetime_s: float | None = None
     ) -> ca_pb2.IssueCertificateResponse:
-        """`lifetime_s` is given if it is not the usual one."""
+        """Sign a request and build the response. `lifetime_s` overrides the default lifetime for the role."""
         transaction = Transaction(self._store.state)
         cluster = transaction.cluster()
         now = issuing(cluster, secrets_of(transaction))
@@ -75,7 +75,7 @@ class Issuer:
 
 
 class BootstrapService(ca_pb2_grpc.BootstrapServicer):
-    """`root_pem` is answered by any manager; certificates are the leader's."""
+    """The Bootstrap service. Any manager serves the root certificate; only the leader issues certificates."""
 
     def __init__(self, store: Store, issuer: Issuer, root_pem: Callable[[], bytes]) -> None:
         self._store = store
@@ -90,8 +90,8 @@ class BootstrapService(ca_pb2_grpc.BootstrapServicer):
     async def IssueCertificate(
         self, request: ca_pb2.IssueCertificateRequest, context: object
     ) -> ca_pb2.IssueCertificateResponse:
-        """Checks the token first: without one, nothing of the request is looked at. The node exists from then
-        on."""
+        """Issue a joining node's certificate and create its node. The token is checked
+        before anything else."""
         token = parse_token(request.token)
         role = self._role(Transaction(self._store.state), token, request.role)
         node_id = new_id()
@@ -120,7 +120,7 @@ class BootstrapService(ca_pb2_grpc.BootstrapServicer):
         if wanted in _NAMES and wanted != role:
             raise InvalidArgument(
                 f"the join token is for a {_NAMES[role]}, and this is a {_NAMES[wanted]}",
-                hint=f"Print the right one on a manager: `swarmnet swarm join-token {_NAMES[wanted]}`.",
+                hint=f"Print the right token on a manager with `swarmnet swarm join-token {_NAMES[wanted]}`.",
             )
         return role
 
@@ -130,7 +130,9 @@ def joined_node(
 ) -> types.Node:
     hostname = request.hostname
     if not hostname or len(hostname) > _LONGEST_HOSTNAME or not hostname.isprintable() or " " in hostname:
-        raise InvalidArgument("the joining node gave no usable hostname", hint="Set the host's name.")
+        raise InvalidArgument(
+            "the joining node's hostname is missing or invalid", hint="Set the host's name."
+        )
     node = types.Node(meta=types.Meta(id=node_id), role=role, hostname=hostname)
     if role == types.ROLE_MANAGER:
         node.address, node.bootstrap_address = request.address, request.bootstrap_address
@@ -153,8 +155,11 @@ def _check_version(
 
 
 class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
-    """A caller that is no longer what its certificate says is refused before it gets here. `node_id`: of this
-    manager."""
+    """The CertificateAuthority service. Admission has already refused callers that were removed or changed
+    role.
+
+    `node_id` is this manager's id.
+    """
 
     def __init__(self, store: Store, issuer: Issuer, node_id: str = "") -> None:
         self._store = store
@@ -164,7 +169,10 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
     async def RenewCertificate(
         self, request: ca_pb2.RenewCertificateRequest, context: object
     ) -> ca_pb2.IssueCertificateResponse:
-        """Signs first, so that a bad request leaves no trace. The new key is listed before the answer."""
+        """Renew a node's certificate, and list its new key before responding.
+
+        Signing comes first, so that an invalid request changes nothing.
+        """
         caller = current_caller()
         role = request.role or next(role for role, name in _ROLES.items() if name is caller.role)
         check_role(role)
@@ -190,8 +198,7 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
     async def ReportCertificate(
         self, request: ca_pb2.ReportCertificateRequest, context: object
     ) -> ca_pb2.ReportCertificateResponse:
-        """Notes the certificate only for a node that still has its role: of a demoted manager, the worker's
-        certificate counts."""
+        """Record the certificate that a node uses, unless it is for a role that the node no longer has."""
         caller = current_caller()
 
         def decide(transaction: Transaction) -> ca_pb2.ReportCertificateResponse:
@@ -213,13 +220,13 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
 
     def _caller(self) -> types.Node:
         node = self._store.state.get(types.Node, current_caller().node_id)
-        assert node is not None, "who is no node is not admitted"
+        assert node is not None, "admission refuses unknown nodes"
         return node
 
     async def _note_address(self, address: str) -> None:
-        """Writes down where the caller will serve joining nodes once it is a manager."""
+        """Record the bootstrap address that the caller will serve once it is a manager."""
         if len(address) > _LONGEST_ADDRESS or not address.isprintable():
-            raise InvalidArgument("not the address of a bootstrap port", hint="Send it as host:port.")
+            raise InvalidArgument("invalid bootstrap address", hint="Send it as host:port.")
         node_id = current_caller().node_id
 
         def decide(transaction: Transaction) -> None:
@@ -237,7 +244,8 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
 
 
 def _check_proof(node: types.Node, request: ca_pb2.RenewCertificateRequest) -> None:
-    """Refuse a renewal by a copy of the worker's certificate, which would have the worker's key dropped."""
+    """Refuse a renewal made with a copy of a worker's certificate, which would unlist the
+    real worker's key."""
     if node.signs_hello and not is_renewal_signed_by(request, node.signing_key):
         raise PermissionDenied(
             f"only the worker that has registered as node {node.meta.id} may renew its certificate",
@@ -246,7 +254,7 @@ def _check_proof(node: types.Node, request: ca_pb2.RenewCertificateRequest) -> N
 
 
 def _confirm_key(transaction: Transaction, node: types.Node, caller: Caller) -> None:
-    """Make the caller's key the node's current one. UnlistedKey if it was replaced since the call came in."""
+    """Make the caller's key the node's current one. Raise UnlistedKey if it was replaced during the call."""
     check_key(transaction, caller)
     has_role = _ROLES[node.role] is caller.role
     if has_role and caller.credential is not None and is_enabled(transaction, Feature.LISTED_KEYS):
@@ -256,16 +264,19 @@ def _confirm_key(transaction: Transaction, node: types.Node, caller: Caller) -> 
 def note_certificate(
     node: types.Node, cluster: types.Cluster, request: ca_pb2.ReportCertificateRequest
 ) -> None:
-    """Write down what the node uses. InvalidArgument unless a root of the cluster issued it to the node."""
+    """Record on the node its certificate's issuer and expiry, and the roots that it trusts.
+
+    Raise InvalidArgument if the PEM is invalid or the certificate belongs to another node.
+    """
     try:
         pem = request.certificate_pem.encode()
-        trusted = digests_of(request.root_certificate_pem.encode())[:_MOST_ROOTS]
-        names_it = subject_of(parse_certificates(pem)[0]).node_id == node.meta.id
+        trusted = digests_of(request.root_certificate_pem.encode())[:_MAX_ROOTS]
+        is_own = subject_of(parse_certificates(pem)[0]).node_id == node.meta.id
         issuer = issuing_root_digest(pem, trusted_roots(cluster))
     except (ValueError, Internal) as error:
-        raise InvalidArgument("not a certificate and the roots to trust") from error
-    if not names_it:
-        raise InvalidArgument("the certificate is another node's")
+        raise InvalidArgument("invalid certificate or root certificates") from error
+    if not is_own:
+        raise InvalidArgument("the certificate belongs to another node")
     node.key_derivation = request.key_derivation
     node.certificate_root = issuer
     node.certificate_expires_at.FromDatetime(expires_at(pem))
@@ -274,10 +285,12 @@ def note_certificate(
 
 
 def _check_entitled(node: types.Node, role: types.Role.ValueType) -> None:
-    """PermissionDenied unless the node has this role, or is to become a manager. A manager's certificate
-    counts only once the node takes part in Raft."""
+    """Raise PermissionDenied unless the node has this role or is being promoted to it.
+
+    A manager's certificate takes effect only once the node is a Raft member.
+    """
     if role != node.role and not (role == types.ROLE_MANAGER == wanted_role(node)):
         raise PermissionDenied(
-            f"node {node.meta.id} is not to be a {_NAMES[role]}",
-            hint="`swarmnet node promote` and `swarmnet node demote` change roles.",
+            f"node {node.meta.id} has not been assigned the {_NAMES[role]} role",
+            hint="Change its role with `swarmnet node promote` or `swarmnet node demote`.",
         )

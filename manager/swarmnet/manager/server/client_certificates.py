@@ -1,8 +1,8 @@
-"""Certificates of clients: nobody pushes them, so a client is told with an answer that it should renew.
+"""Issuance and renewal of client certificates. A response's trailer asks a client to renew.
 
-Whoever has a client's certificate is that client: a copy that is renewed is in the list under the same name,
-and is removed with it. Before half of the time is over, as while the root is replaced, a renewal changes who
-issued it, and not how long it lasts.
+Any holder of a client's certificate is that client: a renewed copy is listed under the same name, and is
+removed with it. A renewal in the first half of the lifetime, as during a root rotation, changes the issuer
+but not the expiry.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from swarmnet.manager.store import Store
 
 
 class Answer(Protocol):
-    """Signs a request for (PEM, id, role, lifetime in seconds)."""
+    """A function that signs a certificate request and builds the response."""
 
     def __call__(
         self, csr_pem: str, node_id: str, role: CallerRole, lifetime_s: float, /
@@ -45,7 +45,7 @@ class Answer(Protocol):
 
 
 class ClientIssuer:
-    """`node_id`: this manager's node id."""
+    """Creates clients and renews their certificates. `node_id` is this manager's id."""
 
     def __init__(self, store: Store, answer: Answer, node_id: str) -> None:
         self._store = store
@@ -53,11 +53,13 @@ class ClientIssuer:
         self._node_id = node_id
 
     async def issue(self, request: ca_pb2.RenewCertificateRequest) -> ca_pb2.IssueCertificateResponse:
-        """Signs first, so that a bad request leaves no trace. The client is in the list before it gets
-        anything."""
+        """Issue a certificate for a new client, or renew the caller's, and list its key before responding.
+
+        Signing comes first, so that an invalid request changes nothing.
+        """
         caller, now = current_caller(), seconds(self._store.now())
         if not caller.node_id or request.another:
-            return await self._make(caller, request, now)
+            return await self._create(caller, request, now)
         client = known_client(self._store.state, caller.node_id) or legacy_client(caller.node_id, now)
         answer = self._answer(request.csr_pem, caller.node_id, caller.role, _lifetime_s(client, now))
 
@@ -67,13 +69,13 @@ class ClientIssuer:
         await self._store.transact(decide)
         return answer
 
-    async def _make(
+    async def _create(
         self, caller: Caller, request: ca_pb2.RenewCertificateRequest, now: float
     ) -> ca_pb2.IssueCertificateResponse:
         if caller.role is not CallerRole.CLIENT:
             raise PermissionDenied(
-                "a client that only reads makes no certificates",
-                hint="`swarmnet swarm credentials DIR` on a manager makes one.",
+                "a read-only client cannot create certificates",
+                hint="Run `swarmnet swarm credentials DIR` on a manager.",
             )
         id_, role = new_id(), CallerRole.READER if request.read_only else CallerRole.CLIENT
         answer = self._answer(request.csr_pem, id_, role, CERTIFICATE_LIFETIME_S)
@@ -90,7 +92,7 @@ class ClientIssuer:
                 created_at=stamp(now),
                 made_by=operator_name(self._store.state, caller, self._node_id),
             )
-            _certified(client, answer.certificate_pem, now)
+            _record_certificate(client, answer.certificate_pem, now)
             add_client(transaction, client, now)
             kind = "read-only" if client.read_only else "operator"
             transaction.add_event(self._event("credentials-create", client, kind=kind))
@@ -106,9 +108,9 @@ class ClientIssuer:
             add_client(transaction, client, now, limited=False)
         changed = types.Client()
         changed.CopyFrom(client)
-        if caller.credential is not None:  # it stays listed, however often the answer is lost
+        if caller.credential is not None:  # keep the old key listed in case the response is lost
             add_client_key(changed, caller.credential)
-        _certified(changed, certificate_pem, now)
+        _record_certificate(changed, certificate_pem, now)
         put_client(transaction, changed)
         transaction.add_event(self._event(CREDENTIALS_RENEW, changed))
 
@@ -119,13 +121,13 @@ class ClientIssuer:
 
 
 def _lifetime_s(client: types.Client, now: float) -> float:
-    """The time that is left of the certificate, until half of it is over: then a whole lifetime."""
+    """Return a renewal's lifetime: the time remaining, or a full lifetime once less than half remains."""
     left_s = seconds(client.expires_at) - now
     return CERTIFICATE_LIFETIME_S if left_s <= CERTIFICATE_LIFETIME_S / 2 else left_s
 
 
-def _certified(client: types.Client, certificate_pem: str, now: float) -> None:
-    """Several copies may be renewed, each for itself: the last one to end counts."""
+def _record_certificate(client: types.Client, certificate_pem: str, now: float) -> None:
+    """Record a new certificate on the client. Copies renew independently, so the latest expiry is kept."""
     ends = expires_at(certificate_pem.encode()).timestamp()
     client.expires_at.CopyFrom(stamp(max(ends, seconds(client.expires_at))))
     client.renewed_at.CopyFrom(stamp(now))
@@ -135,23 +137,24 @@ def _certified(client: types.Client, certificate_pem: str, now: float) -> None:
 def renewal_due(
     current: Callable[[], Identity], now: Callable[[], datetime] = lambda: datetime.now(UTC)
 ) -> Callable[[Caller, PeerContext], bool]:
-    """Returns the interceptor's question whether a client's certificate is half over, or not of the root that
-    issues now."""
+    """Return a check of whether a client should renew: its certificate is past half its life, or is from an
+    old root.
+    """
 
     def due(caller: Caller, context: PeerContext) -> bool:
         if not caller.is_client or caller.via:
             return False
         pem = b"".join(context.auth_context().get("x509_pem_cert", ()))
-        return not _is_of_first(pem, current().root_pem) or _half_over_at(pem) <= now()
+        return not _is_from_issuing_root(pem, current().root_pem) or _half_life_at(pem) <= now()
 
     return due
 
 
 @lru_cache(maxsize=1024)
-def _is_of_first(pem: bytes, roots_pem: bytes) -> bool:
+def _is_from_issuing_root(pem: bytes, roots_pem: bytes) -> bool:
     return is_issued_by_first_root(pem, roots_pem)
 
 
 @lru_cache(maxsize=1024)
-def _half_over_at(pem: bytes) -> datetime:
+def _half_life_at(pem: bytes) -> datetime:
     return renew_at(pem, 0)

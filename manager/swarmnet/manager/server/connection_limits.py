@@ -1,7 +1,7 @@
-"""Nobody takes a port for himself: connections from one address that have not shown whose they are.
+"""Limits unauthenticated connections per source address.
 
-gRPC bounds the connections of a port in all, and the seconds of a handshake, but does not tell addresses
-apart. So the sockets of this process are looked at, and what is too much is shut down.
+gRPC limits a port's total connections and the handshake time, but not connections per address. So this module
+scans the process's sockets and shuts down the excess.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 MAX_CONNECTIONS_PER_ADDRESS: Final = 1024
-"""Behind one address there may be many nodes, which all come at once to a new leader."""
-_EACH_S: Final = 1.0
-_SHARE: Final = 50
+"""High, because many nodes may share one NAT address and all reconnect to a new leader together."""
+_SCAN_INTERVAL_S: Final = 1.0
+_PAUSE_FACTOR: Final = 50
 """A scan pauses for this multiple of the CPU time it used. Wall time would stall it on a busy host."""
-_AT_ONCE: Final = 100
-"""Connections looked at in a turn of the event loop: a millisecond."""
-_OWN: Final = "/proc/self/fd"
+_BATCH: Final = 100
+"""Descriptors inspected per event loop iteration: about a millisecond of work."""
+_FD_DIR: Final = "/proc/self/fd"
 
 
 class _Connection(NamedTuple):
@@ -30,66 +30,66 @@ class _Connection(NamedTuple):
     port: int
     host: str
     peer: str
-    """The peer's address as gRPC writes it."""
+    """The peer's address in gRPC's format."""
 
 
 class ConnectionLimiter:
-    """`ports`: those that are open to everybody."""
+    """Closes unauthenticated connections to `ports` beyond `limit` per source address."""
 
-    def __init__(self, ports: frozenset[int], most: int) -> None:
+    def __init__(self, ports: frozenset[int], limit: int) -> None:
         self._ports = ports
-        self._most = most
-        self._known: set[str] = set()
-        self._before: set[_Connection] = set()
+        self._limit = limit
+        self._authenticated: set[str] = set()
+        self._previous: set[_Connection] = set()
         self._ended: set[_Connection] = set()
 
     def mark_authenticated(self, peer: str) -> None:
-        """Notes the connection of a call whose caller has shown a certificate that counts."""
-        self._known.add(peer)
+        """Exempt a connection from the limit, because its peer has presented a valid certificate."""
+        self._authenticated.add(peer)
 
     async def run(self) -> None:
-        """Ends surplus connections of strangers, once a second. Never returns."""
+        """Scan the connections once a second. Never returns."""
         while True:
             await self.scan()
-            await asyncio.sleep(_EACH_S)
+            await asyncio.sleep(_SCAN_INTERVAL_S)
 
     async def scan(self) -> None:
-        """A caller has until the next look to say who it is. After that, the connections from its address are
-        counted."""
-        known = set(self._known)
+        """Close excess unauthenticated connections. A new connection has until the next
+        scan to authenticate."""
+        authenticated = set(self._authenticated)
         try:
-            descriptors = os.listdir(_OWN)
-        except OSError:  # it takes a free descriptor
+            descriptors = os.listdir(_FD_DIR)
+        except OSError:  # listing needs a free descriptor
             return
-        if max(len(descriptors), len(known)) <= self._most:
+        if max(len(descriptors), len(authenticated)) <= self._limit:
             return
         listed: set[_Connection] = set()
         began = time.thread_time()
         for number, descriptor in enumerate(map(int, descriptors), start=1):
             if (found := self._connection(descriptor)) is not None:
                 listed.add(found)
-            if number % _AT_ONCE == 0:  # a thread would wait for the interpreter's lock at each of them
-                await asyncio.sleep(_SHARE * (time.thread_time() - began))
+            if number % _BATCH == 0:  # not on a thread, which would wait for the GIL at each descriptor
+                await asyncio.sleep(_PAUSE_FACTOR * (time.thread_time() - began))
                 began = time.thread_time()
-        self._ended &= listed  # gRPC closes them when it comes to it
-        there = listed - self._ended
-        self._known -= known - {each.peer for each in there}
-        crowds = defaultdict(list)
-        for connection in there:
-            if connection.peer not in self._known:
-                crowds[connection.port, _neighbourhood(connection.host)].append(connection)
-        for crowd in crowds.values():
-            stayed = [each for each in crowd if each in self._before]
-            for connection in stayed[: max(0, len(crowd) - self._most)]:
-                self._end(connection)
+        self._ended &= listed  # gRPC closes these descriptors later
+        current = listed - self._ended
+        self._authenticated -= authenticated - {each.peer for each in current}
+        by_source = defaultdict(list)
+        for connection in current:
+            if connection.peer not in self._authenticated:
+                by_source[connection.port, _source_key(connection.host)].append(connection)
+        for group in by_source.values():
+            lingering = [each for each in group if each in self._previous]
+            for connection in lingering[: max(0, len(group) - self._limit)]:
+                self._shut_down(connection)
                 self._ended.add(connection)
-        self._before = there
+        self._previous = current
 
     def _connection(self, descriptor: int) -> _Connection | None:
-        """The connection at a descriptor; None if it is none of such a port, or none any more."""
+        """Return the connection on a descriptor, or None if it is closed or not on a limited port."""
         try:
-            with _socket(descriptor) as looked_at:
-                here, other = looked_at.getsockname(), looked_at.getpeername()
+            with _socket(descriptor) as sock:
+                here, other = sock.getsockname(), sock.getpeername()
         except OSError:
             return None
         if not isinstance(here, tuple) or not isinstance(here[0], str) or here[1] not in self._ports:
@@ -98,24 +98,24 @@ class ConnectionLimiter:
         peer = f"ipv6:%5B{host}%5D:{number}" if ":" in host else f"ipv4:{host}:{number}"
         return _Connection(descriptor, here[1], host, peer)
 
-    def _end(self, connection: _Connection) -> None:
-        """Ends the connection through a descriptor of our own: gRPC may close its one at any moment, and open
-        something else under that number."""
+    def _shut_down(self, connection: _Connection) -> None:
+        """Shut a connection down through a duplicate descriptor, since gRPC may close and
+        reuse the original."""
         try:
             descriptor = os.dup(connection.descriptor)
         except OSError:
             return
         try:
             if self._connection(descriptor) == connection._replace(descriptor=descriptor):
-                with suppress(OSError), _socket(descriptor) as ending:  # the other side may be first
-                    ending.shutdown(socket.SHUT_RDWR)
+                with suppress(OSError), _socket(descriptor) as sock:  # the peer may have closed first
+                    sock.shutdown(socket.SHUT_RDWR)
         finally:
             os.close(descriptor)
 
 
 @contextmanager
 def _socket(descriptor: int) -> Iterator[socket.socket]:
-    """A socket that somebody else closes. OSError if the descriptor is no socket."""
+    """Wrap a descriptor as a socket without taking ownership. Raise OSError if it is not a socket."""
     adopted = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, 0, fileno=descriptor)
     try:
         yield adopted
@@ -123,8 +123,9 @@ def _socket(descriptor: int) -> Iterator[socket.socket]:
         adopted.detach()
 
 
-def _neighbourhood(host: str) -> bytes:
-    """An IPv4 address; of IPv6 the network of 64 bits, since a host may have any address there."""
+def _source_key(host: str) -> bytes:
+    """Return the key to count a host under: its IPv4 address, or its IPv6 /64, all of which one
+    host may use."""
     if ":" not in host:
         return socket.inet_aton(host)
     return socket.inet_pton(socket.AF_INET6, host.partition("%")[0])[:8]

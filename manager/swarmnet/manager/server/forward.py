@@ -1,8 +1,8 @@
-"""Any manager answers any client: what is the leader's to answer goes there, byte for byte.
+"""The gateway that serves calls on the leader, and forwards them unchanged from followers.
 
-A call waits a few seconds for a leader, so that a command given during an election just works. It is sent
-again only when it surely was not executed: no connection to the leader, or the answer that it does not lead.
-A leader that is lost in the middle of a call ends it with Unavailable: the client knows whether to repeat it.
+A call waits a few seconds for a leader, so commands succeed during an election. It is retried only if it
+certainly was not executed: there was no connection, or the peer was not the leader. If the leader is lost
+during a call, the call fails with Unavailable and the client decides whether to retry.
 """
 
 from __future__ import annotations
@@ -41,11 +41,12 @@ from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 LEADER_WAIT_S: Final = 3.0
 _BY_LEADER: Final = "the leader says so"
 _PAUSE_S: Final = 0.02
-_LOOKS_PER_S: Final = 2000
-"""How often all calls that wait look for a leader together. The streams of a thousand workers would take the
-time that the manager needs to elect one, or to begin as one."""
+_POLLS_PER_S: Final = 2000
+"""The total rate at which waiting calls poll for a leader. Otherwise the streams of a thousand workers would
+starve the election and the new leader's start.
+"""
 _CONNECT_S: Final = 0.1
-"""After this time the gateway looks again who leads; connecting goes on meanwhile."""
+"""How long to wait for a connection before checking again who leads. The attempt continues meanwhile."""
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 CONTROL: Final = control_pb2.DESCRIPTOR.services_by_name["Control"].full_name
@@ -53,46 +54,47 @@ _SESSION: Final = f"/{dispatcher_pb2.DESCRIPTOR.services_by_name['Dispatcher'].f
 
 
 class CallContext(Protocol):
-    """What a call with one request and one answer has of grpc's ServicerContext, or of a pipeline's call."""
+    """The context of a unary call: gRPC's ServicerContext, or a call in a pipeline."""
 
     def invocation_metadata(self) -> Any: ...
     def time_remaining(self) -> float | None: ...
 
 
 class Swarm(Protocol):
-    """What the gateway needs of this manager's place in the swarm."""
+    """The part of the active manager that the gateway uses."""
 
     def servicer(self, service: str) -> object:
-        """What answers the service's calls here. FailedPrecondition outside of a swarm."""
+        """Return the local implementation of a gRPC service. Raise FailedPrecondition outside a swarm."""
 
     def leads(self) -> bool: ...
 
     def leader_channel(self) -> grpc.aio.Channel | None:
-        """The channel to the manager that leads, as far as this one knows; None if it knows of none."""
+        """Return the channel to the leader, or None if no leader is known."""
 
     def leader_pipe(self) -> Pipe:
-        """The pipe over the leader's channel, once that is connected. NoLeader when it is closed
-        meanwhile."""
+        """Return the pipeline stream on the leader's channel. Raise NoLeader if that was closed meanwhile."""
 
     async def admit_leading(self, rpc: Rpc) -> None:
-        """Called before this manager answers as the leader: the state is current then, and the caller is
-        still of the swarm."""
+        """Before serving a call as the leader, check that the state is current and the caller is still a
+        member.
+        """
 
     def check_known(self, caller: Caller, service: str) -> None:
-        """Unauthenticated for a caller that is not of the swarm, by the state that is here. For calls that
-        any manager answers by itself."""
+        """Raise Unauthenticated if the local state does not accept the caller. For calls that followers serve
+        too.
+        """
 
     def serving(self, service: str) -> AbstractContextManager[None]:
-        """Wraps a stream that comes in here: Unauthenticated once its caller is not of the swarm any more."""
+        """Return a context for serving a stream, which raises Unauthenticated once its caller is removed."""
 
 
 class Gateway(grpc.GenericRpcHandler):
-    """Answers the services that belong to the leader: here if this manager leads, else there."""
+    """Serves the leader's services locally if this manager leads, and otherwise forwards the calls."""
 
     def __init__(
         self, swarm: Callable[[], Swarm], services: frozenset[str], anywhere: frozenset[str] = frozenset()
     ) -> None:
-        """`anywhere`: paths of rpcs that any manager answers by itself."""
+        """`anywhere` holds the paths of the rpcs that every manager serves locally."""
         self._swarm = swarm
         self._services = services
         self._anywhere = anywhere
@@ -112,7 +114,9 @@ class Gateway(grpc.GenericRpcHandler):
         return grpc.unary_stream_rpc_method_handler(stream, response_serializer=_encoded)
 
     async def unary(self, rpc: Rpc, raw: bytes, context: CallContext) -> bytes:
-        """Answer one request, encoded, with the encoded answer."""
+        """Serve or forward an encoded unary request, waiting briefly for a leader. Return the encoded
+        response.
+        """
         try:
             return await self._attempt(rpc, raw, context)
         except (NotLeader, NoLeader):
@@ -130,17 +134,18 @@ class Gateway(grpc.GenericRpcHandler):
     async def _attempt(self, rpc: Rpc, raw: bytes, context: CallContext) -> bytes:
         if (channel := await self._leader(rpc, context)) is not None:
             try:
-                return await self._forwarded(rpc, channel, raw, context)
+                return await self._forward_unary(rpc, channel, raw, context)
             except Unauthenticated:
                 if self._swarm().leader_channel() is channel:
                     raise
-                raise NoLeader from None  # the channel may have had the key that this manager just replaced
-        behaviour = getattr(self._swarm().servicer(rpc.service), rpc.name)
-        return _encoded(_shown(rpc, await behaviour(_decoded(rpc, raw), context)))
+                raise NoLeader from None  # the channel may have used a key that was just replaced
+        handler = getattr(self._swarm().servicer(rpc.service), rpc.name)
+        return _encoded(_redact_for_reader(rpc, await handler(_decoded(rpc, raw), context)))
 
     async def _leader(self, rpc: Rpc, context: CallContext) -> grpc.aio.Channel | None:
-        """The channel to the leader; None if this manager may answer. NoLeader, NotLeader: ask again in a
-        moment."""
+        """Return the channel to the leader, or None to serve the call locally. NoLeader and NotLeader are
+        retryable.
+        """
         swarm = self._swarm()
         if rpc.path in self._anywhere:
             return None
@@ -148,33 +153,35 @@ class Gateway(grpc.GenericRpcHandler):
             await swarm.admit_leading(rpc)
             return None
         if is_forwarded(context):
-            raise NotLeader("this manager does not lead", hint="Ask again: a new leader is being elected.")
+            raise NotLeader(
+                "this manager is not the leader", hint="Try again: a new leader is being elected."
+            )
         if (channel := swarm.leader_channel()) is None:
             raise NoLeader
-        await _connected(channel)
+        await _wait_connected(channel)
         return channel
 
-    async def _forwarded(
+    async def _forward_unary(
         self, rpc: Rpc, channel: grpc.aio.Channel, raw: bytes, context: CallContext
     ) -> bytes:
         if rpc.service == CONTROL:
             return await self._through_pipe(rpc, raw, context)
         multi: Any = channel.unary_unary(rpc.path)
         call = multi(raw, metadata=_metadata(), timeout=context.time_remaining())
-        with _told_how_it_ends():
+        with _translating_errors():
             return bytes(await call)
 
     async def _through_pipe(self, rpc: Rpc, raw: bytes, context: CallContext) -> bytes:
         pipe = self._swarm().leader_pipe()
         caller = current_caller()
-        whom = control_pb2.PipelineCaller(
+        forwarded_caller = control_pb2.PipelineCaller(
             node_id=caller.node_id,
             role=caller.role.value,
             traceparent=TRACING.here(),
             credential=_credential_of(caller),
         )
         try:
-            return await pipe.call(rpc.name, raw, context.time_remaining(), whom)
+            return await pipe.call(rpc.name, raw, context.time_remaining(), forwarded_caller)
         except NotSent:
             raise NoLeader from None
         except (Unauthenticated, PermissionDenied, SwarmScoped) as error:
@@ -186,21 +193,20 @@ class Gateway(grpc.GenericRpcHandler):
             raise NoLeader from None
 
     async def _stream(self, rpc: Rpc, request: Any, context: Context) -> AsyncGenerator[object, None]:
-        channel = await self._patient_leader(rpc, context)
+        channel = await self._wait_for_leader(rpc, context)
         if rpc.path == _SESSION and not is_forwarded(context):
-            await context.send_initial_metadata(
-                ()
-            )  # the worker waits for its turn then, and does not come anew
+            # The headers keep the worker waiting for its turn instead of reconnecting.
+            await context.send_initial_metadata(())
         source = (
-            self._served(rpc, request, context)
+            self._serve_stream(rpc, request, context)
             if channel is None
-            else self._piped(rpc, channel, request, context)
+            else self._forward_stream(rpc, channel, request, context)
         )
         async with aclosing(source):
             async for response in source:
                 yield response
 
-    async def _patient_leader(self, rpc: Rpc, context: Context) -> grpc.aio.Channel | None:
+    async def _wait_for_leader(self, rpc: Rpc, context: Context) -> grpc.aio.Channel | None:
         deadline = asyncio.get_running_loop().time() + LEADER_WAIT_S
         while True:
             try:
@@ -213,60 +219,63 @@ class Gateway(grpc.GenericRpcHandler):
     async def _pause(self) -> None:
         self._pausing += 1
         try:
-            await asyncio.sleep(min(max(_PAUSE_S, self._pausing / _LOOKS_PER_S), LEADER_WAIT_S))
+            await asyncio.sleep(min(max(_PAUSE_S, self._pausing / _POLLS_PER_S), LEADER_WAIT_S))
         finally:
             self._pausing -= 1
 
-    async def _served(self, rpc: Rpc, request: Any, context: Context) -> AsyncGenerator[object, None]:
-        behaviour = getattr(self._swarm().servicer(rpc.service), rpc.name)
+    async def _serve_stream(self, rpc: Rpc, request: Any, context: Context) -> AsyncGenerator[object, None]:
+        handler = getattr(self._swarm().servicer(rpc.service), rpc.name)
         decoded = _decoded_each(rpc, request) if rpc.client_streams else _decoded(rpc, request)
-        async with aclosing(behaviour(decoded, context)) as responses:
+        async with aclosing(handler(decoded, context)) as responses:
             async for response in responses:
-                yield _shown(rpc, response)
+                yield _redact_for_reader(rpc, response)
 
-    async def _piped(
+    async def _forward_stream(
         self, rpc: Rpc, channel: grpc.aio.Channel, request: Any, context: Context
     ) -> AsyncGenerator[object, None]:
         multi: Any = channel.stream_stream if rpc.client_streams else channel.unary_stream
         call = preserve_status(multi(rpc.path)(None if rpc.client_streams else request, metadata=_metadata()))
-        passing = asyncio.create_task(_pass_on(request, call)) if rpc.client_streams else None
+        forwarding = asyncio.create_task(_forward_requests(request, call)) if rpc.client_streams else None
         try:
-            with _told_how_it_ends():
+            with _translating_errors():
                 await call.initial_metadata()
                 await context.send_initial_metadata(())
                 async for response in call:
                     yield response
         finally:
             call.cancel()
-            if passing is not None:
-                passing.cancel()
+            if forwarding is not None:
+                forwarding.cancel()
 
 
-async def _pass_on(requests: AsyncIterator[bytes], call: grpc.aio.StreamStreamCall[bytes, bytes]) -> None:
-    """gRPC would do this itself, but it formats a traceback for each stream that breaks, and when a leader
-    dies hundreds do."""
+async def _forward_requests(
+    requests: AsyncIterator[bytes], call: grpc.aio.StreamStreamCall[bytes, bytes]
+) -> None:
+    """Copy a client's request stream to the leader. gRPC could do this, but it formats a traceback for each
+    broken stream, and hundreds break when a leader dies.
+    """
     try:
         async for each in requests:
             await call.write(each)
         await call.done_writing()
-    except (grpc.aio.AioRpcError, asyncio.InvalidStateError):  # its answers say how the call has ended
+    except (grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the response stream reports the error
         pass
-    except (Exception, asyncio.CancelledError):  # the caller has gone
+    except (Exception, asyncio.CancelledError):  # the caller has disconnected
         call.cancel()
 
 
-async def _connected(channel: grpc.aio.Channel) -> None:
-    """Waits until the channel is connected. NoLeader when that takes long."""
+async def _wait_connected(channel: grpc.aio.Channel) -> None:
+    """Wait until the channel is connected. Raise NoLeader after a short timeout."""
     try:
         if channel.get_state() is not grpc.ChannelConnectivity.READY:
             async with asyncio.timeout(_CONNECT_S):
                 await channel.channel_ready()
-    except (TimeoutError, grpc.aio.UsageError):  # the latter: closed meanwhile, since it leads no more
+    except (TimeoutError, grpc.aio.UsageError):  # UsageError: closed because the leader changed
         raise NoLeader from None
 
 
 def is_from_leader(error: SwarmnetError) -> bool:
-    """Whether the leader refused, which a call was forwarded to, and not this manager."""
+    """Report whether the error came from the leader, to which this manager forwarded the call."""
     return _BY_LEADER in getattr(error, "__notes__", ())
 
 
@@ -289,25 +298,26 @@ def _credential_of(caller: Caller) -> str:
 
 
 @contextmanager
-def _told_how_it_ends() -> Iterator[None]:
-    """Wraps a call to the leader: raises what the leader said, or that the connection to it was lost.
+def _translating_errors() -> Iterator[None]:
+    """Translate the failure of a forwarded call into the leader's error, or Unavailable if the connection
+    broke.
 
-    When another manager leads, the channel to the old one is closed, which cancels the calls under way. Let
-    out, that would look as if the caller had gone: gRPC would never tell it that its call is over.
+    A leader change closes the old channel, which cancels its calls. If that CancelledError propagated, gRPC
+    would assume that the caller had disconnected, and never send it a status.
     """
     try:
         yield
     except grpc.aio.AioRpcError as error:
-        raise _said_by_leader(error) from error
+        raise _leader_error(error) from error
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
-        raise _lost("another one leads") from None
+        raise _connection_lost("the leader changed") from None
 
 
-def _said_by_leader(error: grpc.aio.AioRpcError) -> SwarmnetError:
-    """The leader's own words, or that it went away in the middle."""
+def _leader_error(error: grpc.aio.AioRpcError) -> SwarmnetError:
+    """Return the leader's own error from a failed call, or an error that describes the transport failure."""
     if (refusal := error_in(error.trailing_metadata())) is not None:
         refusal.add_note(_BY_LEADER)
         return refusal
@@ -315,13 +325,13 @@ def _said_by_leader(error: grpc.aio.AioRpcError) -> SwarmnetError:
         return NotSupportedHere(
             "the leading manager runs an older release, which cannot do this", hint="Upgrade it."
         )
-    return _lost(error.code().name)
+    return _connection_lost(error.code().name)
 
 
-def _lost(why: str) -> Unavailable:
+def _connection_lost(why: str) -> Unavailable:
     return Unavailable(
         f"the connection to the leading manager broke during the call ({why})",
-        hint="It may or may not have taken effect. Look first, or repeat it with the same request id.",
+        hint="It may or may not have taken effect. Check first, or repeat it with the same request id.",
     )
 
 
@@ -330,7 +340,7 @@ def _decoded(rpc: Rpc, raw: bytes) -> Message:
         return rpc.request.FromString(raw)
     except DecodeError:
         raise InvalidArgument(
-            f"the request is no {rpc.request.DESCRIPTOR.full_name}",
+            f"the request is not a valid {rpc.request.DESCRIPTOR.full_name}",
             hint="Use the stubs of this version's API.",
         ) from None
 
@@ -340,8 +350,8 @@ async def _decoded_each(rpc: Rpc, requests: AsyncIterator[bytes]) -> AsyncIterat
         yield _decoded(rpc, raw)
 
 
-def _shown(rpc: Rpc, response: Any) -> Any:
-    """What the caller may see of an answer: who only reads gets no value that the .proto marks."""
+def _redact_for_reader(rpc: Rpc, response: Any) -> Any:
+    """Return the response, with secret fields redacted if the caller is a read-only client."""
     if current_caller().role is not CallerRole.READER:
         return response
     return redact(rpc.answer.FromString(response) if isinstance(response, bytes) else response)

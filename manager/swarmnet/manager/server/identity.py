@@ -1,7 +1,7 @@
-"""Who is calling: the node and role of the certificate behind the call in progress.
+"""The authenticated caller of the current rpc.
 
-The server's interceptor sets it, from the peer's certificate, from the unix socket (root on this host is an
-operator), or from what a fellow manager forwards.
+The interceptor sets it from the peer's certificate, from a forwarding manager's metadata, or to an operator
+for the unix socket.
 """
 
 from __future__ import annotations
@@ -17,26 +17,29 @@ from swarmnet.core.identity.listed_keys import Credential
 
 
 class CallerRole(Enum):
-    """The OU of a certificate."""
+    """A caller's role: the OU of its certificate."""
 
     MANAGER = "swarmnet-manager"
     WORKER = "swarmnet-worker"
     CLIENT = "swarmnet-client"
     READER = "swarmnet-reader"
-    """A client that only looks."""
+    """A read-only client."""
 
 
 NODE_ROLES: Final = {CallerRole.MANAGER: types.ROLE_MANAGER, CallerRole.WORKER: types.ROLE_WORKER}
 
 
 class UnlistedKey(Unauthenticated):
-    """The state does not list the key of a certificate. On a follower, it may do so in a moment."""
+    """The state does not list a certificate's key. On a follower, this may be replication lag."""
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """`node_id`: of a node or client; empty for root on a manager's host. `via`: the manager that forwarded
-    the call, if one did; it vouches for the rest."""
+    """The authenticated caller of an rpc.
+
+    `node_id` is a node or client id, and empty for root on a manager's host. `via` is the id of the manager
+    that authenticated and forwarded the call, if any.
+    """
 
     node_id: str
     role: CallerRole
@@ -46,7 +49,7 @@ class Caller:
 
     @property
     def is_client(self) -> bool:
-        """An operator or a program, and no node."""
+        """True for an operator or a program, as opposed to a node."""
         return self.role in (CallerRole.CLIENT, CallerRole.READER)
 
 
@@ -54,7 +57,7 @@ _caller: ContextVar[Caller] = ContextVar("caller")
 
 
 def current_caller() -> Caller:
-    """The caller of the rpc that this code runs for. LookupError outside of one."""
+    """Return the caller of the current rpc. Raise LookupError outside an rpc."""
     return _caller.get()
 
 

@@ -1,4 +1,4 @@
-"""The one interceptor of every server: who calls, may they, and what an error looks like on the wire."""
+"""The gRPC interceptor of all manager servers: authentication, authorization and error encoding."""
 
 from __future__ import annotations
 
@@ -31,23 +31,21 @@ Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any] | None"
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 Note: TypeAlias = Callable[[SwarmnetError, PeerContext], None]
 Serving: TypeAlias = Callable[[str], AbstractContextManager[None]]
-_INTERNAL: Final = Internal(
-    "the manager failed on this call; its log says why", hint="Look at the log of the leading manager."
-)
+_INTERNAL: Final = Internal("internal error in the manager", hint="See the leader's log for the cause.")
 _LAG_ATTEMPTS: Final = 35
 _LAG_PAUSE_S: Final = 0.1
-"""Together a little longer than key_check.BEHIND_S."""
-_FIRST_S: Final = 1.0
-"""A client that sends nothing for so long is refused then."""
+"""The total wait is a little longer than key_check.BEHIND_S."""
+_FIRST_MESSAGE_S: Final = 1.0
+"""How long to wait for a refused stream's first message before sending the refusal."""
 
 
 class Interceptor(grpc.aio.ServerInterceptor):
-    """Admits each call, sets its caller, and turns errors into a status with details.
+    """Admits each call, sets its caller, and encodes errors as a gRPC status with details.
 
-    An error that is none of ours is a defect: it is logged, and the client learns only that it happened.
-    `refused` counts the errors by their reasons; `note` hears of those that were raised here, and not by the
-    leader that the call was forwarded to. `should_renew`: whether the answer tells the caller to renew its
-    certificate. `serving`, around the stream of a service: raises once its caller may not call any more.
+    Any exception other than SwarmnetError is a bug: it is logged, and the client gets no details. `refused`
+    counts errors by reason. `note` is called with those raised here rather than by the leader. `should_renew`
+    decides whether the response asks the caller to renew its certificate. `serving` wraps each stream, and
+    raises once its caller loses access.
     """
 
     def __init__(
@@ -67,9 +65,9 @@ class Interceptor(grpc.aio.ServerInterceptor):
         self.quotas = Quotas()
 
     async def admit(self, path: str, peer: PeerContext) -> Caller:
-        """Return the caller if it may call that rpc; otherwise Unauthenticated or PermissionDenied.
+        """Return the caller if it may call the rpc. Otherwise raise Unauthenticated or PermissionDenied.
 
-        A key that was just certified is waited for: a follower lists it a moment after the leader.
+        An unlisted key is retried briefly, because a follower lists a new key shortly after the leader.
         """
         for _ in range(_LAG_ATTEMPTS):
             try:
@@ -79,7 +77,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         return self._admit(path, peer)
 
     def report_error(self, path: str, error: Exception, peer: PeerContext) -> SwarmnetError:
-        """What the caller is told of an error, which is counted, or logged if it is a defect."""
+        """Count a call's error, or log it if it is a bug, and return the error to send to the caller."""
         if isinstance(error, SwarmnetError):
             self._refused[error.reason] += 1
             if not is_from_leader(error):
@@ -107,36 +105,36 @@ class Interceptor(grpc.aio.ServerInterceptor):
             "response_serializer": handler.response_serializer,
         }
         if handler.stream_stream is not None:
-            streaming = self._streaming(path, handler.stream_stream, client_streams=True)
+            streaming = self._wrap_stream(path, handler.stream_stream, client_streams=True)
             return grpc.stream_stream_rpc_method_handler(streaming, **serializers)
         if handler.unary_stream is not None:
-            streaming = self._streaming(path, handler.unary_stream)
+            streaming = self._wrap_stream(path, handler.unary_stream)
             return grpc.unary_stream_rpc_method_handler(streaming, **serializers)
         if handler.stream_unary is not None:
             return grpc.stream_unary_rpc_method_handler(
-                self._single(path, handler.stream_unary), **serializers
+                self._wrap_unary(path, handler.stream_unary), **serializers
             )
-        return grpc.unary_unary_rpc_method_handler(self._single(path, handler.unary_unary), **serializers)
+        return grpc.unary_unary_rpc_method_handler(self._wrap_unary(path, handler.unary_unary), **serializers)
 
-    def _single(self, path: str, behaviour: Any) -> Any:
+    def _wrap_unary(self, path: str, method: Any) -> Any:
         async def call(request: Any, context: Context) -> Any:
             try:
                 with TRACING.span(path[1:], context):
-                    await self._let_in(path, context)
+                    await self._admit_call(path, context)
                     _release_at_end(await self.quotas.begin_call(current_caller(), _size_of(request)))
-                    return await behaviour(request, context)
+                    return await method(request, context)
             except Exception as error:
                 refusal = self._refusal(path, context, error)
             return await refuse(context, refusal)
 
         return call
 
-    def _streaming(self, path: str, behaviour: Any, *, client_streams: bool = False) -> Any:
+    def _wrap_stream(self, path: str, method: Any, *, client_streams: bool = False) -> Any:
         async def call(request: Any, context: Context) -> None:
             began, stream, refusal = time.monotonic(), StreamContext(context), None
             try:
-                await self._let_stream_in(path, request, context, client_streams=client_streams)
-                await self._answer(path, behaviour(request, stream), stream)
+                await self._admit_stream(path, request, context, client_streams=client_streams)
+                await self._write_responses(path, method(request, stream), stream)
             except Exception as error:
                 refusal = self._refusal(path, context, error)
             finally:
@@ -147,30 +145,28 @@ class Interceptor(grpc.aio.ServerInterceptor):
 
         return call
 
-    async def _answer(self, path: str, responses: Any, stream: StreamContext) -> None:
-        if inspect.isawaitable(responses):  # it writes to the context itself
+    async def _write_responses(self, path: str, responses: Any, stream: StreamContext) -> None:
+        if inspect.isawaitable(responses):  # the handler writes to the context itself
             await responses
             return
-        with self._serving(service_of(path)):  # also while the caller takes no more
+        with self._serving(service_of(path)):  # also covers writes that block on a slow reader
             async with aclosing(responses):
                 async for response in responses:
                     await stream.write(response)
 
-    async def _let_in(self, path: str, context: Context) -> None:
+    async def _admit_call(self, path: str, context: Context) -> None:
         caller = await self.admit(path, context)
         set_caller(caller)
         if self._should_renew(caller, context):
             context.set_trailing_metadata(((RENEW, "1"),))
 
-    async def _let_stream_in(
-        self, path: str, request: Any, context: Context, *, client_streams: bool
-    ) -> None:
+    async def _admit_stream(self, path: str, request: Any, context: Context, *, client_streams: bool) -> None:
         try:
-            await self._let_in(path, context)
+            await self._admit_call(path, context)
             _release_at_end(self.quotas.begin_stream(current_caller(), _size_of(request)))
         except SwarmnetError:
             if client_streams:
-                await _hear_first(context)
+                await _read_first_message(context)
             raise
 
     def _refusal(self, path: str, context: Context, error: Exception) -> Refusal:
@@ -180,7 +176,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
 
 
 def _size_of(request: Any) -> int:
-    """The request's size in bytes; 0 for a stream of requests."""
+    """Return the request's size in bytes, or 0 for a stream of requests."""
     if isinstance(request, bytes):
         return len(request)
     return request.ByteSize() if isinstance(request, Message) else 0
@@ -193,18 +189,18 @@ def _release_at_end(release: Release) -> None:
         task.add_done_callback(lambda _: release())
 
 
-async def _hear_first(context: Context) -> None:
-    """Take in what a client's stream begins with. If the call ends while it writes, grpc's Python client
-    forgets what it was told, and calls that an internal error.
+async def _read_first_message(context: Context) -> None:
+    """Read a stream's first message before refusing it. If a call ends during a write, gRPC's Python client
+    discards the status and reports an internal error.
     """
     with suppress(TimeoutError, DecodeError):
-        async with asyncio.timeout(_FIRST_S):
+        async with asyncio.timeout(_FIRST_MESSAGE_S):
             await context.read()
 
 
 async def refuse(context: Context, refusal: Refusal) -> None:
-    """Ends the call."""
+    """Abort the call with the refusal's status, message and trailers."""
     try:
         await context.abort(grpc.StatusCode[refusal.status], refusal.message, refusal.trailers)
-    except grpc.aio.InternalError:  # the call is over: its caller has gone, or its time is
+    except grpc.aio.InternalError:  # the caller has disconnected, or the deadline has passed
         raise asyncio.CancelledError from None

@@ -45,13 +45,15 @@ from swarmnet.manager.store import Store
 log = structlog.get_logger()
 
 BEHIND_S: Final = 3.0
-"""How long a manager is without a leader before it doubts its state. An election takes less."""
+"""How long without a leader before a manager treats its state as stale. An election takes less."""
 _TICK_S: Final = 0.25
 
 
 def check_key(view: State | Transaction, caller: Caller) -> None:
-    """Raise UnlistedKey unless the state accepts the caller's key, and that of the manager that forwarded
-    the call. Whether these are still members is for recognition.py to say."""
+    """Raise UnlistedKey unless the state accepts the keys of the caller and of any forwarding manager.
+
+    role_check.py checks whether they are still members.
+    """
     if not is_enabled(view, Feature.LISTED_KEYS):
         return
     if caller.via:
@@ -61,8 +63,8 @@ def check_key(view: State | Transaction, caller: Caller) -> None:
     elif caller.node_id and not _accepts_client(view, caller):
         raise UnlistedKey(
             f"this swarm does not list the certificate of client {caller.node_id}",
-            hint="A restored copy of the swarm made it, or it was not used between the upgrade and a root "
-            "rotation. `swarmnet swarm credentials DIR` on a manager makes a new one.",
+            hint="A restored copy of the swarm issued it, or it was not used between the upgrade and a root "
+            "rotation. Create a new one with `swarmnet swarm credentials DIR` on a manager.",
         )
 
 
@@ -75,8 +77,8 @@ def _check_node(view: State | Transaction, node_id: str, credential: Credential 
 def _unlisted_node(node_id: str) -> UnlistedKey:
     return UnlistedKey(
         f"this swarm lists another certificate for node {node_id}",
-        hint=f"If somebody has a copy of the node's key: `swarmnet node rm --force {node_id}`, then join "
-        "again. If this host or the managers were restored from a snapshot: `swarmnet node update "
+        hint=f"If the node's key was copied, run `swarmnet node rm --force {node_id}` and join again. If "
+        "this host or the managers were restored from a snapshot, run `swarmnet node update "
         f"--accept-certificate {node_id}`.",
     )
 
@@ -93,7 +95,8 @@ def _accepts_client(view: State | Transaction, caller: Caller) -> bool:
 
 
 async def list_older_client(store: Store, caller: Caller) -> None:
-    """On the leader: list an accepted client, and its key, if 0.1.0 or 0.2.0 issued its certificate."""
+    """Add an accepted client and its key to the list, if 0.1.0 or 0.2.0 issued its
+    certificate. Leader only."""
     if not caller.is_client or not caller.node_id or not _lacks_entry(store.state, caller):
         return
 
@@ -126,7 +129,7 @@ def _lacks_entry(view: State | Transaction, caller: Caller) -> bool:
 
 
 async def list_own_key(store: Store, node_id: str, credential: Credential) -> None:
-    """On the leader: list this manager's key, which it may have made itself (cluster/own_identity.py)."""
+    """Add the leader's own key to its node's list, in case it reissued its certificate (own_identity.py)."""
 
     def decide(transaction: Transaction) -> None:
         node = transaction.get(types.Node, node_id)
@@ -139,10 +142,10 @@ async def list_own_key(store: Store, node_id: str, credential: Credential) -> No
 
 
 class LocalKeyCheck:
-    """The check for what a manager decides without the leader.
+    """Checks keys against the local state, for Raft and for calls that are served without the leader.
 
     `is_current` reports whether this manager leads, or follows a leader whose key is listed. `refused` is
-    called with a manager that Raft refuses, on any thread.
+    called, on any thread, with each manager that Raft refuses.
     """
 
     def __init__(
@@ -162,14 +165,14 @@ class LocalKeyCheck:
         """None while the state has no cluster."""
 
     async def run(self) -> None:
-        """Never returns."""
+        """Call `refresh` periodically. Never returns."""
         self._current_at = self._clock()
         while True:
             self.refresh()
             await asyncio.sleep(_TICK_S)
 
     def refresh(self) -> None:
-        """Read what Raft's thread may not read itself."""
+        """Cache the values that `judge` needs but cannot read from Raft's thread."""
         if self._state.cluster() is not None:
             self._enabled = is_enabled(self._state, Feature.LISTED_KEYS)
         self._current = self._is_current()
@@ -182,7 +185,9 @@ class LocalKeyCheck:
             check_key(self._state, caller)
 
     def judge(self, certificate: bytes, established: bool) -> Trust:
-        """Judge a manager's certificate for Raft (raft/transport/trust.py). Any thread."""
+        """Return how far Raft may trust a peer manager's DER certificate (raft/transport/trust.py).
+        Thread-safe.
+        """
         if self._enabled is False:
             return Trust.LISTED
         node_id, credential = _peer_of(certificate)
@@ -190,7 +195,7 @@ class LocalKeyCheck:
         if node is not None and is_listed(node.listed_keys, credential, types.ROLE_MANAGER):
             return Trust.LISTED
         if node is None or accepts_node(node, credential, types.ROLE_MANAGER):
-            return Trust.PROVISIONAL  # Raft refuses a node that is no member
+            return Trust.PROVISIONAL  # Raft itself refuses non-members
         if not self._current and (established or self._is_behind()):
             return Trust.PROVISIONAL
         self._refused(_unlisted_node(node_id), node_id)

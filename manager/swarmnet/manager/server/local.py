@@ -1,4 +1,5 @@
-"""The Local service on the manager's unix socket: root on this host makes, joins and leaves swarms."""
+"""The Local gRPC service on the manager's unix socket, through which root creates, joins
+and leaves swarms."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ _MAX_BACKUP_BYTES: Final = MAX_STATE_BYTES + MAX_STATE_BYTES // 1024
 
 
 class Operations(Protocol):
-    """What the daemon can be asked."""
+    """The daemon's operations that the Local service exposes."""
 
     def info(self) -> local_pb2.LocalInfo: ...
 
@@ -63,7 +64,7 @@ class LocalService(local_pb2_grpc.LocalServicer):
             keep_workers |= piece.keep_workers
             raw += piece.data
             if len(raw) > _MAX_BACKUP_BYTES:
-                raise InvalidArgument("this file is too large for a backup", hint="Is it the right file?")
+                raise InvalidArgument("this file is too large for a backup", hint="Check the file name.")
         return await self._daemon.restore(key, bytes(raw), keep_workers=keep_workers)
 
     async def Join(self, request: local_pb2.JoinRequest, context: object) -> local_pb2.JoinResponse:
@@ -104,7 +105,7 @@ class LocalService(local_pb2_grpc.LocalServicer):
         self, request: local_pb2.AttachRequest, context: object
     ) -> AsyncIterator[local_pb2.AttachEvent]:
         raise FailedPrecondition(
-            "a manager's host asks the swarm itself whether a network can be joined",
+            "a manager's local API cannot attach to networks",
             hint=f"Run `swarmnet run --network {request.network}` against the manager.",
         )
 

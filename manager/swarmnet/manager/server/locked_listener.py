@@ -1,7 +1,7 @@
-"""The port of Raft while this manager is locked: whoever connects is told just that.
+"""The listener on the Raft port of a locked manager, which answers every connection with a "locked" alert.
 
-Without it the other managers could not tell a locked manager from one that does not run. It has no secret to
-lose, and nothing that comes in is looked at.
+It lets the other managers distinguish a locked manager from a stopped one. It holds no secrets and parses no
+input.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from swarmnet.manager.raft.transport.link import LOCKED_ALERT
 
 log = structlog.get_logger()
 
-_AT_ONCE: Final = 64
+_MAX_CONNECTIONS: Final = 64
 _HELLO_S: Final = 3.0
 
 
 class LockedListener:
-    """Closed until `open`; both may be called again."""
+    """Answers Raft connections with a TLS alert that means "locked". `open` and `close` are idempotent."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -30,24 +30,26 @@ class LockedListener:
         self._open = 0
 
     async def open(self) -> None:
-        """If the port cannot be had, the operator finds out at the host, and unlocking names the reason."""
+        """Start listening. A failure is only logged, because unlocking reports it to the operator."""
         host, port = hostport.split(self._address, 0)
         try:
-            self._server = self._server or await asyncio.start_server(self._tell, host, port)
+            self._server = self._server or await asyncio.start_server(self._send_alert, host, port)
         except OSError as error:
-            log.warning("other managers cannot see that this one is locked", error=str(error))
+            log.warning("failed to listen on the raft port while locked", error=str(error))
 
     async def close(self) -> None:
         if self._server is not None:
             self._server.close()
             self._server = None
 
-    async def _tell(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answers after the first bytes: to close a connection with unread bytes would reset it."""
+    async def _send_alert(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Send the alert after reading the first bytes, because closing with unread data would reset the
+        connection.
+        """
         self._open += 1
         try:
             with suppress(OSError, TimeoutError):
-                if self._open <= _AT_ONCE:
+                if self._open <= _MAX_CONNECTIONS:
                     async with asyncio.timeout(_HELLO_S):
                         await reader.read(1 << 14)
                     writer.write(LOCKED_ALERT)

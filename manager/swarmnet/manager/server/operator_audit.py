@@ -1,4 +1,4 @@
-"""Who has used the power of an operator: events that name the caller."""
+"""Audit events that record which operator performed an action."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from swarmnet.manager.server.identity import Caller, current_caller
 
 
 def operator_name(state: State, caller: Caller, node_id: str) -> str:
-    """A client's name, or its id; `root@HOST` for root on a manager's host. `node_id`: this manager's id."""
+    """Return the caller's client name or id, or `root@HOST` for the unix socket. `node_id`
+    is this manager's."""
     if caller.node_id:
         known = known_client(state, caller.node_id)
         return known.name if known is not None else caller.node_id
@@ -20,7 +21,7 @@ def operator_name(state: State, caller: Caller, node_id: str) -> str:
 def operator_event(
     state: State, node_id: str, action: str, subject: tuple[str, str], **attributes: str
 ) -> types.Event:
-    """The event that the current caller does this to `subject`: id and name."""
+    """Return the audit event for the current caller performing `action` on `subject`, an (id, name) pair."""
     caller = current_caller()
     event = types.Event(type=types.EVENT_TYPE_SWARM, action=action, attributes=attributes)
     event.attributes["by"] = operator_name(state, caller, node_id)

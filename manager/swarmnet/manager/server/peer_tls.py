@@ -1,4 +1,4 @@
-"""Mutual TLS of the managers' Raft: TLS 1.3, this swarm's root alone, and the certificate as it is now."""
+"""Mutual TLS for Raft connections: TLS 1.3, only this swarm's roots, and the current certificate."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ _PROTOCOL: Final = "swarmnet-raft/1"
 
 
 class PeerSecurity:
-    """`current` gives this manager's credentials, which a renewal replaces. `judge` checks a peer's key."""
+    """Provides Raft's TLS contexts. `current` returns this manager's identity; `judge` checks
+    a peer's key."""
 
     def __init__(self, current: Callable[[], Identity], judge: Judge = trust_all) -> None:
         self._current = current
@@ -31,27 +32,33 @@ class PeerSecurity:
         self._loaded: tuple[Identity, ssl.SSLContext, ssl.SSLContext] | None = None
 
     def client(self) -> ssl.SSLContext:
-        """Checks that the other end's certificate names who is asked for."""
+        """Return the TLS context for outgoing connections, which verifies the peer's name."""
         return self._contexts()[0]
 
     def server(self) -> ssl.SSLContext:
-        """The context for one connection that came in."""
+        """Return the TLS context for an incoming connection."""
         return self._contexts()[1]
 
     def manager_of(self, certificate: bytes) -> str | None:
-        """The node id of a certificate (DER) that TLS has checked, if it is a manager's of this swarm."""
+        """Return the node id in a TLS-verified DER certificate, or None unless it is a manager
+        of this swarm."""
         try:
             subject = subject_of(x509.load_der_x509_certificate(certificate))
         except (ValueError, Internal):
             return None
-        ours = self._current().cluster_id
-        return subject.node_id if (subject.role, subject.cluster_id) == (CallerRole.MANAGER, ours) else None
+        cluster_id = self._current().cluster_id
+        return (
+            subject.node_id
+            if (subject.role, subject.cluster_id) == (CallerRole.MANAGER, cluster_id)
+            else None
+        )
 
     def judge(self, certificate: bytes, established: bool) -> Trust:
         return self._judge(certificate, established)
 
     def key_exchange(self) -> str:
-        """Return the group that two managers with this host's OpenSSL negotiate, by a handshake in memory."""
+        """Return the key exchange group that this host's OpenSSL negotiates, found by a
+        handshake in memory."""
         if self._group:
             return self._group
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -64,13 +71,13 @@ class PeerSecurity:
         return self._group
 
     def _contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-        mine = self._current()
-        if self._loaded is None or self._loaded[0] is not mine:
+        identity = self._current()
+        if self._loaded is None or self._loaded[0] is not identity:
             client, server = (
-                _context(mine, kind) for kind in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
+                _context(identity, kind) for kind in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
             )
-            server.num_tickets = 0  # nobody resumes: a fresh handshake looks at fresh certificates
-            self._loaded = (mine, client, server)
+            server.num_tickets = 0  # no resumption, so every connection checks the current certificate
+            self._loaded = (identity, client, server)
         return self._loaded[1], self._loaded[2]
 
 
@@ -85,7 +92,7 @@ def _context(identity: Identity, kind: int) -> ssl.SSLContext:
 
 
 def _load(context: ssl.SSLContext, identity: Identity) -> None:
-    """Loads certificate and key. OpenSSL takes a key from a file only: this one is in no file system."""
+    """Load the certificate and key through a memfd, because OpenSSL reads keys only from files."""
     descriptor = libc.memfd_create("credentials")
     try:
         os.write(descriptor, identity.certificate_pem + identity.key.reveal())

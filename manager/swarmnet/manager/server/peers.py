@@ -1,4 +1,4 @@
-"""The other managers as Raft sees them, and connections to them."""
+"""Raft's view of the managers, and the gRPC channel to the leader."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from swarmnet.manager.raft.node import RaftNode
 
 _GRACE_S: Final = 1.0
 _UNTIL_ITS_CALLS_END_S: Final = 10 * 365 * 86400.0
-"""A worker's session lasts for as long as both ends do, and that leader leads."""
+"""Effectively unlimited: a forwarded worker session lasts as long as the leader does."""
 
 
 class Peers:
-    """Before `attach` there is no leader and nobody is a member."""
+    """The swarm's managers and the connection to the leader. Before `attach` there are no members."""
 
     def __init__(self, node_id: str, credentials: Callable[[], Identity]) -> None:
         self._node_id = node_id
@@ -34,19 +34,19 @@ class Peers:
         self._opened_at = 0.0
         self._pipe: Pipe | None = None
         self._closing: dict[asyncio.Task[None], float] = {}
-        """Former channels and pipes, and how long each waits for its calls."""
+        """The tasks that close replaced channels and pipes, each with its grace period."""
 
     def attach(self, raft: RaftNode) -> None:
         self._raft = raft
 
     def raft(self) -> RaftNode:
-        """Unavailable before this manager is part of Raft."""
+        """Return the Raft node. Raise Unavailable if it has not started yet."""
         if self._raft is None:
-            raise Unavailable("this manager is just starting", hint="Ask again in a moment.")
+            raise Unavailable("this manager is still starting", hint="Try again in a moment.")
         return self._raft
 
     def dial(self, member: Member) -> grpc.aio.Channel:
-        """A channel that only this very node can answer."""
+        """Open a channel to a manager, which verifies its node id."""
         return node_channel(self._credentials(), member.address, member.node_id)
 
     def leads(self) -> bool:
@@ -63,7 +63,7 @@ class Peers:
         return dict(self._raft.members) if self._raft is not None else {}
 
     def addresses(self) -> list[str]:
-        """host:port of every manager's API, where it was last seen."""
+        """Return the last known host:port of every manager's API."""
         return [each.address for each in self.members().values()]
 
     def is_member(self, node_id: str) -> bool:
@@ -80,8 +80,10 @@ class Peers:
         await self._raft.remove_member(node_id)
 
     def leader_channel(self) -> grpc.aio.Channel | None:
-        """The channel to another manager that leads, or None. It is kept as long as the same manager leads
-        and our certificate is the same."""
+        """Return the channel to the leader, or None if this manager leads or no leader is known.
+
+        The channel is reused until the leader or this manager's certificate changes.
+        """
         leader = self.leader()
         if leader is None or leader.node_id == self._node_id:
             return None
@@ -94,7 +96,8 @@ class Peers:
         return self._channel
 
     def leader_pipe(self) -> Pipe:
-        """The pipe for all calls that go to the leader, over its channel. NoLeader when there is none."""
+        """Return the pipeline stream for calls to the leader. Raise NoLeader if there is no
+        channel to one."""
         if (channel := self.leader_channel()) is None:
             raise NoLeader
         if self._pipe is None or self._pipe.ended is not None:
@@ -102,12 +105,14 @@ class Peers:
         return self._pipe
 
     def on_became_leader(self) -> None:
-        """Nothing goes to the former leader any more."""
+        """Close the channel to the former leader."""
         self._drop_channel(_GRACE_S)
 
     def _drop_channel(self, grace_s: float) -> None:
-        """The channel takes no new calls; those under way go on until they end, or for `grace_s`. This cannot
-        be shortened later: gRPC never closes a channel whose `close` was cancelled."""
+        """Close the leader's channel in the background, giving its calls `grace_s` to finish.
+
+        The grace period cannot be shortened later: gRPC never closes a channel whose `close` was cancelled.
+        """
         closings = [_close(self._channel, grace_s, self._opened_at)] if self._channel is not None else []
         if self._pipe is not None:
             closings.append(self._pipe.close(grace_s))

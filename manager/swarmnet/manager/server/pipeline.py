@@ -1,8 +1,7 @@
-"""Many calls over one stream: `Control.Pipeline`.
+"""`Control.Pipeline`: many unary calls multiplexed over one stream.
 
-A unary call costs gRPC's Python server three times what the call itself does; in a message of many it costs
-next to nothing. Each call is a task of its own. The same interceptor checks it and the same gateway answers
-it as if it had come by itself.
+gRPC's Python server adds three times a call's own cost to each unary call, and almost nothing to a batched
+one. Each pipelined call runs as its own task, through the same interceptor and gateway as a unary call.
 """
 
 from __future__ import annotations
@@ -44,10 +43,10 @@ _CALLABLE: Final = {
     if rpc.service == _SERVICE and not rpc.client_streams and not rpc.server_streams
 }
 _FLUSH_S: Final = 0.2
-_AT_ONCE: Final = 64
-"""Calls begun in a turn of the event loop: Raft and the followers work on these while the next are begun."""
+_BATCH: Final = 64
+"""Calls started per event loop iteration, so that Raft can work on them while the next ones start."""
 _LONGEST_METHOD: Final = 100
-"""Errors repeat the name of an unknown method."""
+"""The limit on a method name, which errors quote."""
 _STOPPING: Final = "this manager is stopping"
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
@@ -55,7 +54,7 @@ Metadata: TypeAlias = tuple[tuple[str, str], ...]
 
 
 class Pipelines:
-    """The streams that are open at the servers of a process."""
+    """The open pipeline streams of all servers in this process."""
 
     def __init__(self) -> None:
         self._open: set[_Stream] = set()
@@ -68,13 +67,14 @@ class Pipelines:
             self._open.discard(stream)
 
     async def end(self, grace_s: float) -> None:
-        """Called before the servers stop: answers what is done within `grace_s`, and says of the other calls
-        what is known of them."""
+        """Drain all streams before the servers stop. Calls still running after `grace_s` get an error
+        response.
+        """
         await asyncio.gather(*(each.stop(grace_s) for each in self._open))
 
 
 class PipelineHandler(grpc.GenericRpcHandler):
-    """Serves the rpc at one server."""
+    """The gRPC handler of `Control.Pipeline` for one server."""
 
     def __init__(self, interceptor: Interceptor, gateway: Gateway, pipelines: Pipelines) -> None:
         self._interceptor = interceptor
@@ -93,15 +93,15 @@ class PipelineHandler(grpc.GenericRpcHandler):
 
 
 class _Peer:
-    """What admission reads of the connection, looked up once: it stays the same as long as that lives."""
+    """A connection's TLS details and peer address, read once for all calls on a stream."""
 
     def __init__(self, context: Context) -> None:
-        self.facts: Mapping[str, Iterable[bytes]] = context.auth_context()
+        self.auth: Mapping[str, Iterable[bytes]] = context.auth_context()
         self.name = context.peer()
 
 
 class _Call:
-    """One call, and what the interceptor and the gateway ask of its context."""
+    """One pipelined call, which also serves as its context for the interceptor and the gateway."""
 
     def __init__(self, peer: _Peer, call: control.PipelineCall, loop: asyncio.AbstractEventLoop) -> None:
         self.id = call.id
@@ -117,21 +117,21 @@ class _Call:
         self._started = loop.time()
         self._metadata: Metadata = ()
         if call.HasField("forwarded"):
-            whom = call.forwarded
+            forwarded = call.forwarded
             self._metadata = (
-                (FORWARDED_NODE, whom.node_id),
-                (FORWARDED_ROLE, whom.role),
-                (FORWARDED_CREDENTIAL, whom.credential),
-                (TRACEPARENT, whom.traceparent),
+                (FORWARDED_NODE, forwarded.node_id),
+                (FORWARDED_ROLE, forwarded.role),
+                (FORWARDED_CREDENTIAL, forwarded.credential),
+                (TRACEPARENT, forwarded.traceparent),
             )
-            self.size_bytes += whom.ByteSize()
+            self.size_bytes += forwarded.ByteSize()
 
     @property
     def path(self) -> str:
         return f"/{_SERVICE}/{self.method}"
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
-        return self._peer.facts
+        return self._peer.auth
 
     def peer(self) -> str:
         return self._peer.name
@@ -154,10 +154,10 @@ class _Stream:
         self._peer = _Peer(context)
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._unwritten = 0
-        """Calls that are not answered, or whose answers are not written yet."""
+        """The number of calls whose responses have not been written yet."""
         self._releases: deque[Release] = deque()
-        """One for each answer that is not written yet, in the same order."""
-        self._fewer = asyncio.Event()
+        """The quota release of each unwritten response, in the same order."""
+        self._capacity_freed = asyncio.Event()
         self._deadlines = Deadlines(self._expire)
         self._outbox = Outbox(control.PipelineResponse)
         self._stop = asyncio.Event()
@@ -165,14 +165,14 @@ class _Stream:
         self._ended = asyncio.Event()
 
     async def stop(self, grace_s: float) -> None:
-        """Returns when the stream has ended, at most a little later than `grace_s`."""
+        """Drain the stream, and wait until it has ended, which is at most shortly after `grace_s`."""
         self._grace_s = grace_s
         self._stop.set()
         await self._ended.wait()
 
     async def serve(self) -> None:
-        """Returns when the client has sent all calls and has all answers; otherwise raises what the stream
-        ends with."""
+        """Serve calls until the client half-closes and all responses are written. Raise if
+        the stream fails."""
         work, writer, stop = (
             asyncio.create_task(each) for each in (self._work(), self._write(), self._stop.wait())
         )
@@ -180,9 +180,9 @@ class _Stream:
             await asyncio.wait((writer, stop), return_when=asyncio.FIRST_COMPLETED)
             if self._stop.is_set():
                 work.cancel()
-                await self._wind_up()
+                await self._drain()
                 await asyncio.wait((writer,), timeout=_FLUSH_S)
-                raise Unavailable(_STOPPING, hint="Ask another manager.")
+                raise Unavailable(_STOPPING, hint="Try another manager.")
             await writer
             await work
         finally:
@@ -194,8 +194,8 @@ class _Stream:
             self._deadlines.close()
             self._ended.set()
 
-    async def _wind_up(self) -> None:
-        """Gives calls time to end. The callers of the others are told what is known of them."""
+    async def _drain(self) -> None:
+        """Give running calls the grace period, then cancel the rest, which sends them error responses."""
         if self._tasks:
             await asyncio.wait(tuple(self._tasks.values()), timeout=self._grace_s)
         rest = tuple(self._tasks.values())
@@ -206,36 +206,38 @@ class _Stream:
         self._outbox.close()
 
     async def _work(self) -> None:
-        """Take calls until there are no more, or a wrong one comes; those before it are answered."""
-        wrong = None
+        """Read calls until the stream ends or a message is invalid, then wait for the earlier calls to
+        finish.
+        """
+        invalid = None
         try:
-            await self._take()
+            await self._read_calls()
         except InvalidArgument as error:
-            wrong = error
+            invalid = error
         if self._tasks:
             await asyncio.wait(tuple(self._tasks.values()))
         self._outbox.close()
-        if wrong is not None:
-            raise wrong
+        if invalid is not None:
+            raise invalid
 
-    async def _take(self) -> None:
+    async def _read_calls(self) -> None:
         while (raw := await self._context.read()) is not grpc.aio.EOF:
-            for number, asked in enumerate(_decoded(raw).calls, start=1):
-                await self._room()
-                self._begin(asked)
-                if number % _AT_ONCE == 0:
+            for number, call in enumerate(_decoded(raw).calls, start=1):
+                await self._wait_for_capacity()
+                self._begin(call)
+                if number % _BATCH == 0:
                     await asyncio.sleep(0)
 
-    async def _room(self) -> None:
+    async def _wait_for_capacity(self) -> None:
         while self._unwritten >= PIPELINE_CALLS:
-            self._fewer.clear()
-            await self._fewer.wait()
+            self._capacity_freed.clear()
+            await self._capacity_freed.wait()
 
     def _begin(self, request: control.PipelineCall) -> None:
         if request.id in self._tasks:
             raise InvalidArgument(
                 f"a call with the id {request.id} is still in progress in this stream",
-                hint="Count the calls of a stream.",
+                hint="Give each call in a stream its own id.",
             )
         call = _Call(self._peer, request, self._loop)
         self._unwritten += 1
@@ -247,9 +249,9 @@ class _Stream:
         try:
             self._answer(call, response=await self._response(call))
         except asyncio.CancelledError:
-            if (known := self._known_of(call)) is None:
-                raise  # the client has gone
-            self._answer(call, error=encode(self._interceptor.report_error(call.path, known, call)))
+            if (cancellation := self._cancellation_error(call)) is None:
+                raise  # the client has disconnected
+            self._answer(call, error=encode(self._interceptor.report_error(call.path, cancellation, call)))
         except Exception as error:
             self._answer(call, error=encode(self._interceptor.report_error(call.path, error, call)))
         finally:
@@ -261,14 +263,14 @@ class _Stream:
         call.release = await self._interceptor.quotas.begin_call(current_caller(), call.size_bytes)
         if (rpc := call.rpc) is None:
             raise InvalidArgument(
-                f"there is no {call.path} with one request and one answer",
+                f"{call.path} is not a unary method",
                 hint="A pipeline takes the unary calls of the control API.",
             )
-        _check_size("a request", call.request, PIPELINE_CALL_BYTES, "Make it in smaller steps.")
+        _check_size("a request", call.request, PIPELINE_CALL_BYTES, "Split it into smaller requests.")
         with TRACING.span(rpc.path[1:], call):
             set_caller(await self._interceptor.admit(rpc.path, call))
             response = await self._gateway.unary(rpc, call.request, call)
-        _check_size("an answer", response, PIPELINE_ANSWER_BYTES, "Ask for less at once, by name.")
+        _check_size("a response", response, PIPELINE_ANSWER_BYTES, "Request fewer objects, by name.")
         return response
 
     def _answer(self, call: _Call, *, response: bytes | None = None, error: bytes | None = None) -> None:
@@ -279,19 +281,20 @@ class _Stream:
         call.overdue = True
         self._tasks[call.id].cancel()
 
-    def _known_of(self, call: _Call) -> SwarmnetError | None:
-        """What is known of a call that was stopped, as an error; None if nobody is there to be told."""
+    def _cancellation_error(self, call: _Call) -> SwarmnetError | None:
+        """Return the error for a cancelled call, or None if it was cancelled because
+        the client disconnected."""
         reads = call.rpc is not None and call.rpc.reads
-        unknown = "It may or may not have taken effect. Look first, or repeat it with the same request id."
+        unknown = "It may or may not have taken effect. Check first, or repeat it with the same request id."
         if call.overdue:
             return DeadlineExceeded(
                 f"{call.path} did not end within {call.timeout_s:g} s",
-                hint="Ask again, with more time." if reads else unknown,
+                hint="Retry with a longer timeout." if reads else unknown,
             )
         if not self._stop.is_set():
             return None
         if reads:
-            return Unavailable(_STOPPING, hint="Ask another manager.")
+            return Unavailable(_STOPPING, hint="Try another manager.")
         return OutcomeUnknown(f"{_STOPPING} before {call.path} ended", hint=unknown)
 
     async def _write(self) -> None:
@@ -299,7 +302,7 @@ class _Stream:
             await self._context.write(message.SerializeToString())
             self._unwritten -= len(message.answers)
             self._release(len(message.answers))
-            self._fewer.set()
+            self._capacity_freed.set()
 
     def _release(self, count: int) -> None:
         for _ in range(count):
@@ -311,10 +314,10 @@ def _decoded(raw: bytes) -> control.PipelineRequest:
         return control.PipelineRequest.FromString(raw)
     except DecodeError:
         raise InvalidArgument(
-            "the message is no PipelineRequest", hint="Use the stubs of this version's API."
+            "the message is not a valid PipelineRequest", hint="Use the stubs of this version's API."
         ) from None
 
 
-def _check_size(what: str, encoded: bytes, most: int, hint: str) -> None:
-    if len(encoded) > most:
-        raise ResourceExhausted(f"{what} of {len(encoded)} bytes is above the limit of {most}", hint=hint)
+def _check_size(what: str, encoded: bytes, limit: int, hint: str) -> None:
+    if len(encoded) > limit:
+        raise ResourceExhausted(f"{what} of {len(encoded)} bytes exceeds the limit of {limit}", hint=hint)

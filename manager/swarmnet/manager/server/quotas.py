@@ -1,7 +1,7 @@
 """Limits on the calls that one worker or read-only client has open at a manager.
 
-An open call holds its request, and then its answer until the caller has read it. Operators and managers have
-no such limits: they can do worse than fill a manager's memory.
+An open call holds its request, and then its response until the caller has read it. Operators and managers are
+not limited, because they are fully trusted.
 """
 
 from __future__ import annotations
@@ -35,17 +35,20 @@ class _Usage:
 
 
 def nothing_to_release() -> None:
-    """The Release of a call that counts against no limit."""
+    """Do nothing. This is the release function of a call that counts against no quota."""
 
 
 class Quotas:
-    """Counts open calls by caller. Each method returns the function to call once when the call is over."""
+    """Limits open calls per caller. Each `begin_` method returns a function to call once when
+    the call ends."""
 
     def __init__(self) -> None:
         self._usage: dict[str, _Usage] = {}
 
     async def begin_call(self, caller: Caller, request_bytes: int) -> Release:
-        """Wait until the call may run. ResourceExhausted if the caller has too many waiting."""
+        """Wait until the call may run. Raise ResourceExhausted if the caller has too many open calls or
+        bytes.
+        """
         if not _is_limited(caller):
             return nothing_to_release
         usage = self._charge(caller, 1, 0, request_bytes)
@@ -63,7 +66,7 @@ class Quotas:
         return release
 
     def begin_stream(self, caller: Caller, request_bytes: int) -> Release:
-        """ResourceExhausted if the caller has too many streams open."""
+        """Count a new stream. Raise ResourceExhausted if the caller has too many open."""
         if not _is_limited(caller):
             return nothing_to_release
         self._charge(caller, 0, 1, request_bytes)
@@ -95,5 +98,5 @@ class Quotas:
 
 
 def _is_limited(caller: Caller) -> bool:
-    """Forwarded calls were counted by the manager that received them. Root on this host has no id."""
+    """Report whether quotas apply. Forwarded calls were already counted by the manager that received them."""
     return caller.role in _STREAMS and bool(caller.node_id) and not caller.via

@@ -1,5 +1,4 @@
-"""How often something may be tried: a token bucket per address, so that nobody can keep the bootstrap port
-busy alone; and a pause between attempts at a secret."""
+"""Rate limits: a token bucket per address for the bootstrap port, and a delay between unlock attempts."""
 
 from __future__ import annotations
 
@@ -11,15 +10,15 @@ from typing import Final
 from swarmnet.core.errors import ResourceExhausted
 
 RATE_PER_S: Final = 50.0
-"""Sustained calls a second from one address: a host that joins makes two."""
+"""The sustained calls per second from one address. A joining host makes two."""
 BURST: Final = 200.0
 ATTEMPT_PAUSE_S: Final = 1.0
 _ADDRESSES: Final = 10_000
-"""Buckets kept; the longest unused one is forgotten first."""
+"""The number of buckets kept. The least recently used one is evicted first."""
 
 
 class RateLimiter:
-    """Call it with an address; ResourceExhausted when that address calls too often."""
+    """A token bucket per address. Calling it raises ResourceExhausted if the address exceeds its rate."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -39,14 +38,14 @@ class RateLimiter:
 
 
 class Attempts:
-    """Attempts at a secret. After a failed one nobody may try again for a moment."""
+    """Throttles guesses of a secret, by refusing all attempts for a second after a failed one."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._next_at = 0.0
 
     def check(self) -> None:
-        """ResourceExhausted when an attempt follows a failed one too soon."""
+        """Raise ResourceExhausted if the last failed attempt was too recent."""
         if self._clock() < self._next_at:
             raise ResourceExhausted("too many attempts", hint="Wait a second and try again.")
 

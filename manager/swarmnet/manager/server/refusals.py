@@ -1,6 +1,4 @@
-"""Calls that were turned away, as events of the swarm: added up over a window, so that they stay few,
-however often somebody is refused.
-"""
+"""Audit events for refused calls, aggregated per time window so that a flood produces few events."""
 
 from __future__ import annotations
 
@@ -14,14 +12,14 @@ from swarmnet.manager.server.admission import PeerContext, claimed_caller, peer_
 from swarmnet.manager.server.identity import current_caller
 
 MAX_DISTINCT_REFUSALS: Final = 32
-"""Refusals by reason, node, scope and address in a window; what is beyond is told by its reason only."""
+"""Distinct (reason, node, address, scope) groups per window. Further refusals are grouped by reason only."""
 _LONGEST_REASON: Final = 300
 _LONGEST_ATTRIBUTE: Final = 80
 _ATTRIBUTES: Final = ("address", "code", "via")
 
 
 class Refusals:
-    """Brings the refusals of this manager into the state, as events."""
+    """Records the calls that this manager refuses as audit events."""
 
     def __init__(self, deliver: Deliver, window_s: float = WINDOW_S) -> None:
         self._pending = EventWindow("refusals", deliver, window_s)
@@ -35,9 +33,9 @@ class Refusals:
         via: str = "",
         scope: tuple[str, str] = ("", ""),
     ) -> None:
-        """Notes that one call was turned away. `via`: the manager that forwarded it; `scope`: id and name.
+        """Count one refused call. `via` is the forwarding manager, and `scope` the network's (id, name).
 
-        Only who may not, or must not, counts: a request that is merely wrong is no matter of security.
+        Only authentication and authorization failures count. Invalid requests are not security events.
         """
         if not isinstance(error, Unauthenticated | PermissionDenied | SwarmScoped):
             return
@@ -47,7 +45,7 @@ class Refusals:
         self._pending.add(key, lambda: _refusal(error, node_id, address, via, scope))
 
     def note_call(self, error: SwarmnetError, context: PeerContext) -> None:
-        """Notes what a door refused, except for attachments, which are told with their network."""
+        """Count a call that a listener refused. Refused attachments go through `note_attachment` instead."""
         if isinstance(error, SwarmScoped):
             return
         caller = claimed_caller(context)
@@ -58,13 +56,13 @@ class Refusals:
             self.note(error, node_id=caller.node_id, address=address, via=caller.via)
 
     def note_attachment(self, error: SwarmnetError, network: types.Network) -> None:
-        """Notes that a network refused a container or process that is no task."""
+        """Count a standalone container or command that was refused access to a network."""
         caller = current_caller()
         scope = (network.meta.id, network.name)
         self.note(error, node_id=caller.node_id, via=caller.via, scope=scope)
 
     async def run(self) -> None:
-        """Tells the refusals of each window. Never returns."""
+        """Record the counted refusals once per window. Never returns."""
         await self._pending.run()
 
 
@@ -83,7 +81,8 @@ def _refusal(
 
 
 def sanitize_refusals(events: Iterable[types.Event]) -> list[types.Event]:
-    """The refusals that another manager tells of: nothing else, and no more than it has to tell."""
+    """Rebuild events from another manager as refusals of bounded number and size, dropping
+    all other fields."""
     return [
         types.Event(
             type=types.EVENT_TYPE_KEY,

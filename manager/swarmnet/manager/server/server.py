@@ -49,7 +49,7 @@ ROOT_CERTIFICATE: Final = f"/{BOOTSTRAP}/GetRootCertificate"
 RAFT_STATUS: Final = f"/{CONTROL}/GetRaftStatus"
 
 AT_NODES: Final = frozenset({CONTROL, DISPATCHER, AUTHORITY, BOOTSTRAP})
-"""Bootstrap among them, since a follower forwards a joining node's request there."""
+"""The services of the nodes listener. Bootstrap is included because followers forward joins there."""
 AT_SOCKET: Final = frozenset({CONTROL, AUTHORITY})
 STOP_GRACE_S: Final = 0.2
 _BOOTSTRAP_OPTIONS: Final = (
@@ -57,17 +57,18 @@ _BOOTSTRAP_OPTIONS: Final = (
     ("grpc.max_connection_idle_ms", 10_000),
     ("grpc.max_connection_age_ms", 60_000),
 )
-"""Whoever has no certificate keeps no connection."""
+"""Limits that stop unauthenticated clients from holding connections open."""
 _BOOTSTRAP_CALLS: Final = 256
-"""Calls served at once at the bootstrap port; more are refused."""
+"""Concurrent calls on the bootstrap port. Further calls are refused."""
 _DESCRIPTORS: Final = 65_536
-"""The limit that packaging/systemd gives a manager: more descriptors are of no use to it."""
+"""The file descriptor limit that the systemd unit sets. A manager needs no more."""
 _OWN_DESCRIPTORS: Final = 100
-"""Descriptors for files, for Raft and for what the manager itself asks; an idle manager has 40 open."""
+"""Descriptors reserved for files, Raft and outgoing calls. An idle manager has 40 open."""
 _NODES_SHARE: Final = 3 / 4
 _BOOTSTRAP_SHARE: Final = 1 / 8
-"""Both are shares of the other descriptors, for the connections of one port; more connections are closed at
-once. The rest is for root's own socket, whatever comes to these ports."""
+"""Each port's share of the remaining descriptors. Further connections are closed immediately. The rest is
+reserved for the unix socket.
+"""
 
 
 async def make_nodes_server(
@@ -81,20 +82,25 @@ async def make_nodes_server(
     note: Note,
     mark_authenticated: Callable[[str], None] = lambda peer: None,
 ) -> grpc.aio.Server:
-    """The server is bound and not started: Raft's servicer is still to be added. `refused` and `note` are
-    those of Interceptor; `mark_authenticated` hears of connections whose callers have shown who they are."""
-    admit = _known(nodes_admission(cluster_id), gateway, mark_authenticated)
+    """Create and bind the mTLS server. The caller adds Raft's servicer and starts it.
+
+    `refused` and `note` are passed to the Interceptor. `mark_authenticated` is called with each admitted
+    peer.
+    """
+    admit = _with_membership_check(nodes_admission(cluster_id), gateway, mark_authenticated)
     interceptor = Interceptor(
         admit, refused, renewal_due(credentials), note, lambda service: gateway().serving(service)
     )
-    reflected, bound = (CONTROL, DISPATCHER, AUTHORITY, RAFT), (_at_most(_NODES_SHARE),)
+    reflected, bound = (CONTROL, DISPATCHER, AUTHORITY, RAFT), (_connection_limit(_NODES_SHARE),)
     server = await _server(interceptor, gateway, pipelines, AT_NODES, reflected, bound=bound)
     _bind(address, lambda: server.add_secure_port(address, nodes_server(credentials)))
     return server
 
 
-def _known(admit: Admit, gateway: Callable[[], Swarm], mark_authenticated: Callable[[str], None]) -> Admit:
-    """Calls that are answered here without the leader are for nodes of the swarm only, too."""
+def _with_membership_check(
+    admit: Admit, gateway: Callable[[], Swarm], mark_authenticated: Callable[[str], None]
+) -> Admit:
+    """Extend an admission check with a membership check, for calls that are served without the leader."""
 
     def admit_known(path: str, context: PeerContext) -> Caller:
         caller = admit(path, context)
@@ -115,13 +121,14 @@ async def make_bootstrap_server(
     *,
     note: Note,
 ) -> grpc.aio.Server:
-    """The server is bound and not started. `refused` and `note` are those of Interceptor."""
+    """Create and bind the bootstrap server, without starting it. `refused` and `note` go
+    to the Interceptor."""
     admit = bootstrap_admission(RateLimiter())
     handlers = (Gateway(gateway, frozenset({BOOTSTRAP}), frozenset({ROOT_CERTIFICATE})),)
     server = grpc.aio.server(
         handlers=handlers,
         interceptors=(Interceptor(admit, refused, note=note),),
-        options=_options(*_BOOTSTRAP_OPTIONS, _at_most(_BOOTSTRAP_SHARE)),
+        options=_options(*_BOOTSTRAP_OPTIONS, _connection_limit(_BOOTSTRAP_SHARE)),
         maximum_concurrent_rpcs=_BOOTSTRAP_CALLS,
     )
     _bind(address, lambda: server.add_secure_port(address, bootstrap_server(credentials)))
@@ -131,8 +138,7 @@ async def make_bootstrap_server(
 async def make_socket_server(
     path: Path, gateway: Callable[[], Swarm], pipelines: Pipelines
 ) -> grpc.aio.Server:
-    """The server is bound, readable by root only, and not started: the Local servicer is still to be
-    added."""
+    """Create the server on a unix socket that only root can open. The caller adds Local and starts it."""
     server = await _server(
         Interceptor(admit_local), gateway, pipelines, AT_SOCKET, (CONTROL, AUTHORITY, LOCAL)
     )
@@ -168,29 +174,28 @@ async def _server(
 
 
 def _options(*extra: tuple[str, int]) -> Sequence[tuple[str, int]]:
-    """The options of all servers and of this one, whose own values count. gRPC takes the first value of an
-    option, so each has one."""
+    """Merge the common server options with overrides. gRPC would use the first of two values
+    for an option."""
     return [*dict((*SERVER_OPTIONS, *extra)).items()]
 
 
-def _at_most(share: float) -> tuple[str, int]:
-    """gRPC's bound on the connections of a server's port, those without a handshake among them."""
-    return "grpc.max_allowed_incoming_connections", _part(share)
+def _connection_limit(share: float) -> tuple[str, int]:
+    """Return the gRPC option that limits a port's connections, including those still in their handshake."""
+    return "grpc.max_allowed_incoming_connections", _descriptor_share(share)
 
 
 def max_connections_per_address() -> int:
-    """Connections at a port whose other end has not shown who it is: no address alone can fill one."""
-    return min(MAX_CONNECTIONS_PER_ADDRESS, _part(_BOOTSTRAP_SHARE / 2))
+    """Return the limit on unauthenticated connections per address, low enough that one cannot fill a port."""
+    return min(MAX_CONNECTIONS_PER_ADDRESS, _descriptor_share(_BOOTSTRAP_SHARE / 2))
 
 
-def _part(share: float) -> int:
-    """This share of the descriptors that are for connections."""
-    return max(1, int((_descriptors() - _OWN_DESCRIPTORS) * share))
+def _descriptor_share(share: float) -> int:
+    """Return this share of the file descriptors that are available for connections."""
+    return max(1, int((_raise_descriptor_limit() - _OWN_DESCRIPTORS) * share))
 
 
-def _descriptors() -> int:
-    """How many files this process may have open: more than the few that shells and containers begin with, if
-    its hard limit allows."""
+def _raise_descriptor_limit() -> int:
+    """Raise the soft limit on open files as far as needed and allowed, and return the resulting limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
@@ -203,7 +208,7 @@ def _descriptors() -> int:
 
 
 async def close(server: grpc.aio.Server, grace_s: float) -> None:
-    """Stop a server, started or not: gRPC gives back the port only of one that was started."""
+    """Stop a server. It is started first, because gRPC releases the port only of a started server."""
     await server.start()
     await server.stop(grace_s)
 

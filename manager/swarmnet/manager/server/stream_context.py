@@ -1,7 +1,7 @@
-"""The context of a stream that may be broken off at any moment.
+"""A wrapper for a stream's gRPC context that makes cancellation safe.
 
-The first thing that a stream sends carries its header. If that is cancelled, gRPC has sent the header but
-does not remember it. It adds another one to the status, which is refused, and the caller waits for ever.
+A stream's first send carries the headers. If that send is cancelled, gRPC has sent the headers but does not
+record it. It sends them again with the status, which fails, and the caller hangs forever.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ import grpc.aio
 
 
 class StreamContext:
-    """Stands in for gRPC's context. What is sent first goes on when its sender is cancelled."""
+    """Wraps gRPC's context, and shields the stream's first send from cancellation."""
 
     def __init__(self, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         self._context = context
         self._has_begun = False
         self._first: list[asyncio.Future[None]] = []
-        """The first sending, until its sender has heard how it ended."""
+        """The first send, until its result has been delivered."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
 
     async def send_initial_metadata(self, metadata: Any) -> None:
-        """Does nothing if the header is sent already."""
+        """Send the headers, unless they were already sent."""
         if not self._has_begun:
             await self._send(self._context.send_initial_metadata(metadata))
 
@@ -34,7 +34,7 @@ class StreamContext:
         await self._send(self._context.write(message))
 
     async def may_end(self) -> None:
-        """Returns when gRPC knows whether the header is sent: only then can the status follow."""
+        """Wait until the first send has finished. Only then may the status be sent."""
         if self._first:
             await asyncio.wait(self._first)
 
@@ -46,10 +46,10 @@ class StreamContext:
         self._first.append(asyncio.ensure_future(sending))
         self._first[0].add_done_callback(_take_error)
         await self.may_end()
-        self._first.pop().result()  # kept, it would be in a cycle with its error, and hold the connection
+        self._first.pop().result()  # popped, or it would form a cycle with its error and hold the connection
 
 
 def _take_error(first: asyncio.Future[None]) -> None:
-    """Its sender may be gone, and asyncio would log an error that nobody took."""
+    """Retrieve the send's exception, so that asyncio does not log it if the sender was cancelled."""
     if not first.cancelled():
         first.exception()

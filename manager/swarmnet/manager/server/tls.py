@@ -1,4 +1,4 @@
-"""TLS of the manager's ports: server credentials from its identity."""
+"""gRPC server options and TLS credentials for the manager's listeners."""
 
 from __future__ import annotations
 
@@ -19,27 +19,29 @@ SERVER_OPTIONS: Final = (
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.so_reuseport", 0),
-    ("grpc.server_handshake_timeout_ms", 10_000),  # a crowd that comes to a new leader has to queue
+    # handshakes queue when all workers reconnect to a new leader
+    ("grpc.server_handshake_timeout_ms", 10_000),
 )
 
 
 def nodes_server(current: Callable[[], Identity]) -> grpc.ServerCredentials:
-    """mTLS with what `current` gives for each new connection, so that a renewal needs no restart."""
+    """Return mTLS server credentials that call `current` for each connection, so a renewal
+    needs no restart."""
     return _server(current, client_certificates=True)
 
 
 def bootstrap_server(current: Callable[[], Identity]) -> grpc.ServerCredentials:
-    """The credentials of the bootstrap port, which asks for no client certificate."""
+    """Return TLS credentials for the bootstrap port, which requests no client certificate."""
     return _server(current, client_certificates=False)
 
 
 def _server(current: Callable[[], Identity], *, client_certificates: bool) -> grpc.ServerCredentials:
-    """gRPC asks for a configuration at each handshake; None says that the last one still holds.
+    """Return dynamic server credentials. gRPC polls them at each handshake; None means unchanged.
 
-    A new one is given only after a renewal: gRPC exchanges them without a lock, and other handshakes at that
-    moment would use what it has freed already.
+    A new configuration is returned only after a renewal, because gRPC swaps it without a lock, and concurrent
+    handshakes could use freed memory.
     """
-    given = current()
+    served = current()
 
     def configuration(identity: Identity) -> grpc.ServerCertificateConfiguration:
         pair = (identity.key.reveal(), identity.certificate_pem)
@@ -48,12 +50,12 @@ def _server(current: Callable[[], Identity], *, client_certificates: bool) -> gr
         )
 
     def renewed() -> grpc.ServerCertificateConfiguration | None:
-        nonlocal given
-        mine = current()
-        if mine is given:
+        nonlocal served
+        latest = current()
+        if latest is served:
             return None
-        given = mine
-        return configuration(mine)
+        served = latest
+        return configuration(latest)
 
-    fetch = cast("Callable[[], grpc.ServerCertificateConfiguration]", renewed)  # the stubs know no None
-    return grpc.dynamic_ssl_server_credentials(configuration(given), fetch, client_certificates)
+    fetch = cast("Callable[[], grpc.ServerCertificateConfiguration]", renewed)  # the stubs do not allow None
+    return grpc.dynamic_ssl_server_credentials(configuration(served), fetch, client_certificates)
