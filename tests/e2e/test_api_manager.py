@@ -120,7 +120,7 @@ async def test_a_state_that_cannot_be_opened_is_not_replaced(manager: Manager) -
     assert f"the key file {state / 'kek'} is missing" in info.error
     with pytest.raises(FailedPrecondition, match="is missing") as refused:
         await manager.init()
-    assert "Put back what is missing" in refused.value.hint
+    assert "Restore the missing files" in refused.value.hint
     await manager.stop()
     (manager.folder / "kek").rename(state / "kek")
     await manager.start()

@@ -120,7 +120,7 @@ def test_what_is_refused_and_why(swarm_of_two: Swarm) -> None:
     eventually(lambda: nodes(swarm)["m2"]["Status"] == "Down", "m2 is a worker, with no worker's daemon")
     assert inspected(swarm, "m2")["Status"]["Message"] == (
         "demoted: no swarmnet-worker has taken over on its host yet. "
-        "Start it there to have a worker, or remove the node: `swarmnet node rm`"
+        "Start it there, or remove the node with `swarmnet node rm`"
     )
     assert refusal(swarm, "node demote m1") == (
         "Error: attempting to demote the last manager of the swarm\n"

@@ -112,7 +112,7 @@ def _come_back_too_late(worker: Host, manager: Host) -> None:
     manager.island.hosts[0].ok("service", "rm", "web")
     token = manager.island.hosts[0].ok("swarm", "join-token", "-q", "worker").strip()
     worker.ok("swarm", "join", "--token", token, manager.island.hosts[0].bootstrap)
-    assert any("certificate made anew from the state" in line for line in said(manager, began))
+    assert any("certificate reissued from the local state" in line for line in said(manager, began))
     eventually(
         lambda: manager.ok("node", "ls", "--format", "{{.ManagerStatus}}").split().count("Reachable") == 2
     )

@@ -21,7 +21,8 @@ from pathlib import Path
 from typing import Final
 
 from bench.earlier import prepared
-from swarmnet.cli.lab.place import HOSTS, Lab
+
+from swarmnet.cli.lab.instance import HOSTS, Lab
 
 FOLDER: Final = Path(__file__).parent
 PASSPHRASE: Final = "the passphrase of recorded backups"

@@ -13,7 +13,7 @@ from swarmnet.manager.raft.status import Histogram
 
 TICK_S: Final = 0.02
 """Short compared with the delays that matter (0.1 s and more), but each tick wakes an idle manager."""
-WINDOW_S: Final = 10.0
+REMEMBERED_S: Final = 10.0
 STALL_S: Final = 0.1
 """A delay of this length counts as a stall, during which the manager received nothing."""
 BOUNDS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.03, 0.04, 0.05, 0.075, 0.1, 0.2, 0.5, 1.0, 5.0)
@@ -74,7 +74,7 @@ class LoopLag:
         return late, max((each[2] for each in self._recent), default=0.0)
 
     def _evict_old(self, now: float) -> None:
-        while self._recent and self._recent[0][0] < now - WINDOW_S:
+        while self._recent and self._recent[0][0] < now - REMEMBERED_S:
             self._recent.popleft()
 
 

@@ -249,7 +249,7 @@ class Store:
         raw = command.SerializeToString()
         if len(raw) > MAX_COMMAND_BYTES:
             raise ResourceExhausted(
-                f"a change of {len(raw)} bytes exceeds the limit of {MAX_COMMAND_BYTES}",
+                f"a change of {len(raw)} bytes is above the limit of {MAX_COMMAND_BYTES}",
                 hint="Split it into smaller changes, with fewer tasks, labels or networks each.",
             )
         outcome = await self._raft.propose(raw)

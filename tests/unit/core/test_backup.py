@@ -66,7 +66,7 @@ def test_a_file_cut_off_anywhere_is_refused() -> None:
         with pytest.raises(InvalidArgument) as caught:
             backup.unseal(sealed()[:cut], KEY)
         assert caught.value.hint
-    with pytest.raises(InvalidArgument, match="cut off"):
+    with pytest.raises(InvalidArgument, match="truncated"):
         backup.unseal(sealed()[: ends[-2]], KEY)
 
 
@@ -99,7 +99,7 @@ def test_another_format_is_named() -> None:
     other = sealed()[:19] + b"\x03" + sealed()[20:]
     with pytest.raises(InvalidArgument, match=r"has format 3, .* reads up to format 2"):
         backup.unseal(other, KEY)
-    with pytest.raises(InvalidArgument, match="no backup of a swarm"):
+    with pytest.raises(InvalidArgument, match="not a swarm backup"):
         backup.read_header(b"#!/bin/sh\necho this is something else entirely\n")
 
 

@@ -57,17 +57,17 @@ async def test_it_frees_the_old_once_memory_has_grown(blocks: list[int]) -> None
     young = weakref.ref(Cycle())
     await until(lambda: young() is None)
     assert old() is not None
-    blocks[0] += garbage_collection._MANY + 1
+    blocks[0] += garbage_collection._MIN_GROWTH_BLOCKS + 1
     await until(lambda: old() is None)
 
 
 async def test_the_more_there_is_the_more_has_to_come_before_it_looks_at_all(blocks: list[int]) -> None:
     """Else the loop would stand still again and again while a large state is read."""
-    blocks[0] = 10 * garbage_collection._MANY
+    blocks[0] = 10 * garbage_collection._MIN_GROWTH_BLOCKS
     first = dropped_when_old()
     await until(lambda: first() is None)
     second = dropped_when_old()
-    blocks[0] += 2 * garbage_collection._MANY
+    blocks[0] += 2 * garbage_collection._MIN_GROWTH_BLOCKS
     young = weakref.ref(Cycle())
     await until(lambda: young() is None)
     assert second() is not None
@@ -79,7 +79,9 @@ def dropped_when_old() -> weakref.ref[Cycle]:
     return weakref.ref(kept)
 
 
-@pytest.mark.parametrize("blocks", [{"_ALL_EVERY_S": 0.0, "_REST": 0.0, "_ENDING_S": 0.0}], indirect=True)
+@pytest.mark.parametrize(
+    "blocks", [{"_FULL_INTERVAL_S": 0.0, "_PAUSE_FACTOR": 0.0, "_ENDING_S": 0.0}], indirect=True
+)
 async def test_it_frees_the_old_when_something_has_ended_that_lived_long(blocks: list[int]) -> None:
     """As the streams to a manager that led until now: they are old, and each holds a connection."""
     kept = Cycle()
@@ -94,7 +96,9 @@ async def test_it_frees_the_old_when_something_has_ended_that_lived_long(blocks:
     assert blocks == [100]
 
 
-@pytest.mark.parametrize("blocks", [{"_ALL_EVERY_S": 0.0, "_REST": 0.0, "_ENDING_S": 0.0}], indirect=True)
+@pytest.mark.parametrize(
+    "blocks", [{"_FULL_INTERVAL_S": 0.0, "_PAUSE_FACTOR": 0.0, "_ENDING_S": 0.0}], indirect=True
+)
 async def test_it_passes_over_the_program_for_good(blocks: list[int]) -> None:
     """To look at that, too, held up a new leader for twice as long."""
     kept = Cycle()
@@ -107,7 +111,9 @@ async def test_it_passes_over_the_program_for_good(blocks: list[int]) -> None:
     assert passed_over() is not None
 
 
-@pytest.mark.parametrize("blocks", [{"_ALL_EVERY_S": 0.0, "_REST": 1e9, "_ENDING_S": 0.0}], indirect=True)
+@pytest.mark.parametrize(
+    "blocks", [{"_FULL_INTERVAL_S": 0.0, "_PAUSE_FACTOR": 1e9, "_ENDING_S": 0.0}], indirect=True
+)
 async def test_time_in_which_others_had_the_processor_does_not_put_off_the_next_look(
     blocks: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,13 +145,15 @@ async def test_an_index_that_becomes_part_of_a_cycle_is_freed_all_the_same(block
     await until(lambda: dropped() is None)
 
 
-@pytest.mark.parametrize("blocks", [{"_ALL_EVERY_S": 0.0, "_REST": 0.0, "_ENDING_S": 0.01}], indirect=True)
+@pytest.mark.parametrize(
+    "blocks", [{"_FULL_INTERVAL_S": 0.0, "_PAUSE_FACTOR": 0.0, "_ENDING_S": 0.01}], indirect=True
+)
 @pytest.mark.parametrize("what_comes", ["calm", "the end of its patience"])
 async def test_it_does_not_look_at_all_while_the_loop_has_much_to_do(
     blocks: list[int], monkeypatch: pytest.MonkeyPatch, what_comes: str
 ) -> None:
     """As when a leader begins, which is just when old streams end."""
-    monkeypatch.setattr(garbage_collection, "_ALL_EVERY_S", 1e9)
+    monkeypatch.setattr(garbage_collection, "_FULL_INTERVAL_S", 1e9)
     monkeypatch.setattr(garbage_collection, "time", SimpleNamespace(thread_time=count(1e9).__next__))
     old = dropped_when_old()
     garbage_collection.CLOSED_CONNECTIONS.note(100.0)
@@ -156,7 +164,7 @@ async def test_it_does_not_look_at_all_while_the_loop_has_much_to_do(
     if what_comes == "calm":
         monkeypatch.setattr(garbage_collection, "time", SimpleNamespace(thread_time=lambda: 0.0))
     else:
-        monkeypatch.setattr(garbage_collection, "_ALL_EVERY_S", 0.0)
+        monkeypatch.setattr(garbage_collection, "_FULL_INTERVAL_S", 0.0)
     await until(lambda: old() is None)
 
 

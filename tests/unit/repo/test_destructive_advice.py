@@ -33,12 +33,12 @@ REVIEWED: Final = {
     ): "`init` or `join` on a host that already has state.",
     (
         "manager/ca/keyfile.py",
-        "Put this one file back",
+        "Restore only this file",
     ): "The key file is damaged, so nothing can open the state. "
     "The state is erased only after a quorum has removed the manager.",
     (
         "manager/cluster/own_identity.py",
-        "Put back what is missing",
+        "Restore the missing files",
     ): "Certificate and state are unusable. A quorum removes the manager first.",
     (
         "manager/cluster/role_change.py",
@@ -51,7 +51,7 @@ REVIEWED: Final = {
     ): "A clone of this manager is active. The message says to compare the states first.",
     (
         "manager/server/role_check.py",
-        "It was removed or got another role.",
+        "It was removed or changed role.",
     ): "A former member calls. It may have newer changes, so the message says to compare first.",
     ("manager/server/role_check.py", "It was removed or demoted."): "The same, on a join.",
     (
@@ -79,7 +79,7 @@ REVIEWED: Final = {
     ): "A manager asks to remove a different manager.",
     (
         "manager/cluster/recovery.py",
-        "Take managers that are gone out",
+        "Remove lost managers",
     ): "`--force-new-cluster` while there is a leader.",
     (
         "manager/control/specs/releases.py",
@@ -91,7 +91,7 @@ REVIEWED: Final = {
     ): "There is a leader, and the node to remove is permanently gone.",
     (
         "manager/server/key_check.py",
-        "If somebody has a copy",
+        "If the node's key was copied",
     ): "A node's key is not listed. `node rm` needs a leader and a majority, which have all changes.",
     # Commands that the operator chose, where the message states the consequence
     ("manager/daemon.py", "--force-new-cluster keeps"): "Used with other options.",

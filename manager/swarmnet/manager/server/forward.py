@@ -154,7 +154,7 @@ class Gateway(grpc.GenericRpcHandler):
             return None
         if is_forwarded(context):
             raise NotLeader(
-                "this manager is not the leader", hint="Try again: a new leader is being elected."
+                "this manager is not the leader", hint="Try again in a moment: a new leader is being elected."
             )
         if (channel := swarm.leader_channel()) is None:
             raise NoLeader

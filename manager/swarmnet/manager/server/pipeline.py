@@ -320,4 +320,4 @@ def _decoded(raw: bytes) -> control.PipelineRequest:
 
 def _check_size(what: str, encoded: bytes, limit: int, hint: str) -> None:
     if len(encoded) > limit:
-        raise ResourceExhausted(f"{what} of {len(encoded)} bytes exceeds the limit of {limit}", hint=hint)
+        raise ResourceExhausted(f"{what} of {len(encoded)} bytes is above the limit of {limit}", hint=hint)

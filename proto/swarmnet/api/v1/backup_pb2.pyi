@@ -22,17 +22,19 @@ class BackupHeader(_message.Message):
     """The file that `swarmnet swarm backup` writes. Numbers are big-endian.
 
       magic "swarmnet backup\\n" (16) | format version (4) | length of the header (4) | header: BackupHeader | frames
-      frame: length of the sealed part (4) | sealed part: AES-256-GCM, no nonce in it
+      frame: length of the ciphertext (4) | ciphertext: AES-256-GCM, without the nonce
 
-    Each frame holds the next megabyte (the last one: what is left) of an encoded Snapshot of store.proto. The nonce
-    is the frame's number from 0 (11 bytes) and 1 for the last frame, else 0 (1 byte); all before the frames is sealed
-    in as associated data. So a frame that is changed, moved, missing or left over makes the file unreadable.
+    Each frame holds the next MiB (the last frame: the remainder) of an encoded Snapshot from store.proto. The
+    nonce is the frame number from 0 (11 bytes), followed by 1 for the last frame and 0 otherwise (1 byte). All
+    bytes before the first frame are associated data. So a changed, reordered, missing or extra frame is
+    detected.
 
-    The caller's key is scrypt (N = 2^17, r = 8, p = 1, 32 bytes) of the passphrase with the header's salt. The key K of
-    the one file is HKDF-SHA256 of it (32 bytes, info "swarmnet/1 backup file" and the header's random bytes), so that a
-    caller who asks twice with one key gets two files under two; without random bytes, as 0.1.0 wrote it, K is
-    the caller's key. HKDF-SHA256 makes of K the frames' key (info "swarmnet/1 backup seal") and the header's key_check
-    (16 bytes, info "swarmnet/1 backup check"), by which a wrong passphrase is told from a damaged file.
+    The caller's key is scrypt (N = 2^17, r = 8, p = 1, 32 bytes) of the passphrase with the header's salt. The
+    file key K is HKDF-SHA256 of the caller's key (32 bytes; info is "swarmnet/1 backup file" followed by the
+    header's random bytes), so two backups never share a key. Backups of 0.1.0 have no random bytes, and K is
+    the caller's key. HKDF-SHA256 of K gives the frame key (info "swarmnet/1 backup seal") and the header's
+    key_check (16 bytes, info "swarmnet/1 backup check"), which distinguishes a wrong passphrase from a damaged
+    file.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -49,14 +51,14 @@ class BackupHeader(_message.Message):
     salt: _builtins.bytes
     """32 bytes"""
     index: _builtins.int
-    """Raft index of the last change that is in the state"""
+    """Raft index of the last change in the backup"""
     software: _builtins.str
     """version of swarmnet"""
     key_check: _builtins.bytes
     random: _builtins.bytes
-    """32 bytes of the manager's own, new for each file"""
+    """32 random bytes that the manager generates for each file"""
     cluster_version: _builtins.int
-    """as in Cluster; from 0.3 on the format version is 2, else 1; nothing else differs"""
+    """as in Cluster; the format version is 2 from 0.3 on, and 1 before"""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(

@@ -70,13 +70,13 @@ class IssueCertificateRequest(_message.Message):
     """only its public key is used; proof of possession is checked"""
     hostname: _builtins.str
     role: _types_pb2.Role.ValueType
-    """what the node is; a token of the other role is refused"""
+    """the joining node's role; a token for the other role is refused"""
     address: _builtins.str
-    """a manager's: host:port of its API"""
+    """managers only: host:port of the API"""
     bootstrap_address: _builtins.str
-    """a manager's: host:port of its bootstrap port"""
+    """managers only: host:port of the bootstrap listener"""
     key_derivation: _types_pb2.KeyDerivation.ValueType
-    """a manager's: as in Node"""
+    """managers only: as in Node"""
     cluster_version: _builtins.int
     """as in NodeCapabilities"""
     def __init__(
@@ -112,9 +112,9 @@ class IssueCertificateResponse(_message.Message):
     node_id: _builtins.str
     role: _types_pb2.Role.ValueType
     certificate_pem: _builtins.str
-    """with what leads from it to the old root, while roots change"""
+    """followed by the cross-signed root during a root rotation"""
     root_certificate_pem: _builtins.str
-    """the roots to trust, the one that issued the certificate first"""
+    """the roots to trust, the issuing one first"""
     cluster_id: _builtins.str
     @_builtins.property
     def manager_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -151,19 +151,21 @@ class RenewCertificateRequest(_message.Message):
     READ_ONLY_FIELD_NUMBER: _builtins.int
     csr_pem: _builtins.str
     role: _types_pb2.Role.ValueType
-    """unset: the caller's"""
+    """defaults to the caller's role"""
     bootstrap_address: _builtins.str
-    """of the manager that the caller becomes: host:port"""
+    """for a promotion: host:port of the new manager's bootstrap listener"""
     proof: _builtins.bytes
-    """A worker's: csr_pem, signed as Hello.proof is. Required if its last Hello had a proof; else PERMISSION_DENIED."""
+    """Workers only: csr_pem, signed like Hello.proof. If the last Hello had a proof, omitting this is
+    PERMISSION_DENIED.
+    """
     another: _builtins.bool
-    """The next ones are of IssueClientCertificate.
-    for a new client, which the caller makes
+    """The following fields are for IssueClientCertificate.
+    create a new client instead of renewing the caller
     """
     name: _builtins.str
-    """of that client; empty: the managers choose one"""
+    """the new client's name; generated if empty"""
     read_only: _builtins.bool
-    """it is to have the role swarmnet-reader"""
+    """give the new client the role swarmnet-reader"""
     def __init__(
         self,
         *,
@@ -192,9 +194,9 @@ class ReportCertificateRequest(_message.Message):
     KEY_DERIVATION_FIELD_NUMBER: _builtins.int
     certificate_pem: _builtins.str
     root_certificate_pem: _builtins.str
-    """the roots that it believes"""
+    """the roots that the caller trusts"""
     key_derivation: _types_pb2.KeyDerivation.ValueType
-    """a manager's: as in Node"""
+    """managers only: as in Node"""
     def __init__(
         self,
         *,
@@ -216,7 +218,7 @@ class ReportCertificateResponse(_message.Message):
 
     ROOT_CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
     root_certificate_pem: _builtins.str
-    """the roots to trust, the one that issues first"""
+    """the roots to trust, the issuing one first"""
     def __init__(
         self,
         *,

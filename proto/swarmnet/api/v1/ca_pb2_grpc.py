@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class BootstrapStub:
-    """The only service without client certificates, on a port of its own (2378), rate-limited. A joining node reads
-    the root certificate here, checks its digest against the join token, connects anew trusting only that root,
+    """The only service that needs no client certificate. It has its own rate-limited port (2378). A joining node
+    fetches the root certificate, checks its digest against the join token, reconnects trusting only that root,
     and only then sends the token.
     """
 
@@ -50,8 +50,8 @@ class BootstrapStub:
 
 
 class BootstrapServicer:
-    """The only service without client certificates, on a port of its own (2378), rate-limited. A joining node reads
-    the root certificate here, checks its digest against the join token, connects anew trusting only that root,
+    """The only service that needs no client certificate. It has its own rate-limited port (2378). A joining node
+    fetches the root certificate, checks its digest against the join token, reconnects trusting only that root,
     and only then sends the token.
     """
 
@@ -62,8 +62,8 @@ class BootstrapServicer:
         raise NotImplementedError('Method not implemented!')
 
     def IssueCertificate(self, request, context):
-        """UNAUTHENTICATED, reason BAD_TOKEN, for a token that is not this cluster's current one of either role.
-        FAILED_PRECONDITION for a node below the cluster version.
+        """Issues a joining node's certificate. Fails with UNAUTHENTICATED (reason BAD_TOKEN) unless the token is one of
+        this cluster's current two, and with FAILED_PRECONDITION for a node below the cluster version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -91,8 +91,8 @@ def add_BootstrapServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Bootstrap:
-    """The only service without client certificates, on a port of its own (2378), rate-limited. A joining node reads
-    the root certificate here, checks its digest against the join token, connects anew trusting only that root,
+    """The only service that needs no client certificate. It has its own rate-limited port (2378). A joining node
+    fetches the root certificate, checks its digest against the join token, reconnects trusting only that root,
     and only then sends the token.
     """
 
@@ -152,7 +152,7 @@ class Bootstrap:
 
 
 class CertificateAuthorityStub:
-    """Renewal by nodes that have a certificate, on the managers' port.
+    """Certificate renewal for authenticated nodes and clients, on the managers' port.
     """
 
     def __init__(self, channel):
@@ -184,38 +184,38 @@ class CertificateAuthorityStub:
 
 
 class CertificateAuthorityServicer:
-    """Renewal by nodes that have a certificate, on the managers' port.
+    """Certificate renewal for authenticated nodes and clients, on the managers' port.
     """
 
     def RenewCertificate(self, request, context):
-        """The same identity again, for a new key: of the caller's role, or of another one that the state wants it to
-        have. A worker that is to become a manager gets a manager's certificate, and is refused as a worker as soon
-        as that manager takes part; a manager that was demoted gets a worker's, until that worker has registered.
+        """Certifies a new key for the caller's node id, in its current or desired role. A worker that is being
+        promoted gets a manager's certificate, and is refused as a worker once that manager has joined Raft. A
+        demoted manager can get a worker's certificate until that worker has registered.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportCertificate(self, request, context):
-        """The certificate that the caller uses from now on, and what it believes; called over a new connection, with that
-        certificate. The answer says what it is to believe, and whether it has to renew: if the first root did not issue
-        its certificate. INVALID_ARGUMENT for a certificate that is not the caller's.
+        """Reports the certificate that the caller now uses and the roots that it trusts. Call it over a new
+        connection with that certificate. The response lists the roots to trust; the caller must renew if the
+        first did not issue its certificate. Fails with INVALID_ARGUMENT for another node's certificate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetRole(self, request, context):
-        """What the caller is by now, for one that may have missed it: a manager that was demoted while it was away.
+        """Returns the caller's current role, so that a manager can learn of a demotion while it was down.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def IssueClientCertificate(self, request, context):
-        """A certificate for an operator's CLI or a program. A client that asks gets one for itself again, in the role that it
-        has; root on a manager's host, and a client that says `another`, get one for a new client.
-        UNAUTHENTICATED for a client that was removed; ALREADY_EXISTS for a name in use.
+        """Issues a certificate for an operator's CLI or a program. A client renews its own, in the same role. Root
+        on a manager's host, and a client that sets `another`, create a new client. Fails with UNAUTHENTICATED
+        for a removed client, and with ALREADY_EXISTS for a name in use.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -253,7 +253,7 @@ def add_CertificateAuthorityServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CertificateAuthority:
-    """Renewal by nodes that have a certificate, on the managers' port.
+    """Certificate renewal for authenticated nodes and clients, on the managers' port.
     """
 
     @staticmethod

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BootstrapStub:
-    """The only service without client certificates, on a port of its own (2378), rate-limited. A joining node reads
-    the root certificate here, checks its digest against the join token, connects anew trusting only that root,
+    """The only service that needs no client certificate. It has its own rate-limited port (2378). A joining node
+    fetches the root certificate, checks its digest against the join token, reconnects trusting only that root,
     and only then sends the token.
     """
 
@@ -38,27 +38,27 @@ class BootstrapStub:
     def __new__(cls, channel: _aio.Channel) -> BootstrapAsyncStub: ...
     GetRootCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.GetRootCertificateRequest, _ca_pb2.GetRootCertificateResponse]
     IssueCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueCertificateRequest, _ca_pb2.IssueCertificateResponse]
-    """UNAUTHENTICATED, reason BAD_TOKEN, for a token that is not this cluster's current one of either role.
-    FAILED_PRECONDITION for a node below the cluster version.
+    """Issues a joining node's certificate. Fails with UNAUTHENTICATED (reason BAD_TOKEN) unless the token is one of
+    this cluster's current two, and with FAILED_PRECONDITION for a node below the cluster version.
     """
 
 @_typing.type_check_only
 class BootstrapAsyncStub(BootstrapStub):
-    """The only service without client certificates, on a port of its own (2378), rate-limited. A joining node reads
-    the root certificate here, checks its digest against the join token, connects anew trusting only that root,
+    """The only service that needs no client certificate. It has its own rate-limited port (2378). A joining node
+    fetches the root certificate, checks its digest against the join token, reconnects trusting only that root,
     and only then sends the token.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetRootCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.GetRootCertificateRequest, _ca_pb2.GetRootCertificateResponse]  # type: ignore[assignment]
     IssueCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueCertificateRequest, _ca_pb2.IssueCertificateResponse]  # type: ignore[assignment]
-    """UNAUTHENTICATED, reason BAD_TOKEN, for a token that is not this cluster's current one of either role.
-    FAILED_PRECONDITION for a node below the cluster version.
+    """Issues a joining node's certificate. Fails with UNAUTHENTICATED (reason BAD_TOKEN) unless the token is one of
+    this cluster's current two, and with FAILED_PRECONDITION for a node below the cluster version.
     """
 
 class BootstrapServicer(metaclass=_abc_1.ABCMeta):
-    """The only service without client certificates, on a port of its own (2378), rate-limited. A joining node reads
-    the root certificate here, checks its digest against the join token, connects anew trusting only that root,
+    """The only service that needs no client certificate. It has its own rate-limited port (2378). A joining node
+    fetches the root certificate, checks its digest against the join token, reconnects trusting only that root,
     and only then sends the token.
     """
 
@@ -75,62 +75,62 @@ class BootstrapServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.IssueCertificateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.IssueCertificateResponse, _abc.Awaitable[_ca_pb2.IssueCertificateResponse]]:
-        """UNAUTHENTICATED, reason BAD_TOKEN, for a token that is not this cluster's current one of either role.
-        FAILED_PRECONDITION for a node below the cluster version.
+        """Issues a joining node's certificate. Fails with UNAUTHENTICATED (reason BAD_TOKEN) unless the token is one of
+        this cluster's current two, and with FAILED_PRECONDITION for a node below the cluster version.
         """
 
 def add_BootstrapServicer_to_server(servicer: BootstrapServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class CertificateAuthorityStub:
-    """Renewal by nodes that have a certificate, on the managers' port."""
+    """Certificate renewal for authenticated nodes and clients, on the managers' port."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> CertificateAuthorityAsyncStub: ...
     RenewCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.RenewCertificateRequest, _ca_pb2.IssueCertificateResponse]
-    """The same identity again, for a new key: of the caller's role, or of another one that the state wants it to
-    have. A worker that is to become a manager gets a manager's certificate, and is refused as a worker as soon
-    as that manager takes part; a manager that was demoted gets a worker's, until that worker has registered.
+    """Certifies a new key for the caller's node id, in its current or desired role. A worker that is being
+    promoted gets a manager's certificate, and is refused as a worker once that manager has joined Raft. A
+    demoted manager can get a worker's certificate until that worker has registered.
     """
     ReportCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.ReportCertificateRequest, _ca_pb2.ReportCertificateResponse]
-    """The certificate that the caller uses from now on, and what it believes; called over a new connection, with that
-    certificate. The answer says what it is to believe, and whether it has to renew: if the first root did not issue
-    its certificate. INVALID_ARGUMENT for a certificate that is not the caller's.
+    """Reports the certificate that the caller now uses and the roots that it trusts. Call it over a new
+    connection with that certificate. The response lists the roots to trust; the caller must renew if the
+    first did not issue its certificate. Fails with INVALID_ARGUMENT for another node's certificate.
     """
     GetRole: _grpc.UnaryUnaryMultiCallable[_ca_pb2.GetRoleRequest, _ca_pb2.GetRoleResponse]
-    """What the caller is by now, for one that may have missed it: a manager that was demoted while it was away."""
+    """Returns the caller's current role, so that a manager can learn of a demotion while it was down."""
     IssueClientCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.RenewCertificateRequest, _ca_pb2.IssueCertificateResponse]
-    """A certificate for an operator's CLI or a program. A client that asks gets one for itself again, in the role that it
-    has; root on a manager's host, and a client that says `another`, get one for a new client.
-    UNAUTHENTICATED for a client that was removed; ALREADY_EXISTS for a name in use.
+    """Issues a certificate for an operator's CLI or a program. A client renews its own, in the same role. Root
+    on a manager's host, and a client that sets `another`, create a new client. Fails with UNAUTHENTICATED
+    for a removed client, and with ALREADY_EXISTS for a name in use.
     """
 
 @_typing.type_check_only
 class CertificateAuthorityAsyncStub(CertificateAuthorityStub):
-    """Renewal by nodes that have a certificate, on the managers' port."""
+    """Certificate renewal for authenticated nodes and clients, on the managers' port."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     RenewCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.RenewCertificateRequest, _ca_pb2.IssueCertificateResponse]  # type: ignore[assignment]
-    """The same identity again, for a new key: of the caller's role, or of another one that the state wants it to
-    have. A worker that is to become a manager gets a manager's certificate, and is refused as a worker as soon
-    as that manager takes part; a manager that was demoted gets a worker's, until that worker has registered.
+    """Certifies a new key for the caller's node id, in its current or desired role. A worker that is being
+    promoted gets a manager's certificate, and is refused as a worker once that manager has joined Raft. A
+    demoted manager can get a worker's certificate until that worker has registered.
     """
     ReportCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.ReportCertificateRequest, _ca_pb2.ReportCertificateResponse]  # type: ignore[assignment]
-    """The certificate that the caller uses from now on, and what it believes; called over a new connection, with that
-    certificate. The answer says what it is to believe, and whether it has to renew: if the first root did not issue
-    its certificate. INVALID_ARGUMENT for a certificate that is not the caller's.
+    """Reports the certificate that the caller now uses and the roots that it trusts. Call it over a new
+    connection with that certificate. The response lists the roots to trust; the caller must renew if the
+    first did not issue its certificate. Fails with INVALID_ARGUMENT for another node's certificate.
     """
     GetRole: _aio.UnaryUnaryMultiCallable[_ca_pb2.GetRoleRequest, _ca_pb2.GetRoleResponse]  # type: ignore[assignment]
-    """What the caller is by now, for one that may have missed it: a manager that was demoted while it was away."""
+    """Returns the caller's current role, so that a manager can learn of a demotion while it was down."""
     IssueClientCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.RenewCertificateRequest, _ca_pb2.IssueCertificateResponse]  # type: ignore[assignment]
-    """A certificate for an operator's CLI or a program. A client that asks gets one for itself again, in the role that it
-    has; root on a manager's host, and a client that says `another`, get one for a new client.
-    UNAUTHENTICATED for a client that was removed; ALREADY_EXISTS for a name in use.
+    """Issues a certificate for an operator's CLI or a program. A client renews its own, in the same role. Root
+    on a manager's host, and a client that sets `another`, create a new client. Fails with UNAUTHENTICATED
+    for a removed client, and with ALREADY_EXISTS for a name in use.
     """
 
 class CertificateAuthorityServicer(metaclass=_abc_1.ABCMeta):
-    """Renewal by nodes that have a certificate, on the managers' port."""
+    """Certificate renewal for authenticated nodes and clients, on the managers' port."""
 
     @_abc_1.abstractmethod
     def RenewCertificate(
@@ -138,9 +138,9 @@ class CertificateAuthorityServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.RenewCertificateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.IssueCertificateResponse, _abc.Awaitable[_ca_pb2.IssueCertificateResponse]]:
-        """The same identity again, for a new key: of the caller's role, or of another one that the state wants it to
-        have. A worker that is to become a manager gets a manager's certificate, and is refused as a worker as soon
-        as that manager takes part; a manager that was demoted gets a worker's, until that worker has registered.
+        """Certifies a new key for the caller's node id, in its current or desired role. A worker that is being
+        promoted gets a manager's certificate, and is refused as a worker once that manager has joined Raft. A
+        demoted manager can get a worker's certificate until that worker has registered.
         """
 
     @_abc_1.abstractmethod
@@ -149,9 +149,9 @@ class CertificateAuthorityServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.ReportCertificateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.ReportCertificateResponse, _abc.Awaitable[_ca_pb2.ReportCertificateResponse]]:
-        """The certificate that the caller uses from now on, and what it believes; called over a new connection, with that
-        certificate. The answer says what it is to believe, and whether it has to renew: if the first root did not issue
-        its certificate. INVALID_ARGUMENT for a certificate that is not the caller's.
+        """Reports the certificate that the caller now uses and the roots that it trusts. Call it over a new
+        connection with that certificate. The response lists the roots to trust; the caller must renew if the
+        first did not issue its certificate. Fails with INVALID_ARGUMENT for another node's certificate.
         """
 
     @_abc_1.abstractmethod
@@ -160,7 +160,7 @@ class CertificateAuthorityServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.GetRoleRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.GetRoleResponse, _abc.Awaitable[_ca_pb2.GetRoleResponse]]:
-        """What the caller is by now, for one that may have missed it: a manager that was demoted while it was away."""
+        """Returns the caller's current role, so that a manager can learn of a demotion while it was down."""
 
     @_abc_1.abstractmethod
     def IssueClientCertificate(
@@ -168,9 +168,9 @@ class CertificateAuthorityServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.RenewCertificateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.IssueCertificateResponse, _abc.Awaitable[_ca_pb2.IssueCertificateResponse]]:
-        """A certificate for an operator's CLI or a program. A client that asks gets one for itself again, in the role that it
-        has; root on a manager's host, and a client that says `another`, get one for a new client.
-        UNAUTHENTICATED for a client that was removed; ALREADY_EXISTS for a name in use.
+        """Issues a certificate for an operator's CLI or a program. A client renews its own, in the same role. Root
+        on a manager's host, and a client that sets `another`, create a new client. Fails with UNAUTHENTICATED
+        for a removed client, and with ALREADY_EXISTS for a name in use.
         """
 
 def add_CertificateAuthorityServicer_to_server(servicer: CertificateAuthorityServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

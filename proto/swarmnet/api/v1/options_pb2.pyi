@@ -20,8 +20,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Roles(_message.Message):
-    """Roles that may call an rpc, by the OU of the caller's certificate. Every rpc carries them; one interceptor
-    enforces them, and an rpc without them is refused to all.
+    """The roles that may call an rpc, identified by the OU of the caller's certificate. The managers' interceptor
+    enforces them, and refuses every call to an rpc without roles.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -38,9 +38,9 @@ class Roles(_message.Message):
     client: _builtins.bool
     """swarmnet-client: an operator, or root on the manager's own unix socket"""
     anyone: _builtins.bool
-    """no certificate asked: only on the bootstrap port and on the local socket"""
+    """no certificate needed; only on the bootstrap port and the unix socket"""
     reader: _builtins.bool
-    """swarmnet-reader: a client that only looks; what is marked debug_redact is left out of its answers"""
+    """swarmnet-reader: a read-only client; fields marked debug_redact are redacted in its responses"""
     def __init__(
         self,
         *,

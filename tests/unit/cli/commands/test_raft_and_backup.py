@@ -219,7 +219,7 @@ def test_restore_errors(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("sys.stdin", TextIOWrapper(BytesIO(b"")))
     for arguments, expected in (
         ([str(tmp_path / "nowhere")], "cannot read"),
-        ([str(tmp_path / "text")], "no backup of a swarm"),
+        ([str(tmp_path / "text")], "not a swarm backup"),
         ([path], "passphrase or recovery key is needed"),
         ([path, "--passphrase-file", str(tmp_path / "nowhere")], "cannot read"),
         ([path, "--passphrase-file", "/dev/null"], "could be guessed"),

@@ -31,11 +31,11 @@ SAVED: Mapping[str, Callable[[str], bytes]] = {
     "joined by copy of DOS": lambda text: f"{text}\x1a".encode(),
 }
 NOT_TEXT: Mapping[str, tuple[Callable[[str], bytes], str]] = {
-    "as ANSI by Windows": (lambda text: text.encode("cp1252", "replace"), "line [25] is no text in UTF-8"),
+    "as ANSI by Windows": (lambda text: text.encode("cp1252", "replace"), "line [25] is not valid UTF-8"),
     "without a byte order mark": (lambda text: text.encode("ascii", "ignore").decode().encode("utf-16-le"),
-                                  "it has zero bytes"),
+                                  "it contains NUL bytes"),
     "by TextEdit": (lambda text: b"{\\rtf1\\ansi " + text.encode("ascii", "ignore"), "it is RTF"),
-    "by a spreadsheet": (lambda _: b"PK\x03\x04\x14\x00", "it is a document of an office program"),
+    "by a spreadsheet": (lambda _: b"PK\x03\x04\x14\x00", "it is an office document"),
 }  # fmt: skip
 
 

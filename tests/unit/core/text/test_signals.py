@@ -25,5 +25,5 @@ def test_a_signal_has_a_name_or_a_number(text: str, number: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "SIG", "NOPE", "0", "99", "-1", "SIG_IGN", "RTMIN+99", "RTMIN+x"])
 def test_all_else_is_none(text: str) -> None:
-    with pytest.raises(ValueError, match=r"is none|invalid literal"):
+    with pytest.raises(ValueError, match=r"invalid stop signal|invalid literal"):
         signal_of(text)

@@ -59,7 +59,7 @@ def test_a_state_is_kept_though_its_first_start_was_cut_short(
 
 @pytest.mark.parametrize(
     ("left", "advice"),
-    [("raft/snapshot", "Put back what is missing"), ("node-id", "Do not replace it with an older copy")],
+    [("raft/snapshot", "Restore the missing files"), ("node-id", "Do not replace it with an older copy")],
 )
 def test_what_is_left_of_a_state_is_no_free_directory(tmp_path: Path, left: str, advice: str) -> None:
     """The certificates are gone, and more: the rest may be all that somebody has of the swarm."""
@@ -72,7 +72,7 @@ def test_what_is_left_of_a_state_is_no_free_directory(tmp_path: Path, left: str,
     (tmp_path / "raft" / "snapshot").write_text("precious")
     shutil.rmtree(tmp_path / "certificates")
     shutil.rmtree(tmp_path / "raft") if left == "node-id" else (tmp_path / "node-id").unlink()
-    with pytest.raises(FailedPrecondition, match="cannot make another") as refused:
+    with pytest.raises(FailedPrecondition, match="cannot issue a new one") as refused:
         own_identity(settings, files, datetime.now(UTC))
     assert refused.value.hint.startswith(advice)
     assert "\n" not in refused.value.message, "one advice, and not in the message"

@@ -25,7 +25,7 @@ async def test_an_address_is_lost_when_two_looks_miss_it(monkeypatch: pytest.Mon
             return address
         raise InvalidArgument("none but loopback")
 
-    monkeypatch.setattr(address_change, "_LOOK_S", 0)
+    monkeypatch.setattr(address_change, "_POLL_S", 0)
     monkeypatch.setattr(own_address, "addresses", lambda: {f"192.0.2.{1 if next(looks, False) else 2}"})
     monkeypatch.setattr(own_address, "detect", detect)
     listeners = [f"0.0.0.0:{port}" for port in (2377, 2378, 2374)]

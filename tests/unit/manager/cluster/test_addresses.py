@@ -28,10 +28,10 @@ class Told:
         self.agreed: asyncio.Queue[Mapping[str, str]] = asyncio.Queue()
         self.received: list[Member] = []
 
-    def agree(self, addresses: Mapping[str, str]) -> None:
+    def set_from_state(self, addresses: Mapping[str, str]) -> None:
         self.agreed.put_nowait(addresses)
 
-    def hear(self, members: Sequence[Member]) -> None:
+    def add_reported(self, members: Sequence[Member]) -> None:
         self.received.extend(members)
 
 

@@ -25,7 +25,7 @@ async def test_a_manager_that_says_demoted_needs_no_unlock_key_and_has_no_state(
         await told.wait()
         return ()
 
-    monkeypatch.setattr(daemon_module, "demoted", demoted)
+    monkeypatch.setattr(daemon_module, "wait_for_demotion", demoted)
     state.mkdir()
     listeners = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     daemon = Daemon(Settings(state, tmp_path, *listeners, "127.0.0.1"))

@@ -321,7 +321,7 @@ def swarm() -> Store:
 @pytest.fixture
 def follower(swarm: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Follower:
     monkeypatch.setattr(encryption_at_rest, "_RETRY_S", 0.0)
-    monkeypatch.setattr(encryption_at_rest, "_LOOK_S", 0.0)
+    monkeypatch.setattr(encryption_at_rest, "_POLL_S", 0.0)
     files = ManagerFiles(tmp_path)
     files.save(credentials())
     stored = directory.create(tmp_path / "raft", files.lock.keks()[-1], [ME], layout=SMALL)

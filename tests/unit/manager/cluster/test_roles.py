@@ -196,7 +196,7 @@ async def test_workers_have_time_when_no_manager_is_where_they_were_told(
 async def test_the_loop_goes_on_after_what_could_not_be_done_and_ends_with_the_lead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(role_manager_module, "_LOOK_S", (0.001, 0.001))
+    monkeypatch.setattr(role_manager_module, "_POLL_S", (0.001, 0.001))
     members = Members([ME, "node-m2"])
     members.failures = [FailedPrecondition("another manager is just joining or leaving")]
     store, roles = make(members, manager("m1", 1), manager("m2", 2))
@@ -251,7 +251,7 @@ async def test_from_wherever_it_starts_it_comes_to_rest_as_wished(
 async def test_workers_that_come_and_go_give_the_role_manager_nothing_to_do(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(role_manager_module, "_LOOK_S", (60.0, 60.0))
+    monkeypatch.setattr(role_manager_module, "_POLL_S", (60.0, 60.0))
     store, roles = make(Members([ME]), manager("m1", 1), local.node("w2", 2), local.node("w3", 3))
     looks = asyncio.Queue[int]()
     reconcile = roles.reconcile

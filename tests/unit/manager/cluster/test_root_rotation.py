@@ -215,7 +215,7 @@ BAD_ROOTS = {
     "two of them": ((GOOD[0] * 2, GOOD[1]), "not a root certificate and its key"),
     "too long": ((GOOD[0] + b"#" * 70_000, GOOD[1]), "too long"),
     "no key": ((GOOD[0], SecretBytes(b"nonsense")), "not a root certificate and its key"),
-    "another's key": ((GOOD[0], private_pem(new_key())), "not that of the certificate"),
+    "another's key": ((GOOD[0], private_pem(new_key())), "does not match the certificate"),
     "not signed by itself": (root_like(signer=new_key()), "not a root certificate and its key"),
     "an RSA key": (root_like(key=rsa.generate_private_key(65537, 2048)), "not an ECDSA P-256 key"),
     "another curve": (

@@ -187,7 +187,7 @@ async def test_which_nodes_can_be_promoted(
     if (desired or role) == MANAGER:
         expected = ""
     elif role == MANAGER:
-        expected = "node x is just being demoted"
+        expected = "node x is being demoted"
     elif state != READY or fenced:
         expected = "node x is not ready and cannot become a manager: its words"
     else:
@@ -296,7 +296,7 @@ async def test_no_other_certificate_is_given(
 ) -> None:
     store, service = authority(role=role, desired_role=desired)
     before = store.state.index
-    with pytest.raises(PermissionDenied, match="is not to be a"):
+    with pytest.raises(PermissionDenied, match="has not been assigned the"):
         await renewed(service, CallerRole.WORKER, role=asked, bootstrap_address="192.0.2.9:2378")
     assert store.state.index == before
 
@@ -384,7 +384,7 @@ async def test_raft_takes_in_whom_the_state_wants(what: str) -> None:
         await service.Join(request, CONTEXT)
         assert part.admitted == ["node-x"]
     else:
-        with pytest.raises(PermissionDenied, match="not to be a manager"):
+        with pytest.raises(PermissionDenied, match="not been assigned the manager role"):
             await service.Join(request, CONTEXT)
         assert part.admitted == []
     assert asked == ["node-x"]

@@ -181,7 +181,7 @@ async def test_a_worker_gets_no_stream(listeners: Listeners, swarm: MadeUpSwarm)
 async def test_who_gets_no_stream_is_told_although_it_says_nothing(
     listeners: Listeners, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(interceptor, "_FIRST_S", 0.01)
+    monkeypatch.setattr(interceptor, "_FIRST_MESSAGE_S", 0.01)
     async with node_channel(AS_WORKER, listeners.nodes) as channel:
         code, error = await Stream(channel).ends_with()
     assert code is grpc.StatusCode.PERMISSION_DENIED
@@ -247,7 +247,7 @@ async def test_a_defect_shows_nothing_of_itself(pipe: Pipe, swarm: MadeUpSwarm) 
 async def test_what_is_no_unary_call_of_the_control_api(pipe: Pipe, method: str) -> None:
     wrong, right = await asyncio.gather(refused(pipe.call(method, b"")), pipe.call("GetCluster", GET_CLUSTER))
     assert isinstance(wrong, InvalidArgument)
-    assert f"there is no /swarmnet.api.v1.Control/{method}" in wrong.message
+    assert f"/swarmnet.api.v1.Control/{method} is not a unary method" in wrong.message
     assert right
 
 
@@ -256,7 +256,7 @@ async def test_a_request_that_is_no_message_is_its_own_answer(pipe: Pipe) -> Non
         refused(pipe.call("GetConfig", b"\xff\xff")), pipe.call("GetCluster", GET_CLUSTER)
     )
     assert isinstance(wrong, InvalidArgument)
-    assert "the request is no swarmnet.api.v1.GetRequest" in wrong.message
+    assert "the request is not a valid swarmnet.api.v1.GetRequest" in wrong.message
 
 
 async def test_what_is_too_large_is_its_own_answer(pipe: Pipe, stream: Stream, swarm: MadeUpSwarm) -> None:
@@ -270,7 +270,7 @@ async def test_what_is_too_large_is_its_own_answer(pipe: Pipe, stream: Stream, s
         refused(pipe.call("ListConfigs", b"")), pipe.call("GetCluster", GET_CLUSTER)
     )
     assert isinstance(wrong, ResourceExhausted)
-    assert "an answer of" in wrong.message
+    assert "a response of" in wrong.message
 
 
 async def test_an_answer_may_be_larger_than_any_request(pipe: Pipe, swarm: MadeUpSwarm) -> None:
@@ -303,7 +303,7 @@ async def test_what_cannot_be_told_apart_ends_the_stream(
     code, error = await stream.ends_with()
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert isinstance(error, InvalidArgument)
-    assert ("no PipelineRequest" if kind == "garbage" else "id 7") in error.message
+    assert ("not a valid PipelineRequest" if kind == "garbage" else "id 7") in error.message
     assert swarm.answers.begun == ["before"]
     await pipe.call("GetCluster", GET_CLUSTER)
 

@@ -15,7 +15,7 @@ from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_listeners
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.host.node.channel import node_channel
-from swarmnet.manager.server.connection_limits import ConnectionLimiter, _neighbourhood
+from swarmnet.manager.server.connection_limits import ConnectionLimiter, _source_key
 from swarmnet.manager.server.tls import SERVER_OPTIONS
 
 DESCRIPTORS = 164  # of which the manager keeps 100
@@ -100,8 +100,8 @@ async def test_without_a_free_descriptor_it_looks_another_time() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_addresses_of_one_ipv6_network_are_one_neighbourhood() -> None:
+def test_addresses_of_one_ipv6_network_are_one_source_key() -> None:
     """A host there may have any of them."""
-    assert _neighbourhood("2001:db8::1") == _neighbourhood("2001:db8::ffff:0:2")
-    assert _neighbourhood("2001:db8::1") != _neighbourhood("2001:db8:0:1::1")
-    assert _neighbourhood("192.0.2.1") != _neighbourhood("192.0.2.2")
+    assert _source_key("2001:db8::1") == _source_key("2001:db8::ffff:0:2")
+    assert _source_key("2001:db8::1") != _source_key("2001:db8:0:1::1")
+    assert _source_key("192.0.2.1") != _source_key("192.0.2.2")
