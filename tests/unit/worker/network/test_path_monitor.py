@@ -19,7 +19,7 @@ WIDE = 1500
 
 
 @pytest.mark.parametrize(
-    ("before", "found", "news"),
+    ("before", "found", "expected"),
     [
         (0, 0, ""),
         (0, WIDE, ""),
