@@ -131,7 +131,7 @@ class Hosts:
         self.start(name, host, ["sleep", "infinity"], within=("unshare", "--net"))
         pid = self.started[name][1]
         request = local_pb2.ConnectRequest(network=network, pid=pid, name=name)
-        return pid, self.daemon(host).ask(lambda stub: stub.Connect, request).address.split("/")[0]
+        return pid, self.daemon(host).call_endpoints(lambda stub: stub.Connect, request).address.split("/")[0]
 
     def present(self, host: str, name: str) -> bool:
         """Whether the host of that container holds its lease, as another one sees it."""
