@@ -21,9 +21,10 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.compat.task_attachments import may_sign
+from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.endpoint_keys import ANNOUNCE_S, EndpointKeys, replace_endpoint_key
 from swarmnet.manager.network.endpoints import create_endpoint
-from swarmnet.manager.network.keymanager import rekey_without, request_rotation
+from swarmnet.manager.network.keymanager import KeyManager, rekey_without, request_rotation
 from swarmnet.manager.orchestrator.allocator import Allocator
 
 NET = "net-net"
@@ -82,17 +83,15 @@ async def test_endpoints_alone_get_a_networks_keys_and_rotate_them(swarm: Swarm)
     assert withdrawn == [["node-w2"]]
 
 
-async def test_rotation_stops_waiting_for_a_node_whose_endpoint_is_removed() -> None:
-    swarm = Swarm()
-    await swarm.start(obey=False)
-    state = swarm.store.state
-    enable(state)
-    await swarm.store.transact(connect("w1"))
-    await swarm.store.transact(lambda t: request_rotation(t, [NET], "requested"))
-    await swarm.workers[0].until(lambda a: any(len(keys.epochs) == 2 for keys in a.keys))
-    await swarm.store.transact(lambda t: t.remove(state.get(types.NetworkEndpoint, "on-w1")))
-    await swarm.until(lambda: swarm.epochs(NET) == [2])
-    await swarm.stop()
+def test_rotation_stops_waiting_for_a_node_whose_endpoint_is_removed(state: State) -> None:
+    keys = KeyManager(Acknowledgements(state))
+    local.commit(state, connect("w1"))
+    local.commit(state, lambda t: request_rotation(t, [NET], "requested"))
+    local.settle(state, keys.plan)
+    assert state.get(types.KeyScope, NET).phase == rotation.PREPARE
+    local.remove(state, types.NetworkEndpoint, "on-w1")
+    local.settle(state, keys.plan)
+    assert [epoch.number for epoch in state.get(types.KeyScope, NET).epochs] == [2]
 
 
 def is_rejected_after(
