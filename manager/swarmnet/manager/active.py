@@ -319,7 +319,7 @@ class ActiveManager:
         self.peers.attach(raft)
 
     def _on_leadership(self, leads: bool) -> None:
-        self._leadership.tell(leads)
+        self._leadership.set_leader(leads)
         self._local_keys.refresh()
         if leads:
             self.peers.on_became_leader()

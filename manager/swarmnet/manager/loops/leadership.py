@@ -40,7 +40,7 @@ class Leadership:
         self._leads = False
         self.running = False
 
-    def tell(self, leads: bool) -> None:
+    def set_leader(self, leads: bool) -> None:
         """Record whether this manager is the leader. Raft calls this on each change."""
         if leads != self._leads:
             self._leads = leads

@@ -74,13 +74,13 @@ async def followed(store: Store, loops: Loops) -> AsyncIterator[Leadership]:
 async def test_loops_run_exactly_while_this_manager_leads() -> None:
     loops = Loops()
     async with followed(founded_store(), loops) as leadership:
-        leadership.tell(leads=True)
+        leadership.set_leader(leads=True)
         await loops.reached("start")
         assert serves(leadership)
-        leadership.tell(leads=False)
+        leadership.set_leader(leads=False)
         await loops.reached("start", "stop")
         assert not serves(leadership)
-        leadership.tell(leads=True)
+        leadership.set_leader(leads=True)
         await loops.reached("start", "stop", "start")
     assert loops.history == ["start", "stop", "start", "stop"]
 
@@ -93,7 +93,7 @@ async def test_loops_wait_until_the_cluster_is_founded() -> None:
     store, loops = Store(new_state()), Loops()
     store.attach(LocalRaft(store))
     async with followed(store, loops) as leadership:
-        leadership.tell(leads=True)
+        leadership.set_leader(leads=True)
         for _ in range(10):
             await asyncio.sleep(0)
         assert loops.history == []
@@ -104,7 +104,7 @@ async def test_loops_wait_until_the_cluster_is_founded() -> None:
 async def test_loops_do_not_start_if_leadership_is_unconfirmed() -> None:
     loops = Loops()
     async with followed(founded_store(NoBarrier), loops) as leadership:
-        leadership.tell(leads=True)
+        leadership.set_leader(leads=True)
         for _ in range(10):
             await asyncio.sleep(0)
         assert loops.history == []
@@ -124,7 +124,7 @@ class LateBarriers(LocalRaft):
 async def test_leader_retries_the_read_barrier() -> None:
     loops = Loops()
     async with followed(founded_store(LateBarriers), loops) as leadership:
-        leadership.tell(leads=True)
+        leadership.set_leader(leads=True)
         await loops.reached("start")
         assert serves(leadership)
 
