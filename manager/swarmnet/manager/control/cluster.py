@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import secrets
+from datetime import UTC, datetime
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.secret import SecretBytes
+from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.timestamps import seconds
+from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.cluster_secrets import secrets_of
+from swarmnet.manager.ca.roots import checked_root
 from swarmnet.manager.ca.tokens import TOKEN_BYTES, token_of
+from swarmnet.manager.cluster import root_rotation
 from swarmnet.manager.control import cluster_settings
 from swarmnet.manager.control.locking import change_lock
-from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.versions import check_version
+from swarmnet.manager.control.noun import Noun, check_version
 
 
 class ClusterNoun(Noun):
@@ -88,3 +94,33 @@ class ClusterNoun(Noun):
             if own_node is not None
             else self._context.bootstrap_address,
         )
+
+    async def RotateRootCertificate(
+        self, request: control.RotateRootCertificateRequest, context: object
+    ) -> control.GetClusterResponse:
+        if request.HasField("certificate_lifetime"):
+            cluster_settings.CERTIFICATE_LIFETIME.check(request.certificate_lifetime)
+        now = seconds(self._store.now())
+        new = self._new_root(request, datetime.fromtimestamp(now, UTC))
+
+        def decide(transaction: Transaction) -> None:
+            if request.HasField("certificate_lifetime"):
+                cluster = transaction.edit(transaction.cluster())
+                cluster.certificate_lifetime.CopyFrom(request.certificate_lifetime)
+                transaction.put(cluster)
+            root_rotation.begin(transaction, new, now)
+            transaction.add_event(self._act("root-replace", self._cluster(), digest=new.digest))
+
+        await self._store.transact(decide, call_of(request))
+        return self._cluster_view()
+
+    def _new_root(self, request: control.RotateRootCertificateRequest, now: datetime) -> Authority:
+        if bool(request.root_certificate_pem) != bool(request.root_key_pem):
+            raise InvalidArgument(
+                "a root certificate and its key must be given together",
+                hint="Pass both, or neither to generate them.",
+            )
+        if not request.root_certificate_pem:
+            return Authority.create(Transaction(self._store.state).cluster().meta.id, now)
+        key = SecretBytes(request.root_key_pem.encode())
+        return checked_root(request.root_certificate_pem.encode(), key, now)

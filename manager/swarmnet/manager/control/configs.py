@@ -10,10 +10,9 @@ from swarmnet.core.limits import MAX_CONFIG_BYTES
 from swarmnet.core.store.calls import call_of, first_applied
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun, confirms_itself
+from swarmnet.manager.control.noun import Noun, check_version, confirms_itself
 from swarmnet.manager.control.specs.references import check_unused, files
 from swarmnet.manager.control.specs.templates import check_template
-from swarmnet.manager.control.versions import check_version
 
 
 class ConfigNoun(Noun):
@@ -79,19 +78,16 @@ class ConfigNoun(Noun):
         return response
 
     async def ListConfigs(self, request: control.ListRequest, context: object) -> control.ListConfigsResponse:
-        state = self._store.state
-        configs = [lookup.config(state, ref) for ref in request.names] or state.all(types.Config)
-        return control.ListConfigsResponse(
-            configs=(
-                types.Config(
-                    meta=config.meta,
-                    name=config.name,
-                    labels=config.labels,
-                    template_driver=config.template_driver,
-                )
-                for config in configs
+        def describe(config: types.Config) -> control.ListConfigsResponse:
+            summary = types.Config(
+                meta=config.meta,
+                name=config.name,
+                labels=config.labels,
+                template_driver=config.template_driver,
             )
-        )
+            return control.ListConfigsResponse(configs=[summary])
+
+        return await self._list(request, types.Config, lookup.config, control.ListConfigsResponse, describe)
 
     async def GetConfig(self, request: control.GetRequest, context: object) -> types.Config:
         return lookup.config(self._store.state, request.ref)

@@ -21,7 +21,7 @@ _BATCH_SIZE: Final = 100
 
 class KeyNoun(Noun):
     async def ListKeys(self, request: control.ListKeysRequest, context: object) -> control.ListKeysResponse:
-        async def get(id_: str) -> control.ListKeysResponse | None:
+        def get(id_: str) -> control.ListKeysResponse | None:
             scope = self._store.state.get(types.KeyScope, id_)
             return None if scope is None else control.ListKeysResponse(keys=[self._key_view(scope)])
 

@@ -75,12 +75,14 @@ class NetworkNoun(Noun):
     async def ListNetworks(
         self, request: control.ListRequest, context: object
     ) -> control.ListNetworksResponse:
-        state = self._store.state
-        named = [lookup.network(state, ref) for ref in request.names]
-        response = control.ListNetworksResponse(networks=named or state.all(types.Network))
-        for network in response.networks:
-            tell_network(network)
-        return response
+        def describe(network: types.Network) -> control.ListNetworksResponse:
+            response = control.ListNetworksResponse(networks=[network])
+            tell_network(response.networks[0])
+            return response
+
+        return await self._list(
+            request, types.Network, lookup.network, control.ListNetworksResponse, describe
+        )
 
     async def GetNetwork(self, request: control.GetRequest, context: object) -> types.Network:
         network = types.Network()

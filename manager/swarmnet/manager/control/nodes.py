@@ -13,8 +13,7 @@ from swarmnet.manager.cluster.roles import check_majority, check_promotable, che
 from swarmnet.manager.cluster.stranded_workers import STRANDED_MESSAGE
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.locking import lock_word
-from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.versions import check_version
+from swarmnet.manager.control.noun import Noun, check_version
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
 from swarmnet.manager.network.keymanager import rekey_without
 from swarmnet.manager.server.identity import current_caller
@@ -24,9 +23,10 @@ class NodeNoun(Noun):
     async def ListNodes(
         self, request: control.ListNodesRequest, context: object
     ) -> control.ListNodesResponse:
-        state = self._store.state
-        nodes = [lookup.node(state, ref) for ref in request.names] or state.all(types.Node)
-        return control.ListNodesResponse(nodes=map(self._node_view, nodes))
+        def describe(node: types.Node) -> control.ListNodesResponse:
+            return control.ListNodesResponse(nodes=[self._node_view(node)])
+
+        return await self._list(request, types.Node, lookup.node, control.ListNodesResponse, describe)
 
     async def GetNode(self, request: control.GetRequest, context: object) -> control.NodeView:
         return self._node_view(lookup.node(self._store.state, request.ref))

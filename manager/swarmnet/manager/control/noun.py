@@ -8,15 +8,18 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import grpc.aio
+from google.protobuf.message import Message
 
+from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
-from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.errors import Conflict, SwarmnetError
 from swarmnet.core.ids import make_id
 from swarmnet.core.store.calls import NO_CALL, Call, find_created
-from swarmnet.core.store.state import Transaction
+from swarmnet.core.store.state import State, Transaction
 from swarmnet.host.system import disk
+from swarmnet.manager.control.paging import listed
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
@@ -97,6 +100,8 @@ class ControlContext:
 
 B = TypeVar("B", bound=Callable[..., object])
 Created = TypeVar("Created", types.Config, types.Network, types.Secret, types.Service)
+Listed = TypeVar("Listed", types.Config, types.Network, types.Node, types.Secret, types.Service)
+R = TypeVar("R", bound=Message)
 Changed = TypeVar("Changed", types.Node, types.Service)
 
 
@@ -127,6 +132,27 @@ class Noun:
         decided = await self._store.transact(decide, call)
         return self._store.state.get(type(decided), decided.meta.id) or decided
 
+    async def _list(
+        self,
+        request: control.ListRequest | control.ListNodesRequest,
+        kind: type[Listed],
+        find: Callable[[State, str], Listed],
+        response: type[R],
+        describe: Callable[[Listed], R],
+    ) -> R:
+        """Return the requested page of the objects in `request.names`, or of all objects of a kind.
+
+        `find` resolves one name, and `describe` builds the response for one object.
+        """
+        state = self._store.state
+        ids = [find(state, ref).meta.id for ref in request.names] or state.ids(kind)
+
+        def get(id_: str) -> R | None:
+            found = state.get(kind, id_)
+            return None if found is None else describe(found)
+
+        return await listed(request, response, ids, get)
+
     def _find_created(
         self, transaction: Transaction, call: Call, kind: type[Created], matches: Callable[[Created], bool]
     ) -> tuple[str, bool]:
@@ -147,3 +173,17 @@ class Noun:
 
 def new_id() -> str:
     return make_id(secrets.token_bytes(16))
+
+
+def check_version(
+    obj: types.Cluster | types.Config | types.Node | types.Secret | types.Service, expected: int, name: str
+) -> None:
+    """Raise Conflict unless the object has the version that the caller read, so that no change is lost.
+
+    A version of 0 matches any. `name` describes the object in the error, as in "config web".
+    """
+    if expected not in (0, obj.meta.version):
+        raise Conflict(
+            f"update out of sequence: {name} is at version {obj.meta.version}, not {expected}",
+            hint="The object was changed concurrently. Read it again, then retry the update.",
+        )

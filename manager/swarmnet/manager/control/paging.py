@@ -8,7 +8,7 @@ large one does not delay other calls. Concatenated protobuf messages parse as on
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
 from google.protobuf.message import Message
@@ -39,7 +39,7 @@ async def listed(
     request: PageRequest,
     response: type[A],
     ids: Sequence[str],
-    get: Callable[[str], Awaitable[A | None]],
+    get: Callable[[str], A | None],
 ) -> A:
     """Build the requested page (or the whole) of a list response for the objects with these IDs.
 
@@ -53,7 +53,7 @@ async def listed(
         if is_paged(request) and parts and (len(parts) >= max_items or size >= PAGE_BYTES):
             parts.append(response(next_page_token=token(ids, position)).SerializeToString())
             break
-        if (found := await get(ids[position])) is not None:
+        if (found := get(ids[position])) is not None:
             parts.append(found.SerializeToString())
             size += len(parts[-1])
         if size > PIPELINE_ANSWER_BYTES:

@@ -13,10 +13,9 @@ from swarmnet.core.limits import MAX_SECRET_BYTES
 from swarmnet.core.store.calls import call_of, first_applied
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.noun import Noun, check_version
 from swarmnet.manager.control.specs.references import check_unused, files
 from swarmnet.manager.control.specs.templates import check_template
-from swarmnet.manager.control.versions import check_version
 
 
 class SecretNoun(Noun):
@@ -84,9 +83,10 @@ class SecretNoun(Noun):
         return response
 
     async def ListSecrets(self, request: control.ListRequest, context: object) -> control.ListSecretsResponse:
-        state = self._store.state
-        found = [lookup.secret(state, ref) for ref in request.names] or state.all(types.Secret)
-        return control.ListSecretsResponse(secrets=found)
+        def describe(secret: types.Secret) -> control.ListSecretsResponse:
+            return control.ListSecretsResponse(secrets=[secret])
+
+        return await self._list(request, types.Secret, lookup.secret, control.ListSecretsResponse, describe)
 
     async def GetSecret(self, request: control.GetRequest, context: object) -> types.Secret:
         return lookup.secret(self._store.state, request.ref)

@@ -9,11 +9,13 @@ from swarmnet.core.ids import check_name
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job, max_concurrent
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import name_entry, services_using
+from swarmnet.core.orchestrator.task_table import find_task, task_ids
 from swarmnet.core.store.calls import call_of, first_applied
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.noun import Noun, check_version
+from swarmnet.manager.control.paging import listed
 from swarmnet.manager.control.specs.ports import keep_chosen, settle_ports
 from swarmnet.manager.control.specs.registry_auth import check_same_credentials, keep_credentials
 from swarmnet.manager.control.specs.releases import check_managers
@@ -28,7 +30,6 @@ from swarmnet.manager.control.specs.service_spec import (
 from swarmnet.manager.control.specs.task_spec import resolve_files
 from swarmnet.manager.control.specs.templates import check_templates
 from swarmnet.manager.control.specs.warnings import warnings_of
-from swarmnet.manager.control.versions import check_version
 from swarmnet.manager.orchestrator import jobs, updates
 from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 
@@ -70,9 +71,12 @@ class ServiceNoun(Noun):
     async def ListServices(
         self, request: control.ListRequest, context: object
     ) -> control.ListServicesResponse:
-        state = self._store.state
-        services = [lookup.service(state, ref) for ref in request.names] or state.all(types.Service)
-        return control.ListServicesResponse(services=map(self._service_view, services))
+        def describe(service: types.Service) -> control.ListServicesResponse:
+            return control.ListServicesResponse(services=[self._service_view(service)])
+
+        return await self._list(
+            request, types.Service, lookup.service, control.ListServicesResponse, describe
+        )
 
     async def GetService(self, request: control.GetRequest, context: object) -> control.ServiceView:
         return self._service_view(lookup.service(self._store.state, request.ref))
@@ -159,6 +163,24 @@ class ServiceNoun(Noun):
             return control.RemoveResponse(id=service.meta.id)
 
         return await self._store.transact(decide)
+
+    async def ListTasks(
+        self, request: control.ListTasksRequest, context: object
+    ) -> control.ListTasksResponse:
+        state = self._store.state
+        services = dict.fromkeys(lookup.service(state, ref).meta.id for ref in request.services)
+        nodes = {lookup.node(state, ref).meta.id for ref in request.nodes}
+        of_services = [id_ for each in services for id_ in state.get_index(Placement).tasks_of(each)]
+
+        def get(id_: str) -> control.ListTasksResponse | None:
+            task = find_task(state, id_)
+            if task is None or (nodes and task.node_id not in nodes):
+                return None
+            hint = self._context.hint(task)
+            return control.ListTasksResponse(tasks=[task], hints={id_: hint} if hint else {})
+
+        ids = of_services if services else task_ids(state)
+        return await listed(request, control.ListTasksResponse, ids, get)
 
     async def GetTask(self, request: control.GetRequest, context: object) -> types.Task:
         return lookup.task(self._store.state, request.ref)

@@ -13,8 +13,7 @@ from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_REPLICAS, RESTART_DELAY_S, STOP_GRACE_PERIOD_S, UPDATE_MONITOR_S
 from swarmnet.core.orchestrator.modes import MODES, REPLICATED, is_job
 from swarmnet.core.orchestrator.processes import unsupported_options
-from swarmnet.manager.control.specs.task_privileges import check_privileges
-from swarmnet.manager.control.specs.task_spec import check_task, check_texts, check_time
+from swarmnet.manager.control.specs.task_spec import check_privileges, check_task, check_texts, check_time
 from swarmnet.manager.control.specs.templates import sample
 from swarmnet.manager.orchestrator.constraints import parse_constraints
 from swarmnet.manager.orchestrator.scheduler_filters import has_image
