@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from tests.tools.client import Docker
-from tests.unit.control_api import HERE, MadeUpManagers, make_api
+from tests.unit.control_api import HERE, FakeManagers, make_api
 from tests.unit.docker_gateway import DirectClient
 from tests.unit.local_raft import service
 
@@ -53,7 +53,7 @@ async def serve(
     store: Store, folder: Path, program: str = CLIENTS[0], engine: str = ""
 ) -> AsyncIterator[Docker]:
     """`swarmnet docker-api` on that swarm; `engine`: the socket of one, if there is to be any."""
-    swarm = DirectClient(make_api(store, MadeUpManagers({HERE: True, "node-m2": False})))
+    swarm = DirectClient(make_api(store, FakeManagers({HERE: True, "node-m2": False})))
     path = folder / "docker.sock"
     with unix_socket(str(path)) as listening:
         async with serving(Gateway(cast("Client", swarm), Engine(engine)), listening):

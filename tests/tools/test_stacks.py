@@ -16,7 +16,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 from tests.tools.client import Docker
 from tests.tools.swarm import CLIENTS, serve
-from tests.unit.control_api import HERE, NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.fake_swarm import METHODS, Host, make_host
 from tests.unit.local_raft import edit
 
@@ -43,7 +43,7 @@ def _swarm() -> Store:
     """With what some of the files expect to be there, and an engine for their images."""
     swarm = make_swarm()
     edit(swarm.state, types.Node, "node-w1", lambda node: node.capabilities.executors.append("docker"))
-    api = make_api(swarm, MadeUpManagers({HERE: True, "node-m2": False}))
+    api = make_api(swarm, FakeManagers({HERE: True, "node-m2": False}))
 
     async def fill() -> None:
         await api.CreateSecret(control.CreateSecretRequest(name="theirs", data=b"x"), NO_CONTEXT)
@@ -99,7 +99,7 @@ def host(
     ours: Store, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
     """With `swarmnet` on that swarm."""
-    api = make_api(ours, MadeUpManagers({HERE: True, "node-m2": False}))
+    api = make_api(ours, FakeManagers({HERE: True, "node-m2": False}))
 
     def answer(name: str, request: Message) -> Message:
         return asyncio.run(getattr(api, name)(request, NO_CONTEXT))  # type: ignore[no-any-return]

@@ -16,7 +16,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.schema import new_state
-from swarmnet.manager.control.noun import Ask, ControlContext, Talk
+from swarmnet.manager.control.context import Ask, ControlContext, OpenExec
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
@@ -30,7 +30,7 @@ NO_CONTEXT: Any = None
 
 
 @dataclass
-class MadeUpRaft:
+class FakeRaft:
     """A fake Raft node. `transfer_targets` records the target of each leadership transfer."""
 
     now: RaftStatus = RaftStatus(7, True, HERE, 99, 98, 100, 6, 60, 41, {"node-m2": 90})  # noqa: RUF009  frozen
@@ -55,13 +55,13 @@ class MadeUpRaft:
 
 
 @dataclass
-class MadeUpManagers:
+class FakeManagers:
     known: dict[str, bool] = field(default_factory=lambda: {HERE: True})
     """Reachability by node ID."""
-    part: MadeUpRaft = field(default_factory=MadeUpRaft)
+    part: FakeRaft = field(default_factory=FakeRaft)
     channel: grpc.aio.Channel | None = None
 
-    def raft(self) -> MadeUpRaft:
+    def raft(self) -> FakeRaft:
         return self.part
 
     def members(self) -> dict[str, Member]:
@@ -124,20 +124,20 @@ def make_swarm() -> Store:
     return store
 
 
-async def nobody_answers(
+async def fail_queries(
     node_ids: Collection[str], question: dispatcher.Question
 ) -> dict[str, dispatcher.Answer]:
     return dict.fromkeys(node_ids, dispatcher.Answer(error="not asked"))
 
 
-async def nobody_talks(
+async def fail_exec(
     node_id: str, spec: ExecSpec, inputs: AsyncIterator[ExecInput]
 ) -> AsyncGenerator[ExecOutput]:
     yield ExecOutput(error="not asked")
 
 
 def make_api(
-    swarm: Store, managers: MadeUpManagers, ask: Ask = nobody_answers, talk: Talk = nobody_talks
+    swarm: Store, managers: FakeManagers, ask: Ask = fail_queries, open_exec: OpenExec = fail_exec
 ) -> Control:
     """Return the control API. The caller is root on the manager's host, unless the test has set one."""
 
@@ -148,7 +148,7 @@ def make_api(
         current_caller()
     except LookupError:
         set_caller(Caller("", CallerRole.CLIENT))
-    return Control(ControlContext(HERE, "192.0.2.11:2378", swarm, managers, waiting, ask, talk))
+    return Control(ControlContext(HERE, "192.0.2.11:2378", swarm, managers, waiting, ask, open_exec))
 
 
 def create_network(**fields: Any) -> Call:

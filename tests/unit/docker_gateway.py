@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient, TestServer
-from tests.unit.control_api import HERE, NO_CONTEXT, MadeUpManagers, WatchContext, make_api
+from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, WatchContext, make_api
 
 from swarmnet.cli.docker_api.clients import Clients
 from swarmnet.cli.docker_api.engine import Engine
@@ -75,7 +75,7 @@ async def _answer(found: ClientResponse) -> Answer:
 async def serving(
     store: Store, engine: str = "", *, read_only: bool = False, run_dir: str = ""
 ) -> AsyncIterator[Docker]:
-    swarm = DirectClient(make_api(store, MadeUpManagers({HERE: True, "node-m2": False})))
+    swarm = DirectClient(make_api(store, FakeManagers({HERE: True, "node-m2": False})))
     gateway = Gateway(cast("Client", swarm), Engine(engine), run_dir, read_only)
     async with TestClient(TestServer(application(gateway, Clients(gateway.swarm)))) as http:
         yield Docker(http, swarm, store)

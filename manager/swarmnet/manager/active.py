@@ -34,7 +34,7 @@ from swarmnet.manager.cluster.encryption_at_rest import AutolockReconciler, eras
 from swarmnet.manager.cluster.host_worker import HostWorker, report_worker
 from swarmnet.manager.cluster.notices import ManagerNotices
 from swarmnet.manager.cluster.role_manager import RoleManager
-from swarmnet.manager.control.noun import ControlContext
+from swarmnet.manager.control.context import ControlContext
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.lag import LoopLag

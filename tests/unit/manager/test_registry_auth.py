@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.fake_swarm import Host, make_host
 from tests.unit.local_raft import edit, put, settle
 
@@ -104,7 +104,7 @@ def test_the_command_line_sends_it_only_when_asked(host: Host, tmp_path: Path) -
 
 async def create(swarm: Store) -> types.ServiceSpec:
     edit(swarm.state, types.Node, "node-w1", lambda node: node.capabilities.executors.append("docker"))
-    api = make_api(swarm, MadeUpManagers())
+    api = make_api(swarm, FakeManagers())
     request = control.CreateServiceRequest(spec=types.ServiceSpec(name="db", image=IMAGE), registry_auth=AUTH)
     request.spec.registry_auth = "somebody else's secret"
     answer = await api.CreateService(request, NO_CONTEXT)
@@ -115,7 +115,7 @@ async def create(swarm: Store) -> types.ServiceSpec:
 
 async def update(swarm: Store, **request: object) -> types.ServiceSpec:
     """With other fields in its spec, or credentials."""
-    api = make_api(swarm, MadeUpManagers())
+    api = make_api(swarm, FakeManagers())
     spec = (await api.GetService(control.GetRequest(ref="db"), NO_CONTEXT)).service.spec
     auth = request.pop("registry_auth", None)
     spec.MergeFrom(types.ServiceSpec(**request))  # type: ignore[arg-type]
@@ -158,5 +158,5 @@ async def test_it_stays_as_long_as_a_service_may_need_it() -> None:
     assert kept(swarm) == {first.registry_auth, second.registry_auth}
     assert (await update(swarm, image="other.example/web")).registry_auth == ""
     assert kept(swarm) == {first.registry_auth}  # no update was over: a rollback goes back to the first spec
-    await make_api(swarm, MadeUpManagers()).RemoveService(control.GetRequest(ref="db"), NO_CONTEXT)
+    await make_api(swarm, FakeManagers()).RemoveService(control.GetRequest(ref="db"), NO_CONTEXT)
     assert kept(swarm) == set()

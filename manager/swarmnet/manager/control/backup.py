@@ -14,12 +14,12 @@ from swarmnet.api.v1.backup_pb2 import BackupHeader
 from swarmnet.core import backup
 from swarmnet.core.errors import Internal, InvalidArgument, ResourceExhausted
 from swarmnet.core.secret import SecretBytes
-from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.context import HandlerGroup
 
 log = structlog.get_logger()
 
 
-class BackupNoun(Noun):
+class BackupHandlers(HandlerGroup):
     async def Backup(
         self, request: control.BackupRequest, context: object
     ) -> AsyncGenerator[control.BackupPiece, None]:
@@ -29,7 +29,7 @@ class BackupNoun(Noun):
                 f"a backup needs a key of {backup.KEY_BYTES} bytes and a salt of {backup.SALT_BYTES} bytes",
                 hint="Use `swarmnet swarm backup`, which generates both.",
             )
-        await self._tell("backup", self._cluster())
+        await self._record_action("backup", self._cluster_subject())
         header, encode = self._header(request.salt), self._store.freeze()
         pieces = await asyncio.to_thread(_encrypt_backup, header, encode, SecretBytes(request.key))
         piece = await asyncio.to_thread(next, pieces, None)

@@ -24,13 +24,13 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.authority import subject_of
 from swarmnet.manager.ca.roots import trusted_roots
-from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.server.identity import Caller
 from swarmnet.manager.server.key_check import check_key, list_older_client
 from swarmnet.manager.server.role_check import check_recognized
 
 
-class ClientNoun(Noun):
+class ClientHandlers(HandlerGroup):
     async def ListClients(
         self, request: control.ListClientsRequest, context: object
     ) -> control.ListClientsResponse:
@@ -71,7 +71,7 @@ class ClientNoun(Noun):
             client = _find(transaction, request.ref, now)
             remove_client(transaction, client)
             subject = (client.id, client.name)
-            transaction.add_event(self._act("credentials-remove", subject))
+            transaction.add_event(self._action_event("credentials-remove", subject))
             listed = clients(transaction, now)
             names = [
                 each.name for each in listed if each.made_by in (client.name, client.id) and not each.removed

@@ -18,11 +18,11 @@ from swarmnet.manager.ca.roots import checked_root
 from swarmnet.manager.ca.tokens import TOKEN_BYTES, token_of
 from swarmnet.manager.cluster import root_rotation
 from swarmnet.manager.control import cluster_settings
+from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.locking import change_lock
-from swarmnet.manager.control.noun import Noun, check_version
 
 
-class ClusterNoun(Noun):
+class ClusterHandlers(HandlerGroup):
     async def GetCluster(
         self, request: control.GetClusterRequest, context: object
     ) -> control.GetClusterResponse:
@@ -40,7 +40,7 @@ class ClusterNoun(Noun):
             cluster_settings.update(cluster, request)
             transaction.put(cluster)
             if change_lock(transaction, request):
-                transaction.add_event(self._act("unlock-key-change", self._cluster()))
+                transaction.add_event(self._action_event("unlock-key-change", self._cluster_subject()))
 
         await self._store.transact(decide)
         return self._cluster_view()
@@ -58,7 +58,7 @@ class ClusterNoun(Noun):
     async def GetJoinTokens(
         self, request: control.GetJoinTokensRequest, context: object
     ) -> control.GetJoinTokensResponse:
-        await self._tell("join-token-show", self._cluster())
+        await self._record_action("join-token-show", self._cluster_subject())
         return self._tokens(Transaction(self._store.state))
 
     async def RotateJoinToken(
@@ -77,7 +77,7 @@ class ClusterNoun(Noun):
             else:
                 changed.worker_token_secret = new_secret
             transaction.put(changed)
-            transaction.add_event(self._act("join-token-show", self._cluster()))
+            transaction.add_event(self._action_event("join-token-show", self._cluster_subject()))
             return self._tokens(transaction)
 
         return await self._store.transact(decide)
@@ -109,7 +109,9 @@ class ClusterNoun(Noun):
                 cluster.certificate_lifetime.CopyFrom(request.certificate_lifetime)
                 transaction.put(cluster)
             root_rotation.begin(transaction, new, now)
-            transaction.add_event(self._act("root-replace", self._cluster(), digest=new.digest))
+            transaction.add_event(
+                self._action_event("root-replace", self._cluster_subject(), digest=new.digest)
+            )
 
         await self._store.transact(decide, call_of(request))
         return self._cluster_view()

@@ -10,12 +10,12 @@ from swarmnet.core.limits import MAX_CONFIG_BYTES
 from swarmnet.core.store.calls import call_of, first_applied
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun, check_version, confirms_itself
-from swarmnet.manager.control.specs.references import check_unused, files
+from swarmnet.manager.control.context import HandlerGroup, check_version, confirms_itself
+from swarmnet.manager.control.specs.references import check_unused, file_ids
 from swarmnet.manager.control.specs.templates import check_template
 
 
-class ConfigNoun(Noun):
+class ConfigHandlers(HandlerGroup):
     @confirms_itself
     async def CreateConfig(
         self, request: control.CreateConfigRequest, context: object
@@ -96,7 +96,7 @@ class ConfigNoun(Noun):
     async def RemoveConfig(self, request: control.GetRequest, context: object) -> control.RemoveResponse:
         def decide(transaction: Transaction) -> control.RemoveResponse:
             config = lookup.config(transaction, request.ref)
-            check_unused(transaction, config, "config", lambda spec: files(spec.configs))
+            check_unused(transaction, config, "config", lambda spec: file_ids(spec.configs))
             transaction.remove(config)
             return control.RemoveResponse(id=config.meta.id)
 

@@ -13,14 +13,14 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Event
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.paging import PAGE_BYTES, joined
+from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.control.paging import PAGE_BYTES, join_parts
 from swarmnet.manager.loops.slices import in_slices
 from swarmnet.manager.server.refusals import sanitize_refusals
 from swarmnet.manager.store import Subscription
 
 
-class EventNoun(Noun):
+class EventHandlers(HandlerGroup):
     async def Events(
         self, request: control.EventsRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> AsyncGenerator[types.Event, None]:
@@ -50,7 +50,7 @@ class EventNoun(Noun):
                 break
             parts.append(control.ListEventsResponse(events=[event]).SerializeToString())
             size += len(parts[-1])
-        return joined(control.ListEventsResponse, parts)
+        return join_parts(control.ListEventsResponse, parts)
 
     async def _wait_for_events(
         self, subscription: Subscription, request: control.EventsRequest

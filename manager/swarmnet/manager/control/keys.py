@@ -11,22 +11,22 @@ from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.paging import listed
+from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.control.paging import list_page
 from swarmnet.manager.network.keymanager import request_rotation
 
 _BATCH_SIZE: Final = 100
 """The maximum number of scopes whose rotation one Raft command requests."""
 
 
-class KeyNoun(Noun):
+class KeyHandlers(HandlerGroup):
     async def ListKeys(self, request: control.ListKeysRequest, context: object) -> control.ListKeysResponse:
         def get(id_: str) -> control.ListKeysResponse | None:
             scope = self._store.state.get(types.KeyScope, id_)
             return None if scope is None else control.ListKeysResponse(keys=[self._key_view(scope)])
 
         ids = self._store.state.ids(types.KeyScope)
-        return await listed(request, control.ListKeysResponse, ids, get)
+        return await list_page(request, control.ListKeysResponse, ids, get)
 
     def _key_view(self, scope: types.KeyScope) -> control.KeyView:
         network = self._store.state.get(types.Network, scope.meta.id)

@@ -11,7 +11,7 @@ from swarmnet.core.identity.unlock_key import UNLOCK_KEY_BYTES, unlock_key_text
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.ca.cluster_secrets import secrets_of
-from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.server.identity import current_caller
 
 
@@ -42,7 +42,7 @@ def no_unlock_key_error() -> FailedPrecondition:
     )
 
 
-def lock_word(cluster: types.Cluster, node: types.Node) -> str:
+def lock_status(cluster: types.Cluster, node: types.Node) -> str:
     """Return "current" if a manager's disk uses the latest autolock setting and key, or else "behind".
 
     Return an empty string for a worker, or if autolock was never enabled.
@@ -52,7 +52,7 @@ def lock_word(cluster: types.Cluster, node: types.Node) -> str:
     return "current" if node.lock_generation >= cluster.lock_generation else "behind"
 
 
-class LockNoun(Noun):
+class LockHandlers(HandlerGroup):
     async def GetUnlockKey(
         self, request: control.GetUnlockKeyRequest, context: object
     ) -> control.GetUnlockKeyResponse:
@@ -60,10 +60,10 @@ class LockNoun(Noun):
         cluster = transaction.cluster()
         if not cluster.autolock:
             raise no_unlock_key_error()
-        await self._tell("unlock-key-show", self._cluster())
+        await self._record_action("unlock-key-show", self._cluster_subject())
         transaction = Transaction(self._store.state)
         behind = [
-            node.hostname for node in transaction.scan(types.Node) if lock_word(cluster, node) == "behind"
+            node.hostname for node in transaction.scan(types.Node) if lock_status(cluster, node) == "behind"
         ]
         key = SecretBytes(secrets_of(transaction).unlock_key)
         return control.GetUnlockKeyResponse(unlock_key=unlock_key_text(key), behind=behind)

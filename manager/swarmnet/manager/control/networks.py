@@ -17,10 +17,10 @@ from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.specs.references import check_unused
 from swarmnet.manager.control.specs.releases import check_managers_of_network
-from swarmnet.manager.control.specs.sent_specs import note_network, tell_network
+from swarmnet.manager.control.specs.sent_specs import export_network, record_sent_network
 from swarmnet.manager.dispatcher.attachments import not_attachable
 from swarmnet.manager.network.allocator import allocate_network
 from swarmnet.manager.network.keymanager import create_scope
@@ -48,7 +48,7 @@ class TasksStopping(InUse):
         self.network_id = network_id
 
 
-class NetworkNoun(Noun):
+class NetworkHandlers(HandlerGroup):
     async def CreateNetwork(
         self, request: control.CreateNetworkRequest, context: object
     ) -> control.CreateNetworkResponse:
@@ -66,7 +66,7 @@ class NetworkNoun(Noun):
             encrypted = is_encrypted(request.options, by_default=by_default)
             network = build_network(request, network_id, existing, encrypted=encrypted, scope="swarm")
             check_managers_of_network(transaction, network)
-            note_network(transaction, network, request)
+            record_sent_network(transaction, network, request)
             put_network(transaction, network, seconds(self._store.now()))
             return control.CreateNetworkResponse(id=network_id)
 
@@ -77,7 +77,7 @@ class NetworkNoun(Noun):
     ) -> control.ListNetworksResponse:
         def describe(network: types.Network) -> control.ListNetworksResponse:
             response = control.ListNetworksResponse(networks=[network])
-            tell_network(response.networks[0])
+            export_network(response.networks[0])
             return response
 
         return await self._list(
@@ -87,7 +87,7 @@ class NetworkNoun(Noun):
     async def GetNetwork(self, request: control.GetRequest, context: object) -> types.Network:
         network = types.Network()
         network.CopyFrom(lookup.network(self._store.state, request.ref))
-        tell_network(network)
+        export_network(network)
         return network
 
     async def RemoveNetwork(

@@ -12,14 +12,14 @@ from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.cluster.roles import check_majority, check_promotable, check_role, wanted_role
 from swarmnet.manager.cluster.stranded_workers import STRANDED_MESSAGE
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.locking import lock_word
-from swarmnet.manager.control.noun import Noun, check_version
+from swarmnet.manager.control.context import HandlerGroup, check_version
+from swarmnet.manager.control.locking import lock_status
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
 from swarmnet.manager.network.keymanager import rekey_without
 from swarmnet.manager.server.identity import current_caller
 
 
-class NodeNoun(Noun):
+class NodeHandlers(HandlerGroup):
     async def ListNodes(
         self, request: control.ListNodesRequest, context: object
     ) -> control.ListNodesResponse:
@@ -41,7 +41,7 @@ class NodeNoun(Noun):
             view.node.state = types.NODE_STATE_READY if leads or reachable else types.NODE_STATE_DOWN
             view.self = node.meta.id == self._context.node_id
             if (cluster := self._store.state.cluster()) is not None:
-                view.lock = lock_word(cluster, node)
+                view.lock = lock_status(cluster, node)
         return view
 
     async def UpdateNode(self, request: control.UpdateNodeRequest, context: object) -> control.NodeView:
@@ -80,7 +80,7 @@ class NodeNoun(Noun):
             transaction.put(node)
             return node
 
-        return self._node_view(await self._change(decide, call))
+        return self._node_view(await self._commit_change(decide, call))
 
     async def RemoveNode(
         self, request: control.RemoveNodeRequest, context: object
@@ -129,10 +129,10 @@ class NodeNoun(Noun):
         subject = (node.meta.id, node.hostname)
         if request.accept_name and node.name_taken:
             node.name_taken = False
-            transaction.add_event(self._act("node-name-accept", subject))
+            transaction.add_event(self._action_event("node-name-accept", subject))
         if request.accept_certificate:
             node.ClearField("listed_keys")
-            transaction.add_event(self._act("node-certificate-accept", subject))
+            transaction.add_event(self._action_event("node-certificate-accept", subject))
 
     def _check_role_change(self, transaction: Transaction, node: types.Node) -> None:
         """Raise FailedPrecondition unless the node's desired role can be switched to the other role."""

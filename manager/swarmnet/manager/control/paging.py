@@ -35,7 +35,7 @@ class PageRequest(Protocol):
     def page_token(self) -> str: ...
 
 
-async def listed(
+async def list_page(
     request: PageRequest,
     response: type[A],
     ids: Sequence[str],
@@ -58,10 +58,12 @@ async def listed(
             size += len(parts[-1])
         if size > PIPELINE_ANSWER_BYTES:
             raise too_large_error()
-    return joined(response, parts)
+    return join_parts(response, parts)
 
 
-def portion(request: PageRequest, ids: Sequence[str], sizes: Sequence[int]) -> tuple[Sequence[str], str]:
+def select_node_page(
+    request: PageRequest, ids: Sequence[str], sizes: Sequence[int]
+) -> tuple[Sequence[str], str]:
     """Return the IDs of the nodes to query for the requested page, and the next page's token, if any.
 
     `sizes` holds each node's estimated response size in bytes.
@@ -80,13 +82,13 @@ def portion(request: PageRequest, ids: Sequence[str], sizes: Sequence[int]) -> t
     return ids[begin:end], token(ids, end) if end < len(ids) else ""
 
 
-def joined(response: type[A], parts: Iterable[bytes]) -> A:
+def join_parts(response: type[A], parts: Iterable[bytes]) -> A:
     """Concatenate serialized parts into one response. Despite the return type, a large one stays as bytes."""
     encoded: Any = b"".join(parts)
     return encoded if len(encoded) > _SMALL_BYTES else response.FromString(encoded)
 
 
-def bounded(response: A, hint: str) -> A:
+def enforce_size_limit(response: A, hint: str) -> A:
     """Return the response, or raise ResourceExhausted with `hint` if it exceeds the message size limit."""
     check_size(response.ByteSize(), hint)
     return response

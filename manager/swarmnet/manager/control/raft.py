@@ -16,7 +16,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.text.timestamps import duration
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.raft.member import Member
 
 log = structlog.get_logger()
@@ -24,7 +24,7 @@ log = structlog.get_logger()
 _QUERY_TIMEOUT_S: Final = 1.0
 
 
-class RaftNoun(Noun):
+class RaftHandlers(HandlerGroup):
     async def GetRaftStatus(
         self, request: control.GetRaftStatusRequest, context: object
     ) -> control.RaftStatus:
@@ -54,8 +54,10 @@ class RaftNoun(Noun):
     async def _hosts(self, *, everywhere: bool) -> dict[str, control.RaftMemberStatus]:
         """Return the disk space and TLS group of this manager and, if `everywhere`, of those that respond."""
         managers, own = self._context.managers, control.RaftMemberStatus()
-        if (room := self._context.room()) is not None:
-            own.disk.CopyFrom(health.DiskRoom(free_bytes=room.free_bytes, low_bytes=room.low_bytes))
+        if (disk_space := self._context.disk_space()) is not None:
+            own.disk.CopyFrom(
+                health.DiskRoom(free_bytes=disk_space.free_bytes, low_bytes=disk_space.low_bytes)
+            )
         own.key_exchange = self._context.key_exchange()
         hosts = {self._context.node_id: own}
         if everywhere:

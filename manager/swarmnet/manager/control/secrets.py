@@ -13,12 +13,12 @@ from swarmnet.core.limits import MAX_SECRET_BYTES
 from swarmnet.core.store.calls import call_of, first_applied
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun, check_version
-from swarmnet.manager.control.specs.references import check_unused, files
+from swarmnet.manager.control.context import HandlerGroup, check_version
+from swarmnet.manager.control.specs.references import check_unused, file_ids
 from swarmnet.manager.control.specs.templates import check_template
 
 
-class SecretNoun(Noun):
+class SecretHandlers(HandlerGroup):
     async def CreateSecret(
         self, request: control.CreateSecretRequest, context: object
     ) -> control.CreateSecretResponse:
@@ -94,7 +94,7 @@ class SecretNoun(Noun):
     async def RemoveSecret(self, request: control.GetRequest, context: object) -> control.RemoveResponse:
         def decide(transaction: Transaction) -> control.RemoveResponse:
             secret = lookup.secret(transaction, request.ref)
-            check_unused(transaction, secret, "secret", lambda spec: files(spec.secrets))
+            check_unused(transaction, secret, "secret", lambda spec: file_ids(spec.secrets))
             transaction.remove(secret)
             if (data := transaction.get(store.SecretData, secret.meta.id)) is not None:
                 transaction.remove(store.SecretData(meta=data.meta))

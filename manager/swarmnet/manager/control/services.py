@@ -14,18 +14,18 @@ from swarmnet.core.store.calls import call_of, first_applied
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun, check_version
-from swarmnet.manager.control.paging import listed
-from swarmnet.manager.control.specs.ports import keep_chosen, settle_ports
-from swarmnet.manager.control.specs.registry_auth import check_same_credentials, keep_credentials
+from swarmnet.manager.control.context import HandlerGroup, check_version
+from swarmnet.manager.control.paging import list_page
+from swarmnet.manager.control.specs.ports import keep_allocated_ports, resolve_ports
+from swarmnet.manager.control.specs.registry_auth import check_same_credentials, store_credentials
 from swarmnet.manager.control.specs.releases import check_managers
-from swarmnet.manager.control.specs.sent_specs import is_same, note_service, tell_service
+from swarmnet.manager.control.specs.sent_specs import export_service, is_same, record_sent_service
 from swarmnet.manager.control.specs.service_spec import (
+    check_host_health_options,
     check_host_tasks,
     check_image,
-    check_own_health,
     check_replicas,
-    checked,
+    validated_spec,
 )
 from swarmnet.manager.control.specs.task_spec import resolve_files
 from swarmnet.manager.control.specs.templates import check_templates
@@ -34,11 +34,11 @@ from swarmnet.manager.orchestrator import jobs, updates
 from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 
 
-class ServiceNoun(Noun):
+class ServiceHandlers(HandlerGroup):
     async def CreateService(
         self, request: control.CreateServiceRequest, context: object
     ) -> control.CreateServiceResponse:
-        spec = _validated_spec(request)
+        spec = _spec_from_request(request)
         if spec.mesh:
             raise InvalidArgument("only the managers can create the routing mesh service")
         call = call_of(request)
@@ -50,7 +50,7 @@ class ServiceNoun(Noun):
             if not exists:
                 _check_name_free(transaction, spec.name)
                 check_image(spec.image, transaction.scan(types.Node))
-                check_own_health(spec)
+                check_host_health_options(spec)
                 check_host_tasks(spec)
                 service = types.Service(meta=types.Meta(id=service_id), spec=spec, spec_version=1)
                 if is_job(spec):
@@ -58,9 +58,9 @@ class ServiceNoun(Noun):
                 _resolve_references(transaction, service.spec)
                 check_templates(transaction, service.spec)
                 check_managers(transaction, service.spec)
-                settle_ports(transaction, service_id, service.spec, seconds(self._store.now()))
-                keep_credentials(transaction, service.spec, None, request)
-                note_service(transaction, service.spec, request.spec)
+                resolve_ports(transaction, service_id, service.spec, seconds(self._store.now()))
+                store_credentials(transaction, service.spec, None, request)
+                record_sent_service(transaction, service.spec, request.spec)
                 transaction.put(service)
             taken = lookup.service(transaction, service_id).spec
             check_same_credentials(transaction, taken, request, self._store.state.applied(call.key))
@@ -98,12 +98,12 @@ class ServiceNoun(Noun):
                 transaction.put(service)
             return service
 
-        return self._service_view(await self._change(decide))
+        return self._service_view(await self._commit_change(decide))
 
     async def UpdateService(
         self, request: control.UpdateServiceRequest, context: object
     ) -> control.UpdateServiceResponse:
-        call, spec = call_of(request), _validated_spec(request)
+        call, spec = call_of(request), _spec_from_request(request)
 
         def decide(transaction: Transaction) -> types.Service:
             service = transaction.edit(lookup.service(transaction, request.ref))
@@ -115,20 +115,20 @@ class ServiceNoun(Noun):
                 _resolve_references(transaction, spec)
                 check_templates(transaction, spec, service.spec)
                 check_managers(transaction, spec)
-                keep_chosen(spec, service.spec)
-                settle_ports(transaction, service.meta.id, spec, seconds(self._store.now()))
-                keep_credentials(transaction, spec, service.spec, request)
-                note_service(transaction, spec, request.spec)
+                keep_allocated_ports(spec, service.spec)
+                resolve_ports(transaction, service.meta.id, spec, seconds(self._store.now()))
+                store_credentials(transaction, spec, service.spec, request)
+                record_sent_service(transaction, spec, request.spec)
                 check_host_tasks(spec, service.spec)
                 if spec.image != service.spec.image:
                     check_image(spec.image, transaction.scan(types.Node))
                 if (spec.image, spec.health) != (service.spec.image, service.spec.health):
-                    check_own_health(spec)  # an unchanged check may date from 0.1.0
-                if _change(service, spec, seconds(self._store.now())):
+                    check_host_health_options(spec)  # an unchanged check may date from 0.1.0
+                if _apply_spec(service, spec, seconds(self._store.now())):
                     transaction.put(service)
             return service
 
-        service = await self._change(decide, call)
+        service = await self._commit_change(decide, call)
         warnings = warnings_of(Transaction(self._store.state), service.spec)
         return control.UpdateServiceResponse(service=self._service_view(service), warnings=warnings)
 
@@ -154,7 +154,7 @@ class ServiceNoun(Noun):
             transaction.put(service)
             return service
 
-        return self._service_view(await self._change(decide))
+        return self._service_view(await self._commit_change(decide))
 
     async def RemoveService(self, request: control.GetRequest, context: object) -> control.RemoveResponse:
         def decide(transaction: Transaction) -> control.RemoveResponse:
@@ -180,27 +180,27 @@ class ServiceNoun(Noun):
             return control.ListTasksResponse(tasks=[task], hints={id_: hint} if hint else {})
 
         ids = of_services if services else task_ids(state)
-        return await listed(request, control.ListTasksResponse, ids, get)
+        return await list_page(request, control.ListTasksResponse, ids, get)
 
     async def GetTask(self, request: control.GetRequest, context: object) -> types.Task:
         return lookup.task(self._store.state, request.ref)
 
     def _service_view(self, service: types.Service) -> control.ServiceView:
         view = _view(self._store.state, service)
-        tell_service(view.service)
+        export_service(view.service)
         tasks = self._store.state.get_index(Placement).tasks_of(service.meta.id).values()
         view.hints.extend(sorted({hint for task in tasks if (hint := self._context.hint(task))}))
         return view
 
 
-def _validated_spec(
+def _spec_from_request(
     request: control.CreateServiceRequest | control.UpdateServiceRequest,
 ) -> types.ServiceSpec:
     """Return a validated copy of the request's spec with defaults filled in, or raise InvalidArgument.
 
     `as_given` comes from the request itself, because a spec that was read and edited holds the old value.
     """
-    spec = checked(request.spec)
+    spec = validated_spec(request.spec)
     spec.as_given = request.as_given
     return spec
 
@@ -254,7 +254,7 @@ def _scale(service: types.Service, replicas: int, now: float) -> None:
     service.spec.replicas = replicas
 
 
-def _change(service: types.Service, spec: types.ServiceSpec, now: float) -> bool:
+def _apply_spec(service: types.Service, spec: types.ServiceSpec, now: float) -> bool:
     """Apply a new spec to a service, starting an update if needed. Report whether the service changed.
 
     The rollback target stays the last spec that all tasks had, never one whose update is unfinished or

@@ -14,8 +14,8 @@ from swarmnet.core.errors import InvalidArgument, MissedChanges, Unavailable
 from swarmnet.core.orchestrator.task_table import as_task_change
 from swarmnet.core.store.objects import WATCHABLE
 from swarmnet.core.store.state import TABLES, Event, Object
-from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.specs.sent_specs import tell_network, tell_service
+from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.control.specs.sent_specs import export_network, export_service
 
 _KINDS: Final[dict[int, type[Object]]] = {
     control.ObjectKind.Value(f"OBJECT_KIND_{TABLES[kind].upper()}"): kind
@@ -23,7 +23,7 @@ _KINDS: Final[dict[int, type[Object]]] = {
 }
 
 
-class WatchNoun(Noun):
+class WatchHandlers(HandlerGroup):
     async def Watch(
         self, request: control.WatchRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> AsyncGenerator[control.WatchEvent, None]:
@@ -77,7 +77,7 @@ class WatchNoun(Noun):
         )
         getattr(out, TABLES[event.kind]).CopyFrom(changed)
         if out.HasField("service"):
-            tell_service(out.service)
+            export_service(out.service)
         elif out.HasField("network"):
-            tell_network(out.network)
+            export_network(out.network)
         return out

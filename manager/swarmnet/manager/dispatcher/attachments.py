@@ -35,7 +35,7 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.compat.task_attachments import wait_until_placed
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.specs.service_spec import checked
+from swarmnet.manager.control.specs.service_spec import validated_spec
 from swarmnet.manager.control.specs.templates import check_templates
 from swarmnet.manager.network.endpoints import can_store_endpoints, create_endpoint
 from swarmnet.manager.orchestrator.scheduler_filters import (
@@ -176,7 +176,7 @@ def _spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:
         restart=types.RestartPolicy(condition=types.RESTART_CONDITION_NONE),
     )
     spec.MergeFrom(request.spec)
-    return checked(spec)
+    return validated_spec(spec)
 
 
 def _new_task(

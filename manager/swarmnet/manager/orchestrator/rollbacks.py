@@ -10,8 +10,8 @@ from __future__ import annotations
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.control.specs.ports import settle_ports
-from swarmnet.manager.control.specs.sent_specs import note_service, sent_form
+from swarmnet.manager.control.specs.ports import resolve_ports
+from swarmnet.manager.control.specs.sent_specs import record_sent_service, sent_form
 from swarmnet.manager.control.specs.service_spec import check_image
 
 
@@ -30,9 +30,9 @@ def prepare_rollback(transaction: Transaction, service: types.Service, now: floa
         for config in spec.configs:
             _resolve_reference(transaction, types.Config, config, "config")
         _check_networks(transaction, spec)
-        settle_ports(transaction, service.meta.id, spec, now)
+        resolve_ports(transaction, service.meta.id, spec, now)
         if spec.HasField("sent"):
-            note_service(transaction, spec, sent_form(service.previous_spec))
+            record_sent_service(transaction, spec, sent_form(service.previous_spec))
         service.previous_spec.CopyFrom(spec)
     except SwarmnetError as error:
         raise FailedPrecondition(

@@ -29,7 +29,7 @@ from swarmnet.manager.ca.tokens import role_of
 from swarmnet.manager.cluster.cluster_version import guard_admission
 from swarmnet.manager.cluster.node_names import claim_name
 from swarmnet.manager.cluster.roles import check_role, wanted_role
-from swarmnet.manager.control.noun import new_id
+from swarmnet.manager.control.context import new_id
 from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.server.client_certificates import ClientIssuer
 from swarmnet.manager.server.identity import Caller, CallerRole, current_caller

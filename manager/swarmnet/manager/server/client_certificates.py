@@ -29,7 +29,7 @@ from swarmnet.core.store.events import CREDENTIALS_RENEW
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.host.node.identity import Identity
-from swarmnet.manager.control.noun import new_id
+from swarmnet.manager.control.context import new_id
 from swarmnet.manager.server.admission import PeerContext
 from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 from swarmnet.manager.server.operator_audit import operator_event, operator_name

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from google.protobuf.message import Message
-from tests.unit.control_api import HERE, NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.docker_gateway import serving
 from tests.unit.fake_swarm import METHODS, Host, Result, make_host
 
@@ -44,7 +44,7 @@ def host(
 ) -> Iterator[Host]:
     (tmp_path / "stack.yml").write_text(FILE)
     (tmp_path / "key").write_text("s3cret")
-    api = make_api(swarm, MadeUpManagers({HERE: True, "node-m2": False}))
+    api = make_api(swarm, FakeManagers({HERE: True, "node-m2": False}))
 
     def answer(name: str, request: Message) -> Message:
         return asyncio.run(getattr(api, name)(request, NO_CONTEXT))  # type: ignore[no-any-return]

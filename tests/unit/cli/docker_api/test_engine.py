@@ -14,7 +14,7 @@ from typing import Any, cast
 
 import pytest
 from tests.timeouts import TIMEOUT_S
-from tests.unit.control_api import HERE, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import HERE, FakeManagers, make_api, make_swarm
 from tests.unit.docker_gateway import DirectClient
 
 from swarmnet.cli.docker_api.engine import Engine
@@ -102,7 +102,7 @@ class Setup:
 
 @asynccontextmanager
 async def gateway(folder: Path, engine: str) -> AsyncIterator[str]:
-    swarm = DirectClient(make_api(make_swarm(), MadeUpManagers({HERE: True, "node-m2": False})))
+    swarm = DirectClient(make_api(make_swarm(), FakeManagers({HERE: True, "node-m2": False})))
     path = str(folder / "d.sock")
     with unix_socket(path) as listening:
         async with serving(Gateway(cast("Client", swarm), Engine(engine)), listening):

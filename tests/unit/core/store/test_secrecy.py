@@ -13,7 +13,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
-from tests.unit.control_api import HERE, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import HERE, FakeManagers, make_api, make_swarm
 from tests.unit.docker_gateway import DirectClient, serving
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -170,7 +170,7 @@ class Watchable(DirectClient):
 
 
 def client_of(swarm: Store) -> Client:
-    return cast("Client", Watchable(make_api(swarm, MadeUpManagers({HERE: True, "node-m2": False}))))
+    return cast("Client", Watchable(make_api(swarm, FakeManagers({HERE: True, "node-m2": False}))))
 
 
 async def test_the_dashboard_is_given_no_secret_field(swarm: Store, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import pytest
-from tests.unit.control_api import HERE, NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.local_raft import edit, put, remove
 from tests.unit.local_raft import node as worker
 
@@ -43,7 +43,7 @@ class Host:
         self.told.append(worker_id)
         set_caller(Caller(self.manager_id, CallerRole.MANAGER))
         request = control.ReportHostWorkerRequest(worker_id=worker_id)
-        await make_api(self.swarm, MadeUpManagers()).ReportHostWorker(request, NO_CONTEXT)
+        await make_api(self.swarm, FakeManagers()).ReportHostWorker(request, NO_CONTEXT)
 
     async def poll(self, answer: local.LocalInfo | None) -> Mapping[str, str]:
         """Returns who is on whose host by then."""
@@ -139,7 +139,7 @@ async def test_what_no_leader_heard_is_told_again() -> None:
 async def test_a_manager_cannot_be_named_nor_can_a_node_that_there_is_not() -> None:
     swarm = make_swarm()
     set_caller(Caller(HERE, CallerRole.MANAGER))
-    api = make_api(swarm, MadeUpManagers())
+    api = make_api(swarm, FakeManagers())
     for worker_id in ("node-m2", "nobody", ""):
         await api.ReportHostWorker(control.ReportHostWorkerRequest(worker_id=worker_id), NO_CONTEXT)
         assert on_hosts(swarm) == {}

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.control_api import HERE, NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.local_raft import edit
 from tests.unit.raft_cluster import until
 from tests.unit.raft_log import ME, SMALL
@@ -300,7 +300,7 @@ class Follower:
             raise NoLeader
         self.reported.append(generation)
         set_caller(Caller(HERE, CallerRole.MANAGER))
-        api = make_api(self.swarm, MadeUpManagers())
+        api = make_api(self.swarm, FakeManagers())
         await api.ReportLock(control.ReportLockRequest(generation=generation), NO_CONTEXT)
 
     async def until(self, condition: Callable[[], bool]) -> None:
@@ -329,17 +329,17 @@ def follower(swarm: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> F
 
 
 async def update(swarm: Store, **request: Any) -> None:
-    api = make_api(swarm, MadeUpManagers())
+    api = make_api(swarm, FakeManagers())
     await api.UpdateCluster(control.UpdateClusterRequest(**request), NO_CONTEXT)
 
 
 async def unlock_key(swarm: Store) -> control.GetUnlockKeyResponse:
-    return await make_api(swarm, MadeUpManagers()).GetUnlockKey(control.GetUnlockKeyRequest(), NO_CONTEXT)
+    return await make_api(swarm, FakeManagers()).GetUnlockKey(control.GetUnlockKeyRequest(), NO_CONTEXT)
 
 
 async def lock_of(swarm: Store, node_id: str = HERE) -> str:
     request = control.GetRequest(ref=node_id)
-    managers = MadeUpManagers({HERE: True, "node-m2": False})
+    managers = FakeManagers({HERE: True, "node-m2": False})
     return (await make_api(swarm, managers).GetNode(request, NO_CONTEXT)).lock
 
 
@@ -427,7 +427,7 @@ def cluster(swarm: Store) -> types.Cluster:
 async def test_no_report_takes_a_manager_back(swarm: Store) -> None:
     edit(swarm.state, types.Node, HERE, lambda node: setattr(node, "lock_generation", 5))
     set_caller(Caller(HERE, CallerRole.MANAGER))
-    api = make_api(swarm, MadeUpManagers())
+    api = make_api(swarm, FakeManagers())
     await api.ReportLock(control.ReportLockRequest(generation=3), NO_CONTEXT)
     node = swarm.state.get(types.Node, HERE)
     assert node is not None

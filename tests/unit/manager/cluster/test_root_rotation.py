@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from tests.unit import local_raft as local
-from tests.unit.control_api import MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import FakeManagers, make_api, make_swarm
 
 from swarmnet.api.v1 import ca_pb2, control_pb2
 from swarmnet.api.v1 import store_pb2 as store
@@ -261,7 +261,7 @@ def test_a_root_that_cannot_vouch_for_another_name_says_how_to_go_on() -> None:
 
 
 def api_of(made: Store) -> Any:
-    return make_api(made, MadeUpManagers())
+    return make_api(made, FakeManagers())
 
 
 async def test_asked_again_with_the_same_request_id_it_is_one_rotation() -> None:

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, WatchContext, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, WatchContext, make_api, make_swarm
 from tests.unit.local_raft import LocalRaft
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -24,7 +24,7 @@ def swarm() -> Store:
 
 @pytest.fixture
 def api(swarm: Store) -> Control:
-    return make_api(swarm, MadeUpManagers())
+    return make_api(swarm, FakeManagers())
 
 
 async def create(api: Control, name: str = "site", data: bytes = b"data", **fields: str) -> str:
@@ -156,7 +156,7 @@ async def test_handlers_that_skip_the_read_barrier_run_one_before_failing(swarm:
 
     raft = CountingRaft(swarm)
     swarm.attach(raft)
-    api = make_api(swarm, MadeUpManagers())
+    api = make_api(swarm, FakeManagers())
     await create(api)
     refused = (
         (AlreadyExists, "CreateConfig", control.CreateConfigRequest(name="site", data=b"x")),

@@ -12,7 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 from tests.timeouts import TIMEOUT_S
 from tests.unit.control_api import (
     NO_CONTEXT,
-    MadeUpManagers,
+    FakeManagers,
     WatchContext,
     create_service,
     make_api,
@@ -49,8 +49,8 @@ from swarmnet.manager.store import Store
 
 
 @pytest.fixture
-def managers() -> MadeUpManagers:
-    return MadeUpManagers()
+def managers() -> FakeManagers:
+    return FakeManagers()
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def swarm() -> Store:
 
 
 @pytest.fixture
-def api(swarm: Store, managers: MadeUpManagers) -> Control:
+def api(swarm: Store, managers: FakeManagers) -> Control:
     return make_api(swarm, managers)
 
 
@@ -286,7 +286,7 @@ async def test_health_options_without_a_check_are_rejected(api: Control, swarm: 
         await api.UpdateService(control.UpdateServiceRequest(ref=made.id, spec=spec), NO_CONTEXT)
 
 
-async def test_manager_status_comes_from_raft(api: Control, managers: MadeUpManagers) -> None:
+async def test_manager_status_comes_from_raft(api: Control, managers: FakeManagers) -> None:
     managers.known["node-m2"] = False
     nodes = (await api.ListNodes(control.ListNodesRequest(names=["m1", "m2", "w1"]), NO_CONTEXT)).nodes
     assert [(each.manager_status, each.node.state, each.self) for each in nodes] == [
@@ -297,7 +297,7 @@ async def test_manager_status_comes_from_raft(api: Control, managers: MadeUpMana
 
 
 async def test_forced_removal_takes_a_dead_manager_out_of_raft(
-    api: Control, swarm: Store, managers: MadeUpManagers
+    api: Control, swarm: Store, managers: FakeManagers
 ) -> None:
     managers.known["node-m2"] = False
     with pytest.raises(FailedPrecondition):
@@ -307,7 +307,7 @@ async def test_forced_removal_takes_a_dead_manager_out_of_raft(
     assert swarm.state.get(types.Node, "node-m2") is None
 
 
-async def test_raft_status_of_the_leader_has_match_indexes(api: Control, managers: MadeUpManagers) -> None:
+async def test_raft_status_of_the_leader_has_match_indexes(api: Control, managers: FakeManagers) -> None:
     managers.known["node-m2"] = False
     status = await api.GetRaftStatus(control.GetRaftStatusRequest(), NO_CONTEXT)
     assert (status.node_id, status.leader_id, status.term) == ("node-m1", "node-m1", 7)
@@ -318,14 +318,14 @@ async def test_raft_status_of_the_leader_has_match_indexes(api: Control, manager
     assert (mine.HasField("last_heard"), other.last_heard.ToMilliseconds()) == (False, 1500)
 
 
-async def test_raft_status_works_without_a_leader(api: Control, managers: MadeUpManagers) -> None:
+async def test_raft_status_works_without_a_leader(api: Control, managers: FakeManagers) -> None:
     managers.part.now = replace(managers.part.now, leads=False, leader_id=None, matched={})
     status = await api.GetRaftStatus(control.GetRaftStatusRequest(), NO_CONTEXT)
     assert (status.leader_id, status.applied_index) == ("", 98)
     assert not any(each.HasField("match_index") for each in status.members)
 
 
-async def test_leadership_is_transferred_by_node_name(api: Control, managers: MadeUpManagers) -> None:
+async def test_leadership_is_transferred_by_node_name(api: Control, managers: FakeManagers) -> None:
     managers.known["node-m2"] = True
     answer = await api.TransferLeadership(control.TransferLeadershipRequest(ref="m2"), NO_CONTEXT)
     assert answer.leader_id == "node-m2"
@@ -542,7 +542,7 @@ async def test_node_hints_are_returned_with_tasks_and_services(swarm: Store) -> 
         swarm.state,
         *(types.Task(meta=types.Meta(id=id_), service_id=web.meta.id) for id_ in ("t1", "t2", "t3")),
     )
-    here = make_api(swarm, MadeUpManagers())._context
+    here = make_api(swarm, FakeManagers())._context
     api = Control(replace(here, hint=lambda task: "" if task.meta.id == "t3" else "nothing listens"))
     tasks = await api.ListTasks(control.ListTasksRequest(), NO_CONTEXT)
     assert dict(tasks.hints) == {"t1": "nothing listens", "t2": "nothing listens"}

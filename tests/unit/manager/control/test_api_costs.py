@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.willing_workers import rest
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -33,7 +33,7 @@ def swarm(monkeypatch: pytest.MonkeyPatch) -> Store:
 
 
 async def test_a_service_is_inspected_and_scaled(swarm: Store) -> None:
-    api = make_api(swarm, MadeUpManagers())
+    api = make_api(swarm, FakeManagers())
     await api.ScaleService(control.ScaleServiceRequest(ref="site", replicas=5), NO_CONTEXT)
     view = await api.GetService(control.GetRequest(ref="site"), NO_CONTEXT)
     assert (view.running, view.desired) == (2, 5)
@@ -45,6 +45,6 @@ def test_a_running_task_is_found_by_its_name(swarm: Store) -> None:
 
 
 async def test_a_network_is_removed(swarm: Store) -> None:
-    api = make_api(swarm, MadeUpManagers())
+    api = make_api(swarm, FakeManagers())
     await api.RemoveNetwork(control.GetRequest(ref="spare"), NO_CONTEXT)
     assert not list(swarm.state.named(types.Network, "spare"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 import pytest
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.local_raft import edit, put
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -65,7 +65,7 @@ def nodes() -> Nodes:
 
 @pytest.fixture
 def api(swarm: Store, nodes: Nodes) -> Control:
-    return make_api(swarm, MadeUpManagers(), nodes.ask)
+    return make_api(swarm, FakeManagers(), nodes.ask)
 
 
 @pytest.mark.parametrize("networks", [[], ["front"]])

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from tests.timeouts import TIMEOUT_S
-from tests.unit.control_api import MadeUpManagers, WatchContext, make_api, make_swarm
+from tests.unit.control_api import FakeManagers, WatchContext, make_api, make_swarm
 from tests.unit.local_raft import LocalRaft, fill, network, put
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -26,7 +26,7 @@ def swarm() -> Store:
 
 @pytest.fixture
 def api(swarm: Store) -> Control:
-    return make_api(swarm, MadeUpManagers())
+    return make_api(swarm, FakeManagers())
 
 
 async def all_of(api: Control, **fields: Any) -> list[types.Event]:
@@ -62,7 +62,7 @@ async def test_since_and_until_bound_the_times() -> None:
     swarm = Store(new_state(), lambda: now[0])
     swarm.attach(LocalRaft(swarm))
     fill(swarm.state)
-    api = make_api(swarm, MadeUpManagers())
+    api = make_api(swarm, FakeManagers())
     for number in range(1, 5):
         now[0] = 1000.0 + number
         await swarm.transact(lambda t, n=number: t.put(network(f"n{n}", index=n)))  # type: ignore[misc]

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.fake_swarm import Host, make_host
 from tests.unit.local_raft import put
 
@@ -43,7 +43,7 @@ async def test_exec_finds_a_task_by_name_or_id() -> None:
         state = types.TASK_STATE_RUNNING if slot < 3 else types.TASK_STATE_FAILED
         meta, node_id = types.Meta(id=id_), f"node-{node}"
         put(swarm.state, types.Task(meta=meta, service_id="svc-web", slot=slot, node_id=node_id, state=state))
-    api = make_api(swarm, MadeUpManagers(), echo_command)
+    api = make_api(swarm, FakeManagers(), echo_command)
 
     async def run(ref: str, *command: str) -> control.ExecTaskResponse:
         return await api.ExecTask(control.ExecTaskRequest(ref=ref, command=command), NO_CONTEXT)
@@ -119,7 +119,7 @@ async def test_session_runs_on_the_tasks_node_and_its_event_omits_arguments() ->
         async def requests() -> AsyncGenerator[ExecInput]:
             yield ExecInput(spec=ExecSpec(ref="web.1", command=["psql", "-psecret"], **requested))
 
-        api = make_api(swarm, MadeUpManagers(), echo_command, talk)
+        api = make_api(swarm, FakeManagers(), echo_command, talk)
         return [each async for each in api.ExecSession(requests(), NO_CONTEXT)]
 
     assert await run() == [ExecOutput(exit_code=3)]
@@ -149,6 +149,6 @@ async def test_session_without_options_falls_back_on_an_older_worker() -> None:
     async def requests() -> AsyncGenerator[ExecInput]:
         yield ExecInput(spec=ExecSpec(ref="web.1", command=["ls"]))
 
-    api = make_api(swarm, MadeUpManagers(), echo_command, talk)
+    api = make_api(swarm, FakeManagers(), echo_command, talk)
     written = [each async for each in api.ExecSession(requests(), NO_CONTEXT)]
     assert written == [ExecOutput(out=b"abc ls"), ExecOutput(err=b""), ExecOutput(exit_code=3)]

@@ -6,7 +6,7 @@ import time
 from collections.abc import Collection
 
 import pytest
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.local_raft import node, put
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -39,7 +39,7 @@ def api() -> Control:
         task.state = task.desired_state = types.TASK_STATE_RUNNING
         task.spec.networks.append("net-front")
         put(swarm.state, task)
-    return make_api(swarm, MadeUpManagers(), ask)
+    return make_api(swarm, FakeManagers(), ask)
 
 
 async def test_health_reports_errors_and_clock_offsets(api: Control) -> None:
@@ -75,7 +75,7 @@ async def test_oversized_connectivity_test_is_rejected_before_any_query() -> Non
         task.spec.networks.append("net-front")
         put(swarm.state, task, node(f"x{number}", 10 + number))
     with pytest.raises(ResourceExhausted, match="above the limit") as refused:
-        await make_api(swarm, MadeUpManagers(), ask).TestConnectivity(
+        await make_api(swarm, FakeManagers(), ask).TestConnectivity(
             control.TestConnectivityRequest(), NO_CONTEXT
         )
     assert (refused.value.hint, queried) == ("Specify a few networks at a time.", [])

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 
 from swarmnet.api.v1 import ca_pb2, control_pb2
 from swarmnet.api.v1 import store_pb2 as store
@@ -128,7 +128,7 @@ async def test_worker_with_a_duplicate_hostname_does_not_match_hostname_constrai
     (event,) = (each for each in made.state.all(types.Event) if each.action == "name-taken")
     assert (list(event.nodes), event.subjects[0].name) == ([second.meta.id], "w1")
     request = control_pb2.UpdateNodeRequest(ref=second.meta.id, accept_name=True)
-    accepted = await make_api(made, MadeUpManagers()).UpdateNode(request, NO_CONTEXT)
+    accepted = await make_api(made, FakeManagers()).UpdateNode(request, NO_CONTEXT)
     assert allowed(["node.hostname==w1"], accepted.node)
     assert "node-name-accept" in {each.action for each in made.state.all(types.Event)}
 
@@ -168,7 +168,7 @@ async def test_rotation_covers_thousands_of_scopes() -> None:
 
     for first in range(0, count, 1000):
         put_scopes(first)
-    api = make_api(made, MadeUpManagers())
+    api = make_api(made, FakeManagers())
     answer = await api.RotateKeys(control_pb2.RotateKeysRequest(), NO_CONTEXT)
     assert len(answer.scopes) == count + 1
     assert all(each.again for each in made.state.all(types.KeyScope))

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from tests.timeouts import TIMEOUT_S
-from tests.unit.control_api import MadeUpManagers, WatchContext, make_api, make_swarm
+from tests.unit.control_api import FakeManagers, WatchContext, make_api, make_swarm
 from tests.unit.local_raft import put, service
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -51,7 +51,7 @@ async def test_lines_are_sorted_and_unresponsive_nodes_produce_warnings() -> Non
             swarm.state,
             types.Task(meta=types.Meta(id=name), service_id="svc-web", node_id=id_, state=state),
         )
-    api = make_api(swarm, MadeUpManagers(), Nodes(a=[1, 4, 5], b=[2, 3]).ask)
+    api = make_api(swarm, FakeManagers(), Nodes(a=[1, 4, 5], b=[2, 3]).ask)
     request = control.ServiceLogsRequest(ref="web")
     pieces = [piece async for piece in api.ServiceLogs(request, WatchContext())]  # type: ignore[arg-type]
     lines = [(line.task_id, line.at.seconds) for piece in pieces for line in piece.lines]
@@ -88,7 +88,7 @@ async def test_long_logs_are_split_to_fit_in_messages() -> None:
         task = types.Task(meta=types.Meta(id=f"t{number}"), service_id="svc-web", node_id=f"node-{number}")
         task.state = types.TASK_STATE_COMPLETE
         put(swarm.state, task)
-    api = make_api(swarm, MadeUpManagers(), nodes.ask)
+    api = make_api(swarm, FakeManagers(), nodes.ask)
     sizes, tasks = [], set()
     async for piece in api.ServiceLogs(control.ServiceLogsRequest(ref="web"), WatchContext()):  # type: ignore[arg-type]
         sizes.append(piece.ByteSize())
@@ -114,7 +114,7 @@ async def test_task_without_lines_in_a_full_response_is_queried_again() -> None:
         logs.next.add(task_id="t", position=position + lines)
         return dict.fromkeys(node_ids, dispatcher.Answer(logs=logs))
 
-    api = make_api(swarm, MadeUpManagers(), ask)
+    api = make_api(swarm, FakeManagers(), ask)
     request = control.ServiceLogsRequest(ref="web", follow=False)
     pieces = [piece async for piece in api.ServiceLogs(request, WatchContext())]  # type: ignore[arg-type]
     assert [len(piece.lines) for piece in pieces] == [1]
@@ -134,7 +134,7 @@ async def test_following_does_not_wait_for_an_unresponsive_node(monkeypatch: pyt
         return await nodes.ask(node_ids, question)
 
     request = control.ServiceLogsRequest(ref="web", follow=True)
-    pieces = make_api(swarm, MadeUpManagers(), ask).ServiceLogs(request, WatchContext())  # type: ignore[arg-type]
+    pieces = make_api(swarm, FakeManagers(), ask).ServiceLogs(request, WatchContext())  # type: ignore[arg-type]
     found: list[int] = []
     async with aclosing(pieces), asyncio.timeout(TIMEOUT_S):
         while len(found) < 6:
@@ -151,7 +151,7 @@ async def test_following_scans_all_tasks_only_once(ref: str, monkeypatch: pytest
     task.state = types.TASK_STATE_RUNNING
     put(swarm.state, task)
     request = control.ServiceLogsRequest(ref=ref, follow=True)
-    pieces = make_api(swarm, MadeUpManagers(), Nodes(**{"task-a": [1, 2, 3]}).ask).ServiceLogs(
+    pieces = make_api(swarm, FakeManagers(), Nodes(**{"task-a": [1, 2, 3]}).ask).ServiceLogs(
         request,
         WatchContext(),  # type: ignore[arg-type]
     )
@@ -162,7 +162,7 @@ async def test_following_scans_all_tasks_only_once(ref: str, monkeypatch: pytest
 
 
 async def test_unknown_reference_is_not_found() -> None:
-    api = make_api(make_swarm(), MadeUpManagers())
+    api = make_api(make_swarm(), FakeManagers())
     request = control.ServiceLogsRequest(ref="nope")
     with pytest.raises(NotFound, match="no such task or service: nope"):
         await anext(api.ServiceLogs(request, WatchContext()))  # type: ignore[arg-type]
@@ -176,7 +176,7 @@ async def test_logs_of_several_references_or_all_services() -> None:
         task.state, task.spec.mesh = types.TASK_STATE_RUNNING, name == "mesh"
         task.slot = 7 if name == "c" else 1
         put(swarm.state, task)
-    api = make_api(swarm, MadeUpManagers(), Nodes(a=[1], b=[2], c=[3], mesh=[4]).ask)
+    api = make_api(swarm, FakeManagers(), Nodes(a=[1], b=[2], c=[3], mesh=[4]).ask)
 
     async def read(**asked: Any) -> str:
         pieces = api.ServiceLogs(control.ServiceLogsRequest(**asked), WatchContext())  # type: ignore[arg-type]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.control_api import MadeUpManagers, create_service, make_api, make_swarm
+from tests.unit.control_api import FakeManagers, create_service, make_api, make_swarm
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
@@ -22,7 +22,7 @@ BIND, TMPFS = types.MOUNT_TYPE_BIND, types.MOUNT_TYPE_TMPFS
 )
 async def test_valid_mount_is_accepted(fields: dict[str, object]) -> None:
     mount = types.Mount(target="/x", **fields)  # type: ignore[arg-type]
-    await create_service(mounts=[mount])(make_api(make_swarm(), MadeUpManagers()))
+    await create_service(mounts=[mount])(make_api(make_swarm(), FakeManagers()))
 
 
 @pytest.mark.parametrize(
@@ -43,4 +43,4 @@ async def test_valid_mount_is_accepted(fields: dict[str, object]) -> None:
 async def test_invalid_mount_is_rejected(fields: dict[str, object], why: str) -> None:
     mount = types.Mount(target="/x", **fields)  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument, match=why):
-        await create_service(mounts=[mount])(make_api(make_swarm(), MadeUpManagers()))
+        await create_service(mounts=[mount])(make_api(make_swarm(), FakeManagers()))

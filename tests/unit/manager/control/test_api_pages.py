@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Any
 
 import pytest
-from tests.unit.control_api import HERE, NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.local_raft import network, node, put, remove
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -66,7 +66,7 @@ def nodes() -> Nodes:
 
 @pytest.fixture
 def api(swarm: Store, nodes: Nodes) -> Control:
-    return make_api(swarm, MadeUpManagers({HERE: True, "node-m2": False}), nodes.ask)
+    return make_api(swarm, FakeManagers({HERE: True, "node-m2": False}), nodes.ask)
 
 
 LISTS = [

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -22,7 +22,7 @@ def swarm() -> Store:
 
 @pytest.fixture
 def api(swarm: Store) -> Control:
-    return make_api(swarm, MadeUpManagers())
+    return make_api(swarm, FakeManagers())
 
 
 def publishing(name: str, *ports: types.PublishedPort, **spec: object) -> control.CreateServiceRequest:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
@@ -48,7 +48,7 @@ CREATES = [name for name in CALLS if name.startswith("Create")]
 
 async def call(swarm: Store, rpc: str, request_id: str = ID, **changes: Any) -> Any:
     request = getattr(control, f"{rpc}Request")(**CALLS[rpc][0] | changes, request_id=request_id)
-    return await getattr(make_api(swarm, MadeUpManagers()), rpc)(request, NO_CONTEXT)
+    return await getattr(make_api(swarm, FakeManagers()), rpc)(request, NO_CONTEXT)
 
 
 def give_id_key(swarm: Store, key: bytes = bytes(32)) -> None:
@@ -168,7 +168,7 @@ async def test_a_forgotten_id_finds_its_object_and_lets_a_different_call_create_
 
 async def test_a_removed_secret_is_not_reported_as_created_again(swarm: Store) -> None:
     await call(swarm, "CreateSecret")
-    await make_api(swarm, MadeUpManagers()).RemoveSecret(control.GetRequest(ref="new"), NO_CONTEXT)
+    await make_api(swarm, FakeManagers()).RemoveSecret(control.GetRequest(ref="new"), NO_CONTEXT)
     with pytest.raises(InvalidArgument, match="already used"):
         await call(swarm, "CreateSecret", data=b"2")
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 from tests.unit import local_raft as local
-from tests.unit.control_api import HERE, MadeUpManagers, make_api, make_swarm, named
+from tests.unit.control_api import HERE, FakeManagers, make_api, make_swarm, named
 from tests.unit.manager_listeners import ROOT
 
 from swarmnet.api.v1 import ca_pb2, raft_pb2, store_pb2
@@ -60,11 +60,11 @@ def swarm(*managers: str) -> Store:
     return made
 
 
-def reached(**managers: bool) -> MadeUpManagers:
-    return MadeUpManagers({HERE: True} | {f"node-{name}": up for name, up in managers.items()})
+def reached(**managers: bool) -> FakeManagers:
+    return FakeManagers({HERE: True} | {f"node-{name}": up for name, up in managers.items()})
 
 
-async def wish(store: Store, managers: MadeUpManagers, name: str, role: types.Role.ValueType) -> None:
+async def wish(store: Store, managers: FakeManagers, name: str, role: types.Role.ValueType) -> None:
     await named("UpdateNode", name, role=role)(make_api(store, managers))
 
 

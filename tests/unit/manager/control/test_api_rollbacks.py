@@ -6,7 +6,7 @@ from collections.abc import Callable, MutableSequence, Sequence
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.willing_workers import BAD, LOOPS, finish, running, web, work
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -29,7 +29,7 @@ def swarm() -> Store:
 @pytest.fixture
 async def api(swarm: Store) -> Control:
     """The API, with service `web` on network `front` using the secret and the config `old`."""
-    made = make_api(swarm, MadeUpManagers())
+    made = make_api(swarm, FakeManagers())
     for name in ("old", "new"):
         await made.CreateSecret(control.CreateSecretRequest(name=name, data=b"x"), NO_CONTEXT)
         await made.CreateConfig(control.CreateConfigRequest(name=name, data=b"x"), NO_CONTEXT)
@@ -128,7 +128,7 @@ async def test_network_removal_fails_immediately_if_a_task_is_stuck_on_it(
     left.spec.networks.append("net-plain")
     local.put(swarm.state, left)
     with pytest.raises(InUse, match=f"network plain is in use by task t1: {why}") as error:
-        await make_api(swarm, MadeUpManagers()).RemoveNetwork(named("plain"), NO_CONTEXT)
+        await make_api(swarm, FakeManagers()).RemoveNetwork(named("plain"), NO_CONTEXT)
     assert hint in error.value.hint
 
 

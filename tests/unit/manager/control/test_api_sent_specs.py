@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, WatchContext, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, WatchContext, make_api, make_swarm
 from tests.unit.willing_workers import BAD, finish, web
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -38,7 +38,7 @@ def swarm() -> Store:
 
 @pytest.fixture
 async def api(swarm: Store) -> Control:
-    made = make_api(swarm, MadeUpManagers())
+    made = make_api(swarm, FakeManagers())
     await made.CreateSecret(control.CreateSecretRequest(name="password", data=b"x"), NO_CONTEXT)
     await made.CreateConfig(control.CreateConfigRequest(name="site", data=b"x"), NO_CONTEXT)
     return made

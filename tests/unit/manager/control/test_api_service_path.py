@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 import pytest
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.local_raft import network, node, put
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -13,7 +13,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
-from swarmnet.manager.control.node_queries.service_path import MOST_TASKS
+from swarmnet.manager.control.node_queries.service_path import MAX_TASKS
 from swarmnet.manager.control.servicer import Control
 
 Hop = tuple[int, str, str, int]
@@ -43,7 +43,7 @@ def make(*, tasks: int = 1, ports: Collection[int] = (80,)) -> Control:
         _run(swarm, f"{number}", "node-w1", web.meta.id, number + 1)
     _run(swarm, "client", "node-w3", "other", 200)
     _run(swarm, "mesh", "node-w1", "ingress", 201)
-    return make_api(swarm, MadeUpManagers(), ask)
+    return make_api(swarm, FakeManagers(), ask)
 
 
 def _run(swarm: object, id_: str, node_id: str, service_id: str, number: int) -> None:
@@ -81,14 +81,14 @@ async def test_service_without_any_path_is_an_error() -> None:
     alone.service_id = next(iter(swarm.state.named(types.Service, "web"))).meta.id
     put(swarm.state, alone)
     with pytest.raises(FailedPrecondition, match="no node has a path to service web"):
-        await make_api(swarm, MadeUpManagers(), ask).TestService(
+        await make_api(swarm, FakeManagers(), ask).TestService(
             control.TestServiceRequest(ref="web", ports=[55]), NO_CONTEXT
         )
 
 
 async def test_limits_and_untestable_services() -> None:
     many = await make(tasks=30).TestService(control.TestServiceRequest(ref="web"), NO_CONTEXT)
-    assert (many.tasks, many.tried) == (30, MOST_TASKS)
+    assert (many.tasks, many.tried) == (30, MAX_TASKS)
     with pytest.raises(FailedPrecondition, match="service web has no running task"):
         await make(tasks=0).TestService(control.TestServiceRequest(ref="web"), NO_CONTEXT)
     for ports, asked, why in (

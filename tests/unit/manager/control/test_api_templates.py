@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, create_service, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, create_service, make_api, make_swarm
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -27,7 +27,7 @@ def swarm() -> Store:
 
 @pytest.fixture
 def api(swarm: Store) -> Control:
-    return make_api(swarm, MadeUpManagers())
+    return make_api(swarm, FakeManagers())
 
 
 async def make_config(api: Control, data: bytes, driver: str = "golang") -> None:

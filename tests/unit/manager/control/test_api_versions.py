@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from google.protobuf.message import Message
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.local_raft import put
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -30,7 +30,7 @@ def swarm() -> Store:
 
 @pytest.fixture
 def api(swarm: Store) -> Control:
-    return make_api(swarm, MadeUpManagers())
+    return make_api(swarm, FakeManagers())
 
 
 Change = Callable[[Control, int], Awaitable[Message]]

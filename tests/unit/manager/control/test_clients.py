@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 from tests.unit import local_raft as local
-from tests.unit.control_api import HERE, NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, make_api, make_swarm
 
 from swarmnet.api.v1 import ca_pb2
 from swarmnet.api.v1 import control_pb2 as control
@@ -56,7 +56,7 @@ class Swarm:
             root_key_pem=root.key_pem.reveal(), worker_token_secret=bytes(16), manager_token_secret=bytes(16)
         )
         local.edit(self.store.state, store.ClusterSecrets, "cluster", lambda s: s.MergeFrom(secret))
-        self.api = make_api(self.store, MadeUpManagers(), answered)
+        self.api = make_api(self.store, FakeManagers(), answered)
         self.authority = CertificateService(self.store, Issuer(self.store, list), HERE)
 
     async def issue(self, caller: Caller, **fields: Any) -> x509.Certificate:
@@ -86,7 +86,7 @@ class Swarm:
             return False
         return True
 
-    def acts(self) -> list[tuple[str, str]]:
+    def audit_events(self) -> list[tuple[str, str]]:
         """Return the audit events as (action, caller) pairs."""
         events = self.store.state.all(types.Event)
         return [(each.action, each.attributes["by"]) for each in events if "by" in each.attributes]
@@ -293,7 +293,7 @@ async def test_privileged_calls_record_an_event_with_the_caller(swarm: Swarm) ->
         expected.append((action, "alice"))
         if action != "unlock-key-change":  # autolock is already on
             expected.append((action, "root@m2"))
-    assert swarm.acts() == [*expected, ("credentials-remove", "root@m1")]
+    assert swarm.audit_events() == [*expected, ("credentials-remove", "root@m1")]
 
 
 async def test_secrets_are_withheld_if_the_audit_event_fails(swarm: Swarm) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 import pytest
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.local_raft import edit, put
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -60,7 +60,7 @@ def api(nodes: Nodes, swarm: Store) -> Control:
     task.state = types.TASK_STATE_RUNNING
     task.spec.image = "web"
     put(swarm.state, task)
-    return make_api(swarm, MadeUpManagers(), nodes.ask)
+    return make_api(swarm, FakeManagers(), nodes.ask)
 
 
 async def remove(api: Control, name: str, node: str = "") -> None:

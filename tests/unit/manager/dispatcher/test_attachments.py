@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -264,7 +264,7 @@ async def test_task_attachment_survives_the_rise_of_the_cluster_version(scene: S
 
 
 async def test_api_shows_the_attachment_as_a_task_that_keeps_its_network_in_use(scene: Scene) -> None:
-    api, begin = make_api(scene.store, MadeUpManagers()), scene.store.state.index
+    api, begin = make_api(scene.store, FakeManagers()), scene.store.state.index
     task = await scene.attach()
     assert task is not None
     assert list((await api.ListTasks(control.ListTasksRequest(), NO_CONTEXT)).tasks) == [task]

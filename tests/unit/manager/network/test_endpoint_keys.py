@@ -7,7 +7,7 @@ from typing import cast
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
@@ -172,7 +172,7 @@ async def test_key_is_replaced_when_a_manager_is_removed() -> None:
     made = Store(new_state(), lambda: local.NOW)
     made.state = swarm()
     made.attach(local.LocalRaft(made))
-    api = make_api(made, MadeUpManagers())
+    api = make_api(made, FakeManagers())
     for ref, count in (("node-w1", 1), ("node-m2", 2)):
         await api.RemoveNode(control.RemoveNodeRequest(ref=ref, force=True), NO_CONTEXT)
         assert len(trusted_keys(made.state)) == count

@@ -7,7 +7,7 @@ from ipaddress import ip_address
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.control_api import MadeUpManagers, make_api
+from tests.unit.control_api import FakeManagers, make_api
 from tests.unit.manager.loops.test_loops_leader import Swarm
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -75,7 +75,7 @@ async def test_endpoints_alone_get_a_networks_keys_and_rotate_them(swarm: Swarm)
     assert (state.ids(types.Service), state.ids(types.Task)) == ([], [])
 
     with pytest.raises(InUse, match="in use by endpoint on-w"):
-        await make_api(swarm.store, MadeUpManagers()).RemoveNetwork(control.GetRequest(ref="net"), None)
+        await make_api(swarm.store, FakeManagers()).RemoveNetwork(control.GetRequest(ref="net"), None)
     await swarm.store.transact(lambda t: t.remove(state.get(types.NetworkEndpoint, "on-w2")))
     await w2.until(lambda a: not a.networks and all(keys.scope != NET for keys in a.keys))
     await w1.until(lambda a: not a.networks[0].peers)

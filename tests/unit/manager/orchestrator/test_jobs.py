@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, create_service, make_api, make_swarm, named
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, create_service, make_api, make_swarm, named
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -93,7 +93,7 @@ def store() -> Store:
 
 @pytest.fixture
 def api(store: Store) -> Control:
-    return make_api(store, MadeUpManagers())
+    return make_api(store, FakeManagers())
 
 
 JOB = types.SERVICE_MODE_REPLICATED_JOB

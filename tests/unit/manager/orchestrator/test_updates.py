@@ -14,7 +14,7 @@ from swarmnet.core.orchestrator.restarts import may_restart
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import duration, stamp
-from swarmnet.manager.control.services import _change, _scale
+from swarmnet.manager.control.services import _apply_spec, _scale
 from swarmnet.manager.orchestrator import updates
 
 NOW = local.NOW
@@ -292,7 +292,7 @@ def test_rollback_skips_a_failed_update() -> None:
         spec = types.ServiceSpec()
         spec.CopyFrom(web(state).spec)
         spec.env[:], spec.update.failure_action = [env], action
-        local.edit(state, types.Service, "svc-web", lambda each, to=spec: _change(each, to, NOW))  # type: ignore[misc]
+        local.edit(state, types.Service, "svc-web", lambda each, to=spec: _apply_spec(each, to, NOW))  # type: ignore[misc]
         finish(state, NOW)
     rest(state, NOW + 60)
     assert (status(state), list(running(state).values())) == ("ROLLBACK_COMPLETED", [OLD] * 3)
@@ -338,7 +338,7 @@ def test_new_restart_policy_resets_attempts() -> None:
     spec = types.ServiceSpec()
     spec.CopyFrom(web(state).spec)
     spec.restart.max_attempts = 2
-    local.edit(state, types.Service, "svc-web", lambda each: _change(each, spec, now))
+    local.edit(state, types.Service, "svc-web", lambda each: _apply_spec(each, spec, now))
     rest(state, now)
     assert {task.meta.id for task in local.tasks(state)} == before, "no task is replaced"
     fail()
@@ -351,7 +351,7 @@ def test_new_restart_policy_resets_attempts() -> None:
 def test_as_given_field_replaces_no_task_and_is_not_copied_to_tasks() -> None:
     state = swarm()
     before = {task.meta.id for task in local.tasks(state)}
-    local.edit(state, types.Service, "svc-web", lambda each: _change(each, with_form(each.spec), NOW))
+    local.edit(state, types.Service, "svc-web", lambda each: _apply_spec(each, with_form(each.spec), NOW))
     rest(state, NOW)
     assert (web(state).spec.as_given, status(state)) == (b"{}", "NONE")
     assert {task.meta.id for task in local.tasks(state)} == before

@@ -175,7 +175,7 @@ async def test_an_operator_lets_a_node_with_an_unlisted_key_back_in(swarm: Keys)
     await swarm.api.UpdateNode(control.UpdateNodeRequest(ref=W1, accept_certificate=True), NO_CONTEXT)
     await swarm.report(restored)
     assert swarm.accepts(listed, restored) == [False, True]
-    assert swarm.acts() == [("node-certificate-accept", "root@m1")]
+    assert swarm.audit_events() == [("node-certificate-accept", "root@m1")]
 
 
 async def test_a_new_swarm_accepts_only_the_clients_that_it_made(swarm: Keys) -> None:

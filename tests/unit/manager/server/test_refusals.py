@@ -9,12 +9,12 @@ import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit.control_api import (
     NO_CONTEXT,
-    MadeUpManagers,
+    FakeManagers,
+    fail_exec,
+    fail_queries,
     make_api,
     make_swarm,
     named,
-    nobody_answers,
-    nobody_talks,
 )
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -27,7 +27,7 @@ from swarmnet.core.errors import (
     SwarmScoped,
     Unauthenticated,
 )
-from swarmnet.manager.control.noun import ControlContext
+from swarmnet.manager.control.context import ControlContext
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.server.refusals import MAX_DISTINCT_REFUSALS, Refusals
@@ -102,7 +102,7 @@ async def test_what_cannot_be_told_yet_is_told_later_under_the_same_id(desk: Des
 
 async def test_another_manager_tells_refusals_and_nothing_else() -> None:
     swarm = make_swarm()
-    api = make_api(swarm, MadeUpManagers())
+    api = make_api(swarm, FakeManagers())
     before = len(list(swarm.state.all(types.Event)))
     forged = types.Event(
         meta=types.Meta(id="0" * 20),
@@ -128,10 +128,10 @@ async def test_a_refused_attachment_names_the_network(desk: Desk) -> None:
         "m",
         "m:2378",
         make_swarm(),
-        MadeUpManagers(),
+        FakeManagers(),
         lambda _: (),
-        nobody_answers,
-        nobody_talks,
+        fail_queries,
+        fail_exec,
         desk.refusals.note_attachment,
     )
     api = Control(here)

@@ -16,8 +16,8 @@ from swarmnet.core.limits import MAX_MESSAGE_BYTES
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.tunnel_totals import sums_in
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.paging import check_size, joined, portion
+from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.control.paging import check_size, join_parts, select_node_page
 from swarmnet.manager.loops.slices import in_slices
 
 _TUNNEL_BYTES: Final = 120
@@ -28,7 +28,7 @@ _PROBES_BYTES: Final = 70
 _ANSWER_BYTES: Final = MAX_MESSAGE_BYTES // 2
 
 
-class EncryptionNoun(Noun):
+class EncryptionHandlers(HandlerGroup):
     async def GetEncryption(
         self, request: control.GetEncryptionRequest, context: object
     ) -> control.GetEncryptionResponse:
@@ -39,7 +39,7 @@ class EncryptionNoun(Noun):
         networks = [self._find_encrypted(ref) for ref in request.networks] or self._all_encrypted()
         sizes, questions = await self._questions(networks, summed=request.summed)
         nodes = sorted(sizes)
-        page, next_token = portion(request, nodes, [sizes[each] for each in nodes])
+        page, next_token = select_node_page(request, nodes, [sizes[each] for each in nodes])
         answers: dict[str, dispatcher.Answer] = {}
         for question, holders in questions:
             targets = [each for each in page if each in holders]
@@ -52,7 +52,7 @@ class EncryptionNoun(Noun):
             part = control.GetEncryptionResponse(nodes=[described])
             parts.append(part.SerializeToString())
         parts.append(control.GetEncryptionResponse(next_page_token=next_token).SerializeToString())
-        return joined(control.GetEncryptionResponse, parts)
+        return join_parts(control.GetEncryptionResponse, parts)
 
     async def _questions(
         self, networks: Sequence[types.Network], *, summed: bool
@@ -99,7 +99,7 @@ class EncryptionNoun(Noun):
         async for node in in_slices(nodes):
             part = control.VerifyEncryptionResponse(nodes=[await self._node_probes(node, answers[node])])
             parts.append(part.SerializeToString())
-        return joined(control.VerifyEncryptionResponse, parts)
+        return join_parts(control.VerifyEncryptionResponse, parts)
 
     def _find_encrypted(self, ref: str) -> types.Network:
         network = lookup.network(self._store.state, ref)

@@ -13,13 +13,13 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, NotSupportedHere
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.context import HandlerGroup
 
 _SPEC_TIMEOUT_S: Final = 10.0
 _MAX_PROGRAM_NAME: Final = 64
 
 
-class ExecutionNoun(Noun):
+class ExecutionHandlers(HandlerGroup):
     async def ExecTask(self, request: control.ExecTaskRequest, context: object) -> control.ExecTaskResponse:
         task = await self._prepare_exec(request.ref, request.command)
         result = await self._run_short_command(task, request.command)
@@ -38,7 +38,7 @@ class ExecutionNoun(Noun):
         task = await self._prepare_exec(spec.ref, spec.command)
         spec.ref = task.meta.id
         try:
-            async with aclosing(self._context.talk(task.node_id, spec, requests)) as outputs:
+            async with aclosing(self._context.open_exec(task.node_id, spec, requests)) as outputs:
                 async for output in outputs:
                     yield output
         except NotSupportedHere as error:
@@ -79,7 +79,7 @@ class ExecutionNoun(Noun):
             raise InvalidArgument("no command given", hint="Run `swarmnet exec TASK COMMAND [ARG...]`.")
         task = self._running_task(ref)
         subject = (task.meta.id, lookup.title(self._store.state, task))
-        await self._tell("exec", subject, command=command[0][:_MAX_PROGRAM_NAME])
+        await self._record_action("exec", subject, command=command[0][:_MAX_PROGRAM_NAME])
         return task
 
     def _running_task(self, ref: str) -> types.Task:

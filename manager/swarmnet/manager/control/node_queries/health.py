@@ -13,8 +13,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.text.timestamps import duration, seconds
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.paging import check_size, joined, portion
+from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.control.paging import check_size, join_parts, select_node_page
 from swarmnet.manager.loops.slices import in_slices
 
 _MEMBER_BYTES: Final = 80
@@ -23,18 +23,18 @@ _REACH_BYTES: Final = 140
 """The approximate size of a node's connectivity result for one peer on one network."""
 
 
-class HealthNoun(Noun):
+class HealthHandlers(HandlerGroup):
     async def GetHealth(
         self, request: control.GetHealthRequest, context: object
     ) -> control.GetHealthResponse:
         """Query one page of workers. Each response lists all gossip members, so it grows with the swarm."""
         workers = {n.meta.id: n for n in self._store.state.all(types.Node) if n.role == types.ROLE_WORKER}
         sizes = [_MEMBER_BYTES * len(workers)] * len(workers)
-        page, next_token = portion(request, list(workers), sizes)
+        page, next_token = select_node_page(request, list(workers), sizes)
         parts = [control.GetHealthResponse(next_page_token=next_token).SerializeToString()]
         async for result in in_slices(await asyncio.gather(*(self._health_of(workers[id_]) for id_ in page))):
             parts.append(control.GetHealthResponse(nodes=[result]).SerializeToString())
-        return joined(control.GetHealthResponse, parts)
+        return join_parts(control.GetHealthResponse, parts)
 
     async def _health_of(self, node: types.Node) -> health.NodeHealth:
         question = dispatcher.Question(health=health.HealthQuestion())
@@ -68,7 +68,7 @@ class HealthNoun(Noun):
                 nodes=[await self._connectivity_of(node_id, answers[node_id])]
             )
             parts.append(result.SerializeToString())
-        return joined(control.TestConnectivityResponse, parts)
+        return join_parts(control.TestConnectivityResponse, parts)
 
     async def _connectivity_of(self, node_id: str, answer: dispatcher.Answer) -> health.NodeReach:
         """Return a node's connectivity results with network names and hostnames filled in."""

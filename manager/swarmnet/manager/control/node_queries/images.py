@@ -11,23 +11,23 @@ from swarmnet.api.v1.images_pb2 import ImagePortion, ImagesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.orchestrator.image_names import untagged
 from swarmnet.manager.control import lookup
+from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.uses import uses_on
-from swarmnet.manager.control.node_queries.volumes import workers
-from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.paging import bounded
+from swarmnet.manager.control.node_queries.volumes import target_node_ids
+from swarmnet.manager.control.paging import enforce_size_limit
 
 _MAX_CONCURRENT_SENDS = 8
 """The number of nodes to which a chunk is sent concurrently. Each send holds a copy in memory."""
 _MAX_CHUNK_BYTES = 1 << 20
 
 
-class ImageNoun(Noun):
+class ImageHandlers(HandlerGroup):
     async def ListImages(
         self, request: control.ListImagesRequest, context: object
     ) -> control.ListImagesResponse:
         response = control.ListImagesResponse()
         question = dispatcher.Question(images=ImagesQuestion())
-        answers = await self._context.ask(workers(self._store.state, request.nodes), question)
+        answers = await self._context.ask(target_node_ids(self._store.state, request.nodes), question)
         for node_id, answer in answers.items():
             hostname, users = self._hostname(node_id), uses_on(self._store.state, node_id, _image_of)
             if answer.error:
@@ -37,7 +37,7 @@ class ImageNoun(Noun):
                 image.tasks.extend(users.get(untagged(image.name), ()))
                 response.images.append(image)
         response.images.sort(key=lambda each: (each.name, each.hostname))
-        return bounded(response, "Specify the nodes to query.")
+        return enforce_size_limit(response, "Specify the nodes to query.")
 
     async def RemoveImage(self, request: control.ImageRequest, context: object) -> control.RemoveResponse:
         nodes = [request.node] if request.node else []

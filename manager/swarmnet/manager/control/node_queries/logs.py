@@ -18,7 +18,7 @@ from swarmnet.core.errors import NotFound
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_table import all_tasks, find_task, task_ids
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Ask, Noun
+from swarmnet.manager.control.context import Ask, HandlerGroup
 from swarmnet.manager.orchestrator.tasks import is_ended
 
 _PAUSE_S: Final = 0.25
@@ -31,7 +31,7 @@ _PIECE_BYTES: Final = 1 << 20
 """The size at which a response message is sent. Lines are sorted by time only within one message."""
 
 
-class LogNoun(Noun):
+class LogHandlers(HandlerGroup):
     async def ServiceLogs(
         self, request: control.ServiceLogsRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> AsyncGenerator[control.ServiceLogsPiece, None]:

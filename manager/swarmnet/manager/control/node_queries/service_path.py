@@ -24,16 +24,16 @@ from swarmnet.core.network.addresses import bare
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.paging import bounded
+from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.control.paging import enforce_size_limit
 
-MOST_TASKS: Final = 20
+MAX_TASKS: Final = 20
 MAX_PORTS: Final = 5
 _LOOPBACK: Final = "127.0.0.1"
 """The address at which a host always reaches its published ports."""
 
 
-class WayNoun(Noun):
+class ServicePathHandlers(HandlerGroup):
     async def TestService(
         self, request: control.TestServiceRequest, context: object
     ) -> control.TestServiceResponse:
@@ -59,10 +59,8 @@ class WayNoun(Noun):
                 hint=f"Attach it to a network: `swarmnet service update --network-add NETWORK {name}`.",
             )
         results = await asyncio.gather(*(self._test_hops(*each) for each in hops.items() if each[1]))
-        found = control.TestServiceResponse(
-            nodes=results, tasks=len(running), tried=len(running[:MOST_TASKS])
-        )
-        return bounded(found, "Specify a single port.")
+        found = control.TestServiceResponse(nodes=results, tasks=len(running), tried=len(running[:MAX_TASKS]))
+        return enforce_size_limit(found, "Specify a single port.")
 
     async def _test_hops(self, node_id: str, hops: list[Hop]) -> NodeHops:
         question = dispatcher.Question(hops=HopsQuestion(hops=hops))
@@ -120,7 +118,7 @@ def _hops(
         for port in (each for each in ports if each in forwarded or not is_mesh):
             if address := virtual.get(network_id):
                 yield _hop(start, HOP_KIND_ADDRESS, service.spec.name, [bare(address)], port)
-            for task in running[:MOST_TASKS]:
+            for task in running[:MAX_TASKS]:
                 if address := _address(task, network_id):
                     yield _hop(start, HOP_KIND_TASK, lookup.title(state, task), [bare(address)], port)
     has_task = any(each.node_id == node_id for each in running)

@@ -15,11 +15,11 @@ from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_table import all_tasks
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.paging import bounded
+from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.control.paging import enforce_size_limit
 
 
-class UsageNoun(Noun):
+class UsageHandlers(HandlerGroup):
     async def GetTaskUsage(
         self, request: control.GetTaskUsageRequest, context: object
     ) -> control.GetTaskUsageResponse:
@@ -30,7 +30,9 @@ class UsageNoun(Noun):
         found = sorted(
             (each for node in results for each in node), key=lambda each: (each.name, each.task_id)
         )
-        return bounded(control.GetTaskUsageResponse(tasks=found), "Specify the services or tasks to query.")
+        return enforce_size_limit(
+            control.GetTaskUsageResponse(tasks=found), "Specify the services or tasks to query."
+        )
 
     async def _usage_at(self, node_id: str, tasks: dict[str, types.Task]) -> list[TaskUsage]:
         """Query one node for its tasks' usage, and fill in their names and memory limits."""

@@ -11,17 +11,17 @@ from swarmnet.api.v1.volumes_pb2 import Volume, VolumesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
+from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.uses import uses_on
-from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.paging import bounded
+from swarmnet.manager.control.paging import enforce_size_limit
 
 
-class VolumeNoun(Noun):
+class VolumeHandlers(HandlerGroup):
     async def ListVolumes(
         self, request: control.ListVolumesRequest, context: object
     ) -> control.ListVolumesResponse:
         response = control.ListVolumesResponse()
-        answers = await self._context.ask(workers(self._store.state, request.nodes), _question())
+        answers = await self._context.ask(target_node_ids(self._store.state, request.nodes), _question())
         for node_id, answer in answers.items():
             hostname, users = self._hostname(node_id), uses_on(self._store.state, node_id, _volumes_of)
             if answer.error:
@@ -31,7 +31,7 @@ class VolumeNoun(Noun):
                 volume.tasks.extend(users.get(volume.name, ()))
                 response.volumes.append(volume)
         response.volumes.sort(key=lambda each: (each.name, each.hostname, each.executor))
-        return bounded(response, "Specify the nodes to query.")
+        return enforce_size_limit(response, "Specify the nodes to query.")
 
     async def GetVolume(self, request: control.VolumeRequest, context: object) -> Volume:
         nodes = [request.node] if request.node else []
@@ -66,7 +66,7 @@ def _question(remove: str = "") -> dispatcher.Question:
     return dispatcher.Question(volumes=VolumesQuestion(remove=remove))
 
 
-def workers(state: State, named: Sequence[str]) -> list[str]:
+def target_node_ids(state: State, named: Sequence[str]) -> list[str]:
     """Return the IDs of the named nodes, or of all workers (even those that are down) if none is named."""
     if named:
         return [lookup.node(state, ref).meta.id for ref in named]

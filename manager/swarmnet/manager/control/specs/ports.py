@@ -18,9 +18,9 @@ from swarmnet.core.network.datapath.ports import reserved_port_use
 from swarmnet.core.network.networks import ENCRYPTED
 from swarmnet.core.orchestrator.references import References, port_entry, services_using
 from swarmnet.core.store.state import Transaction
+from swarmnet.manager.control.context import new_id
 from swarmnet.manager.control.networks import put_network
-from swarmnet.manager.control.noun import new_id
-from swarmnet.manager.control.specs.service_spec import checked
+from swarmnet.manager.control.specs.service_spec import validated_spec
 
 INGRESS: Final = "ingress"
 _MESH_COMMAND: Final = ("sleep", "infinity")
@@ -30,7 +30,7 @@ MAX_PORTS: Final = 500
 _DYNAMIC_PORTS: Final = range(PUBLISHED_PORT_FIRST, PUBLISHED_PORT_LAST + 1)
 
 
-def settle_ports(transaction: Transaction, service_id: str, spec: types.ServiceSpec, now: float) -> None:
+def resolve_ports(transaction: Transaction, service_id: str, spec: types.ServiceSpec, now: float) -> None:
     """Check and allocate a spec's published ports, and attach it to the ingress network if it needs that.
 
     The spec's networks must already be IDs. Raise InvalidArgument if a port is taken, and ResourceExhausted
@@ -77,7 +77,7 @@ def settle_ports(transaction: Transaction, service_id: str, spec: types.ServiceS
             _create_mesh_service(transaction, network)
 
 
-def keep_chosen(spec: types.ServiceSpec, before: types.ServiceSpec) -> None:
+def keep_allocated_ports(spec: types.ServiceSpec, before: types.ServiceSpec) -> None:
     """Give each port in `spec` without a published number the number that it had in `before`."""
     named = {port_entry(port) for port in spec.endpoint.ports if port.published}
     unmatched = [port for port in before.endpoint.ports if port_entry(port) not in named]
@@ -117,7 +117,7 @@ def _create_mesh_service(transaction: Transaction, mesh: types.Network) -> None:
         networks=[mesh.meta.id],
         mesh=True,
     )
-    transaction.put(types.Service(meta=types.Meta(id=new_id()), spec=checked(spec), spec_version=1))
+    transaction.put(types.Service(meta=types.Meta(id=new_id()), spec=validated_spec(spec), spec_version=1))
 
 
 def _other_publishers(

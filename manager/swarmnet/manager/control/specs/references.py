@@ -44,6 +44,6 @@ def check_unused(
             )
 
 
-def files(references: Iterable[types.FileReference]) -> set[str]:
+def file_ids(references: Iterable[types.FileReference]) -> set[str]:
     """Return the IDs of the referenced secrets or configs."""
     return {each.id for each in references}

@@ -8,10 +8,10 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.registries import registry_of
 from swarmnet.core.store.calls import reused
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.control.noun import new_id
+from swarmnet.manager.control.context import new_id
 
 
-def keep_credentials(
+def store_credentials(
     transaction: Transaction,
     spec: types.ServiceSpec,
     before: types.ServiceSpec | None,

@@ -18,7 +18,7 @@ _BOOKKEEPING_FIELDS: Final = ("sent", "as_given")
 _NAMES: Final[Mapping[int, Any]] = {each.number: each.name for each in types.ServiceSpec.DESCRIPTOR.fields}
 
 
-def note_service(transaction: Transaction, spec: types.ServiceSpec, sent: types.ServiceSpec) -> None:
+def record_sent_service(transaction: Transaction, spec: types.ServiceSpec, sent: types.ServiceSpec) -> None:
     """Record in `spec` how it differs from `sent`, the spec as the client sent it.
 
     Skipped while there is a 0.1.0 manager, which would treat the unknown fields as a change and replace all
@@ -47,7 +47,7 @@ def is_same(one: types.ServiceSpec, other: types.ServiceSpec) -> bool:
     return copy == other
 
 
-def tell_service(service: types.Service) -> None:
+def export_service(service: types.Service) -> None:
     """Prepare a service for a response: fill in `sent_spec` and clear the internal `sent` fields."""
     if service.spec.HasField("sent"):
         service.sent_spec.CopyFrom(sent_form(service.spec))
@@ -78,7 +78,7 @@ def _fields(spec: types.ServiceSpec) -> dict[int, Any]:
     return {field.number: value for field, value in spec.ListFields()}
 
 
-def note_network(
+def record_sent_network(
     transaction: Transaction, network: types.Network, request: control.CreateNetworkRequest
 ) -> None:
     """Record the fields of a creation request that the network does not store verbatim.
@@ -90,7 +90,7 @@ def note_network(
         network.sent_spec.CopyFrom(sent)
 
 
-def tell_network(network: types.Network) -> None:
+def export_network(network: types.Network) -> None:
     """Prepare a network for a response: complete its `sent_spec` from the network's own fields."""
     if network.HasField("sent_spec"):
         network.sent_spec.MergeFrom(

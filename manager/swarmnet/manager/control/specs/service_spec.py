@@ -13,8 +13,13 @@ from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_REPLICAS, RESTART_DELAY_S, STOP_GRACE_PERIOD_S, UPDATE_MONITOR_S
 from swarmnet.core.orchestrator.modes import MODES, REPLICATED, is_job
 from swarmnet.core.orchestrator.processes import unsupported_options
-from swarmnet.manager.control.specs.task_spec import check_privileges, check_task, check_texts, check_time
-from swarmnet.manager.control.specs.templates import sample
+from swarmnet.manager.control.specs.task_spec import (
+    check_duration,
+    check_no_nul,
+    check_privileges,
+    check_task,
+)
+from swarmnet.manager.control.specs.templates import expand_for_sample_task
 from swarmnet.manager.orchestrator.constraints import parse_constraints
 from swarmnet.manager.orchestrator.scheduler_filters import has_image
 from swarmnet.manager.orchestrator.scheduler_usage import parse_preference
@@ -22,11 +27,11 @@ from swarmnet.manager.orchestrator.scheduler_usage import parse_preference
 HOST_IMAGE: Final = "host"
 
 
-def checked(spec: types.ServiceSpec) -> types.ServiceSpec:
+def validated_spec(spec: types.ServiceSpec) -> types.ServiceSpec:
     """Return a copy of a service spec with defaults filled in. Raise InvalidArgument if it is invalid."""
     out = types.ServiceSpec()
     out.CopyFrom(spec)
-    check_texts(out)
+    check_no_nul(out)
     check_name(out.name, "service")
     if not out.image:
         raise InvalidArgument(
@@ -38,7 +43,7 @@ def checked(spec: types.ServiceSpec) -> types.ServiceSpec:
     parse_constraints(out.constraints)
     for preference in out.placement_preferences:
         parse_preference(preference)
-    check_task(sample(out))
+    check_task(expand_for_sample_task(out))
     check_privileges(out)
     _check_policy(out.update, "update")
     _check_policy(out.rollback, "rollback")
@@ -52,7 +57,7 @@ def checked(spec: types.ServiceSpec) -> types.ServiceSpec:
     _default_or_check(
         out.restart.delay, "restart delay", RESTART_DELAY_S, given=out.restart.HasField("delay")
     )
-    check_time(out.restart.window, "restart window")
+    check_duration(out.restart.window, "restart window")
     return out
 
 
@@ -137,10 +142,10 @@ def _default_or_check(duration: Duration, what: str, default_s: float, *, given:
     if not given:
         duration.FromNanoseconds(int(default_s * 1e9))
     else:
-        check_time(duration, what)
+        check_duration(duration, what)
 
 
-def check_own_health(spec: types.ServiceSpec) -> None:
+def check_host_health_options(spec: types.ServiceSpec) -> None:
     """Raise InvalidArgument if a spec with the image `host` sets health check options but no command.
 
     Other images may define their own health check, which those options would adjust.

@@ -39,7 +39,7 @@ _MAX_DURATION_NS: Final = 1 << 63
 BlobT = TypeVar("BlobT", types.Secret, types.Config)
 
 
-def check_time(value: Duration, what: str) -> None:
+def check_duration(value: Duration, what: str) -> None:
     """Raise InvalidArgument if a duration is negative or too long. `what` names it in the error."""
     if value.ToNanoseconds() < 0:
         raise InvalidArgument(
@@ -49,19 +49,19 @@ def check_time(value: Duration, what: str) -> None:
         raise InvalidArgument(f"the {what} is above the limit of 292 years", hint="Use a shorter duration.")
 
 
-def check_texts(value: object, name: str = "") -> None:
+def check_no_nul(value: object, name: str = "") -> None:
     """Raise InvalidArgument if any string in a message has a NUL, at which the kernel would truncate it."""
     match value:
         case str() if "\0" in value:
             raise InvalidArgument(f"{name} has a NUL character", hint="Remove the NUL character.")
         case Message():
             for field, inner in value.ListFields():
-                check_texts(inner, f"{name}.{field.name}" if name else field.name)
+                check_no_nul(inner, f"{name}.{field.name}" if name else field.name)
         case Mapping():
-            check_texts([*value.keys(), *value.values()], name)
+            check_no_nul([*value.keys(), *value.values()], name)
         case Sequence() if not isinstance(value, str | bytes):
             for each in value:
-                check_texts(each, name)
+                check_no_nul(each, name)
 
 
 def check_task(spec: types.ServiceSpec) -> None:
@@ -175,7 +175,7 @@ def _check_health(health: types.HealthCheck) -> None:
             hint="Use CMD with arguments, CMD-SHELL with a command line, or NONE.",
         )
     for name in ("interval", "timeout", "start_period", "start_interval"):
-        check_time(getattr(health, name), f"health {name}")
+        check_duration(getattr(health, name), f"health {name}")
     if test[:1] == [_NONE] and len(health.ListFields()) > 1:
         raise InvalidArgument(
             "a disabled health check cannot have options", hint="Omit the other health options."

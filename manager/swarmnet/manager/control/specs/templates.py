@@ -56,7 +56,7 @@ def check_template(driver: str, data: bytes) -> None:
         )
 
 
-def sample(spec: types.ServiceSpec) -> types.ServiceSpec:
+def expand_for_sample_task(spec: types.ServiceSpec) -> types.ServiceSpec:
     """Return the spec with its templates expanded for a sample task. Raise InvalidArgument if that fails."""
     if not (number := count_placeholders(spec)):
         return spec
@@ -85,7 +85,7 @@ def check_templates(
         old = {entry for entry in before.env if OPENING in entry and not _is_expandable(entry, old_context)}
     context = sample_context(spec)
     _check_expanded_size((entry for entry in spec.env if entry not in old), context, "the environment")
-    filled = sample(spec)
+    filled = expand_for_sample_task(spec)
     file_scope = file_context(context, filled, partial(contents.read_at_path, transaction, spec))
     for _, each in contents.templates(transaction, spec):
         _check_expanded_size([as_text(contents.read_data(transaction, each))], file_scope, each.name)

@@ -13,7 +13,7 @@ from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, be
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
-from swarmnet.manager.control.specs.service_spec import checked
+from swarmnet.manager.control.specs.service_spec import validated_spec
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.shim import bencode, shim
 from swarmnet.worker.orchestrator.shim.task_mounts import encode_mount
@@ -79,10 +79,10 @@ def test_managers_reject_nul_and_name_the_field(
     name: str, put: Callable[[types.ServiceSpec, str], object]
 ) -> None:
     spec = types.ServiceSpec(name="web", image="host", replicas=1)
-    checked(spec)
+    validated_spec(spec)
     put(spec, "secret\0word")
     with pytest.raises(InvalidArgument) as refusal:
-        checked(spec)
+        validated_spec(spec)
     assert refusal.value.message == f"{name} has a NUL character"
 
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import pytest
-from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.fake_swarm import Host, make_host
 from tests.unit.local_raft import put
 
@@ -108,7 +108,7 @@ async def test_managers_query_the_nodes_of_running_tasks() -> None:
         task.state = types.TASK_STATE_FAILED if id_ == "old" else types.TASK_STATE_RUNNING
         task.spec.limits.memory_bytes = 5
         put(swarm.state, task)
-    api = make_api(swarm, MadeUpManagers(), answer_query)
+    api = make_api(swarm, FakeManagers(), answer_query)
 
     async def usage(*refs: str) -> list[tuple[str, str, int]]:
         answer = await api.GetTaskUsage(control.GetTaskUsageRequest(refs=refs), NO_CONTEXT)

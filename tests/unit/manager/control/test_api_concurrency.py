@@ -39,7 +39,7 @@ async def test_concurrent_creation_of_different_objects_does_not_conflict() -> N
     store = api.make_swarm()
     raft = SlowRaft(store)
     store.attach(raft)
-    swarm = api.make_api(store, api.MadeUpManagers())
+    swarm = api.make_api(store, api.FakeManagers())
     port = types.PublishedPort
     calls = [
         *(create(kind, f"x{number}") for kind in ("Config", "Secret") for number in range(30)),
@@ -62,7 +62,7 @@ async def test_concurrent_creation_of_different_objects_does_not_conflict() -> N
 async def test_concurrent_creation_with_one_name_succeeds_once() -> None:
     store = api.make_swarm()
     store.attach(SlowRaft(store))
-    swarm = api.make_api(store, api.MadeUpManagers())
+    swarm = api.make_api(store, api.FakeManagers())
     calls = [api.create_service(name=name) for name in ("same", "Same", "same")]
     outcomes = await asyncio.gather(*(call(swarm) for call in calls), return_exceptions=True)
     assert [isinstance(each, Exception) for each in outcomes] == [False, True, True]

@@ -6,7 +6,7 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from tests.unit.control_api import (
     Call,
-    MadeUpManagers,
+    FakeManagers,
     create_network,
     create_service,
     make_api,
@@ -288,7 +288,7 @@ async def test_error_names_the_object_and_changes_nothing(
     swarm = make_swarm()
     before = swarm.state.freeze()()
     with pytest.raises(SwarmnetError) as caught:
-        await call(make_api(swarm, MadeUpManagers()))
+        await call(make_api(swarm, FakeManagers()))
     assert type(caught.value) is kind
     assert message in caught.value.message
     assert hint in caught.value.hint

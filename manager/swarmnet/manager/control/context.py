@@ -19,7 +19,7 @@ from swarmnet.core.ids import make_id
 from swarmnet.core.store.calls import NO_CALL, Call, find_created
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.host.system import disk
-from swarmnet.manager.control.paging import listed
+from swarmnet.manager.control.paging import list_page
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
@@ -28,7 +28,7 @@ from swarmnet.manager.server.operator_audit import operator_event
 from swarmnet.manager.store import Store
 
 
-class RaftPart(Protocol):
+class LocalRaftNode(Protocol):
     """The local Raft node, as the control API uses it."""
 
     async def status(self) -> RaftStatus: ...
@@ -45,7 +45,7 @@ class RaftPart(Protocol):
 class Managers(Protocol):
     """The Raft membership and the connections to other managers, as the control API uses them."""
 
-    def raft(self) -> RaftPart: ...
+    def raft(self) -> LocalRaftNode: ...
 
     def members(self) -> dict[str, Member]: ...
 
@@ -67,7 +67,7 @@ class Managers(Protocol):
 Ask: TypeAlias = Callable[
     [Collection[str], dispatcher.Question], Coroutine[Any, Any, Mapping[str, dispatcher.Answer]]
 ]
-Talk: TypeAlias = Callable[[str, ExecSpec, AsyncIterator[ExecInput]], AsyncGenerator[ExecOutput]]
+OpenExec: TypeAlias = Callable[[str, ExecSpec, AsyncIterator[ExecInput]], AsyncGenerator[ExecOutput]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class ControlContext:
 
     `node_id` and `bootstrap_address` belong to this manager. `waiting_for` returns the nodes that have not
     acknowledged a key scope's current rotation step. `ask` sends a query to nodes and returns each one's
-    response or error. `talk` opens an exec session on a node.
+    response or error. `open_exec` opens an exec session on a node.
     """
 
     node_id: str
@@ -85,12 +85,12 @@ class ControlContext:
     managers: Managers
     waiting_for: Callable[[str], tuple[str, ...]]
     ask: Ask
-    talk: Talk
+    open_exec: OpenExec
     refused: Callable[[SwarmnetError, types.Network], None] = lambda error, network: None
     """Records that a request to attach to a network was rejected."""
     absence: Callable[[str], Absence] = lambda node_id: Absence.UNKNOWN
     """Returns the reason why another manager is unreachable."""
-    room: Callable[[], disk.DiskSpace | None] = lambda: None
+    disk_space: Callable[[], disk.DiskSpace | None] = lambda: None
     """Returns this manager's disk space, or None if it is unknown."""
     hint: Callable[[types.Task], str] = lambda task: ""
     """Returns the node's diagnosis of why a running task may not respond, or an empty string."""
@@ -111,23 +111,23 @@ def confirms_itself(handler: B) -> B:
     return handler
 
 
-class Noun:
+class HandlerGroup:
     """Base class for a group of control API RPC handlers, usually those for one kind of object."""
 
     def __init__(self, context: ControlContext) -> None:
         self._context = context
         self._store = context.store
 
-    def _act(self, action: str, subject: tuple[str, str], **attributes: str) -> types.Event:
+    def _action_event(self, action: str, subject: tuple[str, str], **attributes: str) -> types.Event:
         """Build the audit event for the current caller's action on `subject`, an (ID, name) pair."""
         return operator_event(self._store.state, self._context.node_id, action, subject, **attributes)
 
-    async def _tell(self, action: str, subject: tuple[str, str], **attributes: str) -> None:
+    async def _record_action(self, action: str, subject: tuple[str, str], **attributes: str) -> None:
         """Commit an audit event. Call this before the action, so that no action goes unrecorded."""
-        event = self._act(action, subject, **attributes)
+        event = self._action_event(action, subject, **attributes)
         await self._store.transact(lambda transaction: transaction.add_event(event))
 
-    async def _change(self, decide: Callable[[Transaction], Changed], call: Call = NO_CALL) -> Changed:
+    async def _commit_change(self, decide: Callable[[Transaction], Changed], call: Call = NO_CALL) -> Changed:
         """Commit the transaction that `decide` builds, and return its object with the new version."""
         decided = await self._store.transact(decide, call)
         return self._store.state.get(type(decided), decided.meta.id) or decided
@@ -151,7 +151,7 @@ class Noun:
             found = state.get(kind, id_)
             return None if found is None else describe(found)
 
-        return await listed(request, response, ids, get)
+        return await list_page(request, response, ids, get)
 
     def _find_created(
         self, transaction: Transaction, call: Call, kind: type[Created], matches: Callable[[Created], bool]
@@ -161,7 +161,7 @@ class Noun:
             self._store.state, transaction, call, kind, matches=matches, random16=secrets.token_bytes(16)
         )
 
-    def _cluster(self) -> tuple[str, str]:
+    def _cluster_subject(self) -> tuple[str, str]:
         """Return the cluster's (ID, name) pair for use as an event's subject."""
         return (Transaction(self._store.state).cluster().meta.id, "")
 
