@@ -70,17 +70,17 @@ def test_duplicated_update_is_not_retransmitted_under_load() -> None:
     for number in range(TIMING.burst_rounds):
         updates.put(number, b"old", 0.0)
         updates.round(1000, 100, 0.0)
-    updates.put("heard", b"heard", 0.0)
+    updates.put("duplicate", b"duplicate", 0.0)
     updates.put("alone", b"alone", 0.0)
     (sent,) = updates.round(1000, 100, 0.0)
-    assert b"heard" in sent.frames
+    assert b"duplicate" in sent.frames
     assert sent.fanout == TIMING.busy_fanout < TIMING.fanout
-    updates.mark_duplicate("heard")
+    updates.mark_duplicate("duplicate")
     assert b"alone" not in b"".join(frames(updates.round(1000, 100, 0.05)))  # still waiting for duplicates
     later = [updates.round(1000, 100, 0.1 * number) for number in range(1, 6)]
     repeated = b"".join(body.frames for bodies in later for body in bodies)
     assert b"alone" in repeated
-    assert b"heard" not in repeated
+    assert b"duplicate" not in repeated
 
 
 def test_late_rounds_slow_the_pace_and_punctual_ones_restore_it() -> None:
