@@ -350,7 +350,11 @@ async def memory(endpoints: int) -> Answer:
     held_up_s = lateness.stop()
     server.close()
     await node.stop()
-    return {"mib": resident_mib(), "held_up_ms": 1000 * held_up_s, "believed": len(neighbours.everything())}
+    return {
+        "mib": resident_mib(),
+        "held_up_ms": 1000 * held_up_s,
+        "believed": len(neighbours.all_endpoints()),
+    }
 
 
 def resident_mib() -> float:

@@ -239,7 +239,7 @@ def test_sender_of_many_invalid_rumors_is_ignored() -> None:
 def test_sender_of_many_invalid_deltas_is_ignored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(signatures, "MAX_FALSE_DELTAS", 20)
+    monkeypatch.setattr(signatures, "MAX_INVALID_DELTAS", 20)
     verified = []
     monkeypatch.setattr(
         signatures, "verify_claim", lambda key, claim: verified.append(claim) or verify_claim(key, claim)

@@ -226,8 +226,8 @@ def _waits_only_to_prepare(scope: Any, up: Any, reports: Any) -> frozenset[str]:
     return _waiting_for(scope, up, reports) if scope.phase == rotation.PREPARE else frozenset()
 
 
-def _policies_first(wanted: Any, actual: Any, outlived: Any) -> Any:
-    return sorted(_secure(wanted, actual, outlived), key=lambda step: not isinstance(step, PutPolicy))
+def _policies_first(wanted: Any, actual: Any, outdated: Any) -> Any:
+    return sorted(_secure(wanted, actual, outdated), key=lambda step: not isinstance(step, PutPolicy))
 
 
 def _from_0(_: object, sas: Any) -> dict[str, int]:
@@ -249,7 +249,7 @@ _kept_secrets = rotation.kept_secrets
         (rotation, "waiting_for", _waits_for_none, "cannot receive epoch|cannot decrypt epoch"),
         (rotation, "waiting_for", _waits_only_to_prepare, "sends to w. with an SA that it does not have"),
         (plan_module, "_secure", _policies_first, "has no SA for what it sends"),
-        (plan_module, "_outlived", lambda wanted, actual: {}, r"has SAs of epochs \[.*, .*, .*, .*\]"),
+        (plan_module, "_outdated_sas", lambda wanted, actual: {}, r"has SAs of epochs \[.*, .*, .*, .*\]"),
         (rotation, "kept_secrets", _keeps_all, "secrets of .* are kept"),
         (Ledger, "begin", _from_0, "is reused under one key"),
     ],

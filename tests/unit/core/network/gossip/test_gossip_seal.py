@@ -181,7 +181,7 @@ def test_key_reuse_is_detected_and_rebinding_invalidates_old_messages() -> None:
     opener.open_request(victim.seal_request(SCOPE, b"", "b", CHALLENGE), CHALLENGE)
     assert opener.key_reused
     opener.rebind(5)
-    assert opener.open(sealed(victim, b"heard", boot=5)).body == b"heard"
+    assert opener.open(sealed(victim, b"fresh", boot=5)).body == b"fresh"
     for old in (recorded, forged):
         assert refusal(opener, old) in {Refusal.REPLAYED, Refusal.FORGED}
 
