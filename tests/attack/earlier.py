@@ -106,7 +106,7 @@ def _moment(host: Host) -> Callable[[], None]:
 def _numbered(sa: Sa, use: xfrm.SaUse, *, outbound: bool) -> Message:
     head = xfrm._id(sa) + packed(sa.source).ljust(16, b"\0") + struct.pack("=II", 0, sa.reqid)
     number = use.count.sent if outbound else use.count.received
-    return Message(_NEW_AE, head + xfrm._begun(number, outbound=outbound), REPLACE)
+    return Message(_NEW_AE, head + xfrm._replay_state(number, outbound=outbound), REPLACE)
 
 
 def _with_new_keys(scene: Scene, host: Host, shots: list[Shot], *, told: bool) -> Iterator[Shot]:
