@@ -272,7 +272,7 @@ def _by_ref(kind: str, found: Iterable[tuple[str, str, Message]]) -> Callable[[A
         for id_, name, message in known:
             if request.ref == name or id_.startswith(request.ref):
                 return message
-        raise NotFound(f"{kind} {request.ref} not found", hint=f"`swarmnet {kind} ls` lists what there is.")
+        raise NotFound(f"{kind} {request.ref} not found", hint=f"Run `swarmnet {kind} ls` to list them.")
 
     return answer
 

@@ -100,8 +100,8 @@ def test_inspect_has_dockers_shape(host: Host) -> None:
 
 
 def test_rm_continues_after_a_failure(host: Host) -> None:
-    absent = NotFound("no such config: nope", hint="`swarmnet config ls` lists what there is.")
+    absent = NotFound("no such config: nope", hint="Run `swarmnet config ls` to list them.")
     host.manager().answers["RemoveConfig"] = [absent, control.RemoveResponse(id=CONFIG_ID)]
     result = host.swarmnet("config", "rm", "nope", "motd")
     assert (result.status, result.out) == (1, "motd\n")
-    assert result.err == "Error: no such config: nope\n`swarmnet config ls` lists what there is.\n"
+    assert result.err == "Error: no such config: nope\nRun `swarmnet config ls` to list them.\n"

@@ -122,7 +122,7 @@ def test_inspect_with_a_template(host: Host) -> None:
 def test_inspect_shows_found_objects_and_reports_missing_ones(host: Host) -> None:
     result = host.swarmnet("network", "inspect", "nope", "backend")
     assert [each["Name"] for each in json.loads(result.out)] == ["backend"]
-    assert result.err == "Error: network nope not found\n`swarmnet network ls` lists what there is.\n"
+    assert result.err == "Error: network nope not found\nRun `swarmnet network ls` to list them.\n"
     assert result.status == 1
 
 

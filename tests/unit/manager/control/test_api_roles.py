@@ -1,4 +1,4 @@
-"""Who may get which role: wishes and their refusals, certificates, and certificates of another time."""
+"""Role changes: promotion and demotion requests, certificate issuance, and outdated certificates."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def node(store: Store, name: str) -> types.Node:
 
 
 def swarm(*managers: str) -> Store:
-    """make_swarm's, with these managers more."""
+    """Return the swarm of `make_swarm` with these additional managers."""
     made = make_swarm()
     local.edit(made.state, types.Node, "node-w1", lambda each: each.capabilities.MergeFrom(IDLE))
     for index, name in enumerate(managers, 20):
@@ -60,22 +60,22 @@ def swarm(*managers: str) -> Store:
     return made
 
 
-def reached(**managers: bool) -> FakeManagers:
+def managers_with(**managers: bool) -> FakeManagers:
     return FakeManagers({HERE: True} | {f"node-{name}": up for name, up in managers.items()})
 
 
-async def wish(store: Store, managers: FakeManagers, name: str, role: types.Role.ValueType) -> None:
+async def request_role(store: Store, managers: FakeManagers, name: str, role: types.Role.ValueType) -> None:
     await named("UpdateNode", name, role=role)(make_api(store, managers))
 
 
-# Wishes
+# Desired roles
 
 
-async def test_a_wish_is_written_down_and_can_be_taken_back() -> None:
+async def test_desired_role_is_stored_and_can_be_reverted() -> None:
     store = swarm()
-    await wish(store, reached(m2=True), "w1", MANAGER)
+    await request_role(store, managers_with(m2=True), "w1", MANAGER)
     assert (node(store, "w1").role, node(store, "w1").desired_role) == (WORKER, MANAGER)
-    await wish(store, reached(m2=True), "w1", WORKER)
+    await request_role(store, managers_with(m2=True), "w1", WORKER)
     assert wanted_role(node(store, "w1")) == WORKER
 
 
@@ -96,11 +96,13 @@ async def test_a_wish_is_written_down_and_can_be_taken_back() -> None:
         ),
     ],
 )
-async def test_the_last_majority_is_protected(up: dict[str, bool], name: str, message: str) -> None:
+async def test_demotion_that_would_lose_quorum_is_rejected(
+    up: dict[str, bool], name: str, message: str
+) -> None:
     store = swarm("m3", "m4", "m5")
     before = store.state.index
     with pytest.raises(FailedPrecondition) as refused:
-        await wish(store, reached(**up), name, WORKER)
+        await request_role(store, managers_with(**up), name, WORKER)
     assert refused.value.message.startswith(message)
     assert refused.value.hint
     assert store.state.index == before
@@ -115,22 +117,22 @@ async def test_the_last_majority_is_protected(up: dict[str, bool], name: str, me
         ({"m2": True, "m3": False, "m4": True, "m5": True}, "m2"),
     ],
 )
-async def test_a_manager_can_go_when_the_rest_can_agree(up: dict[str, bool], name: str) -> None:
+async def test_demotion_is_allowed_if_quorum_remains(up: dict[str, bool], name: str) -> None:
     store = swarm("m3", "m4", "m5")
-    await wish(store, reached(**up), name, WORKER)
+    await request_role(store, managers_with(**up), name, WORKER)
     assert node(store, name).desired_role == WORKER
 
 
-async def test_managers_that_are_about_to_go_do_not_count_among_the_rest() -> None:
-    store, managers = swarm("m3"), reached(m2=True, m3=True)
-    await wish(store, managers, "m2", WORKER)
-    await wish(store, managers, "m3", WORKER)
+async def test_managers_being_demoted_do_not_count_toward_quorum() -> None:
+    store, managers = swarm("m3"), managers_with(m2=True, m3=True)
+    await request_role(store, managers, "m2", WORKER)
+    await request_role(store, managers, "m3", WORKER)
     with pytest.raises(FailedPrecondition, match="the last manager"):
-        await wish(store, managers, "m1", WORKER)
+        await request_role(store, managers, "m1", WORKER)
 
 
-async def test_a_demotion_does_not_wait_for_workers_that_change_meanwhile() -> None:
-    store, managers = swarm(), reached(m2=True)
+async def test_demotion_does_not_conflict_with_worker_changes() -> None:
+    store, managers = swarm(), managers_with(m2=True)
     raft, proposals = local.LocalRaft(store), list[bytes]()
     outer = raft.propose
 
@@ -141,25 +143,25 @@ async def test_a_demotion_does_not_wait_for_workers_that_change_meanwhile() -> N
 
     raft.propose = propose  # type: ignore[method-assign]
     store.attach(raft)
-    await wish(store, managers, "m2", WORKER)
+    await request_role(store, managers, "m2", WORKER)
     assert (len(proposals), node(store, "m2").desired_role) == (1, WORKER)
 
 
-async def test_of_two_demotions_at_once_the_second_sees_the_first() -> None:
-    """Between its decision and its command, another node changes: it has to decide anew."""
-    store, managers = swarm(), reached(m2=True)
+async def test_concurrent_demotions_cannot_remove_the_last_manager() -> None:
+    """Another demotion commits between this one's decision and its command, forcing a retry."""
+    store, managers = swarm(), managers_with(m2=True)
     raft = local.LocalRaft(store)
     outer = raft.propose
 
     async def propose(command: bytes, timeout_s: float = 5.0) -> object:
         raft.propose = outer  # type: ignore[method-assign]
-        await wish(store, managers, "m2", WORKER)
+        await request_role(store, managers, "m2", WORKER)
         return await outer(command, timeout_s)
 
     raft.propose = propose  # type: ignore[method-assign]
     store.attach(raft)
     with pytest.raises(FailedPrecondition, match="the last manager"):
-        await wish(store, managers, "m1", WORKER)
+        await request_role(store, managers, "m1", WORKER)
     assert node(store, "m1").desired_role == NONE
 
 
@@ -171,7 +173,7 @@ async def test_of_two_demotions_at_once_the_second_sees_the_first() -> None:
         )
     ),
 )
-async def test_which_nodes_can_be_promoted(
+async def test_only_ready_workers_with_an_idle_manager_daemon_can_be_promoted(
     role: types.Role.ValueType,
     desired: types.Role.ValueType,
     state: types.NodeState.ValueType,
@@ -193,30 +195,30 @@ async def test_which_nodes_can_be_promoted(
     else:
         expected = "" if idle else "node x cannot become a manager: no daemon"
     try:
-        await wish(store, reached(m2=True, x=True), "x", MANAGER)
-        said = ""
+        await request_role(store, managers_with(m2=True, x=True), "x", MANAGER)
+        message = ""
     except FailedPrecondition as error:
-        said = error.message
-    assert said == expected
+        message = error.message
+    assert message == expected
     assert (wanted_role(node(store, "x")) == MANAGER) is (expected == "")
 
 
 @pytest.mark.parametrize("role", [NONE, 3, 99, -1])
-async def test_what_is_no_role_is_refused(role: int) -> None:
+async def test_unknown_role_is_rejected(role: int) -> None:
     with pytest.raises(InvalidArgument, match="unknown role"):
-        await wish(swarm(), reached(), "w1", role)  # type: ignore[arg-type]
+        await request_role(swarm(), managers_with(), "w1", role)  # type: ignore[arg-type]
 
 
-async def test_a_member_of_raft_is_taken_out_of_it_before_its_node_is_removed() -> None:
-    store, managers = swarm(), reached(w2=False)
+async def test_node_removal_also_removes_the_raft_member() -> None:
+    store, managers = swarm(), managers_with(w2=False)
     await named("RemoveNode", "w2", force=True)(make_api(store, managers))
     assert "node-w2" not in managers.known
     assert store.state.get(types.Node, "node-w2") is None
 
 
-async def test_a_removed_manager_had_all_keys_and_all_are_replaced() -> None:
+async def test_manager_removal_rotates_all_keys() -> None:
     store = swarm()
-    await named("RemoveNode", "m2")(make_api(store, reached()))
+    await named("RemoveNode", "m2")(make_api(store, managers_with()))
     local.settle(store.state, KeyManager(Acknowledgements(store.state)).plan)
     assert {scope.epochs[-1].number for scope in store.state.all(types.KeyScope)} == {2}
 
@@ -225,7 +227,7 @@ async def test_a_removed_manager_had_all_keys_and_all_are_replaced() -> None:
 
 
 def authority(**fields: Any) -> tuple[Store, CertificateService]:
-    """For the node "node-x"."""
+    """Return a store and a certificate service for the node "node-x"."""
     store = Store(new_state())
     store.attach(local.LocalRaft(store))
     local.fill(store.state, types.Node(meta=types.Meta(id="node-x"), **fields))
@@ -255,7 +257,7 @@ async def renewed(service: CertificateService, caller: CallerRole, **fields: Any
 
 
 @pytest.mark.parametrize(
-    ("role", "desired", "asked", "got"),
+    ("role", "desired", "requested", "got"),
     [
         (WORKER, NONE, NONE, CallerRole.WORKER),
         (WORKER, MANAGER, NONE, CallerRole.WORKER),
@@ -264,15 +266,15 @@ async def renewed(service: CertificateService, caller: CallerRole, **fields: Any
         (MANAGER, WORKER, MANAGER, CallerRole.MANAGER),
     ],
 )
-async def test_a_certificate_is_of_the_role_that_the_state_wants(
+async def test_certificate_has_the_current_or_desired_role(
     role: types.Role.ValueType,
     desired: types.Role.ValueType,
-    asked: types.Role.ValueType,
+    requested: types.Role.ValueType,
     got: CallerRole,
 ) -> None:
     _, service = authority(role=role, desired_role=desired)
     caller = CallerRole.MANAGER if role == MANAGER else CallerRole.WORKER
-    assert await renewed(service, caller, role=asked) == Subject("node-x", got, "cluster")
+    assert await renewed(service, caller, role=requested) == Subject("node-x", got, "cluster")
 
 
 async def test_a_demoted_manager_trades_its_certificate_for_a_workers() -> None:
@@ -288,20 +290,20 @@ async def test_a_demoted_manager_trades_its_certificate_for_a_workers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("role", "desired", "asked"),
+    ("role", "desired", "requested"),
     [(WORKER, NONE, MANAGER), (WORKER, WORKER, MANAGER), (MANAGER, NONE, WORKER), (MANAGER, WORKER, WORKER)],
 )
-async def test_no_other_certificate_is_given(
-    role: types.Role.ValueType, desired: types.Role.ValueType, asked: types.Role.ValueType
+async def test_certificate_for_another_role_is_denied(
+    role: types.Role.ValueType, desired: types.Role.ValueType, requested: types.Role.ValueType
 ) -> None:
     store, service = authority(role=role, desired_role=desired)
     before = store.state.index
     with pytest.raises(PermissionDenied, match="has not been assigned the"):
-        await renewed(service, CallerRole.WORKER, role=asked, bootstrap_address="192.0.2.9:2378")
+        await renewed(service, CallerRole.WORKER, role=requested, bootstrap_address="192.0.2.9:2378")
     assert store.state.index == before
 
 
-async def test_where_the_new_manager_serves_joiners_is_kept() -> None:
+async def test_promoted_managers_bootstrap_address_is_stored() -> None:
     store, service = authority(role=WORKER, desired_role=MANAGER)
     await renewed(service, CallerRole.WORKER, role=MANAGER, bootstrap_address="192.0.2.9:2378")
     assert node(store, "x").bootstrap_address == "192.0.2.9:2378"
@@ -342,7 +344,7 @@ def recognized(state: State, caller: Caller, service: str, *members: str) -> boo
 
 @pytest.mark.parametrize("what", STATES)
 @pytest.mark.parametrize("service", [CONTROL, AUTHORITY, BOOTSTRAP])
-def test_a_certificate_counts_only_with_the_role_that_the_node_has(what: str, service: str) -> None:
+def test_certificate_is_accepted_only_for_the_nodes_current_role(what: str, service: str) -> None:
     state = state_with(STATES[what])
     trading = what == "demoted" and service == AUTHORITY
     as_manager = recognized(state, Caller("node-x", CallerRole.MANAGER), service)
@@ -352,13 +354,13 @@ def test_a_certificate_counts_only_with_the_role_that_the_node_has(what: str, se
 
 
 @pytest.mark.parametrize("what", STATES)
-def test_the_dispatcher_tells_a_node_itself_that_it_is_no_worker(what: str) -> None:
+def test_dispatcher_does_its_own_role_check(what: str) -> None:
     assert recognized(state_with(STATES[what]), Caller("node-x", CallerRole.WORKER), DISPATCHER)
 
 
 @pytest.mark.parametrize("what", STATES)
 @pytest.mark.parametrize("service", [CONTROL, AUTHORITY, BOOTSTRAP, DISPATCHER])
-def test_only_a_manager_of_now_forwards_calls(what: str, service: str) -> None:
+def test_only_a_current_manager_can_forward_calls(what: str, service: str) -> None:
     state = state_with(STATES[what])
     caller = Caller("anybody", CallerRole.CLIENT, via="node-x")
     assert recognized(state, caller, service) is (what == "manager")
@@ -366,15 +368,15 @@ def test_only_a_manager_of_now_forwards_calls(what: str, service: str) -> None:
 
 
 @pytest.mark.parametrize("what", STATES)
-async def test_raft_takes_in_whom_the_state_wants(what: str) -> None:
-    """A manager's certificate lives for months: by itself it opens nothing."""
-    state, asked = state_with(STATES[what]), []
+async def test_raft_admits_only_desired_managers(what: str) -> None:
+    """A manager's certificate is valid for months, so it is not enough for joining Raft."""
+    state, requested = state_with(STATES[what]), []
 
     async def may_join(node_id: str, version: int) -> None:
-        asked.append(node_id)
+        requested.append(node_id)
         check_may_join(state, node_id)
 
-    part = Part()
+    part = AdmittingRaft()
     service = RaftService(may_join)
     service.participant = part  # type: ignore[assignment]
     set_caller(Caller("node-x", CallerRole.MANAGER))
@@ -387,11 +389,11 @@ async def test_raft_takes_in_whom_the_state_wants(what: str) -> None:
         with pytest.raises(PermissionDenied, match="not been assigned the manager role"):
             await service.Join(request, CONTEXT)
         assert part.admitted == []
-    assert asked == ["node-x"]
+    assert requested == ["node-x"]
 
 
-class Part:
-    """Takes in whoever is let through."""
+class AdmittingRaft:
+    """A fake Raft node that admits every member that passes the check."""
 
     def __init__(self) -> None:
         self.admitted: list[str] = []
@@ -402,7 +404,7 @@ class Part:
         return Joined((member,), LogEnd(1, 2))
 
 
-def test_a_change_of_roles_is_remembered(tmp_path: Path) -> None:
+def test_role_change_file_round_trips(tmp_path: Path) -> None:
     file = RoleChangeFile(tmp_path)
     assert file.load() is None
     change = RoleChange(CallerRole.MANAGER, ("192.0.2.11:2377", "192.0.2.12:2377"))
@@ -415,7 +417,7 @@ def test_a_change_of_roles_is_remembered(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("raw", [b"", b"{}", b"[]", b'{"to": "king", "managers": []}', b"\xff"])
-def test_a_damaged_memory_of_it_is_not_guessed_at(tmp_path: Path, raw: bytes) -> None:
+def test_corrupt_role_change_file_is_rejected(tmp_path: Path, raw: bytes) -> None:
     (tmp_path / "role-change.json").write_bytes(raw)
     with pytest.raises(Internal, match="is damaged"):
         RoleChangeFile(tmp_path).load()

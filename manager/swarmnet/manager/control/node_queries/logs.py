@@ -50,9 +50,9 @@ class LogHandlers(HandlerGroup):
     ) -> AsyncGenerator[control.ServiceLogsPiece, None]:
         cursors = _LogCursors(request)
         while True:
-            asked = cursors.questions(self._tasks_of(refs))
+            queries = cursors.questions(self._tasks_of(refs))
             piece, size = control.ServiceLogsPiece(), 0
-            async with aclosing(poller.answers(asked)) as answers:
+            async with aclosing(poller.answers(queries)) as answers:
                 async for node_id, answer in answers:
                     cursors.record_answer(node_id, self._hostname(node_id) or node_id, answer, piece)
                     size += answer.ByteSize()
@@ -116,8 +116,8 @@ class _Poller:
         self, questions: Mapping[str, dispatcher.Question]
     ) -> AsyncGenerator[tuple[str, dispatcher.Answer], None]:
         """Send each node its query, and yield (node ID, response) pairs as they arrive."""
-        asked = set(self._pending.values())
-        waiting = iter([each for each in questions.items() if each[0] not in asked])
+        busy = set(self._pending.values())
+        waiting = iter([each for each in questions.items() if each[0] not in busy])
         while True:
             for node_id, question in islice(waiting, _MAX_CONCURRENT_QUERIES - len(self._pending)):
                 self._pending[asyncio.create_task(self._ask([node_id], question))] = node_id
@@ -154,15 +154,15 @@ class _LogCursors:
         """Start a round: return the log query for each node, keyed by node ID."""
         self.more = False
         self._ended = {task.meta.id for task in tasks if is_ended(task)}
-        asked: dict[str, dispatcher.Question] = defaultdict(dispatcher.Question)
+        queries: dict[str, dispatcher.Question] = defaultdict(dispatcher.Question)
         for task in tasks:
             id_ = task.meta.id
             if task.node_id and task.state >= types.TASK_STATE_ASSIGNED and id_ not in self._exhausted:
                 first = dispatcher.LogPosition(task_id=id_, tail=self._tail)
-                logs = asked[task.node_id].logs
+                logs = queries[task.node_id].logs
                 logs.tasks.append(self._next.get(id_, first))
                 logs.since.CopyFrom(self._since)
-        return asked
+        return queries
 
     def record_answer(
         self, node_id: str, hostname: str, answer: dispatcher.Answer, piece: control.ServiceLogsPiece
