@@ -1,6 +1,6 @@
-"""Keys of passphrases without the half second that each takes on purpose (core/backup.py).
-tests/unit/core/
-test_vectors.py holds the real cost against openssl's."""
+"""Makes the backup key derivation (scrypt) cheap in tests. test_vectors.py checks the real parameters against
+OpenSSL.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A manager's three servers on loopback with a swarm made up behind them, and certificates of all kinds."""
+"""A manager's three gRPC servers on loopback with a fake swarm behind them, and test certificates."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def certificate(
     cluster_id: str = CLUSTER,
     age: timedelta = timedelta(0),
 ) -> Identity:
-    """Issued `age` ago."""
+    """Return an identity that was issued `age` ago."""
     key = new_key()
     issued_at = datetime.now(UTC) - age
     issued = root.issue(signing_request(key), Subject(node_id, role, cluster_id), issued_at)
@@ -65,7 +65,7 @@ AS_CLIENT = certificate(CallerRole.CLIENT, CLIENT)
 
 
 class Answers:
-    """Stands for every service: tells who called, or fails as it is told."""
+    """A fake of every service. It records its callers, and first raises each of `failures`."""
 
     def __init__(self) -> None:
         self.callers: list[Caller] = []
@@ -73,43 +73,43 @@ class Answers:
         self.gate = asyncio.Event()
         self.gate.set()
         self.begun: list[str] = []
-        """The configs asked for: answered once the gate is open."""
+        """The configs that were requested. Each call blocks until `gate` is set."""
         self.dropped: list[str] = []
         self.request_ids: list[str] = []
         self.listed_bytes = 0
-        """What is in a list of configs."""
+        """The size of the config that ListConfigs returns."""
 
-    def _heard(self) -> None:
+    def _record_call(self) -> None:
         self.callers.append(current_caller())
         if self.failures:
             raise self.failures.pop(0)
 
     async def GetCluster(self, request: Any, context: Any) -> control_pb2.GetClusterResponse:
-        self._heard()
+        self._record_call()
         return control_pb2.GetClusterResponse(leader_id=self.callers[-1].node_id)
 
     async def GetNetwork(self, request: control_pb2.GetRequest, context: Any) -> types.Network:
         raise NotFound(f"network {request.ref} not found", hint="Look at the list.")
 
     async def GetConfig(self, request: control_pb2.GetRequest, context: Any) -> types.Config:
-        self._heard()
-        await self._pass(request.ref)
+        self._record_call()
+        await self._wait_at_gate(request.ref)
         return types.Config(name=request.ref)
 
     async def UpdateConfig(
         self, request: control_pb2.UpdateConfigRequest, context: Any
     ) -> control_pb2.UpdateConfigResponse:
-        self._heard()
+        self._record_call()
         self.request_ids.append(request.request_id)
-        await self._pass(request.ref)
+        await self._wait_at_gate(request.ref)
         return control_pb2.UpdateConfigResponse(id=request.ref, version=len(self.begun))
 
     async def RemoveConfig(self, request: control_pb2.GetRequest, context: Any) -> control_pb2.RemoveResponse:
-        self._heard()
-        await self._pass(request.ref)
+        self._record_call()
+        await self._wait_at_gate(request.ref)
         return control_pb2.RemoveResponse(id=request.ref)
 
-    async def _pass(self, ref: str) -> None:
+    async def _wait_at_gate(self, ref: str) -> None:
         self.begun.append(ref)
         try:
             await self.gate.wait()
@@ -124,7 +124,7 @@ class Answers:
         raise NotImplementedError
 
     async def Watch(self, request: Any, context: Any) -> AsyncGenerator[control_pb2.WatchEvent, None]:
-        self._heard()
+        self._record_call()
         await context.send_initial_metadata(())
         yield control_pb2.WatchEvent(network=types.Network(name="first"))
         yield control_pb2.WatchEvent(network=types.Network(name="second"))
@@ -132,30 +132,30 @@ class Answers:
     async def Session(
         self, requests: AsyncIterator[dispatcher_pb2.WorkerMessage], context: Any
     ) -> AsyncGenerator[dispatcher_pb2.ManagerMessage, None]:
-        self._heard()
+        self._record_call()
         async for message in requests:
-            said = message.hello.hostname
-            yield dispatcher_pb2.ManagerMessage(removed=dispatcher_pb2.Removed(reason=said))
+            hostname = message.hello.hostname
+            yield dispatcher_pb2.ManagerMessage(removed=dispatcher_pb2.Removed(reason=hostname))
 
 
 @dataclass
 class MadeUpSwarm:
-    """Leads unless `channel` goes to one that does."""
+    """A fake active manager. If `leading` is false, it forwards calls over `channel`."""
 
     answers: Answers = field(default_factory=Answers)
     leading: bool = True
     channel: grpc.aio.Channel | None = None
     refused: Counter[str] = field(default_factory=Counter)
     noted: list[tuple[str, Caller | None]] = field(default_factory=list)
-    """Refusals that were raised here: the reason, and who asked."""
+    """The reason and caller of each refusal that was raised locally."""
     pipelines: Pipelines = field(default_factory=Pipelines)
     unrecognized: SwarmnetError | None = None
     _pipe: tuple[grpc.aio.Channel, Pipe] | None = None
     unknown: set[str] = field(default_factory=set)
-    """Nodes that are not of the swarm any more."""
+    """The ids of nodes that count as removed."""
     streams: OpenStreams = field(init=False)
     met: list[str] = field(default_factory=list)
-    """Where callers came from that had a certificate."""
+    """The peer addresses of authenticated callers."""
 
     def __post_init__(self) -> None:
         self.streams = OpenStreams(self.check_known)
@@ -195,7 +195,7 @@ class MadeUpSwarm:
 
 
 class NoDaemon:
-    """Only tells who asks."""
+    """A fake daemon whose `info` returns the caller's role."""
 
     def info(self) -> local_pb2.LocalInfo:
         return local_pb2.LocalInfo(state=current_caller().role.value)
@@ -224,7 +224,7 @@ class NoDaemon:
 
 @dataclass(frozen=True)
 class Listeners:
-    """Addresses to dial."""
+    """The addresses of a manager's three listeners."""
 
     nodes: str
     bootstrap: str
@@ -262,7 +262,7 @@ async def open_listeners(
 
 
 def said(error: grpc.aio.AioRpcError) -> SwarmnetError | None:
-    """Our own error in the trailer."""
+    """Return the swarmnet error in a failed call's trailers, or None."""
     for key, value in error.trailing_metadata() or ():
         if key == TRAILER and isinstance(value, bytes):
             return decode(value)

@@ -1,4 +1,4 @@
-"""A key-value store in memory, for several clients at once, with the faults that real ones have."""
+"""An in-memory key-value store for several clients, with injectable faults."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ from swarmnet.worker.network.kvstore.stores.store import (
 
 
 class MemoryStore:
-    """`away`: it cannot be reached. What is written to keys with `slow` in them is done, and the answer comes
-    too late. `forget` empties it, `restore` sets it back, `compact` breaks watches, `expire` ends leases."""
+    """A fake cluster store.
+
+    `away` makes it unreachable. A write to a key that contains `slow` succeeds but raises OutcomeUnknown.
+    `forget` empties it, `restore` loads a backup, `compact` breaks watches, and `expire` ends leases.
+    """
 
     def __init__(self) -> None:
         self.rows: dict[str, Entry] = {}
@@ -44,14 +47,14 @@ class MemoryStore:
             queue.put_nowait(None)
 
     def forget(self) -> None:
-        """As a server that is started anew without its data."""
+        """Simulate a server that restarts without its data."""
         self.rows.clear()
         self.leases.clear()
         self._version = count(1)
         self.compact()
 
     def restore(self, backup: Mapping[str, Entry]) -> None:
-        """As a server that is started anew from a backup."""
+        """Simulate a server that restarts from a backup."""
         self.forget()
         self.rows.update(backup)
         self._version = count(1 + max(each.version for each in backup.values()))
@@ -69,7 +72,7 @@ class MemoryStore:
         return {key: row for key, row in self.rows.items() if key.startswith(prefix)}
 
     async def put(self, key: str, value: bytes, *, expect: int, lease: str = "") -> int | None:
-        await asyncio.sleep(0)  # others have their turn between any two calls
+        await asyncio.sleep(0)  # let other clients run between any two calls
         self._check()
         known = self.rows.get(key)
         if (known.version if known is not None else ABSENT) != expect or (lease and lease not in self.leases):
@@ -80,7 +83,7 @@ class MemoryStore:
         if lease:
             self.leases[lease].add(key)
         row = self.rows[key] = Entry(value, next(self._version))
-        self._tell({key: row})
+        self._notify_watches({key: row})
         if self.slow in key:
             raise outcome_unknown("memory")
         return row.version
@@ -91,7 +94,7 @@ class MemoryStore:
         if known is None or known.version != expect:
             return False
         del self.rows[key]
-        self._tell({key: None})
+        self._notify_watches({key: None})
         return True
 
     async def watch(self, prefix: str) -> AsyncGenerator[WatchUpdate]:
@@ -122,9 +125,9 @@ class MemoryStore:
         gone = self.leases.pop(lease, set())
         for key in gone:
             del self.rows[key]
-        self._tell(dict.fromkeys(gone))
+        self._notify_watches(dict.fromkeys(gone))
 
-    def _tell(self, entries: Mapping[str, Entry | None]) -> None:
+    def _notify_watches(self, entries: Mapping[str, Entry | None]) -> None:
         for queue in self._watches:
             queue.put_nowait(WatchUpdate(whole=False, entries=entries))
 

@@ -1,4 +1,4 @@
-"""Looks for secrets in files, however they may be written there."""
+"""Searches files for secrets in raw, hex and base64 form."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def files_under(folder: Path) -> Iterator[Path]:
 
 
 def words_in(folder: Path, words: Iterable[bytes]) -> list[tuple[str, bytes]]:
-    """Which of these stand in which file, as they are, in hex, or in base64 at any shift."""
+    """Return (file name, word) for each word found raw, in hex, or in base64 at any alignment."""
     forms = {word: [word, word.hex().encode(), *in_base64(word)] for word in words}
     matches = []
     for path in files_under(folder):

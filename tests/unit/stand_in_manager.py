@@ -1,4 +1,4 @@
-"""A manager as a worker sees one: real TLS and certificates, a scripted dispatcher behind them."""
+"""A fake manager for worker tests: real TLS and certificates, with a scripted dispatcher."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Stream:
         self.answers: asyncio.Queue[dispatcher.ManagerMessage | SwarmnetError | None] = asyncio.Queue()
 
     async def next(self, kind: str) -> Any:
-        """The next message of a kind; heartbeats before it are passed over."""
+        """Return the worker's next message of this kind, skipping heartbeats."""
         async with asyncio.timeout(TIMEOUT_S):
             while True:
                 message = await self.said.get()
@@ -69,29 +69,29 @@ class StandIn(
     ca_pb2_grpc.CertificateAuthorityServicer,
     ca_pb2_grpc.BootstrapServicer,
 ):
-    """`address` and `bootstrap` are host:port, once it runs. Of tokens only `token` is honoured."""
+    """A fake manager that accepts only the join token `token`. `start` sets `address` and `bootstrap`."""
 
     def __init__(self, root: Authority | None = None) -> None:
         self.root = root or Authority.create(CLUSTER, datetime.now(UTC))
         self.token = self.made_token(b"w" * 16)
         self.role = types.ROLE_WORKER
         self.shown_root: bytes | SwarmnetError | None = self.root.root_pem
-        """What the bootstrap port answers to who has no certificate; None: nothing, ever."""
+        """The response to GetRootCertificate. If None, the call hangs."""
         self.grant: dict[str, bytes] = {}
-        """Fields of the answer to a token or a renewal that are not what they should be."""
+        """Overrides for fields of certificate responses, to simulate a faulty manager."""
         self.streams: asyncio.Queue[Stream] = asyncio.Queue()
         self.tokens_seen: list[str] = []
         self.detached: asyncio.Queue[str] = asyncio.Queue()
         self.renewals: list[ca_pb2.RenewCertificateRequest] = []
         self.renewed = asyncio.Semaphore(0)
         self.roots_pem = self.root.root_pem
-        """What it tells others to trust; the first one issues."""
+        """The trusted roots that it reports, the issuing one first."""
         self.chain_pem = b""
         self.reports: list[ca_pb2.ReportCertificateRequest] = []
         self.reported = asyncio.Semaphore(0)
         self.renewal_error: SwarmnetError | None = None
         self.says_taken = False
-        """Whether it sends a stream's header at once, as a manager does that has a leader."""
+        """If set, it sends a session's headers immediately, as a manager with a leader does."""
         self.address = self.bootstrap = ""
         self._servers: list[grpc.aio.Server] = []
         self.mine = self.node(CallerRole.MANAGER, "m" * 25)
@@ -100,7 +100,7 @@ class StandIn(
         return JoinToken(self.root.digest, SecretBytes(secret))
 
     def worker(self) -> Identity:
-        """A worker's identity, as joining gives one."""
+        """Return a worker's identity, as if it had joined."""
         return self.node(CallerRole.WORKER)
 
     def node(self, role: CallerRole, node_id: str = WORKER, at: datetime | None = None) -> Identity:
@@ -108,16 +108,16 @@ class StandIn(
         return Identity(self._issue(mine.pem, node_id, role, at), mine.key, self.root.root_pem)
 
     async def stream(self) -> Stream:
-        """The next session that a worker opens."""
+        """Wait for the next session that a worker opens."""
         async with asyncio.timeout(TIMEOUT_S):
             return await self.streams.get()
 
     def certified(self, csr_pem: str, role: CallerRole = CallerRole.WORKER) -> str:
-        """A certificate for the worker's node id."""
+        """Issue a certificate for the worker's node id."""
         return self._issue(csr_pem.encode(), WORKER, role).decode()
 
     async def kill(self) -> None:
-        """As if its process died."""
+        """Stop the servers abruptly, as if the process had died."""
         for server in self._servers:
             await server.stop(grace=None)
 
@@ -149,7 +149,7 @@ class StandIn(
         return dispatcher.DetachTaskResponse()
 
     async def Session(self, requests: AsyncIterator[dispatcher.WorkerMessage], context: Any) -> Any:
-        """Hears the hello first, as a manager does: a client that still writes forgets a refusal."""
+        """Read the hello first, as a manager does, because a client that is still writing loses a refusal."""
         stream = Stream(self)
         if (hello := await anext(requests, None)) is not None:
             stream.said.put_nowait(hello)
@@ -231,7 +231,7 @@ async def running(*managers: StandIn) -> AsyncIterator[None]:
 
 
 def assignment(*managers: StandIn, **fields: Any) -> dispatcher.Assignment:
-    """One that names the managers to go to."""
+    """Return an assignment that lists these managers."""
     known = [
         dispatcher.ManagerAddress(node_id=f"manager {number}", address=manager.address)
         for number, manager in enumerate(managers)

@@ -1,4 +1,4 @@
-"""The events that changes of the state make: what an auditor reads of every key, node and object."""
+"""The audit events that are derived from changes of keys, nodes and other objects."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.network.keymanager import rekey_without, replace_keys, request_rotation
 
 
-def told(state: State, after: int = 0) -> list[str]:
-    """Each about key scopes as `action scope:epoch,... node,... (reason)`, of the changes after an index."""
+def key_events(state: State, after: int = 0) -> list[str]:
+    """Return the key events after a Raft index, each as `action scope:epoch ... node,... (reason)`."""
     return [
         f"{event.action} {' '.join(f'{s.id}:{s.epoch}' for s in event.subjects)} "
         f"{','.join(n.removeprefix('node-') for n in event.nodes)} ({event.reason})"
@@ -30,7 +30,7 @@ def told(state: State, after: int = 0) -> list[str]:
     ]
 
 
-def others(state: State, after: int = 0) -> list[tuple[str, str, dict[str, str]]]:
+def object_events(state: State, after: int = 0) -> list[tuple[str, str, dict[str, str]]]:
     return [
         (
             types.EventType.Name(event.type)[11:].lower() + " " + event.action,
@@ -42,7 +42,7 @@ def others(state: State, after: int = 0) -> list[tuple[str, str, dict[str, str]]
     ]
 
 
-def test_a_rotation_tells_each_of_its_steps_with_epoch_nodes_and_reason() -> None:
+def test_rotation_logs_each_step_with_epoch_nodes_and_reason() -> None:
     swarm = Swarm()
     before = swarm.state.index
     swarm.ask(NET)
@@ -50,7 +50,7 @@ def test_a_rotation_tells_each_of_its_steps_with_epoch_nodes_and_reason() -> Non
         swarm.settle()
         swarm.acknowledge("node-w1")
     swarm.settle(after_s=10)
-    assert told(swarm.state, before) == [
+    assert key_events(swarm.state, before) == [
         "rotate net-net:1  (requested)",
         "create net-net:2  (requested)",
         "issue net-net:2 w1 (requested)",
@@ -61,7 +61,7 @@ def test_a_rotation_tells_each_of_its_steps_with_epoch_nodes_and_reason() -> Non
 
 
 @pytest.mark.parametrize("steps_before", [0, 1, 2])
-def test_a_rotation_that_waits_for_another_is_told_with_its_own_reason(steps_before: int) -> None:
+def test_queued_rotation_is_logged_with_its_own_reason(steps_before: int) -> None:
     swarm = Swarm()
     before = swarm.state.index
     swarm.ask(NET)
@@ -71,7 +71,7 @@ def test_a_rotation_that_waits_for_another_is_told_with_its_own_reason(steps_bef
             local.commit(swarm.state, lambda t: request_rotation(t, [NET], "node removed"))
         swarm.acknowledge("node-w1")
     assert [
-        each for each in told(swarm.state, before) if each.startswith(("rotate", "create", "retire"))
+        each for each in key_events(swarm.state, before) if each.startswith(("rotate", "create", "retire"))
     ] == [
         "rotate net-net:1  (requested)",
         "create net-net:2  (requested)",
@@ -83,7 +83,7 @@ def test_a_rotation_that_waits_for_another_is_told_with_its_own_reason(steps_bef
     assert not swarm.scope(NET).again_reason
 
 
-def test_what_changes_alike_in_one_change_is_one_event() -> None:
+def test_equal_events_of_one_command_are_merged() -> None:
     state = new_state()
     local.fill(state, local.network("a", "10.0.1.0/24", 1), local.network("b", "10.0.2.0/24", 2))
     before = state.index
@@ -105,9 +105,9 @@ def test_a_node_gets_a_networks_keys_with_its_first_task_and_loses_them_with_its
     local.put(swarm.state, task("one", "node-w2", types.TASK_STATE_ASSIGNED), task("two", "node-w2"))
     for name, state in (("one", types.TASK_STATE_RUNNING), ("two", types.TASK_STATE_FAILED)):
         local.report(swarm.state, name, state)
-    assert told(swarm.state, before) == ["issue net-net:1 w2 (task assigned)"]
+    assert key_events(swarm.state, before) == ["issue net-net:1 w2 (task assigned)"]
     local.report(swarm.state, "one", types.TASK_STATE_SHUTDOWN)
-    assert told(swarm.state, before)[1:] == ["withdraw net-net:1 w2 (last task ended)"]
+    assert key_events(swarm.state, before)[1:] == ["withdraw net-net:1 w2 (last task ended)"]
 
 
 def test_an_epoch_made_together_with_a_new_holder_is_issued_to_it_once() -> None:
@@ -123,23 +123,23 @@ def test_an_epoch_made_together_with_a_new_holder_is_issued_to_it_once() -> None
         transaction.put(task("late", "node-w2"))
 
     local.commit(swarm.state, both)
-    assert told(swarm.state, before)[1:] == [
+    assert key_events(swarm.state, before)[1:] == [
         "issue net-net:1 net-net:2 w2 (task assigned)",
         "create net-net:2  (requested)",
         "issue net-net:2 w1 (requested)",
     ]
 
 
-def test_a_fence_names_what_the_node_held_and_why() -> None:
+def test_fence_event_names_the_keys_and_the_reason() -> None:
     swarm = Swarm()
     swarm.ask(NET)
     swarm.settle()
-    for _ in range(2):  # the leader has to have waited for it, too
+    for _ in range(2):  # the leader's own wait must expire too
         swarm.settle(after_s=300)
-    (fence,) = (each for each in told(swarm.state) if each.startswith("fence "))
+    (fence,) = (each for each in key_events(swarm.state) if each.startswith("fence "))
     assert fence.startswith("fence gossip:1 net-net:")
     assert " w1 (fenced: no acknowledgement of the key rotation of net within 300 s" in fence
-    assert not [each for each in told(swarm.state) if each.startswith("withdraw ")]
+    assert not [each for each in key_events(swarm.state) if each.startswith("withdraw ")]
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ def test_a_fence_names_what_the_node_held_and_why() -> None:
         (lambda t, n: t.put(_as_manager(t.edit(n))), "node promoted"),
     ],
 )
-def test_a_node_that_goes_loses_all_its_keys(change, reason: str) -> None:  # type: ignore[no-untyped-def]
+def test_removed_or_promoted_node_loses_all_its_keys(change, reason: str) -> None:  # type: ignore[no-untyped-def]
     swarm = Swarm()
     before = swarm.state.index
 
@@ -159,7 +159,7 @@ def test_a_node_that_goes_loses_all_its_keys(change, reason: str) -> None:  # ty
         change(transaction, node)
 
     local.commit(swarm.state, go)
-    assert told(swarm.state, before) == [
+    assert key_events(swarm.state, before) == [
         f"withdraw gossip:1 net-net:1 w1 ({reason})",
         f"rotate gossip:1 net-net:1  ({reason})",
     ]
@@ -175,7 +175,7 @@ def test_a_joining_node_gets_gossips_key_and_a_removed_network_retires_its_own()
     before = swarm.state.index
     local.put(swarm.state, local.node("w3", 3))
     local.remove(swarm.state, types.KeyScope, NET)
-    assert told(swarm.state, before) == [
+    assert key_events(swarm.state, before) == [
         "issue gossip:1 w3 (node joined)",
         "retire net-net:1  (network removed)",
     ]
@@ -185,16 +185,16 @@ def test_a_recovered_swarm_replaces_its_keys() -> None:
     swarm = Swarm()
     before = swarm.state.index
     local.commit(swarm.state, lambda t: replace_keys(t, swarm.scope(GOSSIP_SCOPE), local.NOW, 60))
-    assert [each.partition(" ")[0] for each in told(swarm.state, before)] == [
+    assert [each.partition(" ")[0] for each in key_events(swarm.state, before)] == [
         "create",
         "issue",
         "switch",
         "retire",
     ]
-    assert all(each.endswith("(swarm recovered)") for each in told(swarm.state, before))
+    assert all(each.endswith("(swarm recovered)") for each in key_events(swarm.state, before))
 
 
-def test_objects_are_told_in_dockers_words() -> None:
+def test_object_events_use_dockers_actions_and_attributes() -> None:
     swarm = Swarm()
     before = swarm.state.index
     local.edit(swarm.state, types.Node, "node-w1", lambda n: setattr(n, "state", types.NODE_STATE_DOWN))
@@ -206,7 +206,7 @@ def test_objects_are_told_in_dockers_words() -> None:
     )
     local.edit(swarm.state, types.Cluster, "cluster", lambda c: setattr(c, "root_digest", "other"))
     local.remove(swarm.state, types.Network, NET)
-    assert others(swarm.state, before) == [
+    assert object_events(swarm.state, before) == [
         ("node update", "w1", {"state.old": "ready", "state.new": "down"}),
         ("service create", "web", {}),
         ("service update", "web", {"replicas.old": "2", "replicas.new": "3"}),
@@ -216,7 +216,7 @@ def test_objects_are_told_in_dockers_words() -> None:
     ]
 
 
-def test_no_event_has_anything_of_a_key() -> None:
+def test_events_contain_no_key_material() -> None:
     swarm = Swarm()
     secrets = set(swarm.secrets(NET).values())
     swarm.ask(NET)
@@ -250,11 +250,11 @@ def refused(state: State, count: int) -> None:
     state.apply(state.index + 1, command.SerializeToString())
 
 
-def test_the_oldest_of_a_sort_go_first_and_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever is refused over and over pushes out refusals, and nothing else; also after a restart."""
+def test_full_category_evicts_only_its_own_oldest_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Repeated refusals evict only refusals, also after a restart."""
     monkeypatch.setitem(events._CAPACITIES, "refusals", 3)
     state = Swarm().state
-    rest = told(state)
+    rest = key_events(state)
     refused(state, 2)
     restored = new_state()
     restored.restore(state.freeze()())
@@ -262,7 +262,7 @@ def test_the_oldest_of_a_sort_go_first_and_no_other(monkeypatch: pytest.MonkeyPa
         refused(replica, 2)
         reasons = [e.reason for e in replica.all(types.Event) if e.action == "refuse"]
         assert reasons == ["number 1", "number 0", "number 1"]
-        assert told(replica)[: len(rest)] == rest
+        assert key_events(replica)[: len(rest)] == rest
 
 
 def _event(type_: types.EventType.ValueType, action: str, reason: str = "", **fields: Any) -> types.Event:
@@ -305,7 +305,7 @@ def test_one_worker_or_reader_pushes_out_only_its_own_events(
     assert list(restored.all(types.Event)) == kept
 
 
-def test_few_large_events_are_kept_by_their_size() -> None:
+def test_large_events_are_limited_by_total_size() -> None:
     state, long = new_state(), "x" * (KEPT_EVENT_BYTES // 64)
     for number in range(1, 41):
         local.put(state, local.network(f"{long}{number}", index=number))  # the event has its name and its id
@@ -317,8 +317,8 @@ def test_few_large_events_are_kept_by_their_size() -> None:
 EVENTS: Final = 1_000
 
 
-def test_an_event_takes_little_memory_however_it_came() -> None:
-    """A manager keeps some 20,000 of them."""
+def test_derived_and_received_events_take_little_memory() -> None:
+    """A manager keeps about 20,000 events."""
     facts = [
         events.Facts(types.EVENT_TYPE_KEY, "issue", (f"node-{n}",), "requested", (), [(f"net-{n}", "net", n)])
         for n in range(EVENTS)

@@ -1,4 +1,4 @@
-"""A backup's file opens with its key and whole, or says what is wrong with it."""
+"""A backup file decrypts only whole and with its key; otherwise the error says what is wrong."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ EARLIER = b64decode(
     "UQZXyUTM0RSOlxgqIgYIgKSn2gYqBTAuMS4wMhAdC3bP+uct9I4S5K85eWL5AAAAIfRcW9IWdRFgU9L4FZ9wIS9Q0DgtLBLluD57"
     "+NtYwIz2MA=="
 )
-"""A file that 0.1.0 (ded85ff) wrote, before managers put random bytes of their own into it."""
+"""A backup written by 0.1.0 (ded85ff), whose header has no random bytes."""
 
 
 def header(random: bytes = RANDOM) -> BackupHeader:
@@ -36,7 +36,7 @@ def sealed(state: bytes = STATE) -> bytes:
 
 
 def starts() -> list[int]:
-    """Where each frame starts, and the end."""
+    """Return the offset of each frame, and of the end of the file."""
     offsets = [len(next(iter(backup.seal(header(), b"", KEY))))]
     while offsets[-1] < len(sealed()):
         offsets.append(offsets[-1] + 4 + int.from_bytes(sealed()[offsets[-1] : offsets[-1] + 4], "big"))
@@ -44,22 +44,22 @@ def starts() -> list[int]:
 
 
 @pytest.mark.parametrize("size", [0, 1, backup.FRAME_BYTES, backup.FRAME_BYTES + 1, len(STATE)])
-def test_what_was_sealed_is_opened(size: int) -> None:
+def test_backup_round_trips(size: int) -> None:
     opened = backup.unseal(sealed(STATE[:size]), KEY)
     assert (opened.state, opened.header.index, opened.header.cluster_id) == (STATE[:size], 42, "c" * 25)
     assert backup.read_header(sealed(STATE[:size])) == opened.header
 
 
-def test_nothing_of_the_state_stands_in_the_file() -> None:
+def test_file_contains_no_plaintext_state() -> None:
     assert b"private key" not in sealed()
 
 
-def test_another_key_opens_nothing() -> None:
+def test_wrong_key_is_refused() -> None:
     with pytest.raises(FailedPrecondition, match="not the passphrase or recovery key"):
         backup.unseal(sealed(), SecretBytes(b"K" * 32))
 
 
-def test_a_file_cut_off_anywhere_is_refused() -> None:
+def test_truncated_file_is_refused() -> None:
     ends = starts()
     cuts = {at + step for at in (*ends, 16, 24, len(sealed())) for step in (-1, 0, 1)}
     for cut in sorted(each for each in cuts if 0 <= each < len(sealed())):
@@ -95,7 +95,7 @@ def test_frames_moved_repeated_or_left_over_are_refused() -> None:
         backup.unseal(sealed() + b"more", KEY)
 
 
-def test_another_format_is_named() -> None:
+def test_unknown_format_is_named_in_the_error() -> None:
     other = sealed()[:19] + b"\x03" + sealed()[20:]
     with pytest.raises(InvalidArgument, match=r"has format 3, .* reads up to format 2"):
         backup.unseal(other, KEY)
@@ -112,7 +112,7 @@ def test_the_format_follows_the_cluster_version(cluster_version: int, number: in
     assert (raw[19], backup.unseal(raw, KEY).state) == (number, b"state")
 
 
-def test_a_key_comes_of_passphrase_and_salt(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_depends_on_passphrase_and_salt(monkeypatch: pytest.MonkeyPatch) -> None:
     make_cheap(monkeypatch)
     passphrase = SecretBytes(b"correct horse battery")
     key = backup.derive_key(passphrase, SALT)
@@ -127,21 +127,21 @@ def test_a_short_passphrase_is_refused() -> None:
         backup.derive_key(SecretBytes(b"0123456789a"), SALT)
 
 
-def test_a_recovery_key_is_all_of_its_random_bytes() -> None:
+def test_recovery_key_encodes_all_its_random_bytes() -> None:
     one, other = (backup.make_recovery_key(raw).reveal() for raw in (bytes(31) + b"\x01", b"\xff" * 32))
     assert one == b"SWMREC-1-" + b"0" * 49 + b"1"
     assert (len(other), other != one) == (59, True)
 
 
-def test_a_file_of_an_earlier_release_opens() -> None:
+def test_backup_of_release_0_1_opens() -> None:
     key = backup.derive_key(SecretBytes(b"correct horse battery"), backup.read_header(EARLIER).salt)
     opened = backup.unseal(EARLIER, key)
     assert (opened.state, opened.header.software) == (b"what ded85ff kept", "0.1.0")
     assert b"".join(backup.seal(opened.header, opened.state, key)) == EARLIER
 
 
-def test_a_key_that_comes_twice_seals_each_file_with_another() -> None:
-    """Of one state: with one key and the same nonces their frames would differ by nothing but their tags."""
+def test_each_file_gets_its_own_key() -> None:
+    """With the same key, nonces and state, the frames of two files would differ only in their tags."""
     one, other = (b"".join(backup.seal(header(random), STATE, KEY)) for random in (RANDOM, RANDOM[::-1]))
     start = starts()[0] + 4
     assert one[start : start + 1000] != other[start : start + 1000]

@@ -30,7 +30,7 @@ def test_is_id(text: str, yes: bool) -> None:
     assert is_id(text) is yes
 
 
-def test_what_does_not_fit_is_refused() -> None:
+def test_values_of_the_wrong_size_are_refused() -> None:
     with pytest.raises(ValueError, match="do not fit"):
         to_base36(b"\xff" * 16, 3)
     with pytest.raises(ValueError, match="more than 1 bytes"):
@@ -51,7 +51,7 @@ def test_good_names(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "-a", ".a", "a b", "a/b", "x" * 64, "ä", "a\n", "a\x00", "../etc"])
-def test_bad_names_say_what_a_good_one_is(name: str) -> None:
+def test_error_for_a_bad_name_states_the_rules(name: str) -> None:
     with pytest.raises(InvalidArgument) as caught:
         check_name(name, "network")
     assert "network name" in caught.value.message

@@ -1,4 +1,4 @@
-"""Managers of two releases, as in an upgrade: what the earlier one makes of what the later one writes."""
+"""Managers of two releases during an upgrade: how the older one handles what the newer one writes."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from swarmnet.core.errors import LaterRelease
 from swarmnet.core.schema import new_state
 
 UNKNOWN = b"\x9a\x3e\x03new"
-"""A field with the number 995, of three bytes."""
+"""An encoded field with number 995 and three bytes of data."""
 
 
 def network(raw: bytes = b"") -> types.Network:
     return types.Network.FromString(types.Network(meta=types.Meta(id="n")).SerializeToString() + raw)
 
 
-def test_fields_that_it_does_not_know_stay_in_objects_that_it_keeps() -> None:
+def test_unknown_fields_are_preserved() -> None:
     state, later = new_state(), new_state()
     state.apply(1, store.Command(changes=[store.Change(network=network(UNKNOWN))]).SerializeToString())
     later.restore(state.freeze()())
@@ -36,7 +36,7 @@ def test_fields_that_it_does_not_know_stay_in_objects_that_it_keeps() -> None:
         ),
     ],
 )
-def test_of_a_command_with_an_unknown_kind_of_object_nothing_is_applied(command: store.Command) -> None:
+def test_command_with_an_unknown_kind_is_not_applied(command: store.Command) -> None:
     state = new_state()
     with pytest.raises(LaterRelease, match="later release") as refused:
         state.apply(1, command.SerializeToString())
@@ -44,8 +44,10 @@ def test_of_a_command_with_an_unknown_kind_of_object_nothing_is_applied(command:
     assert list(state.all(types.Network)) == []
 
 
-async def test_its_raft_stops_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Anything else would be a state that differs from the others', and nobody would know."""
+async def test_raft_stops_at_a_command_from_a_later_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Continuing would silently make this manager's state differ from the others'."""
 
     def apply(_: Lines, index: int, command: bytes) -> object:
         raise LaterRelease

@@ -1,11 +1,11 @@
-"""Results that are kept for the same inputs."""
+"""Memoization with one result per key."""
 
 from __future__ import annotations
 
 from swarmnet.core.result_cache import ResultCache
 
 
-def test_the_function_is_called_for_other_inputs_only() -> None:
+def test_function_is_called_only_when_arguments_change() -> None:
     calls: list[tuple[int, str]] = []
 
     def work(number: int, *, text: str) -> str:

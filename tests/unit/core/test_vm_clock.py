@@ -1,4 +1,4 @@
-"""The page of a hypervisor's VM clock, laid out as linux/vmclock-abi.h has it."""
+"""Parsing of the vmclock page, as defined in linux/vmclock-abi.h."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ def _with(at: int, byte: int) -> bytes:
     return PAGE[:at] + bytes([byte]) + PAGE[at + 1 :]
 
 
-def test_the_generation_is_where_linux_has_it() -> None:
+def test_generation_is_read_at_the_abi_offset() -> None:
     assert read_page(PAGE) == VmClock(generation=5, notifies=True)
     assert read_page(_with(25, 1)) == VmClock(generation=5, notifies=False)
 
 
 @pytest.mark.parametrize("page", [b"", PAGE[:111], _with(0, 0), _with(4, 0x68), _with(25, 2)], ids=repr)
-def test_a_page_without_a_generation_tells_nothing(page: bytes) -> None:
+def test_page_without_a_generation_returns_none(page: bytes) -> None:
     assert read_page(page) is None

@@ -1,4 +1,4 @@
-"""Read barriers that calls share."""
+"""Concurrent callers share Raft read barriers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from swarmnet.manager.barrier import SharedBarrier
 
 
 class Raft:
-    """Each barrier that begins is a future in `begun`; the test ends it."""
+    """A fake Raft whose read barriers are futures in `begun`, which the test completes."""
 
     def __init__(self) -> None:
         self.begun: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
@@ -27,7 +27,7 @@ async def raft() -> Raft:
     return Raft()
 
 
-async def test_calls_at_once_share_one_and_late_ones_the_next(raft: Raft) -> None:
+async def test_concurrent_calls_share_a_barrier_and_late_ones_the_next(raft: Raft) -> None:
     shared = SharedBarrier(raft.read_barrier)
     early = asyncio.gather(*(shared.wait() for _ in range(3)))
     first = await raft.begun.get()
@@ -40,12 +40,12 @@ async def test_calls_at_once_share_one_and_late_ones_the_next(raft: Raft) -> Non
     assert raft.begun.empty()
 
 
-async def test_a_refusal_is_told_to_those_who_share_it_and_to_nobody_else(raft: Raft) -> None:
+async def test_failure_reaches_only_the_callers_that_share_the_barrier(raft: Raft) -> None:
     shared = SharedBarrier(raft.read_barrier)
     early = [asyncio.create_task(shared.wait()) for _ in range(2)]
     first = await raft.begun.get()
     late = asyncio.create_task(shared.wait())
-    await asyncio.sleep(0)  # it has asked
+    await asyncio.sleep(0)  # let it start waiting
     first.set_exception(NotLeader("deposed"))
     for task in early:
         with pytest.raises(NotLeader, match="deposed"):
@@ -54,7 +54,7 @@ async def test_a_refusal_is_told_to_those_who_share_it_and_to_nobody_else(raft: 
     await late
 
 
-async def test_a_caller_who_goes_away_takes_nothing_from_the_others(raft: Raft) -> None:
+async def test_cancelled_caller_does_not_affect_the_others(raft: Raft) -> None:
     shared = SharedBarrier(raft.read_barrier)
     gone, stays = (asyncio.create_task(shared.wait()) for _ in range(2))
     first = await raft.begun.get()

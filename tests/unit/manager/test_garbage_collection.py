@@ -1,4 +1,4 @@
-"""A manager frees what only cycles hold: the young soon, the old once it pays to look."""
+"""A manager collects young garbage promptly, and runs a full collection only when it is worthwhile."""
 
 from __future__ import annotations
 
@@ -30,26 +30,26 @@ class Cycle:
 
 @pytest_asyncio.fixture
 async def blocks(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> AsyncIterator[list[int]]:
-    """What the collector takes for the memory in use, while it runs."""
-    told = [100]
+    """Run the collector, and yield the allocated block count that it sees."""
+    allocated = [100]
     for name, value in getattr(request, "param", {}).items():
         monkeypatch.setattr(garbage_collection, name, value)
     monkeypatch.setattr(garbage_collection, "CLOSED_CONNECTIONS", garbage_collection.ClosedConnections())
-    monkeypatch.setattr(garbage_collection, "sys", SimpleNamespace(getallocatedblocks=lambda: told[0]))
+    monkeypatch.setattr(garbage_collection, "sys", SimpleNamespace(getallocatedblocks=lambda: allocated[0]))
     collecting = asyncio.create_task(garbage_collection.collect_incrementally())
     await asyncio.sleep(0)
-    yield told
+    yield allocated
     collecting.cancel()
     gc.unfreeze()
     gc.enable()
 
 
-async def test_it_frees_the_young_soon(blocks: list[int]) -> None:
+async def test_young_garbage_is_freed_promptly(blocks: list[int]) -> None:
     dropped = weakref.ref(Cycle())
     await until(lambda: dropped() is None)
 
 
-async def test_it_frees_the_old_once_memory_has_grown(blocks: list[int]) -> None:
+async def test_old_garbage_is_freed_once_memory_has_grown(blocks: list[int]) -> None:
     kept = Cycle()
     old = weakref.ref(kept)
     gc.collect()
@@ -61,8 +61,8 @@ async def test_it_frees_the_old_once_memory_has_grown(blocks: list[int]) -> None
     await until(lambda: old() is None)
 
 
-async def test_the_more_there_is_the_more_has_to_come_before_it_looks_at_all(blocks: list[int]) -> None:
-    """Else the loop would stand still again and again while a large state is read."""
+async def test_growth_threshold_scales_with_the_heap(blocks: list[int]) -> None:
+    """Otherwise loading a large state would cause repeated full collections."""
     blocks[0] = 10 * garbage_collection._MIN_GROWTH_BLOCKS
     first = dropped_when_old()
     await until(lambda: first() is None)
@@ -82,8 +82,8 @@ def dropped_when_old() -> weakref.ref[Cycle]:
 @pytest.mark.parametrize(
     "blocks", [{"_FULL_INTERVAL_S": 0.0, "_PAUSE_FACTOR": 0.0, "_ENDING_S": 0.0}], indirect=True
 )
-async def test_it_frees_the_old_when_something_has_ended_that_lived_long(blocks: list[int]) -> None:
-    """As the streams to a manager that led until now: they are old, and each holds a connection."""
+async def test_old_garbage_is_freed_after_a_long_lived_connection_closes(blocks: list[int]) -> None:
+    """Streams to a former leader are in the old generation, and each holds a connection."""
     kept = Cycle()
     old = weakref.ref(kept)
     gc.collect()
@@ -99,22 +99,22 @@ async def test_it_frees_the_old_when_something_has_ended_that_lived_long(blocks:
 @pytest.mark.parametrize(
     "blocks", [{"_FULL_INTERVAL_S": 0.0, "_PAUSE_FACTOR": 0.0, "_ENDING_S": 0.0}], indirect=True
 )
-async def test_it_passes_over_the_program_for_good(blocks: list[int]) -> None:
-    """To look at that, too, held up a new leader for twice as long."""
+async def test_startup_objects_are_never_collected(blocks: list[int]) -> None:
+    """Scanning them too doubled a new leader's pause."""
     kept = Cycle()
-    passed_over = weakref.ref(kept)
+    frozen = weakref.ref(kept)
     garbage_collection.freeze_startup_objects()
     del kept
     later = dropped_when_old()
     garbage_collection.CLOSED_CONNECTIONS.note(1000.0)
     await until(lambda: later() is None)
-    assert passed_over() is not None
+    assert frozen() is not None
 
 
 @pytest.mark.parametrize(
     "blocks", [{"_FULL_INTERVAL_S": 0.0, "_PAUSE_FACTOR": 1e9, "_ENDING_S": 0.0}], indirect=True
 )
-async def test_time_in_which_others_had_the_processor_does_not_put_off_the_next_look(
+async def test_pause_between_full_collections_ignores_other_processes_cpu_time(
     blocks: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(garbage_collection, "time", SimpleNamespace(thread_time=lambda: 0.0))
@@ -124,7 +124,7 @@ async def test_time_in_which_others_had_the_processor_does_not_put_off_the_next_
         await until(lambda old=old: old() is None)
 
 
-async def test_it_never_looks_at_the_objects_of_the_state(blocks: list[int]) -> None:
+async def test_state_objects_are_untracked(blocks: list[int]) -> None:
     state = new_state()
     transaction = Transaction(state)
     for number in range(20):
@@ -135,7 +135,7 @@ async def test_it_never_looks_at_the_objects_of_the_state(blocks: list[int]) -> 
 
 
 @pytest.mark.parametrize("blocks", [{"_AT_LEAST_EVERY_S": 0.2}], indirect=True)
-async def test_an_index_that_becomes_part_of_a_cycle_is_freed_all_the_same(blocks: list[int]) -> None:
+async def test_untracked_index_that_joins_a_cycle_is_still_freed(blocks: list[int]) -> None:
     holder = Cycle()
     holder.itself = index = {"t": types.Task()}
     await until(lambda: not gc.is_tracked(holder.itself["t"]))
@@ -148,11 +148,11 @@ async def test_an_index_that_becomes_part_of_a_cycle_is_freed_all_the_same(block
 @pytest.mark.parametrize(
     "blocks", [{"_FULL_INTERVAL_S": 0.0, "_PAUSE_FACTOR": 0.0, "_ENDING_S": 0.01}], indirect=True
 )
-@pytest.mark.parametrize("what_comes", ["calm", "the end of its patience"])
-async def test_it_does_not_look_at_all_while_the_loop_has_much_to_do(
+@pytest.mark.parametrize("what_comes", ["calm", "the timeout"])
+async def test_full_collection_waits_while_the_loop_is_busy(
     blocks: list[int], monkeypatch: pytest.MonkeyPatch, what_comes: str
 ) -> None:
-    """As when a leader begins, which is just when old streams end."""
+    """A new leader is busy exactly when the old streams end."""
     monkeypatch.setattr(garbage_collection, "_FULL_INTERVAL_S", 1e9)
     monkeypatch.setattr(garbage_collection, "time", SimpleNamespace(thread_time=count(1e9).__next__))
     old = dropped_when_old()
@@ -169,7 +169,7 @@ async def test_it_does_not_look_at_all_while_the_loop_has_much_to_do(
 
 
 @pytest.mark.parametrize("blocks", [{"_AT_LEAST_EVERY_S": 0.2}], indirect=True)
-async def test_it_frees_the_old_after_some_time_though_nothing_is_known_to_have_ended(
+async def test_old_garbage_is_eventually_freed_without_a_trigger(
     blocks: list[int],
 ) -> None:
     kept = Cycle()
@@ -180,7 +180,7 @@ async def test_it_frees_the_old_after_some_time_though_nothing_is_known_to_have_
     assert blocks == [100]
 
 
-async def test_nor_at_those_that_were_read_before_it_began() -> None:
+async def test_messages_loaded_before_the_collector_starts_are_untracked() -> None:
     garbage_collection.freeze_startup_objects()
     read = [types.Task() for _ in range(20 * gc.get_threshold()[0])]
     collecting = asyncio.create_task(garbage_collection.collect_incrementally())

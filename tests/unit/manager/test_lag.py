@@ -1,4 +1,4 @@
-"""How late the event loop is: the worst of the last seconds, and how much of it was its own work."""
+"""Event loop lag: the recent maximum, and the part caused by the process's own work."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Clock:
         return self.now
 
 
-def test_the_longest_is_forgotten_after_a_while() -> None:
+def test_longest_delay_expires() -> None:
     clock = Clock()
     lag = LoopLag(clock)
     for at, late, cpu in ((100, 0.3, 0.1), (101, 0.2, 0.2), (102, 0.01, 0.01)):
@@ -36,7 +36,7 @@ def test_the_longest_is_forgotten_after_a_while() -> None:
     assert lag.longest_s() == (0.0, 0.0)
 
 
-async def test_work_that_blocks_the_loop_shows_and_waiting_for_others_does_not_count_as_work() -> None:
+async def test_blocking_work_counts_as_busy_and_descheduling_does_not() -> None:
     lag = LoopLag()
     running = asyncio.create_task(lag.run())
     await asyncio.sleep(0.02)
@@ -46,7 +46,7 @@ async def test_work_that_blocks_the_loop_shows_and_waiting_for_others_does_not_c
     await asyncio.sleep(0.02)
     late, working = lag.longest_s()
     assert late >= working > 0.05
-    time.sleep(0.3)  # noqa: ASYNC251  as if the machine gave the time to others
+    time.sleep(0.3)  # noqa: ASYNC251  as if other processes had the CPU
     await asyncio.sleep(0.02)
     late, working = lag.longest_s()
     assert late > 0.25 > working
@@ -54,7 +54,7 @@ async def test_work_that_blocks_the_loop_shows_and_waiting_for_others_does_not_c
     await asyncio.gather(running, return_exceptions=True)
 
 
-def test_metrics_tell_it() -> None:
+def test_lag_is_exported_as_metrics() -> None:
     lag = LoopLag(Clock())
     lag.note(100, 0.06, 0.03)
     text = expose(Reading(lag=lag), Path("/")).decode()
@@ -64,8 +64,8 @@ def test_metrics_tell_it() -> None:
     assert 'swarmnet_event_loop_lag_seconds_bucket{le="0.075"} 1.0' in text
 
 
-def test_who_could_not_be_heard_is_not_down() -> None:
-    """A manager that the machine lets stand still, and workers that go on telling it that they live."""
+def test_manager_stall_does_not_mark_workers_down() -> None:
+    """The manager is suspended while its workers keep sending heartbeats."""
     clock = Clock()
     lag, liveness = LoopLag(clock), Liveness()
     state = new_state()
@@ -75,17 +75,17 @@ def test_who_could_not_be_heard_is_not_down() -> None:
         commit(state, lambda transaction: liveness.plan(transaction, lag.responsive_time()))
         return {each.hostname for each in state.all(types.Node) if each.state == types.NODE_STATE_DOWN}
 
-    def hear(*names: str, seconds: int) -> None:
+    def receive_heartbeats(*names: str, seconds: int) -> None:
         for _ in range(100 * seconds):
             clock.now += 0.01
             lag.note(clock.now, 0.005, 0)
             for name in names:
                 liveness.record_contact(f"node-{name}", lag.responsive_time())
 
-    hear("w1", "w2", seconds=1)
+    receive_heartbeats("w1", "w2", seconds=1)
     clock.now += 3600
     assert down() == set(), "it has read nothing yet"
     lag.note(clock.now, 3600, 0)
     assert down() == set()
-    hear("w1", seconds=20)
+    receive_heartbeats("w1", seconds=20)
     assert down() == {"w2"}

@@ -1,4 +1,4 @@
-"""What the manager's process asks of gRPC."""
+"""The gRPC settings of the manager's process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ grpc.insecure_channel("127.0.0.1:1").close()
 
 @pytest.mark.slow
 def test_grpc_knows_every_setting_that_it_is_given() -> None:
-    """It says what it does not know on stderr, whatever the level of its log."""
+    """gRPC reports unknown settings on stderr at any log level."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GRPC")}
     done = subprocess.run(
         [sys.executable, "-c", PREPARED], stderr=subprocess.PIPE, env=environment, check=True, text=True

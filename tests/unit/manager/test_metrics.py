@@ -1,4 +1,4 @@
-"""What daemons tell Prometheus, and what the rules and dashboard in monitoring/ make of it."""
+"""The daemons' Prometheus metrics, and their use by the rules and dashboard in monitoring/."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ def samples(reading: Any) -> dict[str, float]:
     return {f"{s.name}{s.labels or ''}": s.value for family in families(reading) for s in family.samples}
 
 
-def test_a_manager_tells_of_the_swarm() -> None:
-    told = samples(manager_reading())
-    assert told["swarmnet_workers{'state': 'down'}"] == 1
-    assert told["swarmnet_tasks{'state': 'running'}"] == 1
-    assert told["swarmnet_key_rotation_due_timestamp_seconds{'scope': 'gossip'}"] == 9
-    assert told["swarmnet_key_rotation_waiting_nodes{'scope': 'gossip'}"] == 1
-    assert told["swarmnet_certificate_expiry_timestamp_seconds{'node': 'w1'}"] == 7
-    assert told["swarmnet_refused_calls_total{'reason': 'bad_token'}"] == 3
+def test_manager_exports_swarm_metrics() -> None:
+    values = samples(manager_reading())
+    assert values["swarmnet_workers{'state': 'down'}"] == 1
+    assert values["swarmnet_tasks{'state': 'running'}"] == 1
+    assert values["swarmnet_key_rotation_due_timestamp_seconds{'scope': 'gossip'}"] == 9
+    assert values["swarmnet_key_rotation_waiting_nodes{'scope': 'gossip'}"] == 1
+    assert values["swarmnet_certificate_expiry_timestamp_seconds{'node': 'w1'}"] == 7
+    assert values["swarmnet_refused_calls_total{'reason': 'bad_token'}"] == 3
 
 
-def test_a_reading_is_of_its_moment_though_the_loop_goes_on() -> None:
-    """Another thread tells it, which must find nothing that the loop changes meanwhile."""
+def test_reading_is_a_snapshot_of_the_lag() -> None:
+    """Another thread renders the reading, so it must share nothing that the event loop changes."""
     lag = LoopLag(clock=lambda: 1.0)
     reading = of_manager.Reading(lag=lag)
     lag.note(1.0, 0.7, 0.7)
@@ -46,17 +46,17 @@ def test_a_reading_is_of_its_moment_though_the_loop_goes_on() -> None:
     assert samples(of_manager.Reading(lag=lag))["swarmnet_event_loop_lag_max_seconds"] == 0.7
 
 
-def test_a_worker_tells_of_its_tunnels_and_of_what_its_guards_dropped() -> None:
-    told = samples(worker_reading())
-    assert told["swarmnet_tunnel_epoch{'network': 'net', 'peer': 'w2'}"] == 2
-    assert told["swarmnet_tunnel_received_packets{'network': 'net', 'peer': 'w2'}"] == 10
-    assert told["swarmnet_tunnel_replayed_packets{'network': 'net', 'peer': 'w2'}"] == 6
-    assert told["swarmnet_plaintext_dropped_total{'direction': 'in'}"] == 21
-    assert told["swarmnet_plaintext_dropped_total{'direction': 'out'}"] == 2
-    assert told["swarmnet_gossip_members{'state': 'dead'}"] == 1
+def test_worker_exports_tunnel_and_guard_metrics() -> None:
+    values = samples(worker_reading())
+    assert values["swarmnet_tunnel_epoch{'network': 'net', 'peer': 'w2'}"] == 2
+    assert values["swarmnet_tunnel_received_packets{'network': 'net', 'peer': 'w2'}"] == 10
+    assert values["swarmnet_tunnel_replayed_packets{'network': 'net', 'peer': 'w2'}"] == 6
+    assert values["swarmnet_plaintext_dropped_total{'direction': 'in'}"] == 21
+    assert values["swarmnet_plaintext_dropped_total{'direction': 'out'}"] == 2
+    assert values["swarmnet_gossip_members{'state': 'dead'}"] == 1
 
 
-def test_who_asks_is_answered_also_when_the_kernel_is_not_there() -> None:
+def test_scrape_fails_with_503_if_the_kernel_cannot_be_read() -> None:
     def read() -> of_worker.Reading:
         raise OSError(105, "No buffer space available")
 
@@ -72,7 +72,7 @@ def test_a_worker_is_ready_with_a_swarm_and_a_manager() -> None:
 
 
 def known() -> set[str]:
-    """Every name that a daemon tells, as queries write it."""
+    """Return the name of every exported sample, as queries spell it."""
     return {
         name.partition("{")[0]
         for reading in (manager_reading(), worker_reading())
@@ -85,7 +85,7 @@ def dashboard() -> list[str]:
     return [target["expr"] for panel in panels for target in panel["targets"]]
 
 
-def test_rules_and_dashboard_ask_for_what_there_is() -> None:
+def test_rules_and_dashboard_use_only_exported_metrics() -> None:
     text = (MONITORING / "alerts.yml").read_text() + "\n".join(dashboard())
     asked = set(re.findall(r"\bswarmnet_\w+", text))
     assert len(asked) > 15
@@ -102,7 +102,7 @@ def test_the_dashboards_queries_are_well_formed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("file", "how"), [("prometheus.yml", ()), ("agent.yml", ("--agent",))])
-def test_prometheus_takes_its_files(file: str, how: tuple[str, ...]) -> None:
+def test_prometheus_accepts_the_config_files(file: str, how: tuple[str, ...]) -> None:
     checked = subprocess.run(
         [PROMTOOL, "check", "config", *how, MONITORING / file], capture_output=True, text=True, check=False
     )
@@ -113,11 +113,11 @@ def test_prometheus_takes_its_files(file: str, how: tuple[str, ...]) -> None:
     ("text", "address"),
     [("", ""), ("127.0.0.1", "127.0.0.1:9"), ("127.0.0.1:80", "127.0.0.1:80"), ("[::1]:80", "[::1]:80")],
 )
-def test_addresses_of_metrics(text: str, address: str) -> None:
+def test_metrics_address_is_parsed(text: str, address: str) -> None:
     assert parse_loopback_address(text, 9) == address
 
 
 @pytest.mark.parametrize("text", ["0.0.0.0:80", "192.0.2.1", "localhost", "127.0.0.1:x", "127.0.0.1:99999"])
-def test_addresses_that_others_could_reach_are_refused(text: str) -> None:
+def test_non_loopback_metrics_address_is_refused(text: str) -> None:
     with pytest.raises(InvalidArgument, match="loopback only"):
         parse_loopback_address(text, 9)

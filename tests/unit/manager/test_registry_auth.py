@@ -1,4 +1,4 @@
-"""`--with-registry-auth`: from docker's own file to the nodes that pull, and to nobody else."""
+"""`--with-registry-auth` passes credentials from docker's config only to the nodes that pull the image."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def written(folder: Path, **config: object) -> Path:
     return file
 
 
-def test_what_docker_login_keeps(tmp_path: Path) -> None:
+def test_credentials_are_read_from_dockers_config(tmp_path: Path) -> None:
     named = {"auth": b64encode(b"me:correct:horse").decode()}
     auths = {
         "https://registry.example:5000/v2/": named,
@@ -66,7 +66,7 @@ def test_what_docker_login_keeps(tmp_path: Path) -> None:
     assert registry_auth(IMAGE, tmp_path / "nope") is None
 
 
-def test_what_dockers_helpers_keep(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_credentials_are_read_from_dockers_helpers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     helper = tmp_path / "docker-credential-test"
     helper.write_text(HELPER)
@@ -79,14 +79,14 @@ def test_what_dockers_helpers_keep(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         registry_auth("bad.example/web", file)
 
 
-def test_a_broken_file_is_told_without_what_it_has(tmp_path: Path) -> None:
+def test_error_for_a_broken_config_hides_its_contents(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text("{correct horse")
     with pytest.raises(FailedPrecondition, match=r"config\.json: JSONDecodeError") as refused:
         registry_auth(IMAGE, tmp_path / "config.json")
     assert "horse" not in str(refused.value)
 
 
-def test_the_command_line_sends_it_only_when_asked(host: Host, tmp_path: Path) -> None:
+def test_cli_sends_credentials_only_when_asked(host: Host, tmp_path: Path) -> None:
     fake = host.manager()
     fake.answers["CreateService"] = [control.CreateServiceResponse(id="s")]
     written(tmp_path, auths={"registry.example:5000": {"auth": b64encode(b"me:correct:horse").decode()}})
@@ -95,7 +95,7 @@ def test_the_command_line_sends_it_only_when_asked(host: Host, tmp_path: Path) -
     public = host.swarmnet("service", "create", "-d", "--with-registry-auth", "nginx")
     assert "config.json has no credentials for docker.io; pulling" in public.err
     own = host.swarmnet("service", "create", "-d", "--with-registry-auth", "host", "true")
-    assert own.err == ""  # the host's own files are of no registry
+    assert own.err == ""  # the `host` image has no registry
     without, with_, none, _ = fake.requests["CreateService"]
     assert with_.registry_auth == AUTH
     assert not without.HasField("registry_auth")
@@ -114,7 +114,7 @@ async def create(swarm: Store) -> types.ServiceSpec:
 
 
 async def update(swarm: Store, **request: object) -> types.ServiceSpec:
-    """With other fields in its spec, or credentials."""
+    """Update the service with these spec fields or credentials, and return its new spec."""
     api = make_api(swarm, FakeManagers())
     spec = (await api.GetService(control.GetRequest(ref="db"), NO_CONTEXT)).service.spec
     auth = request.pop("registry_auth", None)
@@ -124,12 +124,12 @@ async def update(swarm: Store, **request: object) -> types.ServiceSpec:
 
 
 def kept(swarm: Store) -> set[str]:
-    """After the reaper has been there."""
+    """Run the reaper, and return the ids of the remaining secret data."""
     settle(swarm.state, reaper.Reaper().plan)
     return {each.meta.id for each in swarm.state.all(store.SecretData)}
 
 
-async def test_only_nodes_with_its_tasks_get_it() -> None:
+async def test_only_nodes_with_the_services_tasks_get_the_credentials() -> None:
     swarm = make_swarm()
     spec = await create(swarm)
     running = types.TASK_STATE_RUNNING
@@ -147,7 +147,7 @@ async def test_only_nodes_with_its_tasks_get_it() -> None:
     assert not any(sent.values())
 
 
-async def test_it_stays_as_long_as_a_service_may_need_it() -> None:
+async def test_credentials_are_kept_while_a_service_may_need_them() -> None:
     swarm = make_swarm()
     first = await create(swarm)
     assert (await update(swarm, env=["A=1"])).registry_auth == first.registry_auth
@@ -157,6 +157,7 @@ async def test_it_stays_as_long_as_a_service_may_need_it() -> None:
     assert not needs_update(same, second)
     assert kept(swarm) == {first.registry_auth, second.registry_auth}
     assert (await update(swarm, image="other.example/web")).registry_auth == ""
-    assert kept(swarm) == {first.registry_auth}  # no update was over: a rollback goes back to the first spec
+    # no update has finished, so a rollback returns to the first spec
+    assert kept(swarm) == {first.registry_auth}
     await make_api(swarm, FakeManagers()).RemoveService(control.GetRequest(ref="db"), NO_CONTEXT)
     assert kept(swarm) == set()

@@ -1,4 +1,4 @@
-"""The store's transactions: what an answer rests on when nobody has confirmed that this one still leads."""
+"""The store's transactions, including those without a prior read barrier, and its subscriptions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from swarmnet.manager.store import Store
 
 
 class LateRaft(LocalRaft):
-    """This manager has not applied yet what `arriving` says; a barrier waits for it."""
+    """A Raft whose state lags: the objects in `arriving` are applied at the next read barrier."""
 
     def __init__(self, store: Store) -> None:
         super().__init__(store)
@@ -40,7 +40,7 @@ def raft() -> LateRaft:
 
 
 def change_a(transaction: Transaction) -> str:
-    """Changes `a`, refuses without one."""
+    """Change network `a`, or raise NotFound if it does not exist."""
     stored = transaction.get(types.Network, "net-a")
     if stored is None:
         raise NotFound("no a")
@@ -56,7 +56,7 @@ async def test_a_commit_needs_no_barrier(raft: LateRaft) -> None:
     assert raft.barriers == 0
 
 
-async def test_a_refusal_on_an_old_state_is_decided_anew(raft: LateRaft) -> None:
+async def test_error_on_stale_state_is_retried_after_a_barrier(raft: LateRaft) -> None:
     raft.arriving.append(network("a"))
     assert await raft.here.transact_unconfirmed(change_a) == ("a", raft.here.state.index)
     with pytest.raises(NotFound):
@@ -68,13 +68,13 @@ def absent() -> str:
     raise NotFound("no b")
 
 
-async def test_an_answer_without_a_change_rests_on_a_barrier(raft: LateRaft) -> None:
+async def test_result_without_a_write_waits_for_a_barrier(raft: LateRaft) -> None:
     raft.arriving.append(network("a"))
     assert await raft.here.transact_unconfirmed(lambda t: len(t.all(types.Network))) == (1, 0)
     assert raft.barriers == 1
 
 
-async def test_an_unknown_outcome_is_told_and_not_tried_again(raft: LateRaft) -> None:
+async def test_unknown_outcome_is_raised_and_not_retried(raft: LateRaft) -> None:
     put(raft.here.state, network("a"))
     raft.failures.append(OutcomeUnknown("lost"))
     with pytest.raises(OutcomeUnknown):
@@ -82,7 +82,7 @@ async def test_an_unknown_outcome_is_told_and_not_tried_again(raft: LateRaft) ->
     assert raft.barriers == 0
 
 
-async def test_what_was_changed_meanwhile_is_decided_anew(raft: LateRaft) -> None:
+async def test_conflicting_transaction_is_retried(raft: LateRaft) -> None:
     put(raft.here.state, network("a"))
     seen: list[bool] = []
 
@@ -98,8 +98,8 @@ async def test_what_was_changed_meanwhile_is_decided_anew(raft: LateRaft) -> Non
     assert seen == [False, True]
 
 
-async def test_many_that_want_the_same_at_once_all_get_it(raft: LateRaft) -> None:
-    """As when a program creates many things: each rests on no other name being taken meanwhile."""
+async def test_many_conflicting_transactions_all_commit(raft: LateRaft) -> None:
+    """Each transaction has a precondition on the whole table."""
     propose = raft.propose
 
     async def later(command: bytes, timeout_s: float = 5.0) -> object:
@@ -122,10 +122,8 @@ async def test_many_that_want_the_same_at_once_all_get_it(raft: LateRaft) -> Non
     assert len(list(raft.here.state.all(types.Network))) == 60
 
 
-async def test_who_asks_later_hears_the_same_in_the_same_order(
-    raft: LateRaft, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A change, then the events that it made; nothing, if one of them is forgotten."""
+async def test_since_returns_what_a_subscriber_saw(raft: LateRaft, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each change is followed by its audit events. The result is None once any of them is evicted."""
     store, kinds = raft.here, frozenset({types.Network, types.Event})
 
     async def create(number: int) -> None:
@@ -145,7 +143,7 @@ async def test_who_asks_later_hears_the_same_in_the_same_order(
     assert len(store.since(2, kinds) or ()) == 2
 
 
-async def test_who_follows_the_clusters_settings_hears_nothing_of_indices(raft: LateRaft) -> None:
+async def test_index_allocations_are_delivered_only_on_request(raft: LateRaft) -> None:
     store = raft.here
     fill(store.state)
 

@@ -1,4 +1,4 @@
-"""Traces: off they cost nothing, on they tell names and never contents."""
+"""Tracing costs nothing when off, and records names but never contents when on."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from swarmnet.host.daemon.tracing import Tracing
 from swarmnet.manager.network.rotation_spans import RotationSpans
 from swarmnet.manager.store import Store
 
-ASKED = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1"}
+ENABLED = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1"}
 
 
 @pytest.fixture
-def told() -> InMemorySpanExporter:
+def exporter() -> InMemorySpanExporter:
     return InMemorySpanExporter()
 
 
 @pytest.fixture
-def tracing(told: InMemorySpanExporter) -> Iterator[Tracing]:
+def tracing(exporter: InMemorySpanExporter) -> Iterator[Tracing]:
     provider = TracerProvider()
-    provider.add_span_processor(SimpleSpanProcessor(told))
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
     made = Tracing()
     made.tracer = provider.get_tracer("test")
     yield made
@@ -41,31 +41,31 @@ def tracing(told: InMemorySpanExporter) -> Iterator[Tracing]:
 
 
 @pytest.mark.slow
-def test_a_daemon_without_traces_imports_nothing_of_them() -> None:
+def test_daemon_without_tracing_does_not_import_opentelemetry() -> None:
     code = "import sys; import swarmnet.manager.daemon, swarmnet.manager.main; print(*sys.modules)"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert "swarmnet.host.daemon.tracing" in ran.stdout.split()
     assert "opentelemetry" not in ran.stdout
 
 
-def test_asked_for_without_the_extra_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_extra_gives_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry.exporter.otlp.proto.grpc.trace_exporter", None)
     tracing = Tracing()
     tracing.start("swarmnet-manager", {})
     assert tracing.tracer is None
     with pytest.raises(FailedPrecondition, match="is not installed") as refused:
-        tracing.start("swarmnet-manager", ASKED)
+        tracing.start("swarmnet-manager", ENABLED)
     assert "swarmnet[otel]" in refused.value.hint
 
 
 @pytest.mark.parametrize("switch", [{"OTEL_SDK_DISABLED": "true"}, {"OTEL_TRACES_EXPORTER": "none"}])
-def test_switched_off_an_endpoint_means_nothing(switch: dict[str, str]) -> None:
+def test_endpoint_is_ignored_when_tracing_is_disabled(switch: dict[str, str]) -> None:
     tracing = Tracing()
-    tracing.start("swarmnet-manager", ASKED | switch)
+    tracing.start("swarmnet-manager", ENABLED | switch)
     assert tracing.tracer is None
 
 
-def test_calls_go_on_where_spans_have_no_context() -> None:
+def test_calls_work_when_spans_have_no_context() -> None:
     tracing = Tracing()
     tracing.tracer = NoOpTracer()
     with tracing.span("swarmnet.api.v1.Control/GetSecret", Call()):
@@ -73,18 +73,18 @@ def test_calls_go_on_where_spans_have_no_context() -> None:
 
 
 class Call:
-    """From someone who tells no span."""
+    """A call without trace metadata."""
 
     def invocation_metadata(self) -> None:
         return None
 
 
-def test_a_failed_call_tells_its_reason_and_not_its_words(
-    tracing: Tracing, told: InMemorySpanExporter
+def test_failed_call_records_its_reason_but_not_its_message(
+    tracing: Tracing, exporter: InMemorySpanExporter
 ) -> None:
     with pytest.raises(NotFound), tracing.span("swarmnet.api.v1.Control/GetSecret", Call()):
         raise NotFound("secret db-password not found")
-    (span,) = told.get_finished_spans()
+    (span,) = exporter.get_finished_spans()
     assert (span.name, dict(span.attributes or {})) == (
         "swarmnet.api.v1.Control/GetSecret",
         {"error.type": "NOT_FOUND"},
@@ -114,11 +114,11 @@ STABLE = types.ROTATION_PHASE_STABLE
         ),
     ],
 )
-def test_a_rotation_is_a_span_with_its_steps_in_it(
+def test_rotation_is_a_span_with_a_child_per_phase(
     phases: tuple[types.RotationPhase.ValueType, ...],
     spans: list[tuple[str, int, int]],
     tracing: Tracing,
-    told: InMemorySpanExporter,
+    exporter: InMemorySpanExporter,
 ) -> None:
     assert tracing.tracer is not None
     following = RotationSpans(Store(new_state()), tracing.tracer)
@@ -133,7 +133,7 @@ def test_a_rotation_is_a_span_with_its_steps_in_it(
     ]
     for old, new in pairwise(scopes):
         following.record_change(Event(types.KeyScope, old, new, 1))
-    finished = told.get_finished_spans()
+    finished = exporter.get_finished_spans()
     assert [(each.name, each.start_time, each.end_time) for each in finished] == [
         (name, begun * 10**9, ended * 10**9) for name, begun, ended in spans
     ]

@@ -12,19 +12,19 @@ TOKEN = JoinToken(root_digest(b"a root certificate"), SecretBytes(bytes(range(16
 
 
 @given(st.binary(max_size=200), st.binary(min_size=16, max_size=16))
-def test_a_token_reads_back(root: bytes, secret: bytes) -> None:
+def test_token_round_trips(root: bytes, secret: bytes) -> None:
     token = JoinToken(root_digest(root), SecretBytes(secret))
     again = parse_token(f"  {token.text()}\n")
     assert again.digest == token.digest == root_digest(root)
     assert again.secret == token.secret
 
 
-def test_its_form_is_the_one_operators_know() -> None:
+def test_token_has_dockers_format() -> None:
     word, number, digest, secret = TOKEN.text().split("-")
     assert (word, number, len(digest), len(secret)) == ("SWMTKN", "1", 50, 25)
 
 
-def test_its_repr_hides_the_secret() -> None:
+def test_repr_hides_the_secret() -> None:
     assert TOKEN.text().rsplit("-", 1)[1] not in repr(TOKEN)
 
 
@@ -42,7 +42,7 @@ def test_its_repr_hides_the_secret() -> None:
         "SWMTKN-1-" + "0" * 50 + "-" + "z" * 25,
     ],
 )
-def test_anything_else_is_refused_without_repeating_it(text: str) -> None:
+def test_malformed_token_is_refused_without_being_quoted(text: str) -> None:
     with pytest.raises(MalformedToken) as caught:
         parse_token(text)
     assert caught.value.message == "invalid join token"
@@ -51,6 +51,6 @@ def test_anything_else_is_refused_without_repeating_it(text: str) -> None:
 
 
 @given(st.text(max_size=120))
-def test_no_text_does_worse_than_being_refused(text: str) -> None:
+def test_arbitrary_text_raises_only_malformed_token(text: str) -> None:
     with pytest.raises(MalformedToken):
         parse_token(text)

@@ -1,4 +1,4 @@
-"""Decisions that rest on there being nothing: of two that are made at once, the second is made anew."""
+"""Preconditions on absence: of two conflicting concurrent transactions, the second is rejected."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Decision = Callable[[Transaction], None]
 
 
 def create(name: str, *networks: str, port: int = 0) -> Decision:
-    """A service; its name and its port are free."""
+    """Return a transaction function that creates a service whose name and port must be free."""
 
     def decide(transaction: Transaction) -> None:
         assert services_using(transaction, "name", name) == []
@@ -36,7 +36,7 @@ def create(name: str, *networks: str, port: int = 0) -> Decision:
 
 
 def remove_network(transaction: Transaction) -> None:
-    """Nobody uses it."""
+    """Remove a network that no service may be using."""
     assert services_using(transaction, "network", "net-a") == []
     network = transaction.get(types.Network, "net-a")
     assert network is not None
@@ -60,7 +60,7 @@ def rekey(transaction: Transaction) -> None:
 
 
 def take_name(name: str, id_: str) -> Decision:
-    """A node takes a name that no other one has."""
+    """Return a transaction function that gives a node a name that must be free."""
 
     def decide(transaction: Transaction) -> None:
         assert transaction.with_name(types.Node, name) == []
@@ -73,8 +73,8 @@ def make_client(id_: str) -> Decision:
     return lambda transaction: add_client(transaction, types.Client(id=id_, name="alice"), local.NOW)
 
 
-def together(state: State, *decisions: Decision) -> list[bool]:
-    """All are decided before the first is applied. Which took effect."""
+def commit_concurrently(state: State, *decisions: Decision) -> list[bool]:
+    """Run all transactions before committing any, and return which ones were applied."""
     decided = [Transaction(state) for _ in decisions]
     for decide, transaction in zip(decisions, decided, strict=True):
         decide(transaction)
@@ -112,19 +112,19 @@ def state(request: pytest.FixtureRequest) -> State:
         ((make_client("a"), create("web")), [True, True]),
     ],
 )
-def test_the_second_takes_effect_if_the_first_leaves_true_what_it_rests_on(
+def test_second_transaction_commits_only_if_it_does_not_conflict(
     state: State, decisions: tuple[Decision, ...], outcomes: list[bool]
 ) -> None:
-    assert together(state, *decisions) == outcomes
+    assert commit_concurrently(state, *decisions) == outcomes
 
 
-def test_many_services_can_be_created_at_once(state: State) -> None:
-    """Some share a row; they are few."""
-    taken = together(state, *(create(f"s{number}", "net-a") for number in range(100)))
+def test_concurrent_creations_rarely_conflict(state: State) -> None:
+    """A few names hash to the same conflict row."""
+    taken = commit_concurrently(state, *(create(f"s{number}", "net-a") for number in range(100)))
     assert taken.count(True) > 90
 
 
-def test_a_command_rests_on_as_little_however_much_there_is(state: State) -> None:
+def test_precondition_count_does_not_grow_with_the_state(state: State) -> None:
     local.put(state, *(local.service(f"s{number}") for number in range(100)))
     transaction = Transaction(state)
     create("web", "net-a", port=80)(transaction)
@@ -134,8 +134,8 @@ def test_a_command_rests_on_as_little_however_much_there_is(state: State) -> Non
     assert all(each.id and each.kind in TABLES.values() for each in command.preconditions)
 
 
-def as_the_release_before(raw: bytes) -> store.Snapshot:
-    """What it keeps of a command: all are objects to it, with the version of their last change."""
+def snapshot_of_release_0_1(raw: bytes) -> store.Snapshot:
+    """Return the snapshot that release 0.1.0 keeps of a command, in which conflict rows are plain objects."""
     command, kept = store.Command.FromString(raw), store.Snapshot()
     for change in command.changes:
         kept.objects.add().CopyFrom(change)
@@ -143,13 +143,13 @@ def as_the_release_before(raw: bytes) -> store.Snapshot:
     return kept
 
 
-def test_the_release_before_keeps_the_same_and_gives_it_back(state: State) -> None:
+def test_conflict_rows_survive_a_snapshot_by_release_0_1(state: State) -> None:
     transaction = Transaction(state)
     create("web")(transaction)
     command = transaction.command(stamp(local.NOW))
     assert command is not None
     taken_over = new_state()
-    taken_over.restore(as_the_release_before(command.SerializeToString()).SerializeToString())
+    taken_over.restore(snapshot_of_release_0_1(command.SerializeToString()).SerializeToString())
     late = Transaction(state)
     services_using(late, "name", "web")
     late.put(local.network("late"))
@@ -159,7 +159,7 @@ def test_the_release_before_keeps_the_same_and_gives_it_back(state: State) -> No
     assert list(taken_over.all(store.ScopeSecrets)) == []
 
 
-def test_a_snapshot_has_the_rows(state: State) -> None:
+def test_snapshot_includes_conflict_rows(state: State) -> None:
     late = Transaction(state)
     create("web")(late)
     local.commit(state, create("web"))

@@ -1,4 +1,4 @@
-"""The last changes, for who was away."""
+"""The history of recent changes, from which watches resume."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ def change(index: int, kind: type[types.Node | types.Task | store.ScopeSecrets] 
     return Event(kind, None, kind(), index)
 
 
-def test_only_whole_answers_are_given() -> None:
+def test_since_returns_none_if_any_change_was_evicted() -> None:
     history = History([types.Node, types.Task], most=3)
     for index in (1, 2, 3):
         history.add([change(index), change(index, types.Task)], 0)
     assert history.since(0, {types.Node}) is None
-    assert history.since(1, {types.Node}) is None  # half of the change at 2 is forgotten
+    assert history.since(1, {types.Node}) is None  # half of the changes at index 2 were evicted
     assert [each.index for each in history.since(2, {types.Node}) or ()] == [3]
     assert history.since(3, {types.Node}) == []
     history.restart(9)
@@ -30,15 +30,15 @@ def test_only_whole_answers_are_given() -> None:
     assert history.since(9, {types.Node}) == []
 
 
-def test_no_secret_is_remembered() -> None:
+def test_secret_kinds_are_not_recorded() -> None:
     assert not WATCHABLE & set(SECRET_KINDS)
     history = History(WATCHABLE)
     history.add([change(1, store.ScopeSecrets), change(1)], 0)
     assert [each.kind for each in history.since(0, WATCHABLE | {store.ScopeSecrets}) or ()] == [types.Node]
 
 
-def test_old_changes_are_told_as_they_were() -> None:
-    chance, history, told = random.Random(1), History(WATCHABLE), []
+def test_encoded_changes_are_returned_unchanged() -> None:
+    chance, history, added = random.Random(1), History(WATCHABLE), []
     for index in range(1, 1500):
         kind = chance.choice((types.Node, types.Task))
         versions = (None, kind(), kind(meta=types.Meta(id=str(index))))
@@ -46,11 +46,11 @@ def test_old_changes_are_told_as_they_were() -> None:
             Event(kind, *chance.sample(versions, 2), index) for _ in range(chance.choice((0, 1, 1, 20)))
         ]
         history.add(commit, chance.choice((100, 100, 100_000)))
-        told += commit
+        added += commit
         after = max(history.begins, index - chance.randrange(60))
-        wanted = [each for each in told[-KEPT_CHANGES:] if each.index > after and each.kind is kind]
+        wanted = [each for each in added[-KEPT_CHANGES:] if each.index > after and each.kind is kind]
         assert history.since(after, {kind}) == wanted
-    assert (history.begins, history.ends) == (told[-KEPT_CHANGES - 1].index, told[-1].index)
+    assert (history.begins, history.ends) == (added[-KEPT_CHANGES - 1].index, added[-1].index)
 
 
 def test_an_old_change_does_not_keep_its_object_alive() -> None:
@@ -63,7 +63,7 @@ def test_an_old_change_does_not_keep_its_object_alive() -> None:
     assert (history.since(0, WATCHABLE) or ())[0].new == node
 
 
-def test_large_objects_are_forgotten_sooner() -> None:
+def test_large_objects_are_evicted_sooner() -> None:
     history, config = History(WATCHABLE), types.Config(data=bytes(400_000))
     for index in range(1, 201):
         history.add([Event(types.Config, None, config, index)], config.ByteSize())

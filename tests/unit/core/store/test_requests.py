@@ -17,7 +17,7 @@ def in_snapshot(requests: AppliedRequests) -> list[tuple[str, int]]:
 
 @given(st.integers(min_value=0, max_value=4 * BLOCK + 2))
 @pytest.mark.slow
-def test_a_snapshot_has_exactly_those_that_are_remembered(count: int) -> None:
+def test_snapshot_has_exactly_the_retained_ids(count: int) -> None:
     requests = AppliedRequests(LIMIT)
     for index in range(1, count + 1):
         requests.add(f"r{index}", index)
@@ -27,7 +27,7 @@ def test_a_snapshot_has_exactly_those_that_are_remembered(count: int) -> None:
     assert requests.index_of(f"r{count - LIMIT}") == 0
 
 
-def test_what_comes_later_is_not_in_a_copy() -> None:
+def test_frozen_copy_excludes_later_ids() -> None:
     requests = AppliedRequests(LIMIT)
     for index in range(1, LIMIT + 1):
         requests.add(f"r{index}", index)

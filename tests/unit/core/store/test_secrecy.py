@@ -74,7 +74,7 @@ def is_map(field: FieldDescriptor) -> bool:
 
 
 def spec_fields() -> Iterator[FieldDescriptor]:
-    """Yield the fields of the specs and of all our messages inside them."""
+    """Yield the fields of the specs and of all swarmnet messages inside them."""
     found: list[Descriptor] = [each.DESCRIPTOR for each in SPECS]
     for message in found:
         for field in message.fields:

@@ -1,4 +1,4 @@
-"""The replicated state: commands apply whole or not at all, once, and the same everywhere."""
+"""The replicated state: commands apply atomically, at most once, and deterministically."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def put(state: State, *names: str, request_id: str = "") -> Applied | Rejected |
     return commit(state, transaction, request_id)
 
 
-def test_an_object_knows_the_index_and_time_of_its_changes() -> None:
+def test_meta_records_the_index_and_time_of_a_change() -> None:
     state = new_state()
     put(state, "a")
     transaction = Transaction(state)
@@ -55,7 +55,7 @@ def test_an_object_knows_the_index_and_time_of_its_changes() -> None:
     assert (now.meta.version, now.vni, now.meta.created_at, stored.vni) == (2, 4096, AT, 0)
 
 
-def test_what_a_decision_read_must_still_be_so() -> None:
+def test_commit_is_rejected_if_a_read_object_changed() -> None:
     state = new_state()
     put(state, "a")
     late = Transaction(state)
@@ -68,7 +68,7 @@ def test_what_a_decision_read_must_still_be_so() -> None:
     assert list(state.all(types.Network)) == []
 
 
-def test_ids_are_those_of_all_objects_in_their_order() -> None:
+def test_ids_are_in_creation_order() -> None:
     state = new_state()
     for id_ in "bca":
         put(state, id_)
@@ -89,7 +89,7 @@ def test_absence_is_a_precondition_too() -> None:
     assert commit(state, second) == Rejected("network", "a")
 
 
-def test_reading_a_whole_table_is_a_precondition_and_scanning_it_is_none() -> None:
+def test_all_adds_a_table_precondition_and_scan_does_not() -> None:
     state = new_state()
     strict, loose = Transaction(state), Transaction(state)
     assert strict.all(types.Network) == []
@@ -101,7 +101,7 @@ def test_reading_a_whole_table_is_a_precondition_and_scanning_it_is_none() -> No
     assert isinstance(commit(state, loose), Applied)
 
 
-def test_a_repeated_request_is_applied_once_and_answered_alike() -> None:
+def test_repeated_request_is_applied_once_with_the_same_index() -> None:
     state = new_state()
     first = put(state, "a", request_id="r1")
     again = put(state, "b", request_id="r1")
@@ -121,13 +121,13 @@ def test_a_transaction_sees_its_own_changes() -> None:
     assert transaction.get(types.Network, "c") is not None
 
 
-def test_nothing_changed_is_no_command() -> None:
+def test_transaction_without_writes_has_no_command() -> None:
     transaction = Transaction(new_state())
     transaction.all(types.Network)
     assert transaction.command(AT) is None
 
 
-def test_events_tell_the_old_and_the_new() -> None:
+def test_changes_carry_the_old_and_new_object() -> None:
     state = new_state()
     made = put(state, "a")
     assert isinstance(made, Applied)
@@ -142,7 +142,7 @@ def test_events_tell_the_old_and_the_new() -> None:
 
 
 @given(st.lists(st.lists(st.sampled_from("abcd"), min_size=1, max_size=3, unique=True), max_size=12))
-def test_a_restored_snapshot_is_the_state_it_was_taken_of(puts: list[list[str]]) -> None:
+def test_restored_snapshot_equals_the_frozen_state(puts: list[list[str]]) -> None:
     state, copy = new_state(), new_state()
     for number, names in enumerate(puts):
         put(state, *names, request_id=f"r{number}")
@@ -153,19 +153,20 @@ def test_a_restored_snapshot_is_the_state_it_was_taken_of(puts: list[list[str]])
     assert copy.freeze()() == state.freeze()()
 
 
-def test_who_encodes_a_snapshot_rests_so_that_other_threads_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    rests: list[float] = []
+def test_snapshot_encoding_yields_to_other_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    sleeps: list[float] = []
     readings = count(step=0.0001)
-    clock = SimpleNamespace(monotonic=lambda: next(readings), sleep=rests.append)
+    clock = SimpleNamespace(monotonic=lambda: next(readings), sleep=sleeps.append)
     monkeypatch.setattr(switch_interval, "time", clock)
     state = new_state()
     put(state, *(f"n{number}" for number in range(100)))
     assert state.freeze(join_yielding_gil)() == state.freeze()()
-    assert len(rests) == pytest.approx(104 / 6, abs=2)  # each of 104 parts takes 0.1 ms, a turn 0.5
+    # each of 104 parts takes 0.1 ms, and a time slice 0.5 ms
+    assert len(sleeps) == pytest.approx(104 / 6, abs=2)
 
 
-def test_the_parts_of_a_snapshot_are_made_one_by_one() -> None:
-    """Compiled, too: the event loop of a manager waits while a part is made, and a large state has many."""
+def test_snapshot_parts_are_encoded_lazily() -> None:
+    """Also when compiled: each part blocks a manager's event loop, and a large state has many."""
     state, copy = new_state(), new_state()
     put(state, "a", "b", "c")
 
@@ -174,7 +175,7 @@ def test_the_parts_of_a_snapshot_are_made_one_by_one() -> None:
         first = next(left) + next(left)
         last = state.get(types.Network, "c")
         assert last is not None
-        last.vni = 4097  # nobody else changes an object in its table
+        last.vni = 4097  # only a test may modify a stored object
         return first + b"".join(left)
 
     copy.restore(state.freeze(join)())
@@ -184,20 +185,20 @@ def test_the_parts_of_a_snapshot_are_made_one_by_one() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "open_ones"), [(store.ClusterSecrets, []), (store.ScopeSecrets, ["pair_keys", "client"])]
+    ("kind", "public_fields"), [(store.ClusterSecrets, []), (store.ScopeSecrets, ["pair_keys", "client"])]
 )
 def test_every_secret_field_is_marked_for_redaction(
-    kind: type[store.ClusterSecrets | store.ScopeSecrets], open_ones: list[str]
+    kind: type[store.ClusterSecrets | store.ScopeSecrets], public_fields: list[str]
 ) -> None:
     open_fields = [f.name for f in kind.DESCRIPTOR.fields if not f.GetOptions().debug_redact]
-    assert open_fields == ["meta", *open_ones]
+    assert open_fields == ["meta", *public_fields]
 
 
 def names(reader: State | Transaction, *asked: str) -> list[list[str]]:
     return [[each.meta.id for each in reader.named(types.Network, name)] for name in asked]
 
 
-def test_objects_are_found_by_the_names_they_have_now() -> None:
+def test_objects_are_found_by_their_current_names() -> None:
     state = new_state()
     put(state, "a", "b")
     transaction = Transaction(state)
@@ -217,7 +218,7 @@ def test_objects_are_found_by_the_names_they_have_now() -> None:
     assert names(state, "a", "b", "c") == names(copy, "a", "b", "c") == [[], ["a"], []]
 
 
-def test_looking_without_reading_is_no_precondition() -> None:
+def test_peek_and_named_add_no_precondition() -> None:
     state = new_state()
     put(state, "a")
     late = Transaction(state)
@@ -250,7 +251,7 @@ print(whole - resident_mib())
 """
 
 
-def test_an_object_of_a_snapshot_does_not_keep_the_others_in_memory() -> None:
+def test_restored_object_does_not_keep_the_snapshot_in_memory() -> None:
     snapshot = store.Snapshot()
     for number in range(100):
         config = types.Config(meta=types.Meta(id=str(number)), name=str(number), data=bytes(300_000))
@@ -259,8 +260,8 @@ def test_an_object_of_a_snapshot_does_not_keep_the_others_in_memory() -> None:
     assert int(freed_mib) > 20
 
 
-def test_a_snapshot_that_was_written_leaves_nothing_to_the_garbage_collector() -> None:
-    """Compiled, too: it would keep the former version of every object until a manager looks at all."""
+def test_encoding_a_snapshot_creates_no_reference_cycle() -> None:
+    """Also when compiled: a cycle would keep the old version of every object until a full collection."""
     state = new_state()
     put(state, "a", "b", request_id="r")
     gc.collect()
@@ -272,8 +273,8 @@ def test_a_snapshot_that_was_written_leaves_nothing_to_the_garbage_collector() -
         gc.enable()
 
 
-def test_what_encodes_a_snapshot_shows_nothing_of_the_state() -> None:
-    """Errors of callbacks name their arguments, and the state has keys."""
+def test_repr_of_the_snapshot_encoder_hides_the_state() -> None:
+    """Errors in callbacks log their arguments, and the state holds keys."""
     state = new_state()
     put(state, "not-to-be-shown")
     assert "not-to-be-shown" not in repr(state.freeze())

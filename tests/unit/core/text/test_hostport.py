@@ -1,4 +1,4 @@
-"""Addresses as operators write them."""
+"""Parsing of HOST[:PORT] addresses."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ from swarmnet.core.text import hostport
         ("[2001:db8::1]:99", ("2001:db8::1", 99)),
     ],
 )
-def test_the_port_may_be_left_out(text: str, parts: tuple[str, int]) -> None:
+def test_port_is_optional(text: str, parts: tuple[str, int]) -> None:
     assert hostport.split(text, 2378) == parts
     joined = hostport.with_port(text, 2378)
     assert hostport.split(joined, 0) == parts
     assert hostport.host_of(joined) == parts[0]
 
 
-NONE = ["", ":1", "h:0", "h:65536", "h:x", "h:", "h:-1", "h:٣", "a b", "a b:1", "unix:/x", "a,b", "[]:1"]
+INVALID = ["", ":1", "h:0", "h:65536", "h:x", "h:", "h:-1", "h:٣", "a b", "a b:1", "unix:/x", "a,b", "[]:1"]
 
 
-@pytest.mark.parametrize("text", [*NONE, "x" * 64, "h]:1"])
-def test_what_is_no_address_is_named(text: str) -> None:
+@pytest.mark.parametrize("text", [*INVALID, "x" * 64, "h]:1"])
+def test_error_quotes_the_invalid_address(text: str) -> None:
     with pytest.raises(InvalidArgument, match="invalid address") as caught:
         hostport.split(text, 2378)
     assert repr(text) in caught.value.message
 
 
-def test_without_a_default_the_port_has_to_be_there() -> None:
+def test_port_is_required_without_a_default() -> None:
     with pytest.raises(InvalidArgument, match="invalid address"):
         hostport.split("m1", 0)

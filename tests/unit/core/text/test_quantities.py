@@ -1,4 +1,4 @@
-"""Times and sizes as people write them."""
+"""Parsing of durations and sizes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Signals, as `--stop-signal`, stack files and images have them."""
+"""Parsing of signals in `--stop-signal`, stack files and images."""
 
 from __future__ import annotations
 
@@ -24,6 +24,6 @@ def test_a_signal_has_a_name_or_a_number(text: str, number: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "SIG", "NOPE", "0", "99", "-1", "SIG_IGN", "RTMIN+99", "RTMIN+x"])
-def test_all_else_is_none(text: str) -> None:
+def test_invalid_signal_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"invalid stop signal|invalid literal"):
         signal_of(text)

@@ -27,9 +27,9 @@ CLUSTER, NODE = "c" * 25, "n" * 25
 
 
 def issued(authority: Authority, role: CallerRole = CallerRole.WORKER) -> Identity:
-    mine = make_request()
-    certificate = authority.issue(mine.pem, Subject(NODE, role, CLUSTER), NOW)
-    return Identity(certificate, mine.key, authority.root_pem)
+    own = make_request()
+    certificate = authority.issue(own.pem, Subject(NODE, role, CLUSTER), NOW)
+    return Identity(certificate, own.key, authority.root_pem)
 
 
 def test_a_certificate_names_node_role_and_cluster_for_ninety_days() -> None:
@@ -51,23 +51,23 @@ def test_a_certificate_names_node_role_and_cluster_for_ninety_days() -> None:
         (CallerRole.CLIENT, [NODE]),
     ],
 )
-def test_only_managers_answer_to_the_managers_name(role: CallerRole, names: list[str]) -> None:
+def test_only_manager_certificates_have_the_manager_dns_name(role: CallerRole, names: list[str]) -> None:
     certificate = x509.load_pem_x509_certificate(issued(Authority.create(CLUSTER, NOW), role).certificate_pem)
     alternative_names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert alternative_names.get_values_for_type(x509.DNSName) == names
     assert not certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
 
 
-def test_a_loaded_authority_goes_on_where_the_first_one_was() -> None:
+def test_loaded_authority_issues_under_the_same_root() -> None:
     first = Authority.create(CLUSTER, NOW)
     again = Authority.load(first.root_pem, first.key_pem)
     assert again.digest == first.digest == digest_of(first.root_pem)
     assert issued(again).fits()
 
 
-def test_another_root_issued_nothing_here() -> None:
-    mine, other = Authority.create(CLUSTER, NOW), Authority.create(CLUSTER, NOW)
-    good = issued(mine)
+def test_certificate_does_not_verify_under_another_root() -> None:
+    own, other = Authority.create(CLUSTER, NOW), Authority.create(CLUSTER, NOW)
+    good = issued(own)
     assert not Identity(good.certificate_pem, good.key, other.root_pem).fits()
 
 
@@ -85,7 +85,7 @@ def _with_a_broken_signature() -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("csr", "says"),
+    ("csr", "message"),
     [
         (b"", "not a certificate signing request"),
         (b"-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n", "not a cert"),
@@ -95,8 +95,8 @@ def _with_a_broken_signature() -> bytes:
         (_with_a_broken_signature(), "not signed with its own key"),
     ],
 )
-def test_bad_requests_get_no_certificate(csr: bytes, says: str) -> None:
-    with pytest.raises(InvalidArgument, match=says):
+def test_bad_requests_get_no_certificate(csr: bytes, message: str) -> None:
+    with pytest.raises(InvalidArgument, match=message):
         Authority.create(CLUSTER, NOW).issue(csr, Subject(NODE, CallerRole.WORKER, CLUSTER), NOW)
 
 
@@ -114,7 +114,7 @@ CLUSTER_OBJECT = types.Cluster(root_digest="0" + "d" * 49)
 
 
 @pytest.mark.parametrize("role", [types.ROLE_WORKER, types.ROLE_MANAGER])
-def test_a_token_opens_its_own_role(role: types.Role.ValueType) -> None:
+def test_token_grants_its_role(role: types.Role.ValueType) -> None:
     token = parse_token(token_of(role, CLUSTER_OBJECT, _secrets()).text())
     assert role_of(token, CLUSTER_OBJECT, _secrets()) == role
 
@@ -127,7 +127,7 @@ def test_a_token_opens_its_own_role(role: types.Role.ValueType) -> None:
         JoinToken("e" * 50, SecretBytes(b"m" * 16)),
     ],
 )
-def test_wrong_tokens_open_nothing(token: JoinToken) -> None:
+def test_wrong_token_is_refused(token: JoinToken) -> None:
     with pytest.raises(BadToken, match="A valid join token is necessary"):
         role_of(token, CLUSTER_OBJECT, _secrets())
 
@@ -165,7 +165,7 @@ def test_erasing_leaves_an_empty_directory(tmp_path: Path) -> None:
 def test_an_interrupted_erasure_is_finished(
     tmp_path: Path, interrupted_at: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is left is never taken for a swarm's state that lost its key or its certificate."""
+    """The leftovers must not be mistaken for a state directory that lost its key or certificate."""
     files = ManagerFiles(tmp_path)
     files.save(issued(Authority.create(CLUSTER, NOW)))
     (tmp_path / "raft").mkdir()
@@ -186,7 +186,7 @@ def test_an_interrupted_erasure_is_finished(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_attempt_to_enter_a_swarm_leaves_nothing_until_it_has_an_identity(tmp_path: Path) -> None:
+def test_interrupted_join_is_discarded_unless_the_identity_was_saved(tmp_path: Path) -> None:
     files = ManagerFiles(tmp_path)
     files.begin()
     files.lock.make(1, SecretBytes(b"u" * 32))

@@ -1,4 +1,4 @@
-"""What `swarm init`, `join` and `leave` take out of a manager's state directory, and what never."""
+"""The files that `swarm init`, `join` and `leave` delete from a state directory, and those they keep."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def identity() -> Identity:
     return Identity(certificate, private_pem(key), root.root_pem)
 
 
-def test_files_of_the_operator_stay(tmp_path: Path) -> None:
-    """A directory that was moved away may only have gone one folder deeper, with changes that nobody else
-    has."""
+def test_erase_keeps_the_operators_files(tmp_path: Path) -> None:
+    """An old state directory may have been moved into a subdirectory, with changes that
+    exist nowhere else."""
     (tmp_path / "old" / "raft").mkdir(parents=True)
     (tmp_path / "old" / "raft" / "snapshot").write_text("precious")
     (tmp_path / "swarm.backup").write_text("precious")
@@ -40,10 +40,10 @@ def test_files_of_the_operator_stay(tmp_path: Path) -> None:
     assert (tmp_path / "old" / "raft" / "snapshot").read_text() == "precious"
 
 
-def test_a_state_is_kept_though_its_first_start_was_cut_short(
+def test_state_survives_a_crash_just_after_the_identity_was_saved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The note of an attempt to enter a swarm outlives a crash just after the identity was saved."""
+    """The marker file of the join still exists after such a crash."""
     files = ManagerFiles(tmp_path)
     files.begin()
     with monkeypatch.context() as crash:
@@ -61,8 +61,8 @@ def test_a_state_is_kept_though_its_first_start_was_cut_short(
     ("left", "advice"),
     [("raft/snapshot", "Restore the missing files"), ("node-id", "Do not replace it with an older copy")],
 )
-def test_what_is_left_of_a_state_is_no_free_directory(tmp_path: Path, left: str, advice: str) -> None:
-    """The certificates are gone, and more: the rest may be all that somebody has of the swarm."""
+def test_partial_state_is_not_treated_as_an_empty_directory(tmp_path: Path, left: str, advice: str) -> None:
+    """The remaining files may be the only copy of the swarm's state."""
     files = ManagerFiles(tmp_path)
     files.begin()
     settings = Settings(tmp_path, tmp_path, *("127.0.0.1:1",) * 3, "127.0.0.1")
@@ -75,4 +75,4 @@ def test_what_is_left_of_a_state_is_no_free_directory(tmp_path: Path, left: str,
     with pytest.raises(FailedPrecondition, match="cannot issue a new one") as refused:
         own_identity(settings, files, datetime.now(UTC))
     assert refused.value.hint.startswith(advice)
-    assert "\n" not in refused.value.message, "one advice, and not in the message"
+    assert "\n" not in refused.value.message, "the hint is not repeated in the message"

@@ -1,4 +1,4 @@
-"""Rotations of the root in every order with everything else: at any time any two nodes believe each other."""
+"""Root rotations interleaved with random node events: any two nodes trust each other at every step."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ NOW = datetime.now(UTC)
 STEPS = 500
 KEY = new_key()
 CSR = signing_request(KEY)
-believes = cache(is_anchored)
+trusts = cache(is_anchored)
 
 
-class Story:
-    """What each node has on its disk, beside the managers' state."""
+class Simulation:
+    """A simulated swarm: the managers' state and the identity on each node's disk."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.made = swarm()
-        self.have: dict[str, Identity] = {}
+        self.identities: dict[str, Identity] = {}
         self.names = 0
         self.ended = 0
         for _ in range(4):
@@ -45,38 +45,39 @@ class Story:
         issued = now.authority.issue(CSR, subject, NOW, now.lifetime_s)
         return Identity(issued + now.chain_pem, private_pem(KEY), now.roots_pem)
 
-    def anybody(self) -> str:
-        return self.rng.choice(sorted(self.have))
+    def random_node(self) -> str:
+        return self.rng.choice(sorted(self.identities))
 
     def join(self) -> None:
-        if len(self.have) < 6:
+        if len(self.identities) < 6:
             self.names += 1
             name = f"n{self.names}"
-            self.have[name] = self.issue(name)
+            self.identities[name] = self.issue(name)
             node = local.node(
                 name, self.names, certificate_root=digest_of(trusted_roots(cluster(self.made.state)))
             )
             local.put(self.made.state, node)
 
     def leave(self) -> None:
-        if len(self.have) > 2:
-            name = self.anybody()
-            del self.have[name]
+        if len(self.identities) > 2:
+            name = self.random_node()
+            del self.identities[name]
             local.remove(self.made.state, types.Node, f"node-{name}")
 
     def follow(self) -> None:
-        """As a node does what it hears from the leader, killed in between at times."""
-        name = self.anybody()
-        told = replace(self.have[name], root_pem=trusted_roots(cluster(self.made.state)))
+        """Apply the leader's roots on a random node and renew its certificate, sometimes
+        crashing in between."""
+        name = self.random_node()
+        updated = replace(self.identities[name], root_pem=trusted_roots(cluster(self.made.state)))
         killed_between_roots_and_certificate = self.rng.random() < 0.2
-        if told.is_current() or killed_between_roots_and_certificate:
-            self.have[name] = told
+        if updated.is_current() or killed_between_roots_and_certificate:
+            self.identities[name] = updated
         else:
-            self.have[name] = self.issue(name)
+            self.identities[name] = self.issue(name)
 
     def report(self, name: str = "") -> None:
-        name = name or self.anybody()
-        mine = self.have[name]
+        name = name or self.random_node()
+        mine = self.identities[name]
         request = ca_pb2.ReportCertificateRequest(
             certificate_pem=mine.certificate_pem.decode(), root_certificate_pem=mine.root_pem.decode()
         )
@@ -85,8 +86,8 @@ class Story:
             self.made.state, types.Node, f"node-{name}", lambda each: note_certificate(each, now, request)
         )
 
-    def look(self) -> None:
-        """The leader, whoever that is."""
+    def run_leader(self) -> None:
+        """Run the leader's root rotation loop."""
         before = cluster(self.made.state).root_digest
         run(self.made)
         self.ended += cluster(self.made.state).root_digest != before
@@ -96,31 +97,39 @@ class Story:
             begin(self.made, self.rng.choice((A, B, C, Authority.create("cluster", NOW))))
 
     def check(self) -> None:
-        for one in self.have.values():
-            for other in self.have.values():
-                assert believes(one.certificate_pem, other.root_pem)
+        for one in self.identities.values():
+            for other in self.identities.values():
+                assert trusts(one.certificate_pem, other.root_pem)
 
     def settle(self) -> None:
-        for name in self.have:
-            self.have[name] = self.issue(name)
+        for name in self.identities:
+            self.identities[name] = self.issue(name)
             self.report(name)
-        self.look()
-        for name in self.have:
-            told = trusted_roots(cluster(self.made.state))
-            self.have[name] = replace(self.have[name], root_pem=told)
+        self.run_leader()
+        for name in self.identities:
+            updated = trusted_roots(cluster(self.made.state))
+            self.identities[name] = replace(self.identities[name], root_pem=updated)
         self.check()
 
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.slow
-def test_any_two_nodes_believe_each_other_at_any_time(seed: int) -> None:
-    story = Story(seed)
-    actions = (story.follow, story.report, story.follow, story.report, story.look, story.join, story.leave)
+def test_any_two_nodes_trust_each_other_at_every_step(seed: int) -> None:
+    simulation = Simulation(seed)
+    actions = (
+        simulation.follow,
+        simulation.report,
+        simulation.follow,
+        simulation.report,
+        simulation.run_leader,
+        simulation.join,
+        simulation.leave,
+    )
     for _ in range(STEPS):
-        story.rng.choice((*actions, story.rotate))()
-        story.check()
-    assert story.ended > 0
-    story.settle()
-    now = cluster(story.made.state)
+        simulation.rng.choice((*actions, simulation.rotate))()
+        simulation.check()
+    assert simulation.ended > 0
+    simulation.settle()
+    now = cluster(simulation.made.state)
     assert not now.HasField("root_rotation")
-    assert {each.certificate_root for each in story.made.state.all(types.Node)} == {now.root_digest}
+    assert {each.certificate_root for each in simulation.made.state.all(types.Node)} == {now.root_digest}

@@ -1,4 +1,4 @@
-"""A manager's address goes with its host, once it is really another one."""
+"""A manager follows a lasting change of its host's address."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from swarmnet.manager.cluster import address_change
 from swarmnet.manager.settings import Settings
 
 
-async def test_an_address_is_lost_when_two_looks_miss_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """That it is away for a moment is no reason to move, nor that the host has none at all."""
-    looks = iter([True, False, True, False, False, False])
+async def test_address_is_lost_after_two_missed_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither a brief absence of the address nor a host without any address causes a move."""
+    polls = iter([True, False, True, False, False, False])
     addresses = iter(["", "192.0.2.2"])
     moved: asyncio.Queue[Settings] = asyncio.Queue()
 
@@ -26,7 +26,7 @@ async def test_an_address_is_lost_when_two_looks_miss_it(monkeypatch: pytest.Mon
         raise InvalidArgument("none but loopback")
 
     monkeypatch.setattr(address_change, "_POLL_S", 0)
-    monkeypatch.setattr(own_address, "addresses", lambda: {f"192.0.2.{1 if next(looks, False) else 2}"})
+    monkeypatch.setattr(own_address, "addresses", lambda: {f"192.0.2.{1 if next(polls, False) else 2}"})
     monkeypatch.setattr(own_address, "detect", detect)
     listeners = [f"0.0.0.0:{port}" for port in (2377, 2378, 2374)]
     settings = Settings(Path(), Path(), *listeners, "192.0.2.1", address_detected=True)
@@ -34,4 +34,4 @@ async def test_an_address_is_lost_when_two_looks_miss_it(monkeypatch: pytest.Mon
     async with asyncio.timeout(TIMEOUT_S):
         assert (await moved.get()).address == "192.0.2.2:2377"
     following.cancel()
-    assert (next(looks, "all"), next(addresses, "all")) == ("all", "all")
+    assert (next(polls, "all"), next(addresses, "all")) == ("all", "all")

@@ -1,4 +1,4 @@
-"""Managers' addresses: by the state, and from an operator, who names only some."""
+"""Managers' addresses from the replicated state and from `swarm reconnect`."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from swarmnet.manager.raft.member import Member
 from swarmnet.manager.store import Store
 
 
-class Told:
-    """What Raft is told."""
+class RecordedAddresses:
+    """Records the addresses that are passed to Raft."""
 
     def __init__(self) -> None:
-        self.agreed: asyncio.Queue[Mapping[str, str]] = asyncio.Queue()
+        self.from_state: asyncio.Queue[Mapping[str, str]] = asyncio.Queue()
         self.received: list[Member] = []
 
     def set_from_state(self, addresses: Mapping[str, str]) -> None:
-        self.agreed.put_nowait(addresses)
+        self.from_state.put_nowait(addresses)
 
     def add_reported(self, members: Sequence[Member]) -> None:
         self.received.extend(members)
 
 
 async def test_raft_follows_the_state_when_a_manager_moves() -> None:
-    store, told = Store(new_state(), lambda: local.NOW), Told()
+    store, recorded = Store(new_state(), lambda: local.NOW), RecordedAddresses()
     store.attach(local.LocalRaft(store))
 
     async def write(node_id: str, role: types.Role.ValueType, address: str) -> None:
@@ -49,32 +49,32 @@ async def test_raft_follows_the_state_when_a_manager_moves() -> None:
         await store.transact(decide)
 
     await write("m1", types.ROLE_MANAGER, "a:2377")
-    following = asyncio.create_task(follow_addresses(store, told))
+    following = asyncio.create_task(follow_addresses(store, recorded))
     async with asyncio.timeout(TIMEOUT_S):
-        assert await told.agreed.get() == {"m1": "a:2377"}
+        assert await recorded.from_state.get() == {"m1": "a:2377"}
         await write("w1", types.ROLE_WORKER, "w:7946")
         await write("m1", types.ROLE_MANAGER, "b:2377")
-        assert await told.agreed.get() == {"m1": "b:2377"}
+        assert await recorded.from_state.get() == {"m1": "b:2377"}
     following.cancel()
 
 
-async def test_one_manager_knows_where_all_are(tmp_path: Path) -> None:
+async def test_reconnect_learns_all_addresses_from_one_manager(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         asking, asked, _ = made.managers
-        own, dark = asking.member.address, f"127.0.0.1:{free_port()}"
-        told = Told()
-        answered = await reconnect(told, asking.credentials, own, [dark, asked.member.address])
+        own, unused = asking.member.address, f"127.0.0.1:{free_port()}"
+        recorded = RecordedAddresses()
+        answered = await reconnect(recorded, asking.credentials, own, [unused, asked.member.address])
         assert answered == [asked.member.address]
-        assert {each.node_id: each for each in told.received} == {
+        assert {each.node_id: each for each in recorded.received} == {
             each.node_id: each.member for each in made.managers
         }
 
-        told = Told()
-        with pytest.raises(Unavailable, match=dark):
-            await reconnect(told, asking.credentials, own, [dark])
+        recorded = RecordedAddresses()
+        with pytest.raises(Unavailable, match=unused):
+            await reconnect(recorded, asking.credentials, own, [unused])
         with pytest.raises(InvalidArgument, match="this manager itself"):
-            await reconnect(told, asking.credentials, "192.0.2.1:2377", [own])
-        for nonsense in ([], [own], ["a:0"], [dark] * (MAX_ADDRESSES + 1)):
+            await reconnect(recorded, asking.credentials, "192.0.2.1:2377", [own])
+        for invalid in ([], [own], ["a:0"], [unused] * (MAX_ADDRESSES + 1)):
             with pytest.raises(InvalidArgument):
-                await reconnect(told, asking.credentials, own, nonsense)
-        assert not told.received
+                await reconnect(recorded, asking.credentials, own, invalid)
+        assert not recorded.received

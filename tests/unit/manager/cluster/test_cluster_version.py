@@ -35,7 +35,7 @@ from swarmnet.manager.store import Store
 
 
 def manager(name: str, version: int) -> types.Node:
-    """A manager as the state records that release."""
+    """Return a manager's node as that release records it."""
     node = types.Node(meta=types.Meta(id=name), hostname=name, role=types.ROLE_MANAGER)
     if version:
         node.certificate_expires_at.seconds = 1
@@ -47,7 +47,7 @@ def manager(name: str, version: int) -> types.Node:
 
 
 def worker(name: str, version: int, **fields: Any) -> types.Node:
-    """A worker as the state records that release."""
+    """Return a worker's node as that release records it."""
     node = types.Node(meta=types.Meta(id=name), hostname=name, role=types.ROLE_WORKER, **fields)
     if version:
         node.data_path_address = "192.0.2.1"
@@ -75,7 +75,7 @@ def test_the_current_version_is_that_of_the_release() -> None:
 
 
 @pytest.mark.parametrize("version", [UNKNOWN, V0_1, V0_2, V0_3])
-def test_releases_are_told_apart(version: int) -> None:
+def test_supported_version_is_inferred_for_each_release(version: int) -> None:
     assert supported_version(manager("m", version)) == supported_version(worker("w", version)) == version
 
 
@@ -92,7 +92,7 @@ def test_releases_are_told_apart(version: int) -> None:
         (manager("m2", UNKNOWN), V0_1),
     ],
 )
-def test_it_rises_to_what_every_node_supports(other: types.Node, expected: int) -> None:
+def test_version_rises_to_what_every_node_supports(other: types.Node, expected: int) -> None:
     state = swarm(manager("m1", V0_3), other)
     assert settled(state) == expected
     local.remove(state, types.Node, other.meta.id)
@@ -102,12 +102,12 @@ def test_it_rises_to_what_every_node_supports(other: types.Node, expected: int) 
 
 
 @pytest.mark.parametrize("version", [V0_2, V0_3])
-def test_it_never_falls(version: int) -> None:
+def test_version_never_falls(version: int) -> None:
     state = swarm(manager("m1", V0_3), manager("m2", UNKNOWN), worker("w", V0_1), version=version)
     assert settled(state) == version
 
 
-def test_a_managers_connection_counts_more_than_its_record() -> None:
+def test_raft_connection_overrides_a_managers_recorded_version() -> None:
     """m2 was downgraded under an old leader, which left its record as it was."""
     state = swarm(manager("m1", V0_2), manager("m2", V0_3))
     assert settled(state, m1=V0_3, m2=0) == V0_2
@@ -115,7 +115,7 @@ def test_a_managers_connection_counts_more_than_its_record() -> None:
 
 
 @pytest.mark.parametrize("rise_first", [True, False])
-def test_an_old_node_cannot_enter_while_it_rises(rise_first: bool) -> None:
+def test_old_node_cannot_join_while_the_version_rises(rise_first: bool) -> None:
     state = swarm(manager("m1", V0_3), version=V0_2)
     rise, admission = Transaction(state), Transaction(state)
     VersionMonitor(lambda _: None).plan(rise, local.NOW)
@@ -144,7 +144,7 @@ def test_features(version: int, other: types.Node, of_managers: bool, of_all: bo
 
 
 @pytest.mark.parametrize(("version", "format_"), [(V0_2, 1), (V0_3, 2)])
-async def test_a_manager_applies_it_to_raft_and_its_directory(
+async def test_manager_applies_the_version_to_raft_and_its_directory(
     tmp_path: Path, version: int, format_: int
 ) -> None:
     store = Store(new_state())

@@ -1,4 +1,4 @@
-"""What a manager says of its demotion is so on its disk: it may be killed the moment after."""
+"""A manager reports the state "demoted" only once its disk reflects that, since it may be killed next."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from swarmnet.manager.daemon import Daemon
 from swarmnet.manager.settings import Settings
 
 
-async def test_a_manager_that_says_demoted_needs_no_unlock_key_and_has_no_state(
+async def test_demoted_manager_needs_no_unlock_key_and_has_no_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    state, killed, told = tmp_path / "state", tmp_path / "killed", asyncio.Event()
+    state, killed, is_demoted = tmp_path / "state", tmp_path / "killed", asyncio.Event()
 
     async def demoted(*_: object) -> tuple[str, ...]:
-        await told.wait()
+        await is_demoted.wait()
         return ()
 
     monkeypatch.setattr(daemon_module, "wait_for_demotion", demoted)
@@ -33,8 +33,8 @@ async def test_a_manager_that_says_demoted_needs_no_unlock_key_and_has_no_state(
     try:
         await daemon.init(local.InitRequest(autolock=True))
         assert ManagerFiles(state).lock.needs_unlock_key
-        told.set()
-        while daemon.info().state != "demoted":  # noqa: ASYNC110  in the very turn in which it is said
+        is_demoted.set()
+        while daemon.info().state != "demoted":  # noqa: ASYNC110  catch the first iteration in that state
             await asyncio.sleep(0)
         shutil.copytree(state, killed)
     finally:

@@ -1,4 +1,4 @@
-"""The manager on a worker's host says that it is there, and the worker counts as a manager."""
+"""A manager reports the worker on its host, which then counts as a manager in constraints."""
 
 from __future__ import annotations
 
@@ -26,10 +26,11 @@ NO_WORKER = local.LocalInfo(role=types.ROLE_MANAGER, state="active", node_id="no
 
 
 class Host:
-    """A manager's, with what the worker's daemon there answers; `told` is what the swarm heard."""
+    """A manager's host. `answer` is the local worker's response, and `reported` the ids sent
+    to the leader."""
 
     def __init__(self, swarm: Store, manager_id: str = HERE) -> None:
-        self.swarm, self.manager_id, self.told = swarm, manager_id, list[str]()
+        self.swarm, self.manager_id, self.reported = swarm, manager_id, list[str]()
         self.answer: local.LocalInfo | None = None
         self.has_leader = True
         self._worker = HostWorker(manager_id, CLUSTER, swarm, ask=self._ask, report=self.report)
@@ -40,13 +41,13 @@ class Host:
     async def report(self, worker_id: str) -> None:
         if not self.has_leader:
             raise NoLeader
-        self.told.append(worker_id)
+        self.reported.append(worker_id)
         set_caller(Caller(self.manager_id, CallerRole.MANAGER))
         request = control.ReportHostWorkerRequest(worker_id=worker_id)
         await make_api(self.swarm, FakeManagers()).ReportHostWorker(request, NO_CONTEXT)
 
     async def poll(self, answer: local.LocalInfo | None) -> Mapping[str, str]:
-        """Returns who is on whose host by then."""
+        """Poll once, and return each worker's recorded host manager."""
         self.answer = answer
         await self._worker.poll()
         return on_hosts(self.swarm)
@@ -58,29 +59,29 @@ def on_hosts(swarm: Store) -> dict[str, str]:
     }
 
 
-async def test_a_manager_names_the_worker_on_its_host_once() -> None:
+async def test_manager_reports_the_worker_on_its_host_once() -> None:
     host = Host(make_swarm())
     assert await host.poll(W1) == {"node-w1": HERE}
     assert await host.poll(W1) == {"node-w1": HERE}
-    assert host.told == ["node-w1"]
+    assert host.reported == ["node-w1"]
 
 
 @pytest.mark.parametrize("answer", [NONE, ELSEWHERE, NO_WORKER])
 async def test_a_host_without_a_worker_of_this_swarm_has_none(answer: local.LocalInfo) -> None:
     host = Host(make_swarm())
     assert await host.poll(answer) == {}
-    assert host.told == []
+    assert host.reported == []
     await host.poll(W1)
     assert await host.poll(answer) == {}
 
 
-async def test_another_worker_takes_the_place_of_the_one_before() -> None:
+async def test_new_worker_replaces_the_previous_one() -> None:
     host = Host(make_swarm())
     await host.poll(W1)
     assert await host.poll(W2) == {"node-w2": HERE}
 
 
-async def test_a_worker_is_named_as_soon_as_the_swarm_knows_it() -> None:
+async def test_worker_is_reported_once_the_swarm_knows_it() -> None:
     swarm = make_swarm()
     host = Host(swarm)
     remove(swarm.state, types.Node, "node-w2")
@@ -89,8 +90,8 @@ async def test_a_worker_is_named_as_soon_as_the_swarm_knows_it() -> None:
     assert await host.poll(W2) == {"node-w2": HERE}
 
 
-async def test_a_worker_whose_daemon_is_down_stays_what_it_was() -> None:
-    """Its tasks go on without it."""
+async def test_worker_whose_daemon_is_down_keeps_its_host_manager() -> None:
+    """Its tasks keep running without the daemon."""
     host = Host(make_swarm())
     await host.poll(W1)
     edit(host.swarm.state, types.Node, "node-w1", lambda each: setattr(each, "state", types.NODE_STATE_DOWN))
@@ -98,7 +99,7 @@ async def test_a_worker_whose_daemon_is_down_stays_what_it_was() -> None:
         assert await host.poll(None) == {"node-w1": HERE}
 
 
-async def test_a_worker_that_is_up_and_never_answers_here_is_elsewhere() -> None:
+async def test_ready_worker_that_never_answers_locally_is_unrecorded() -> None:
     host = Host(make_swarm())
     await host.poll(W1)
     for _ in range(MAX_MISSED_POLLS - 1):
@@ -114,20 +115,20 @@ async def test_two_managers_on_a_host_do_not_take_its_worker_from_each_other() -
     first, second = Host(swarm), Host(swarm, "node-m2")
     await first.poll(W1)
     assert await second.poll(W1) == {"node-w1": HERE}
-    assert (first.told, second.told) == (["node-w1"], [])
+    assert (first.reported, second.reported) == (["node-w1"], [])
     await second.report("node-w1")
     assert on_hosts(swarm) == {"node-w1": HERE}
     await first.poll(NONE)
     assert await second.poll(W1) == {"node-w1": "node-m2"}
 
 
-async def test_a_node_that_is_no_manager_yet_tells_nothing() -> None:
+async def test_node_that_is_not_a_manager_yet_reports_nothing() -> None:
     host = Host(make_swarm(), "node-w2")
     assert await host.poll(W1) == {}
-    assert host.told == []
+    assert host.reported == []
 
 
-async def test_what_no_leader_heard_is_told_again() -> None:
+async def test_report_is_retried_after_no_leader() -> None:
     host = Host(make_swarm())
     host.has_leader = False
     with pytest.raises(NoLeader):
@@ -136,7 +137,7 @@ async def test_what_no_leader_heard_is_told_again() -> None:
     assert await host.poll(W1) == {"node-w1": HERE}
 
 
-async def test_a_manager_cannot_be_named_nor_can_a_node_that_there_is_not() -> None:
+async def test_report_of_a_manager_or_unknown_node_is_ignored() -> None:
     swarm = make_swarm()
     set_caller(Caller(HERE, CallerRole.MANAGER))
     api = make_api(swarm, FakeManagers())

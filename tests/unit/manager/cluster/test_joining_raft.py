@@ -1,4 +1,4 @@
-"""A new manager asks those that there are for its place in Raft."""
+"""A new manager asks the existing ones to add it to Raft."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Leader(raft_pb2_grpc.RaftServicer):
         return raft_pb2.RaftJoinResponse(members=[request.member])
 
 
-async def test_it_waits_for_no_manager_whose_host_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_join_skips_a_manager_whose_host_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reachability, "PROBE_TIMEOUT_S", 10 * TIMEOUT_S)
     asked, connect = [], init_and_join.node_channel
 

@@ -1,4 +1,5 @@
-"""A manager's files open with one unlock key, or none, whatever moment it is killed while that changes."""
+"""Autolock: a manager's files open with exactly one unlock key, or none, even after a kill
+during a change."""
 
 from __future__ import annotations
 
@@ -64,7 +65,7 @@ def test_an_unlock_key_looks_like_dockers() -> None:
 @pytest.mark.parametrize(
     "text", ["", "SWMKEY-1-", "SWMKEY-1-AAEC", "SWMTKN-1-" + "A" * 43, "A" * 43, "SWMKEY-1-" + "*" * 43, "é"]
 )
-def test_what_is_no_unlock_key_is_refused_and_not_repeated(text: str) -> None:
+def test_malformed_unlock_key_is_refused_without_being_quoted(text: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
         parse_unlock_key(text)
     assert refused.value.message == "invalid unlock key"
@@ -82,7 +83,7 @@ def credentials() -> Identity:
 
 
 def manager(folder: Path, unlock_key: SecretBytes | None) -> tuple[ManagerFiles, Storage]:
-    """The files of a running one, of the lock's generation 1."""
+    """Create a running manager's files at lock generation 1."""
     folder.mkdir(exist_ok=True)
     files = ManagerFiles(folder)
     files.lock.make(1, unlock_key)
@@ -90,8 +91,8 @@ def manager(folder: Path, unlock_key: SecretBytes | None) -> tuple[ManagerFiles,
     return files, directory.create(folder / "raft", files.lock.keks()[-1], [ME], layout=SMALL)
 
 
-def turn(files: ManagerFiles, stored: Storage, unlock_key: SecretBytes | None) -> None:
-    """All that a change of the lock does to the files, in order."""
+def change_unlock_key(files: ManagerFiles, stored: Storage, unlock_key: SecretBytes | None) -> None:
+    """Re-encrypt the files for a new unlock key, in the order that a manager does."""
     files.lock.add_key(2, unlock_key)
     assert stored.seal_under(files.lock.keks()[-1]) is None
     files.reseal()
@@ -99,7 +100,8 @@ def turn(files: ManagerFiles, stored: Storage, unlock_key: SecretBytes | None) -
 
 
 def opened(folder: Path, unlock_key: SecretBytes | None) -> tuple[Identity | None, DataKey]:
-    """What a restarted manager works with. SwarmLocked, BadUnlockKey when this does not open it."""
+    """Open the files as a restarted manager does. Raise SwarmLocked or BadUnlockKey if the key
+    does not fit."""
     files = ManagerFiles(folder)
     if unlock_key is not None:
         if not files.lock.needs_unlock_key:
@@ -112,7 +114,7 @@ def opened(folder: Path, unlock_key: SecretBytes | None) -> tuple[Identity | Non
 
 
 @pytest.mark.parametrize(("before", "after"), [(None, NEW), (OLD, NEW), (OLD, None), (None, None)])
-def test_a_turn_killed_at_any_write_opens_with_one_key_and_is_finished_later(
+def test_key_change_killed_at_any_write_opens_with_one_key_and_resumes(
     before: SecretBytes | None, after: SecretBytes | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files, stored = manager(tmp_path / "m", before)
@@ -120,7 +122,7 @@ def test_a_turn_killed_at_any_write_opens_with_one_key_and_is_finished_later(
     copies: list[Path] = []
 
     def copying(write: Callable[..., None], *given: Any) -> None:
-        """A copy of the directory is what a kill leaves: before a file is replaced, and in the middle."""
+        """Copy the directory as a kill would leave it, before and during each file replacement."""
         for half in (False, True):
             copies.append(tmp_path / f"at-{len(copies)}")
             shutil.copytree(tmp_path / "m", copies[-1])
@@ -132,15 +134,15 @@ def test_a_turn_killed_at_any_write_opens_with_one_key_and_is_finished_later(
     for module in (files_module, keyfile_module):
         monkeypatch.setattr(module, "replace_file", partial(copying, module.replace_file))
     monkeypatch.setattr("swarmnet.manager.raft.storage.seal.replace_file", partial(copying, replace_file))
-    turn(files, stored, after)
+    change_unlock_key(files, stored, after)
     stored.close()
     monkeypatch.undo()
     copies.append(tmp_path / "m")
     assert len(copies) == 2 * (1 + 1 + 3 + 1) + 1
 
-    turned = [finished(copy, before, after) for copy in copies]
-    assert turned == sorted(turned), "from some write on it is the new one"
-    assert {*turned} == {False, True}
+    is_changed = [finished(copy, before, after) for copy in copies]
+    assert is_changed == sorted(is_changed), "from some write on it is the new one"
+    assert {*is_changed} == {False, True}
     for copy in copies:
         identity, key = opened(copy, after)
         assert (identity, key.secret) == (original, data_key)
@@ -149,30 +151,30 @@ def test_a_turn_killed_at_any_write_opens_with_one_key_and_is_finished_later(
 
 
 def finished(copy: Path, before: SecretBytes | None, after: SecretBytes | None) -> bool:
-    """Whether it had turned already; what was left to do is done, as the manager does when it is started."""
+    """Finish the key change as a restarted manager does. Report whether the key file was already replaced."""
     files = ManagerFiles(copy)
     try:
         if files.lock.needs_unlock_key:
             assert (before, after) != (None, None)
             files.lock.unlock(after if after is not None else OLD)
-        turned = files.lock.keks() and files.lock.generation == 2
+        is_changed = files.lock.keks() and files.lock.generation == 2
     except BadUnlockKey:
         assert before is not None
         files.lock.unlock(before)
-        turned = False
+        is_changed = False
     kek = directory.find_kek(copy / "raft", files.lock.keks())
     stored = directory.open_existing(copy / "raft", kek, layout=SMALL)
-    if not turned:
-        turn(files, stored, after)
+    if not is_changed:
+        change_unlock_key(files, stored, after)
     else:
         assert stored.seal_under(files.lock.keks()[-1]) is None
         files.reseal()
         files.lock.forget_old()
     stored.close()
-    return bool(turned)
+    return bool(is_changed)
 
 
-def test_a_locked_manager_gives_nothing_away_and_a_wrong_key_changes_nothing(tmp_path: Path) -> None:
+def test_locked_files_reveal_nothing_and_a_wrong_key_changes_nothing(tmp_path: Path) -> None:
     files, stored = manager(tmp_path, OLD)
     stored.close()
     identity = files.load()
@@ -215,7 +217,7 @@ def test_a_key_file_of_another_generation_or_a_damaged_one_does_not_open(tmp_pat
     del files
 
 
-def test_what_becomes_a_worker_needs_no_unlock_key_and_has_no_state(tmp_path: Path) -> None:
+def test_demotion_erases_the_state_and_unlocks_the_identity(tmp_path: Path) -> None:
     files, stored = manager(tmp_path, OLD)
     stored.close()
     identity = files.load()
@@ -234,7 +236,7 @@ def test_leaving_in_the_middle_of_a_demotion_leaves_nothing(
 
     def save_late(identity: Identity) -> None:
         leaving.start()
-        leaving.join(0.2)  # it has to wait for its turn
+        leaving.join(0.2)  # it must block on the lock
         save(identity)
 
     monkeypatch.setattr(files, "save", save_late)
@@ -243,7 +245,7 @@ def test_leaving_in_the_middle_of_a_demotion_leaves_nothing(
     assert not list(tmp_path.iterdir())
 
 
-def test_attempts_are_held_up_after_one_that_failed() -> None:
+def test_unlock_attempts_are_delayed_after_a_failure() -> None:
     now = [100.0]
     attempts = Attempts(lambda: now[0])
     attempts.check()
@@ -259,7 +261,7 @@ def test_attempts_are_held_up_after_one_that_failed() -> None:
 
 
 class RaftFiles:
-    """Raft's part, without Raft."""
+    """Raft's encrypted files, without a running Raft node."""
 
     def __init__(self, stored: Storage) -> None:
         self._stored = stored
@@ -285,7 +287,7 @@ class Renewing:
 
 
 class Follower:
-    """A manager's Locking beside a swarm; `reports` fail as often as `refusals` says."""
+    """A manager's AutolockReconciler on a swarm. The first `refusals` reports fail."""
 
     def __init__(self, swarm: Store, folder: Path, stored: Storage, files: ManagerFiles) -> None:
         self.swarm, self.files, self.folder, self.stored = swarm, files, folder, stored
@@ -343,7 +345,7 @@ async def lock_of(swarm: Store, node_id: str = HERE) -> str:
     return (await make_api(swarm, managers).GetNode(request, NO_CONTEXT)).lock
 
 
-async def test_a_manager_follows_every_change_and_says_so(follower: Follower, swarm: Store) -> None:
+async def test_manager_applies_and_reports_every_lock_change(follower: Follower, swarm: Store) -> None:
     assert await lock_of(swarm) == ""
     first_kek, first_data_key = follower.files.lock.keks()[-1], follower.stored.keys.newest.number
     await update(swarm, autolock=True)
@@ -378,7 +380,7 @@ def opened_with(follower: Follower, text: str) -> None:
     load_data_keys(REAL_DISK, follower.folder / "raft/data.keys", files.lock.keks()[-1])
 
 
-async def test_what_was_interrupted_or_refused_is_gone_on_with(follower: Follower, swarm: Store) -> None:
+async def test_interrupted_or_refused_change_is_resumed(follower: Follower, swarm: Store) -> None:
     await update(swarm, autolock=True)
     key = parse_unlock_key((await unlock_key(swarm)).unlock_key)
     follower.files.lock.add_key(1, key)
@@ -388,9 +390,7 @@ async def test_what_was_interrupted_or_refused_is_gone_on_with(follower: Followe
     opened_with(follower, unlock_key_text(key))
 
 
-async def test_an_older_setting_that_a_restarted_manager_passes_through_is_not_followed(
-    follower: Follower, swarm: Store
-) -> None:
+async def test_older_generation_during_log_replay_is_ignored(follower: Follower, swarm: Store) -> None:
     follower.files.lock.add_key(5, NEW)
     await update(swarm, autolock=True)
     await follower.until(lambda: len(follower.files.lock.keks()) == 1)
@@ -398,7 +398,7 @@ async def test_an_older_setting_that_a_restarted_manager_passes_through_is_not_f
     opened_with(follower, unlock_key_text(NEW))
 
 
-async def test_the_lock_is_changed_only_if_that_is_a_change(swarm: Store) -> None:
+async def test_lock_generation_rises_only_on_a_real_change(swarm: Store) -> None:
     with pytest.raises(FailedPrecondition, match="no unlock key is set"):
         await unlock_key(swarm)
     with pytest.raises(FailedPrecondition, match="no unlock key is set"):
@@ -424,7 +424,7 @@ def cluster(swarm: Store) -> types.Cluster:
     return cluster
 
 
-async def test_no_report_takes_a_manager_back(swarm: Store) -> None:
+async def test_report_never_lowers_a_managers_lock_generation(swarm: Store) -> None:
     edit(swarm.state, types.Node, HERE, lambda node: setattr(node, "lock_generation", 5))
     set_caller(Caller(HERE, CallerRole.MANAGER))
     api = make_api(swarm, FakeManagers())

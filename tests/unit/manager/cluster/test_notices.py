@@ -1,4 +1,4 @@
-"""What managers notice of each other is told by the one that leads."""
+"""The leader records Raft's notices about managers as audit events."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from swarmnet.core.store.events import DUPLICATE, OUTDATED
 from swarmnet.manager.cluster.notices import ManagerNotices
 
 
-async def test_the_leader_tells_it_once_with_the_managers_name() -> None:
-    state, told = new_state(), asyncio.Queue[list[types.Event]]()
+async def test_leader_records_a_notice_once_with_the_managers_name() -> None:
+    state, delivered = new_state(), asyncio.Queue[list[types.Event]]()
     local.fill(state, local.node("m2", 2))
 
     async def take(events: Sequence[types.Event], request_id: str) -> None:
-        await told.put(list(events))
+        await delivered.put(list(events))
 
     leads = False
     notices = ManagerNotices(state, take, lambda: leads, window_s=0.01)
@@ -29,9 +29,9 @@ async def test_the_leader_tells_it_once_with_the_managers_name() -> None:
         notices.note("node-m2", DUPLICATE, "192.0.2.9:2374")
     notices.note("gone", OUTDATED, "192.0.2.3:2374")
     running = asyncio.create_task(notices.run())
-    double, outdated = await asyncio.wait_for(told.get(), TIMEOUT_S)
+    duplicate, outdated = await asyncio.wait_for(delivered.get(), TIMEOUT_S)
     running.cancel()
-    assert (double.type, double.action, double.count) == (types.EVENT_TYPE_NODE, "duplicate", 2)
-    assert (double.subjects[0].name, double.attributes["address"]) == ("m2", "192.0.2.9:2374")
-    assert "192.0.2.9:2374" in double.reason
+    assert (duplicate.type, duplicate.action, duplicate.count) == (types.EVENT_TYPE_NODE, "duplicate", 2)
+    assert (duplicate.subjects[0].name, duplicate.attributes["address"]) == ("m2", "192.0.2.9:2374")
+    assert "192.0.2.9:2374" in duplicate.reason
     assert (outdated.action, list(outdated.nodes)) == ("outdated", ["gone"])

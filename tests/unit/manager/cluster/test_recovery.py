@@ -1,4 +1,4 @@
-"""A manager becomes the only one: all at once or not at all, with keys that no node ever used."""
+"""Disaster recovery: a manager atomically becomes the only one, with keys that no node has used."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def taken_over(state: State, me: types.Node) -> None:
     become_only_manager(state, me, NOW, state.index + 2)
 
 
-def test_the_other_managers_go_and_all_else_stays() -> None:
+def test_other_managers_are_removed_and_everything_else_is_kept() -> None:
     state = swarm()
     assert other_managers(state, "node-m2") == ("m1", "m3")
     taken_over(state, types.Node(meta=types.Meta(id="node-m2"), role=types.ROLE_MANAGER, address="new:1"))
@@ -71,7 +71,7 @@ def test_the_other_managers_go_and_all_else_stays() -> None:
 
 
 @pytest.mark.parametrize("known", [True, False])
-def test_workers_have_time_if_they_were_never_told_of_the_new_manager(known: bool) -> None:
+def test_workers_are_stranded_if_the_new_managers_address_is_unknown(known: bool) -> None:
     state = swarm()
     address = next(each.address for each in state.all(types.Node) if each.meta.id == "node-m1")
     fresh = types.Node(meta=types.Meta(id="node-new"), role=types.ROLE_MANAGER, hostname="new")
@@ -89,7 +89,7 @@ def test_a_new_manager_gets_an_index_of_its_own() -> None:
     assert len({*indexes.values()}) == 2
 
 
-def test_every_key_is_new_and_numbered_past_what_may_have_been() -> None:
+def test_every_key_is_new_and_numbered_above_any_earlier_epoch() -> None:
     state = swarm()
     commit(state, lambda transaction: request_rotation(transaction, ["gossip"], "requested"))
     before = {each.meta.id: dict(each.secrets) for each in state.all(store.ScopeSecrets)}
@@ -106,7 +106,7 @@ def test_every_key_is_new_and_numbered_past_what_may_have_been() -> None:
         assert not {*secrets.values()} & {*before[scope_id].values()}
 
 
-def test_one_state_that_is_used_twice_gives_no_number_to_two_keys() -> None:
+def test_two_recoveries_from_one_state_use_different_epoch_numbers() -> None:
     numbers = []
     for now in (NOW, NOW + 0.002, 0.0):  # the last by a clock that was never set
         state = swarm()
@@ -119,7 +119,7 @@ def test_one_state_that_is_used_twice_gives_no_number_to_two_keys() -> None:
 @pytest.mark.parametrize(
     ("change", "kept"), [(revoke_credentials, True), (revoke_credentials_and_workers, False)]
 )
-def test_a_backup_opens_nothing_to_those_who_were_removed_since(
+def test_restore_revokes_access_that_may_have_been_removed_since(
     change: Callable[[Transaction], None], *, kept: bool
 ) -> None:
     state = swarm()
@@ -132,7 +132,7 @@ def test_a_backup_opens_nothing_to_those_who_were_removed_since(
     assert may_gossip(node_) is kept
 
 
-def test_clients_stay_where_a_majority_was_lost_and_none_counts_after_a_restore() -> None:
+def test_clients_survive_a_forced_cluster_but_not_a_restore() -> None:
     state = swarm()
     alice = types.Client(id="alice", name="alice", expires_at=stamp(NOW + 60))
     commit(state, lambda transaction: put_client(transaction, alice))
@@ -143,7 +143,7 @@ def test_clients_stay_where_a_majority_was_lost_and_none_counts_after_a_restore(
 
 
 def log_of_three(directory: Path) -> None:
-    """A member of three, with two commands of which one is known to be agreed on."""
+    """Create the log of one of three members, with two commands of which one is committed."""
     stored = storage.create(directory, KEK, [ME, *OTHERS])
     stored.journal.set_vote(3, "other")
     for index, text in ((2, b"agreed on"), (3, b"not agreed on")):
@@ -153,14 +153,14 @@ def log_of_three(directory: Path) -> None:
     stored.close()
 
 
-def refound(directory: Path) -> None:
+def restart_log(directory: Path) -> None:
     stored = storage.open_existing(directory, KEK)
     storage.restart_from(stored, ME, b"the state", 5)
     stored.close()
 
 
 def opened(directory: Path) -> tuple[dict[str, Member], int, int, bytes]:
-    """Members, first and last index, and the snapshot's state, if any."""
+    """Return the log's members, first and last index, and the snapshot's state, if any."""
     stored = storage.open_existing(directory, KEK)
     stored.close()
     state = stored.snapshot.state if stored.snapshot is not None else b""
@@ -174,7 +174,7 @@ DONE = ({"me": ME}, 4, 5, b"the state")
 def test_a_restarted_log_is_the_state_and_one_member(tmp_path: Path) -> None:
     log_of_three(tmp_path)
     assert opened(tmp_path) == BEFORE
-    refound(tmp_path)
+    restart_log(tmp_path)
     assert opened(tmp_path) == opened(tmp_path) == DONE
     stored = storage.open_existing(tmp_path, KEK)
     stored.close()
@@ -182,8 +182,8 @@ def test_a_restarted_log_is_the_state_and_one_member(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_restarting_a_log_killed_at_any_step_is_done_or_not_begun(tmp_path: Path) -> None:
-    """A copy of the directory is what a kill before each system call leaves."""
+def test_restarting_a_log_is_atomic_under_kills(tmp_path: Path) -> None:
+    """Each copy of the directory is what a kill before one system call leaves."""
     log_of_three(tmp_path / "raft")
     seen: list[Path] = []
 
@@ -207,7 +207,7 @@ def test_restarting_a_log_killed_at_any_step_is_done_or_not_begun(tmp_path: Path
 
 
 @pytest.mark.slow
-async def test_a_survivor_goes_on_with_all_that_it_has_and_the_others_are_refused(tmp_path: Path) -> None:
+async def test_survivor_keeps_its_whole_log_and_refuses_the_other_managers(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         leader = await made.leader()
         await made.put(b"agreed on")

@@ -1,4 +1,4 @@
-"""The role manager: wishes in the state against Raft's members, until they agree."""
+"""The role manager reconciles desired roles with Raft's membership."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MANAGER, WORKER, NONE = types.ROLE_MANAGER, types.ROLE_WORKER, types.ROLE_UNSPEC
 
 @dataclass
 class Members:
-    """Raft's, as far as the loop sees them; `failures` come first."""
+    """A fake Raft membership. `remove` first raises each of `failures`."""
 
     ids: list[str]
     down: set[str] = field(default_factory=set)
@@ -50,11 +50,11 @@ class Members:
         self.removed.append(node_id)
 
 
-def manager(name: str, index: int, wish: types.Role.ValueType = NONE) -> types.Node:
+def manager(name: str, index: int, desired: types.Role.ValueType = NONE) -> types.Node:
     return types.Node(
         meta=types.Meta(id=f"node-{name}"),
         role=MANAGER,
-        desired_role=wish,
+        desired_role=desired,
         hostname=name,
         index=index,
         state=types.NODE_STATE_READY,
@@ -80,7 +80,7 @@ def rekeyed(store: Store) -> set[str]:
     return {scope.meta.id for scope in store.state.all(types.KeyScope) if scope.again}
 
 
-async def test_where_nothing_is_wished_for_nothing_is_written() -> None:
+async def test_nothing_is_written_without_a_pending_role_change() -> None:
     members = Members([ME, "node-m2"])
     store, roles = make(members, manager("m1", 1), manager("m2", 2), local.node("w1", 3))
     before = store.state.index
@@ -88,7 +88,7 @@ async def test_where_nothing_is_wished_for_nothing_is_written() -> None:
     assert (store.state.index, members.removed) == (before, [])
 
 
-async def test_a_worker_is_a_manager_once_raft_has_it() -> None:
+async def test_worker_becomes_a_manager_once_it_is_a_raft_member() -> None:
     members = Members([ME])
     promoted = local.node("w3", 3, desired_role=MANAGER, bootstrap_address="192.0.2.3:2378")
     store, roles = make(members, manager("m1", 1), promoted, local.node("w4", 4))
@@ -103,7 +103,7 @@ async def test_a_worker_is_a_manager_once_raft_has_it() -> None:
     assert rekeyed(store) == {GOSSIP_SCOPE}
 
 
-async def test_a_manager_is_a_worker_once_raft_has_it_no_more_and_every_key_is_replaced() -> None:
+async def test_demoted_manager_becomes_a_worker_and_every_key_is_replaced() -> None:
     members = Members([ME, "node-m2", "node-m3"])
     store, roles = make(members, manager("m1", 1), manager("m2", 2, WORKER), manager("m3", 3))
     await roles.reconcile()
@@ -119,10 +119,10 @@ async def test_a_manager_is_a_worker_once_raft_has_it_no_more_and_every_key_is_r
     }
 
 
-async def test_a_worker_counts_as_a_manager_for_as_long_as_the_one_on_its_host_is_one() -> None:
+async def test_host_manager_id_is_cleared_when_that_manager_leaves() -> None:
     members = Members([ME, "node-m2"])
-    beside = [local.node(f"w{i}", i, host_manager_id=f"node-m{i - 2}") for i in (3, 4, 5)]
-    store, roles = make(members, manager("m1", 1), manager("m2", 2), *beside)
+    colocated = [local.node(f"w{i}", i, host_manager_id=f"node-m{i - 2}") for i in (3, 4, 5)]
+    store, roles = make(members, manager("m1", 1), manager("m2", 2), *colocated)
     await roles.reconcile()
     assert [node(store, f"w{i}").host_manager_id for i in (3, 4, 5)] == [ME, "node-m2", ""]
     local.edit(store.state, types.Node, "node-m2", lambda each: setattr(each, "desired_role", WORKER))
@@ -130,7 +130,7 @@ async def test_a_worker_counts_as_a_manager_for_as_long_as_the_one_on_its_host_i
     assert [node(store, f"w{i}").host_manager_id for i in (3, 4, 5)] == [ME, "", ""]
 
 
-async def test_one_manager_goes_at_a_time_and_the_leader_last() -> None:
+async def test_managers_are_removed_one_at_a_time_and_the_leader_last() -> None:
     members = Members([ME, "node-m2", "node-m3", "node-m4"])
     nodes = [manager("m1", 1, WORKER), manager("m2", 2, WORKER), manager("m3", 3, WORKER), manager("m4", 4)]
     _, roles = make(members, *nodes)
@@ -142,13 +142,13 @@ async def test_one_manager_goes_at_a_time_and_the_leader_last() -> None:
         await roles.reconcile()
 
 
-async def test_a_removal_that_the_last_leader_made_is_written_down_by_the_next() -> None:
+async def test_new_leader_records_its_predecessors_removal() -> None:
     store, roles = make(Members([ME]), manager("m1", 1), manager("m2", 2, WORKER))
     await roles.reconcile()
     assert node(store, "m2").role == WORKER
 
 
-async def test_a_promotion_taken_back_takes_the_member_out_again() -> None:
+async def test_cancelled_promotion_removes_the_raft_member() -> None:
     members = Members([ME, "node-w3"])
     store, roles = make(members, manager("m1", 1), local.node("w3", 3, desired_role=WORKER))
     await roles.reconcile()
@@ -158,7 +158,7 @@ async def test_a_promotion_taken_back_takes_the_member_out_again() -> None:
     assert not left.demoted
 
 
-async def test_nobody_goes_while_the_rest_would_have_no_majority() -> None:
+async def test_demotion_waits_while_it_would_break_the_quorum() -> None:
     members = Members([ME, "node-m2", "node-m3"], down={"node-m3"})
     store, roles = make(members, manager("m1", 1), manager("m2", 2, WORKER), manager("m3", 3))
     with pytest.raises(FailedPrecondition, match="would leave 1 of 2 managers reachable"):
@@ -169,7 +169,7 @@ async def test_nobody_goes_while_the_rest_would_have_no_majority() -> None:
     assert node(store, "m2").role == WORKER
 
 
-async def test_a_managers_new_address_is_written_down() -> None:
+async def test_managers_new_address_is_recorded() -> None:
     members = Members([ME, "node-m2"])
     moved = manager("m2", 2)
     moved.address, moved.bootstrap_address = "198.51.100.7:2", "198.51.100.7:9378"
@@ -180,10 +180,10 @@ async def test_a_managers_new_address_is_written_down() -> None:
 
 
 @pytest.mark.parametrize(("down", "stranded"), [(set(), False), ({"node-m3"}, True)])
-async def test_workers_have_time_when_no_manager_is_where_they_were_told(
+async def test_workers_are_stranded_when_no_reachable_manager_kept_its_address(
     down: set[str], stranded: bool
 ) -> None:
-    """Two have moved; the third is where it was, if it is there."""
+    """Two managers have moved. The third kept its address, and is up or down."""
     members = Members([ME, "node-m2", "node-m3"], down=down)
     managers = [manager(f"m{number}", number) for number in (1, 2, 3)]
     for moved in managers[:2]:
@@ -193,7 +193,7 @@ async def test_workers_have_time_when_no_manager_is_where_they_were_told(
     assert next(iter(store.state.all(types.Cluster))).stranded is stranded
 
 
-async def test_the_loop_goes_on_after_what_could_not_be_done_and_ends_with_the_lead(
+async def test_loop_retries_after_a_failure_and_ends_with_leadership(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(role_manager_module, "_POLL_S", (0.001, 0.001))
@@ -201,17 +201,17 @@ async def test_the_loop_goes_on_after_what_could_not_be_done_and_ends_with_the_l
     members.failures = [FailedPrecondition("another manager is just joining or leaving")]
     store, roles = make(members, manager("m1", 1), manager("m2", 2))
     running = asyncio.create_task(roles.run())
-    _wish(store, "m2", WORKER)
+    _set_desired_role(store, "m2", WORKER)
     await _until(store, lambda: node(store, "m2").role == WORKER)
     members.ids.append("node-m3")
     local.put(store.state, manager("m3", 3))
-    _wish(store, "m1", WORKER)
+    _set_desired_role(store, "m1", WORKER)
     async with asyncio.timeout(TIMEOUT_S):
         await running
     assert members.removed == ["node-m2"]
 
 
-def _wish(store: Store, name: str, role: types.Role.ValueType) -> None:
+def _set_desired_role(store: Store, name: str, role: types.Role.ValueType) -> None:
     local.edit(store.state, types.Node, f"node-{name}", lambda each: setattr(each, "desired_role", role))
 
 
@@ -223,14 +223,14 @@ async def _until(store: Store, holds: Callable[[], bool]) -> None:
 
 
 @pytest.mark.parametrize("role", [MANAGER, WORKER])
-@pytest.mark.parametrize("wish", [NONE, MANAGER, WORKER])
+@pytest.mark.parametrize("desired", [NONE, MANAGER, WORKER])
 @pytest.mark.parametrize("member", [True, False])
-async def test_from_wherever_it_starts_it_comes_to_rest_as_wished(
-    role: types.Role.ValueType, wish: types.Role.ValueType, *, member: bool
+async def test_every_starting_state_converges_to_the_desired_role(
+    role: types.Role.ValueType, desired: types.Role.ValueType, *, member: bool
 ) -> None:
-    """As a whole table; only what the node itself has to do stays open: to join Raft."""
+    """Only joining Raft stays pending, because the node does that itself."""
     members = Members([ME, "node-m3", *(["node-x2"] if member else [])])
-    start = manager("x2", 2, wish) if role == MANAGER else local.node("x2", 2, desired_role=wish)
+    start = manager("x2", 2, desired) if role == MANAGER else local.node("x2", 2, desired_role=desired)
     store, roles = make(members, manager("m1", 1), manager("m3", 3), start)
     for _ in range(3):
         await roles.reconcile()
@@ -238,40 +238,40 @@ async def test_from_wherever_it_starts_it_comes_to_rest_as_wished(
     await roles.reconcile()
     assert store.state.index == before
     x2, is_member = node(store, "x2"), "node-x2" in members.ids
-    assert wanted_role(x2) == (wish or role)
-    joins_by_itself = wanted_role(x2) == MANAGER and not is_member
-    assert x2.desired_role == (MANAGER if joins_by_itself and role == WORKER else NONE) or (
-        joins_by_itself and x2.role == MANAGER
+    assert wanted_role(x2) == (desired or role)
+    must_join = wanted_role(x2) == MANAGER and not is_member
+    assert x2.desired_role == (MANAGER if must_join and role == WORKER else NONE) or (
+        must_join and x2.role == MANAGER
     )
     assert is_member is (member and wanted_role(x2) == MANAGER)
-    if not joins_by_itself:
+    if not must_join:
         assert x2.role == wanted_role(x2)
 
 
-async def test_workers_that_come_and_go_give_the_role_manager_nothing_to_do(
+async def test_worker_state_changes_do_not_wake_the_role_manager(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(role_manager_module, "_POLL_S", (60.0, 60.0))
     store, roles = make(Members([ME]), manager("m1", 1), local.node("w2", 2), local.node("w3", 3))
-    looks = asyncio.Queue[int]()
+    passes = asyncio.Queue[int]()
     reconcile = roles.reconcile
 
     async def counted() -> None:
         await reconcile()
-        looks.put_nowait(store.state.index)
+        passes.put_nowait(store.state.index)
 
     monkeypatch.setattr(roles, "reconcile", counted)
     running = asyncio.create_task(roles.run())
     async with asyncio.timeout(TIMEOUT_S):
-        await looks.get()
+        await passes.get()
         for name in ("w2", "w3"):
             down = _down(node(store, name))
             await store.transact(lambda t, each=down: t.put(each))  # type: ignore[misc]
             for _ in range(50):
-                await asyncio.sleep(0)  # it would have looked by now
-        assert looks.empty()
+                await asyncio.sleep(0)  # long enough for a pass to have run
+        assert passes.empty()
         await store.transact(lambda t: t.put(_wanted(node(store, "w2"))))
-        await looks.get()
+        await passes.get()
     running.cancel()
 
 

@@ -1,4 +1,4 @@
-"""The root certificate is replaced: only when every node has moved, whatever happens on the way."""
+"""Root rotation finishes only when every node has a certificate from the new root."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ CONTEXT: Any = None
 
 
 def swarm(*names: str) -> Store:
-    """Workers of these names, whose certificates are of A."""
+    """Return a swarm with these workers, whose certificates root A issued."""
     made = Store(new_state())
     made.attach(local.LocalRaft(made))
     nodes = [local.node(name, number, certificate_root=A.digest) for number, name in enumerate(names, 1)]
@@ -77,22 +77,22 @@ def run(made: Store) -> None:
     local.settle(made.state, root_rotation.plan)
 
 
-def tell(made: Store, name: str, root: Authority) -> None:
+def set_issuer(made: Store, name: str, root: Authority) -> None:
     local.edit(
         made.state, types.Node, f"node-{name}", lambda each: setattr(each, "certificate_root", root.digest)
     )
 
 
-def test_it_ends_when_every_node_has_moved_and_leaves_nothing_of_the_old_root() -> None:
+def test_rotation_ends_when_every_node_has_rotated_and_drops_the_old_root() -> None:
     made = swarm("w1", "w2")
     tokens = [token_of(role, cluster(made.state), held(made.state)).text() for role in (MANAGER, WORKER)]
     begin(made, B)
     assert digest_of(trusted_roots(cluster(made.state))) == B.digest
     assert trusted_roots(cluster(made.state)) == B.root_pem + A.root_pem
-    tell(made, "w1", B)
+    set_issuer(made, "w1", B)
     run(made)
     assert cluster(made.state).root_digest == A.digest
-    tell(made, "w2", B)
+    set_issuer(made, "w2", B)
     run(made)
     assert trusted_roots(cluster(made.state)) == B.root_pem
     assert digest_of(trusted_roots(cluster(made.state))) == cluster(made.state).root_digest == B.digest
@@ -104,11 +104,11 @@ def test_it_ends_when_every_node_has_moved_and_leaves_nothing_of_the_old_root() 
 
 
 @pytest.mark.parametrize("state", [types.NODE_STATE_DOWN, types.NODE_STATE_UNKNOWN])
-def test_a_node_that_is_away_is_waited_for_and_a_removed_one_is_not(state: types.NodeState.ValueType) -> None:
+def test_rotation_waits_for_a_down_node_but_not_a_removed_one(state: types.NodeState.ValueType) -> None:
     made = swarm("w1", "w2")
     local.edit(made.state, types.Node, "node-w2", lambda each: setattr(each, "state", state))
     begin(made, B)
-    tell(made, "w1", B)
+    set_issuer(made, "w1", B)
     run(made)
     assert cluster(made.state).root_digest == A.digest
     local.remove(made.state, types.Node, "node-w2")
@@ -116,11 +116,11 @@ def test_a_node_that_is_away_is_waited_for_and_a_removed_one_is_not(state: types
     assert cluster(made.state).root_digest == B.digest
 
 
-def test_with_the_root_the_key_that_signs_endpoints_is_replaced() -> None:
+def test_endpoint_signing_key_is_replaced_with_the_root() -> None:
     made = swarm("w1")
     begin(made, B)
     assert not cluster(made.state).endpoint_keys.next_public_key
-    tell(made, "w1", B)
+    set_issuer(made, "w1", B)
     run(made)
     assert cluster(made.state).endpoint_keys.next_public_key
 
@@ -130,26 +130,26 @@ def test_a_node_whose_role_is_changing_is_waited_for() -> None:
     made = swarm("w1")
     local.edit(made.state, types.Node, "node-w1", lambda each: setattr(each, "desired_role", MANAGER))
     begin(made, B)
-    tell(made, "w1", B)
+    set_issuer(made, "w1", B)
     run(made)
     assert cluster(made.state).root_digest == A.digest
 
 
-def test_another_rotation_takes_the_place_of_one_in_progress() -> None:
+def test_new_rotation_replaces_one_in_progress() -> None:
     made = swarm("w1", "w2")
     begin(made, B)
-    tell(made, "w1", B)
+    set_issuer(made, "w1", B)
     begin(made, C)
-    tell(made, "w2", C)
+    set_issuer(made, "w2", C)
     run(made)
     assert cluster(made.state).root_digest == A.digest
     assert trusted_roots(cluster(made.state)) == C.root_pem + A.root_pem
-    tell(made, "w1", C)
+    set_issuer(made, "w1", C)
     run(made)
     assert cluster(made.state).root_digest == C.digest
 
 
-def test_the_root_that_there_is_ends_a_rotation() -> None:
+def test_rotating_to_the_current_root_cancels_a_rotation() -> None:
     made = swarm("w1")
     begin(made, B)
     begin(made, A)
@@ -158,10 +158,10 @@ def test_the_root_that_there_is_ends_a_rotation() -> None:
     assert issuing(cluster(made.state), held(made.state)).authority.digest == A.digest
 
 
-def test_a_node_that_joins_while_it_ends_is_not_left_behind() -> None:
+def test_concurrent_join_stops_the_rotation_from_ending() -> None:
     made = swarm("w1")
     begin(made, B)
-    tell(made, "w1", B)
+    set_issuer(made, "w1", B)
     deciding = Transaction(made.state)
     root_rotation.plan(deciding, 0)
     local.put(made.state, local.node("w2", 2, certificate_root=A.digest))
@@ -171,7 +171,7 @@ def test_a_node_that_joins_while_it_ends_is_not_left_behind() -> None:
     assert cluster(made.state).root_digest == A.digest
 
 
-# What an operator brings along
+# Roots that an operator supplies
 
 
 def root_like(
@@ -202,7 +202,7 @@ def root_like(
     return certificate.public_bytes(Encoding.PEM), SecretBytes(pem)
 
 
-def test_a_root_that_an_operator_brings_along_is_taken_as_it_is() -> None:
+def test_supplied_root_is_used_unchanged() -> None:
     pem, key = root_like(usage=None)
     made = swarm("w1")
     begin(made, checked_root(b"a comment\n" + pem, key, NOW))
@@ -231,14 +231,14 @@ BAD_ROOTS = {
 
 
 @pytest.mark.parametrize("case", BAD_ROOTS)
-def test_what_cannot_be_a_root_here_is_refused(case: str) -> None:
-    (pem, key), says = BAD_ROOTS[case]
-    with pytest.raises(InvalidArgument, match=says) as caught:
+def test_unusable_root_is_refused(case: str) -> None:
+    (pem, key), message = BAD_ROOTS[case]
+    with pytest.raises(InvalidArgument, match=message) as caught:
         checked_root(pem, key, NOW)
     assert "ECDSA P-256" in caught.value.hint
 
 
-def test_a_root_that_cannot_vouch_for_another_name_says_how_to_go_on() -> None:
+def test_root_that_cannot_cross_sign_another_name_gives_a_hint() -> None:
     pem, key = root_like(path_length=0)
     made = swarm("w1")
 
@@ -264,7 +264,7 @@ def api_of(made: Store) -> Any:
     return make_api(made, FakeManagers())
 
 
-async def test_asked_again_with_the_same_request_id_it_is_one_rotation() -> None:
+async def test_repeated_request_id_starts_one_rotation() -> None:
     made = swarm("w1")
     request = control_pb2.RotateRootCertificateRequest(request_id="once")
     first = await api_of(made).RotateRootCertificate(request, CONTEXT)
@@ -272,7 +272,7 @@ async def test_asked_again_with_the_same_request_id_it_is_one_rotation() -> None
     assert first.cluster.root_rotation.root_digest == again.cluster.root_rotation.root_digest != ""
 
 
-async def test_the_lifetime_is_set_with_it() -> None:
+async def test_rotation_can_set_the_certificate_lifetime() -> None:
     made = swarm("w1")
     request = control_pb2.RotateRootCertificateRequest(certificate_lifetime=duration(3600))
     await api_of(made).RotateRootCertificate(request, CONTEXT)
@@ -288,7 +288,7 @@ async def test_the_lifetime_is_set_with_it() -> None:
         {"certificate_lifetime": duration(11 * 365 * 86400)},
     ],
 )
-async def test_what_makes_no_sense_changes_nothing(fields: dict[str, Any]) -> None:
+async def test_invalid_request_changes_nothing(fields: dict[str, Any]) -> None:
     made = swarm("w1")
     before = made.state.index
     with pytest.raises(InvalidArgument):
@@ -296,7 +296,7 @@ async def test_what_makes_no_sense_changes_nothing(fields: dict[str, Any]) -> No
     assert made.state.index == before
 
 
-async def test_certificates_last_as_long_as_set_but_those_of_clients() -> None:
+async def test_lifetime_setting_applies_to_nodes_but_not_clients() -> None:
     made = swarm("w1")
     request = control_pb2.UpdateClusterRequest(certificate_lifetime=duration(7200))
     await api_of(made).UpdateCluster(request, CONTEXT)
@@ -307,12 +307,12 @@ async def test_certificates_last_as_long_as_set_but_those_of_clients() -> None:
         assert abs(end - datetime.now(UTC) - lifetime) < timedelta(minutes=1)
 
 
-async def test_no_setting_at_all_is_refused() -> None:
+async def test_update_without_a_setting_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="no setting to change"):
         await api_of(make_swarm()).UpdateCluster(control_pb2.UpdateClusterRequest(), CONTEXT)
 
 
-# What nodes tell
+# Certificate reports from nodes
 
 
 def reporter(made: Store, node_id: str, role: CallerRole = CallerRole.WORKER) -> CertificateService:
@@ -327,7 +327,7 @@ def report_of(made: Store, node_id: str) -> ca_pb2.ReportCertificateRequest:
     )
 
 
-async def test_what_a_node_uses_is_written_down_and_it_hears_what_to_trust() -> None:
+async def test_report_records_the_certificate_and_returns_the_trusted_roots() -> None:
     made = swarm("w1")
     before = report_of(made, "node-w1")
     begin(made, B)
@@ -344,7 +344,7 @@ async def test_what_a_node_uses_is_written_down_and_it_hears_what_to_trust() -> 
     assert made.state.index <= index + 1
 
 
-async def test_a_certificate_of_a_root_that_counts_no_more_counts_as_none() -> None:
+async def test_certificate_from_an_abandoned_root_has_no_issuer() -> None:
     made = swarm("w1")
     begin(made, B)
     of_b = report_of(made, "node-w1")
@@ -364,7 +364,7 @@ async def test_a_certificate_of_a_root_that_counts_no_more_counts_as_none() -> N
         ("another", ""),
     ],
 )
-async def test_a_report_that_is_none_changes_nothing(certificate: str, roots: str) -> None:
+async def test_invalid_report_changes_nothing(certificate: str, roots: str) -> None:
     made = swarm("w1")
     request = ca_pb2.ReportCertificateRequest(certificate_pem=certificate, root_certificate_pem=roots)
     if certificate == "another":
@@ -375,7 +375,7 @@ async def test_a_report_that_is_none_changes_nothing(certificate: str, roots: st
     assert made.state.index == before
 
 
-async def test_a_demoted_managers_certificate_is_not_its_workers() -> None:
+async def test_demoted_managers_report_does_not_count_for_its_worker() -> None:
     made = swarm("w1")
     begin(made, B)
     await reporter(made, "node-w1", CallerRole.MANAGER).ReportCertificate(report_of(made, "node-w1"), CONTEXT)
@@ -384,7 +384,7 @@ async def test_a_demoted_managers_certificate_is_not_its_workers() -> None:
     assert node.certificate_root == A.digest
 
 
-async def test_a_node_that_joins_has_moved_with_its_first_certificate() -> None:
+async def test_joining_node_counts_as_rotated() -> None:
     made = swarm("w1")
     begin(made, B)
     service = BootstrapService(made, Issuer(made, list), lambda: A.root_pem)
@@ -394,6 +394,6 @@ async def test_a_node_that_joins_has_moved_with_its_first_certificate() -> None:
     )
     answer = await service.IssueCertificate(request, CONTEXT)
     assert is_anchored(answer.certificate_pem.encode(), A.root_pem)
-    tell(made, "w1", B)
+    set_issuer(made, "w1", B)
     run(made)
     assert cluster(made.state).root_digest == B.digest

@@ -1,4 +1,4 @@
-"""When a manager replaces its data key: as soon as a secret left the state, and at most once a minute."""
+"""A manager replaces its data key when a secret leaves the state, at most once a minute."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ def rekey(state: State) -> None:
     commit(state, decide)
 
 
-def test_the_state_knows_when_a_secret_left_it_last() -> None:
+def test_erased_index_is_the_last_removal_of_a_secret() -> None:
     state = made()
     assert state.erased_index == 0
     commit(state, lambda transaction: create_scope(transaction, "other", NOW, 60.0))
-    assert state.erased_index == 0, "one that comes is none that goes"
+    assert state.erased_index == 0, "adding a secret erases nothing"
     rekey(state)
     after = state.index
     assert state.erased_index == after
@@ -75,34 +75,34 @@ class Files:
         self.data_key = DataKey(SecretBytes(bytes(32)), 1 + self.renewed, self._state.index)
 
 
-async def test_many_retirements_are_one_renewal_and_a_later_one_waits_its_turn() -> None:
-    shop = Store(new_state())
-    shop.state = made()
-    files, waits = Files(shop.state), asyncio.Queue[float]()
-    go_on = asyncio.Event()
+async def test_many_removals_cause_one_renewal_per_period() -> None:
+    manager_store = Store(new_state())
+    manager_store.state = made()
+    files, waits = Files(manager_store.state), asyncio.Queue[float]()
+    resume = asyncio.Event()
 
     async def wait(seconds: float) -> None:
         waits.put_nowait(seconds)
-        await go_on.wait()
-        go_on.clear()
+        await resume.wait()
+        resume.clear()
 
-    running = asyncio.create_task(erase_removed_secrets(shop, files, wait))
+    running = asyncio.create_task(erase_removed_secrets(manager_store, files, wait))
     await asyncio.sleep(0)
-    rekey(shop.state)
-    wake(shop)
+    rekey(manager_store.state)
+    wake(manager_store)
     assert await waits.get() == PERIOD_S
     assert files.renewed == 1
     for _ in range(3):
-        rekey(shop.state)
-        wake(shop)
+        rekey(manager_store.state)
+        wake(manager_store)
     await asyncio.sleep(0)
     assert files.renewed == 1
-    go_on.set()
+    resume.set()
     await waits.get()
     assert files.renewed == 2
-    go_on.set()
+    resume.set()
     for _ in range(5):
-        wake(shop)
+        wake(manager_store)
         await asyncio.sleep(0)
     assert (files.renewed, waits.empty()) == (2, True)
     running.cancel()
@@ -110,11 +110,11 @@ async def test_many_retirements_are_one_renewal_and_a_later_one_waits_its_turn()
         await running
 
 
-async def test_what_is_left_from_before_a_start_is_forgotten_when_the_workers_are_back() -> None:
-    shop = Store(new_state())
-    shop.state = made()
-    rekey(shop.state)
-    files, seen = Files(shop.state), list[tuple[float, int]]()
+async def test_erasure_pending_at_start_waits_for_workers_to_reconnect() -> None:
+    manager_store = Store(new_state())
+    manager_store.state = made()
+    rekey(manager_store.state)
+    files, seen = Files(manager_store.state), list[tuple[float, int]]()
 
     async def wait(seconds: float) -> None:
         seen.append((seconds, files.renewed))
@@ -122,19 +122,19 @@ async def test_what_is_left_from_before_a_start_is_forgotten_when_the_workers_ar
             raise asyncio.CancelledError
 
     with suppress(asyncio.CancelledError):
-        await erase_removed_secrets(shop, files, wait)
+        await erase_removed_secrets(manager_store, files, wait)
     assert seen == [(SETTLING_S, 0), (PERIOD_S, 1)]
 
 
-async def renewals_after(shop: Store, files: Files, change: Callable[[], object]) -> int:
-    """How many data keys are made when the loop was at rest, and something changes."""
-    waits, go_on = asyncio.Queue[float](), asyncio.Event()
+async def renewals_after(manager_store: Store, files: Files, change: Callable[[], object]) -> int:
+    """Return how many times the idle loop renews the data key after `change`."""
+    waits, resume = asyncio.Queue[float](), asyncio.Event()
 
     async def wait(seconds: float) -> None:
         waits.put_nowait(seconds)
-        await go_on.wait()
+        await resume.wait()
 
-    running = asyncio.create_task(erase_removed_secrets(shop, files, wait))
+    running = asyncio.create_task(erase_removed_secrets(manager_store, files, wait))
     await asyncio.sleep(0)
     change()
     for _ in range(5):
@@ -146,51 +146,53 @@ async def renewals_after(shop: Store, files: Files, change: Callable[[], object]
 
 
 @pytest.mark.parametrize("kind", secrecy._KINDS, ids=lambda kind: kind.__name__)
-async def test_whatever_holds_a_secret_wakes_the_loop_when_it_goes(kind: type[Object]) -> None:
-    shop = Store(new_state())
+async def test_removing_any_kind_of_secret_wakes_the_loop(kind: type[Object]) -> None:
+    manager_store = Store(new_state())
     held = kind(meta=types.Meta(id="held"))
     (field, *_) = secrecy._SECRETS[kind]
     if field.is_repeated:
         getattr(held, field.name)[1] = b"secret"
     else:
         setattr(held, field.name, b"secret")
-    apply(shop, held)
-    files = Files(shop.state)
-    assert await renewals_after(shop, files, lambda: apply(shop, held, remove=True)) == 1
+    apply(manager_store, held)
+    files = Files(manager_store.state)
+    assert await renewals_after(manager_store, files, lambda: apply(manager_store, held, remove=True)) == 1
 
 
-async def test_no_change_is_kept_while_there_is_something_to_forget() -> None:
-    """Secrets, old and new, would be in it."""
-    shop = Store(new_state())
+async def test_no_changes_are_queued_while_an_erasure_is_pending() -> None:
+    """Queued changes would hold old and new secrets in memory."""
+    manager_store = Store(new_state())
     held = store.ScopeSecrets(meta=types.Meta(id="held"), secrets={1: b"secret"})
 
     def change() -> None:
-        apply(shop, held)
-        apply(shop, held, remove=True)
+        apply(manager_store, held)
+        apply(manager_store, held, remove=True)
 
     change()
     files, kept = Files(new_state()), list[int]()
 
     async def wait(seconds: float) -> None:
         change()
-        kept.append(sum(len(each._events) for each in chain.from_iterable(shop._subscriptions.values())))
+        kept.append(
+            sum(len(each._events) for each in chain.from_iterable(manager_store._subscriptions.values()))
+        )
         if len(kept) == 3:
             raise asyncio.CancelledError
 
     with suppress(asyncio.CancelledError):
-        await erase_removed_secrets(shop, files, wait)
+        await erase_removed_secrets(manager_store, files, wait)
     assert kept == [0, 0, 0]
 
 
-def apply(shop: Store, each: Object, *, remove: bool = False) -> None:
-    transaction = Transaction(shop.state)
-    stored = shop.state.get(type(each), each.meta.id) or each
+def apply(manager_store: Store, each: Object, *, remove: bool = False) -> None:
+    transaction = Transaction(manager_store.state)
+    stored = manager_store.state.get(type(each), each.meta.id) or each
     (transaction.remove if remove else transaction.put)(stored)
-    command = transaction.command(shop.now())
+    command = transaction.command(manager_store.now())
     assert command is not None
-    shop.apply(shop.state.index + 1, command.SerializeToString())
+    manager_store.apply(manager_store.state.index + 1, command.SerializeToString())
 
 
-def wake(shop: Store) -> None:
-    for subscription in chain.from_iterable(shop._subscriptions.values()):
+def wake(manager_store: Store) -> None:
+    for subscription in chain.from_iterable(manager_store._subscriptions.values()):
         subscription.reset()

@@ -1,4 +1,4 @@
-"""A follower hands calls on to the leader: two real servers, one behind the other."""
+"""A follower forwards calls to the leader, tested with two real servers."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ GET = control_pb2.GetClusterRequest()
 
 @dataclass
 class Pair:
-    """`follower` is dialled, `leader` answers."""
+    """A follower that clients dial, and the leader that answers."""
 
     leader: MadeUpSwarm
     follower: MadeUpSwarm
@@ -83,7 +83,7 @@ async def get_cluster(pair: Pair) -> control_pb2.GetClusterResponse:
         return await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=TIMEOUT_S)
 
 
-async def test_the_leader_hears_the_first_caller(pair: Pair) -> None:
+async def test_leader_sees_the_original_caller(pair: Pair) -> None:
     answer = await get_cluster(pair)
     assert answer.leader_id == CLIENT
     assert pair.leader.answers.callers == [Caller(CLIENT, CallerRole.CLIENT, via=MANAGER)]
@@ -91,18 +91,18 @@ async def test_the_leader_hears_the_first_caller(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("path", ["Control/GetCluster", "CertificateAuthority/RenewCertificate"])
-async def test_the_leaders_span_is_in_the_followers_and_that_in_the_callers(
+async def test_trace_context_passes_from_caller_to_follower_to_leader(
     path: str, pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told, provider = InMemorySpanExporter(), TracerProvider()
-    provider.add_span_processor(SimpleSpanProcessor(told))
+    exporter, provider = InMemorySpanExporter(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(TRACING, "tracer", provider.get_tracer("test"))
-    mine = f"00-{'a' * 32}-{'b' * 16}-01"
+    traceparent = f"00-{'a' * 32}-{'b' * 16}-01"
     async with node_channel(AS_MANAGER, pair.follower_listeners.nodes) as channel:
         call: Any = channel.unary_unary(f"/swarmnet.api.v1.{path}")
         with suppress(grpc.aio.AioRpcError):
-            await call(b"", metadata=((TRACEPARENT, mine),))
-    leaders, followers = told.get_finished_spans()
+            await call(b"", metadata=((TRACEPARENT, traceparent),))
+    leaders, followers = exporter.get_finished_spans()
     assert (leaders.name, followers.name) == (f"swarmnet.api.v1.{path}",) * 2
     assert [
         f"{each.parent.trace_id:x} {each.parent.span_id:x}" for each in (followers, leaders) if each.parent
@@ -118,7 +118,7 @@ async def test_the_operator_on_the_unix_socket_is_forwarded_too(pair: Pair) -> N
     assert [each.role for each in pair.leader.answers.callers] == [CallerRole.CLIENT]
 
 
-async def test_the_leaders_error_comes_back_whole(pair: Pair) -> None:
+async def test_leaders_error_is_returned_unchanged(pair: Pair) -> None:
     pair.leader.answers.failures.append(AlreadyExists("it is there", hint="Take another."))
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await get_cluster(pair)
@@ -128,7 +128,7 @@ async def test_the_leaders_error_comes_back_whole(pair: Pair) -> None:
     assert caught.value.code() is grpc.StatusCode.ALREADY_EXISTS
 
 
-async def test_a_manager_that_does_not_lead_after_all_is_asked_again(pair: Pair) -> None:
+async def test_call_is_retried_after_not_leader(pair: Pair) -> None:
     pair.leader.answers.failures.extend([NotLeader("not me"), NoLeader()])
     await get_cluster(pair)
     assert len(pair.leader.answers.callers) == 3
@@ -143,7 +143,7 @@ async def test_a_call_waits_for_the_election(pair: Pair) -> None:
     await asking
 
 
-async def test_a_channel_closed_because_its_manager_lost_the_lead_is_no_error(pair: Pair) -> None:
+async def test_call_is_retried_if_a_leader_change_closed_the_channel(pair: Pair) -> None:
     open_channel, closed = pair.follower.channel, node_channel(AS_MANAGER, pair.leader_listeners.nodes)
     await closed.close()
     pair.follower.channel = closed
@@ -201,7 +201,7 @@ async def test_a_pipelined_call_waits_for_the_election_too(pair: Pair) -> None:
 
 
 async def test_a_leader_lost_in_the_middle_leaves_the_outcome_of_a_write_unknown(pair: Pair) -> None:
-    """A read is asked again."""
+    """A read is retried."""
     pair.leader.answers.gate.clear()
     async with (
         pipe_to(pair.follower_listeners) as pipe,
@@ -220,8 +220,8 @@ async def test_a_leader_lost_in_the_middle_leaves_the_outcome_of_a_write_unknown
     assert pair.leader.answers.begun.count("r") == 2
 
 
-async def test_an_error_after_the_callers_time_is_nobodys() -> None:
-    """As when the leader says that the time is over: gRPC cannot send it, and would log that as a failure."""
+async def test_refusing_an_expired_call_cancels_it() -> None:
+    """gRPC cannot send a status after the deadline, and would log that as a failure."""
 
     class Over:
         async def abort(self, *what: object) -> None:
@@ -232,7 +232,9 @@ async def test_an_error_after_the_callers_time_is_nobodys() -> None:
         await refuse(over, refusal_of(Unavailable("too late")))
 
 
-async def test_without_a_leader_it_says_so(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_call_without_a_leader_fails_with_no_leader(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(forward, "LEADER_WAIT_S", 0.1)
     async with node_channel(AS_MANAGER, f"127.0.0.1:{free_port()}") as nowhere:
         for channel in (None, nowhere):
@@ -244,7 +246,7 @@ async def test_without_a_leader_it_says_so(pair: Pair, monkeypatch: pytest.Monke
             assert "The swarm does not have a leader" in error.message
 
 
-async def test_what_was_forwarded_is_not_forwarded_again(pair: Pair, tmp_path: Path) -> None:
+async def test_forwarded_call_is_not_forwarded_again(pair: Pair, tmp_path: Path) -> None:
     third = MadeUpSwarm()
     (tmp_path / "c").mkdir()
     async with (
@@ -261,14 +263,14 @@ async def test_what_was_forwarded_is_not_forwarded_again(pair: Pair, tmp_path: P
     assert len(pair.leader.answers.callers) == 1
 
 
-async def test_a_watch_comes_through(pair: Pair) -> None:
+async def test_watch_is_forwarded(pair: Pair) -> None:
     async with node_channel(AS_CLIENT, pair.follower_listeners.nodes) as channel:
         call = control_pb2_grpc.ControlStub(channel).Watch(control_pb2.WatchRequest())
         await call.initial_metadata()
         assert [event.network.name async for event in call] == ["first", "second"]
 
 
-async def test_a_workers_stream_comes_through_both_ways(pair: Pair) -> None:
+async def test_worker_session_is_forwarded_in_both_directions(pair: Pair) -> None:
     async with node_channel(AS_WORKER, pair.follower_listeners.nodes) as channel:
         call = dispatcher_pb2_grpc.DispatcherStub(channel).Session()
         for name in ("one", "two"):
@@ -281,9 +283,7 @@ async def test_a_workers_stream_comes_through_both_ways(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("at", ["leader_listeners", "follower_listeners"])
-async def test_a_worker_hears_that_its_stream_is_taken_before_the_leader_has_a_word(
-    pair: Pair, at: str
-) -> None:
+async def test_session_headers_arrive_before_the_leaders_first_message(pair: Pair, at: str) -> None:
     async with node_channel(AS_WORKER, getattr(pair, at).nodes) as channel, asyncio.timeout(TIMEOUT_S):
         call = dispatcher_pb2_grpc.DispatcherStub(channel).Session()
         await call.initial_metadata()
@@ -291,7 +291,7 @@ async def test_a_worker_hears_that_its_stream_is_taken_before_the_leader_has_a_w
         assert (await call.read()).removed.reason == "one"
 
 
-async def test_a_crowd_that_waits_for_a_leader_looks_for_one_less_often(
+async def test_many_waiting_calls_poll_for_a_leader_less_often(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pauses, all_wait = list[float](), asyncio.Event()
@@ -330,13 +330,15 @@ async def test_a_leader_lost_in_the_middle_ends_the_call_as_unavailable(tmp_path
 
 
 @pytest.mark.parametrize(("changed", "gone"), [(MANAGER, MANAGER), (WORKER, WORKER), (MANAGER, "")])
-async def test_a_stream_ends_with_the_manager_that_forwards_it(pair: Pair, changed: str, gone: str) -> None:
-    """And not by any other change."""
+async def test_stream_ends_when_its_caller_or_forwarder_is_removed(
+    pair: Pair, changed: str, gone: str
+) -> None:
+    """Other changes of nodes do not end it."""
     store = Store(new_state())
     store.attach(LocalRaft(store))
     for node_id in (MANAGER, WORKER):
         await _put(store, types.Node(meta=types.Meta(id=node_id), role=types.ROLE_WORKER))
-    looking = asyncio.create_task(pair.leader.streams.run(store))
+    rechecking = asyncio.create_task(pair.leader.streams.run(store))
     async with node_channel(AS_WORKER, pair.follower_listeners.nodes) as channel, asyncio.timeout(TIMEOUT_S):
         call = dispatcher_pb2_grpc.DispatcherStub(channel).Session()
         hello = dispatcher_pb2.WorkerMessage(hello=dispatcher_pb2.Hello(hostname="one"))
@@ -353,8 +355,8 @@ async def test_a_stream_ends_with_the_manager_that_forwards_it(pair: Pair, chang
         else:
             await call.write(hello)
             assert await call.read()
-    looking.cancel()
-    await asyncio.gather(looking, return_exceptions=True)
+    rechecking.cancel()
+    await asyncio.gather(rechecking, return_exceptions=True)
 
 
 async def _put(store: Store, node: types.Node) -> None:

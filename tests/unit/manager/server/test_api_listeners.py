@@ -1,4 +1,4 @@
-"""Who gets in where, over real TLS and a real unix socket."""
+"""Admission on the manager's listeners, over real TLS and a real unix socket."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def listeners(swarm: MadeUpSwarm, tmp_path: Path) -> AsyncIterator[Listene
 
 
 async def refused(channel: grpc.aio.Channel, metadata: tuple[tuple[str, str], ...] = ()) -> SwarmnetError:
-    """The error that GetCluster ends with."""
+    """Call GetCluster and return its error."""
     async with channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await control_pb2_grpc.ControlStub(channel).GetCluster(GET, metadata=metadata, timeout=TIMEOUT_S)
@@ -85,7 +85,7 @@ async def refused(channel: grpc.aio.Channel, metadata: tuple[tuple[str, str], ..
 
 
 @pytest.mark.parametrize("name", ["web.1, ", "größe%, "])
-async def test_an_error_that_names_thousands_arrives(
+async def test_very_long_error_is_shortened_to_fit(
     listeners: Listeners, swarm: MadeUpSwarm, name: str
 ) -> None:
     swarm.answers.failures.append(InUse(f"in use by {name * 5000}and the last", hint="Remove them."))
@@ -103,20 +103,20 @@ def test_no_rpc_is_open_by_omission() -> None:
 
 SHOW_SECRETS = {"GetUnlockKey", "GetJoinTokens"}
 FOR_READERS = {"Pipeline", "IssueClientCertificate"}
-"""Calls in a pipeline are looked at one by one; and a reader may renew its own certificate."""
+"""Pipelined calls are checked individually, and a reader may renew its own certificate."""
 
 
-def test_who_only_reads_may_call_what_changes_nothing_and_shows_no_secret() -> None:
+def test_readers_may_call_only_rpcs_without_side_effects_or_secrets() -> None:
     for rpc in RPCS.values():
         for_operators = rpc.roles.client and rpc.reads and rpc.name not in SHOW_SECRETS
         assert rpc.roles.reader is (for_operators or rpc.name in FOR_READERS), rpc.path
 
 
-async def test_who_only_reads_sees_no_value_that_is_marked(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+async def test_readers_get_redacted_responses(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     """Environments and configs may have passwords in them."""
     swarm.answers.listed_bytes = 9
-    for mine, size in ((AS_CLIENT, 9), (certificate(CallerRole.READER, CLIENT), 0)):
-        async with node_channel(mine, listeners.nodes) as channel:
+    for identity, size in ((AS_CLIENT, 9), (certificate(CallerRole.READER, CLIENT), 0)):
+        async with node_channel(identity, listeners.nodes) as channel:
             control = control_pb2_grpc.ControlStub(channel)
             answer = await control.ListConfigs(control_pb2.ListRequest())
             assert [len(each.data) for each in answer.configs] == [size]
@@ -133,8 +133,8 @@ async def refused_removal(channel: grpc.aio.Channel) -> SwarmnetError | None:
 
 
 async def test_the_certificate_is_the_identity(listeners: Listeners, swarm: MadeUpSwarm) -> None:
-    for mine in (AS_CLIENT, AS_MANAGER):
-        async with node_channel(mine, listeners.nodes) as channel:
+    for identity in (AS_CLIENT, AS_MANAGER):
+        async with node_channel(identity, listeners.nodes) as channel:
             await control_pb2_grpc.ControlStub(channel).GetCluster(GET)
     assert swarm.answers.callers == [Caller(CLIENT, CallerRole.CLIENT), Caller(MANAGER, CallerRole.MANAGER)]
 
@@ -168,8 +168,8 @@ BAD_CERTIFICATES = {
 @pytest.mark.parametrize("kind", BAD_CERTIFICATES)
 async def test_tls_itself_refuses_a_certificate(kind: str, listeners: Listeners, swarm: MadeUpSwarm) -> None:
     bad = BAD_CERTIFICATES[kind]
-    mine = Identity(bad.certificate_pem, bad.key, ROOT.root_pem)
-    async with node_channel(mine, listeners.nodes) as channel:
+    identity = Identity(bad.certificate_pem, bad.key, ROOT.root_pem)
+    async with node_channel(identity, listeners.nodes) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=TIMEOUT_S)
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
@@ -211,17 +211,17 @@ def test_tls_below_1_3_is_refused(version: list[bytes]) -> None:
             admit(path, OldPeer())
 
 
-async def test_a_manager_speaks_for_another_caller(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+async def test_manager_may_forward_for_another_caller(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     metadata = ((FORWARDED_NODE, CLIENT), (FORWARDED_ROLE, "swarmnet-client"))
     async with node_channel(AS_MANAGER, listeners.nodes) as channel:
         await control_pb2_grpc.ControlStub(channel).GetCluster(GET, metadata=metadata)
     assert swarm.answers.callers == [Caller(CLIENT, CallerRole.CLIENT, via=MANAGER)]
 
 
-@pytest.mark.parametrize("mine", [AS_CLIENT, AS_WORKER])
-async def test_nobody_else_speaks_for_another_caller(mine: Identity, listeners: Listeners) -> None:
+@pytest.mark.parametrize("identity", [AS_CLIENT, AS_WORKER])
+async def test_only_managers_may_forward(identity: Identity, listeners: Listeners) -> None:
     metadata = ((FORWARDED_NODE, CLIENT), (FORWARDED_ROLE, "swarmnet-client"))
-    error = await refused(node_channel(mine, listeners.nodes), metadata)
+    error = await refused(node_channel(identity, listeners.nodes), metadata)
     assert isinstance(error, PermissionDenied)
     assert "only managers forward" in error.message
 
@@ -246,7 +246,7 @@ async def presented(address: str) -> x509.Certificate:
     return x509.load_pem_x509_certificate(pem.encode())
 
 
-async def test_the_bootstrap_port_gives_the_root_and_nothing_else(listeners: Listeners) -> None:
+async def test_bootstrap_port_serves_only_the_bootstrap_service(listeners: Listeners) -> None:
     async with bootstrap_channel(ROOT.root_pem, listeners.bootstrap) as channel:
         stub = ca_pb2_grpc.BootstrapStub(channel)
         answer = await stub.GetRootCertificate(ca_pb2.GetRootCertificateRequest())
@@ -256,7 +256,7 @@ async def test_the_bootstrap_port_gives_the_root_and_nothing_else(listeners: Lis
     assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-async def test_the_bootstrap_port_reads_no_long_message(listeners: Listeners) -> None:
+async def test_bootstrap_port_refuses_large_messages(listeners: Listeners) -> None:
     request = ca_pb2.IssueCertificateRequest(token="x" * 70_000)
     async with bootstrap_channel(ROOT.root_pem, listeners.bootstrap) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -281,16 +281,14 @@ async def test_errors_carry_reason_and_hint(listeners: Listeners) -> None:
     assert (error.message, error.hint) == ("network n1 not found", "Look at the list.")
 
 
-async def test_a_defect_shows_nothing_of_itself(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+async def test_internal_error_reveals_no_details(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     swarm.answers.failures.append(RuntimeError("the secret is 42"))
     error = await refused(node_channel(AS_CLIENT, listeners.nodes))
     assert error.reason == "INTERNAL"
     assert "42" not in str(error)
 
 
-async def test_a_request_that_is_no_message_is_refused_and_counted(
-    listeners: Listeners, swarm: MadeUpSwarm
-) -> None:
+async def test_malformed_request_is_refused_and_counted(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     async with node_channel(AS_CLIENT, listeners.nodes) as channel:
         call: Any = channel.unary_unary("/swarmnet.api.v1.Control/GetNetwork")
         with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -299,7 +297,9 @@ async def test_a_request_that_is_no_message_is_refused_and_counted(
     assert swarm.refused == {"INVALID_ARGUMENT": 1}
 
 
-async def test_junk_at_the_open_ports_harms_nobody(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+async def test_junk_on_the_open_ports_does_not_affect_service(
+    listeners: Listeners, swarm: MadeUpSwarm
+) -> None:
     for address in (listeners.nodes, listeners.bootstrap):
         host, port = address.split(":")
         for junk in (
@@ -327,7 +327,7 @@ async def test_health_answers_at_the_socket_and_to_any_certificate(listeners: Li
 
 
 def reflection_stub(channel: Any) -> Any:
-    """Its types know no asyncio."""
+    """Return a reflection stub as Any, because its type hints do not cover asyncio."""
     return reflection_pb2_grpc.ServerReflectionStub(channel)
 
 
@@ -358,10 +358,10 @@ def test_one_address_cannot_keep_the_bootstrap_port_busy() -> None:
 
 
 @pytest.mark.parametrize("path", ["health", "reflection", "raft status"])
-async def test_who_is_of_the_swarm_no_more_is_not_answered_by_anybody(
+async def test_removed_node_is_refused_by_locally_served_rpcs(
     path: str, listeners: Listeners, swarm: MadeUpSwarm
 ) -> None:
-    """What needs no leader is refused by the state that is here."""
+    """Calls that need no leader are checked against the local state."""
     swarm.unknown.add(MANAGER)
     async with node_channel(AS_MANAGER, listeners.nodes) as channel:
         health: Any = health_pb2_grpc.HealthStub(channel)
@@ -385,7 +385,7 @@ async def _listed(channel: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("mine", "told"),
+    ("identity", "renews"),
     [
         (AS_CLIENT, False),
         (certificate(CallerRole.CLIENT, CLIENT, age=timedelta(days=44)), False),
@@ -393,33 +393,33 @@ async def _listed(channel: Any) -> None:
         (certificate(CallerRole.MANAGER, MANAGER, age=timedelta(days=46)), False),
     ],
 )
-async def test_a_client_is_told_to_renew_when_its_certificate_is_half_over(
-    mine: Identity, listeners: Listeners, *, told: bool
+async def test_client_is_asked_to_renew_after_half_the_lifetime(
+    identity: Identity, listeners: Listeners, *, renews: bool
 ) -> None:
-    assert await told_to_renew(mine, listeners.nodes) is told
+    assert await is_asked_to_renew(identity, listeners.nodes) is renews
 
 
-async def told_to_renew(mine: Identity, address: str) -> bool:
-    async with node_channel(mine, address) as channel:
+async def is_asked_to_renew(identity: Identity, address: str) -> bool:
+    async with node_channel(identity, address) as channel:
         call = control_pb2_grpc.ControlStub(channel).GetCluster(GET)
         await call
         return RENEW in dict(await call.trailing_metadata())
 
 
-async def test_a_client_is_told_to_renew_when_another_root_issues(tmp_path: Path) -> None:
-    """The old one still counts, so that it can."""
+async def test_client_is_asked_to_renew_when_another_root_issues(tmp_path: Path) -> None:
+    """The old root is still trusted, so the client can renew."""
     new = Authority.create(CLUSTER, datetime.now(UTC))
-    mine = certificate(CallerRole.MANAGER, MANAGER, root=new)
-    chain = mine.certificate_pem + ROOT.certify(new.root_pem, datetime.now(UTC))
-    rotating = Identity(chain, mine.key, new.root_pem + ROOT.root_pem)
+    identity = certificate(CallerRole.MANAGER, MANAGER, root=new)
+    chain = identity.certificate_pem + ROOT.certify(new.root_pem, datetime.now(UTC))
+    rotating = Identity(chain, identity.key, new.root_pem + ROOT.root_pem)
     async with open_listeners(MadeUpSwarm(), tmp_path, lambda: rotating) as listeners:
-        assert await told_to_renew(AS_CLIENT, listeners.nodes)
+        assert await is_asked_to_renew(AS_CLIENT, listeners.nodes)
         renewed = certificate(CallerRole.CLIENT, CLIENT, root=new)
         both = Identity(renewed.certificate_pem, renewed.key, rotating.root_pem)
-        assert not await told_to_renew(both, listeners.nodes)
+        assert not await is_asked_to_renew(both, listeners.nodes)
 
 
-async def test_a_server_that_was_never_started_gives_its_port_back() -> None:
+async def test_closing_an_unstarted_server_releases_its_port() -> None:
     swarm, address = MadeUpSwarm(), f"127.0.0.1:{free_port()}"
     for _ in range(2):
         server = await make_bootstrap_server(

@@ -1,4 +1,4 @@
-"""Many calls over one stream: each is served, held and refused as it would be by itself."""
+"""Pipelined calls are served, limited and refused exactly as unary calls are."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ async def listeners(swarm: MadeUpSwarm, tmp_path: Path) -> AsyncIterator[Listene
 
 
 @asynccontextmanager
-async def pipe_to(listeners: Listeners, mine: Identity = AS_CLIENT) -> AsyncIterator[Pipe]:
-    async with node_channel(mine, listeners.nodes) as channel:
+async def pipe_to(listeners: Listeners, identity: Identity = AS_CLIENT) -> AsyncIterator[Pipe]:
+    async with node_channel(identity, listeners.nodes) as channel:
         pipe = Pipe(channel)
         yield pipe
         await pipe.close(0.0)
@@ -84,16 +84,16 @@ async def pipe(listeners: Listeners) -> AsyncIterator[Pipe]:
 
 
 class Stream:
-    """The messages themselves."""
+    """A raw pipeline stream, for sending and reading individual messages."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         open_stream: Any = channel.stream_stream(PIPELINE)
         self.call: Any = open_stream()
 
-    async def say(self, *calls: control.PipelineCall) -> None:
+    async def send(self, *calls: control.PipelineCall) -> None:
         await self.call.write(control.PipelineRequest(calls=calls).SerializeToString())
 
-    async def hear(self) -> list[control.PipelineAnswer]:
+    async def receive(self) -> list[control.PipelineAnswer]:
         return list(control.PipelineResponse.FromString(await self.call.read()).answers)
 
     async def ends_with(self) -> tuple[grpc.StatusCode, SwarmnetError | None]:
@@ -108,7 +108,7 @@ async def stream(listeners: Listeners) -> AsyncIterator[Stream]:
         yield Stream(channel)
 
 
-def asked(number: int, method: str, request: bytes, timeout_ms: int = 0) -> control.PipelineCall:
+def make_call(number: int, method: str, request: bytes, timeout_ms: int = 0) -> control.PipelineCall:
     return control.PipelineCall(id=number, method=method, request=request, timeout_ms=timeout_ms)
 
 
@@ -127,13 +127,15 @@ async def refused(call: Awaitable[bytes]) -> SwarmnetError:
 
 
 async def test_calls_of_one_message_are_answered_in_one(stream: Stream) -> None:
-    await stream.say(*(asked(number, "GetConfig", get(f"c{number}")) for number in range(1, 61)))
-    answers = await stream.hear()
+    await stream.send(*(make_call(number, "GetConfig", get(f"c{number}")) for number in range(1, 61)))
+    answers = await stream.receive()
     names = {each.id: types.Config.FromString(each.response).name for each in answers}
     assert names == {number: f"c{number}" for number in range(1, 61)}
 
 
-async def test_calls_of_one_turn_become_one_message(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_of_one_loop_iteration_share_a_message(
+    pipe: Pipe, monkeypatch: pytest.MonkeyPatch
+) -> None:
     taken: list[int] = []
     real = control.PipelineRequest
 
@@ -147,22 +149,22 @@ async def test_calls_of_one_turn_become_one_message(pipe: Pipe, monkeypatch: pyt
     assert taken == [50]
 
 
-async def test_answers_come_in_the_order_they_are_done(stream: Stream, swarm: MadeUpSwarm) -> None:
+async def test_responses_arrive_in_completion_order(stream: Stream, swarm: MadeUpSwarm) -> None:
     swarm.answers.gate.clear()
-    await stream.say(asked(1, "GetConfig", get("slow")), asked(2, "GetCluster", GET_CLUSTER))
-    assert [each.id for each in await stream.hear()] == [2]
+    await stream.send(make_call(1, "GetConfig", get("slow")), make_call(2, "GetCluster", GET_CLUSTER))
+    assert [each.id for each in await stream.receive()] == [2]
     swarm.answers.gate.set()
-    assert [each.id for each in await stream.hear()] == [1]
+    assert [each.id for each in await stream.receive()] == [1]
 
 
 async def test_the_certificate_is_the_identity_of_each_call(listeners: Listeners, swarm: MadeUpSwarm) -> None:
-    for mine in (AS_CLIENT, AS_MANAGER):
-        async with pipe_to(listeners, mine) as pipe:
+    for identity in (AS_CLIENT, AS_MANAGER):
+        async with pipe_to(listeners, identity) as pipe:
             await pipe.call("GetCluster", GET_CLUSTER)
     assert swarm.answers.callers == [Caller(CLIENT, CallerRole.CLIENT), Caller(MANAGER, CallerRole.MANAGER)]
 
 
-async def test_root_on_this_host_has_it_too(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+async def test_pipeline_works_on_the_unix_socket(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     async with grpc.aio.insecure_channel(listeners.socket) as channel:
         pipe = Pipe(channel)
         await pipe.call("GetCluster", GET_CLUSTER)
@@ -178,7 +180,7 @@ async def test_a_worker_gets_no_stream(listeners: Listeners, swarm: MadeUpSwarm)
     assert swarm.answers.callers == []
 
 
-async def test_who_gets_no_stream_is_told_although_it_says_nothing(
+async def test_refused_stream_gets_its_error_without_sending(
     listeners: Listeners, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(interceptor, "_FIRST_MESSAGE_S", 0.01)
@@ -188,7 +190,7 @@ async def test_who_gets_no_stream_is_told_although_it_says_nothing(
     assert isinstance(error, PermissionDenied)
 
 
-async def test_each_call_is_held_against_its_own_roles(listeners: Listeners) -> None:
+async def test_each_call_is_checked_against_its_own_roles(listeners: Listeners) -> None:
     async with pipe_to(listeners, AS_MANAGER) as pipe:
         await pipe.call("GetCluster", GET_CLUSTER)
         error = await refused(pipe.call("GetConfig", get("c1")))
@@ -196,27 +198,27 @@ async def test_each_call_is_held_against_its_own_roles(listeners: Listeners) -> 
         assert "swarmnet-manager may not call /swarmnet.api.v1.Control/GetConfig" in error.message
 
 
-async def test_a_manager_speaks_for_another_caller(listeners: Listeners, swarm: MadeUpSwarm) -> None:
-    whom = control.PipelineCaller(node_id=CLIENT, role="swarmnet-client")
+async def test_manager_may_forward_for_another_caller(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+    forwarded_caller = control.PipelineCaller(node_id=CLIENT, role="swarmnet-client")
     async with pipe_to(listeners, AS_MANAGER) as pipe:
-        await pipe.call("GetConfig", get("c1"), forwarded=whom)
+        await pipe.call("GetConfig", get("c1"), forwarded=forwarded_caller)
     assert swarm.answers.callers == [Caller(CLIENT, CallerRole.CLIENT, via=MANAGER)]
 
 
 @pytest.mark.parametrize(
-    ("mine", "node_id", "role"),
+    ("identity", "node_id", "role"),
     [(AS_CLIENT, MANAGER, "swarmnet-manager"), (AS_MANAGER, WORKER, "swarmnet-worker")],
 )
-async def test_nobody_speaks_for_whom_he_may_not(
-    listeners: Listeners, mine: Identity, node_id: str, role: str
+async def test_forwarding_cannot_escalate_privileges(
+    listeners: Listeners, identity: Identity, node_id: str, role: str
 ) -> None:
-    whom = control.PipelineCaller(node_id=node_id, role=role)
-    async with pipe_to(listeners, mine) as pipe:
-        error = await refused(pipe.call("GetCluster", GET_CLUSTER, forwarded=whom))
+    forwarded_caller = control.PipelineCaller(node_id=node_id, role=role)
+    async with pipe_to(listeners, identity) as pipe:
+        error = await refused(pipe.call("GetCluster", GET_CLUSTER, forwarded=forwarded_caller))
     assert isinstance(error, PermissionDenied)
 
 
-async def test_who_is_recognized_no_more_is_refused_the_next_call(pipe: Pipe, swarm: MadeUpSwarm) -> None:
+async def test_removed_caller_is_refused_on_its_next_call(pipe: Pipe, swarm: MadeUpSwarm) -> None:
     await pipe.call("GetCluster", GET_CLUSTER)
     swarm.unrecognized = Unauthenticated("no longer part of this swarm", hint="Join again.")
     error = await refused(pipe.call("GetCluster", GET_CLUSTER))
@@ -236,7 +238,7 @@ async def test_errors_are_answers_and_are_counted(pipe: Pipe, swarm: MadeUpSwarm
     await pipe.call("GetCluster", GET_CLUSTER)
 
 
-async def test_a_defect_shows_nothing_of_itself(pipe: Pipe, swarm: MadeUpSwarm) -> None:
+async def test_internal_error_reveals_no_details(pipe: Pipe, swarm: MadeUpSwarm) -> None:
     swarm.answers.failures.append(RuntimeError("the secret is 42"))
     error = await refused(pipe.call("GetCluster", GET_CLUSTER))
     assert error.reason == "INTERNAL"
@@ -244,14 +246,14 @@ async def test_a_defect_shows_nothing_of_itself(pipe: Pipe, swarm: MadeUpSwarm) 
 
 
 @pytest.mark.parametrize("method", ["NoSuch", "", "Watch", "Pipeline", "../Local/GetInfo", "\x00"])
-async def test_what_is_no_unary_call_of_the_control_api(pipe: Pipe, method: str) -> None:
+async def test_only_unary_control_methods_are_accepted(pipe: Pipe, method: str) -> None:
     wrong, right = await asyncio.gather(refused(pipe.call(method, b"")), pipe.call("GetCluster", GET_CLUSTER))
     assert isinstance(wrong, InvalidArgument)
     assert f"/swarmnet.api.v1.Control/{method} is not a unary method" in wrong.message
     assert right
 
 
-async def test_a_request_that_is_no_message_is_its_own_answer(pipe: Pipe) -> None:
+async def test_malformed_request_fails_only_its_own_call(pipe: Pipe) -> None:
     wrong, _ = await asyncio.gather(
         refused(pipe.call("GetConfig", b"\xff\xff")), pipe.call("GetCluster", GET_CLUSTER)
     )
@@ -259,11 +261,13 @@ async def test_a_request_that_is_no_message_is_its_own_answer(pipe: Pipe) -> Non
     assert "the request is not a valid swarmnet.api.v1.GetRequest" in wrong.message
 
 
-async def test_what_is_too_large_is_its_own_answer(pipe: Pipe, stream: Stream, swarm: MadeUpSwarm) -> None:
+async def test_oversized_request_or_response_fails_only_its_own_call(
+    pipe: Pipe, stream: Stream, swarm: MadeUpSwarm
+) -> None:
     large = update("c" * PIPELINE_CALL_BYTES)
     assert isinstance(await refused(pipe.call("UpdateConfig", large)), ResourceExhausted)
-    await stream.say(asked(1, "UpdateConfig", large))
-    (answer,) = await stream.hear()
+    await stream.send(make_call(1, "UpdateConfig", large))
+    (answer,) = await stream.receive()
     assert isinstance(decode(answer.error), ResourceExhausted)
     swarm.answers.listed_bytes = PIPELINE_ANSWER_BYTES
     wrong, _ = await asyncio.gather(
@@ -287,19 +291,19 @@ async def test_a_message_too_large_ends_only_its_stream(pipe: Pipe, stream: Stre
 
 
 @pytest.mark.parametrize("kind", ["garbage", "duplicate"])
-async def test_what_cannot_be_told_apart_ends_the_stream(
+async def test_malformed_message_or_duplicate_id_ends_the_stream(
     kind: str, stream: Stream, pipe: Pipe, swarm: MadeUpSwarm
 ) -> None:
-    """Once all calls before it are answered; the other streams go on."""
+    """Earlier calls are answered first, and other streams are unaffected."""
     swarm.answers.gate.clear()
-    await stream.say(asked(7, "GetConfig", get("before")))
+    await stream.send(make_call(7, "GetConfig", get("before")))
     if kind == "garbage":
         await stream.call.write(b"\xff\xff\xff")
     else:
-        await stream.say(asked(7, "GetConfig", get("again")))
+        await stream.send(make_call(7, "GetConfig", get("again")))
     await pipe.call("GetCluster", GET_CLUSTER)
     swarm.answers.gate.set()
-    assert [types.Config.FromString(each.response).name for each in await stream.hear()] == ["before"]
+    assert [types.Config.FromString(each.response).name for each in await stream.receive()] == ["before"]
     code, error = await stream.ends_with()
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert isinstance(error, InvalidArgument)
@@ -310,21 +314,21 @@ async def test_what_cannot_be_told_apart_ends_the_stream(
 
 async def test_an_id_may_be_used_again_once_it_is_answered(stream: Stream) -> None:
     for name in ("one", "two"):
-        await stream.say(asked(7, "GetConfig", get(name)))
-        (answer,) = await stream.hear()
+        await stream.send(make_call(7, "GetConfig", get(name)))
+        (answer,) = await stream.receive()
         assert types.Config.FromString(answer.response).name == name
 
 
-async def test_a_call_ends_with_its_time(stream: Stream, swarm: MadeUpSwarm) -> None:
+async def test_call_times_out(stream: Stream, swarm: MadeUpSwarm) -> None:
     swarm.answers.gate.clear()
-    await stream.say(
-        asked(1, "GetConfig", get("read"), timeout_ms=50),
-        asked(2, "UpdateConfig", update("write"), timeout_ms=100),
-        asked(3, "GetConfig", get("patient"), timeout_ms=60_000),
+    await stream.send(
+        make_call(1, "GetConfig", get("read"), timeout_ms=50),
+        make_call(2, "UpdateConfig", update("write"), timeout_ms=100),
+        make_call(3, "GetConfig", get("patient"), timeout_ms=60_000),
     )
-    answers = [*await stream.hear()]
+    answers = [*await stream.receive()]
     if len(answers) == 1:  # on a busy machine, both expire together and share a message
-        answers += await stream.hear()
+        answers += await stream.receive()
     assert [each.id for each in answers] == [1, 2]
     errors = [decode(each.error) for each in answers]
     assert [type(each) for each in errors] == [DeadlineExceeded, DeadlineExceeded]
@@ -333,79 +337,83 @@ async def test_a_call_ends_with_its_time(stream: Stream, swarm: MadeUpSwarm) -> 
     assert "may or may not have taken effect" in str(errors[1])
     assert swarm.answers.dropped == ["read", "write"]
     swarm.answers.gate.set()
-    (answer,) = await stream.hear()
+    (answer,) = await stream.receive()
     assert types.Config.FromString(answer.response).name == "patient"
 
 
-async def test_it_reads_no_further_while_it_is_busy(
+async def test_stream_is_not_read_at_the_call_limit(
     stream: Stream, swarm: MadeUpSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pipeline, "PIPELINE_CALLS", 4)
     swarm.answers.gate.clear()
     for start in (1, 4, 7):
-        await stream.say(*(asked(n, "GetConfig", get(f"c{n}")) for n in range(start, start + 3)))
+        await stream.send(*(make_call(n, "GetConfig", get(f"c{n}")) for n in range(start, start + 3)))
     await until(lambda: len(swarm.answers.begun) >= 4)
     _, pending = await asyncio.wait([asyncio.create_task(asyncio.sleep(0.1))], timeout=0.05)
     assert pending
     assert swarm.answers.begun == ["c1", "c2", "c3", "c4"]
     swarm.answers.gate.set()
-    heard: list[int] = []
-    while len(heard) < 9:
-        heard += [each.id for each in await stream.hear()]
-    assert sorted(heard) == list(range(1, 10))
+    answered: list[int] = []
+    while len(answered) < 9:
+        answered += [each.id for each in await stream.receive()]
+    assert sorted(answered) == list(range(1, 10))
 
 
-async def test_who_does_not_listen_is_not_served_on(
+async def test_client_that_does_not_read_is_throttled(
     stream: Stream, swarm: MadeUpSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Answers that cannot be written count as calls in progress."""
+    """Unwritten responses count as calls in progress."""
     monkeypatch.setattr(pipeline, "PIPELINE_CALLS", 4)
-    calls = [asked(n, "GetConfig", get("x" * 1_000_000)) for n in range(1, 41)]
+    calls = [make_call(n, "GetConfig", get("x" * 1_000_000)) for n in range(1, 41)]
 
-    async def say_all() -> None:
+    async def send_all() -> None:
         for call in calls:
-            await stream.say(call)
+            await stream.send(call)
 
-    saying = asyncio.create_task(say_all())
+    sending = asyncio.create_task(send_all())
     await until(lambda: len(swarm.answers.begun) >= 4)
     before = -1
-    while before != len(swarm.answers.begun):  # what the connection itself holds
+    while before != len(swarm.answers.begun):  # until the connection's buffers are full
         before = len(swarm.answers.begun)
         await asyncio.sleep(0.2)
     assert before < len(calls) // 2
-    heard: list[int] = []
-    while len(heard) < len(calls):
-        heard += [each.id for each in await stream.hear()]
-    assert sorted(heard) == [each.id for each in calls]
-    await saying
+    answered: list[int] = []
+    while len(answered) < len(calls):
+        answered += [each.id for each in await stream.receive()]
+    assert sorted(answered) == [each.id for each in calls]
+    await sending
 
 
-async def test_who_goes_away_waits_for_nothing(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+async def test_calls_are_cancelled_when_the_client_disconnects(
+    listeners: Listeners, swarm: MadeUpSwarm
+) -> None:
     swarm.answers.gate.clear()
     async with node_channel(AS_CLIENT, listeners.nodes) as channel:
         stream = Stream(channel)
-        await stream.say(asked(1, "UpdateConfig", update("c1")), asked(2, "GetConfig", get("c2")))
+        await stream.send(make_call(1, "UpdateConfig", update("c1")), make_call(2, "GetConfig", get("c2")))
         await until(lambda: len(swarm.answers.begun) == 2)
         stream.call.cancel()
         await until(lambda: sorted(swarm.answers.dropped) == ["c1", "c2"])
 
 
-async def test_who_has_said_all_is_answered_still(stream: Stream, swarm: MadeUpSwarm) -> None:
+async def test_calls_are_answered_after_a_half_close(stream: Stream, swarm: MadeUpSwarm) -> None:
     swarm.answers.gate.clear()
-    await stream.say(asked(1, "GetConfig", get("c1")))
+    await stream.send(make_call(1, "GetConfig", get("c1")))
     await stream.call.done_writing()
     await until(lambda: swarm.answers.begun == ["c1"])
     swarm.answers.gate.set()
-    assert [each.id for each in await stream.hear()] == [1]
+    assert [each.id for each in await stream.receive()] == [1]
     assert await stream.call.read() is grpc.aio.EOF
 
 
-async def test_a_stop_says_of_each_call_what_is_known(stream: Stream, swarm: MadeUpSwarm) -> None:
+async def test_stop_fails_reads_as_unavailable_and_writes_as_unknown(
+    stream: Stream, swarm: MadeUpSwarm
+) -> None:
     swarm.answers.gate.clear()
-    await stream.say(asked(1, "GetConfig", get("read")), asked(2, "UpdateConfig", update("write")))
+    await stream.send(make_call(1, "GetConfig", get("read")), make_call(2, "UpdateConfig", update("write")))
     await until(lambda: len(swarm.answers.begun) == 2)
     await swarm.pipelines.end(0.05)
-    errors = {each.id: decode(each.error) for each in await stream.hear()}
+    errors = {each.id: decode(each.error) for each in await stream.receive()}
     assert type(errors[1]) is Unavailable
     assert type(errors[2]) is OutcomeUnknown
     code, error = await stream.ends_with()
@@ -413,20 +421,18 @@ async def test_a_stop_says_of_each_call_what_is_known(stream: Stream, swarm: Mad
     assert "this manager is stopping" in str(error)
 
 
-async def test_a_stop_lets_calls_end(stream: Stream, swarm: MadeUpSwarm) -> None:
+async def test_stop_lets_calls_finish_within_the_grace_period(stream: Stream, swarm: MadeUpSwarm) -> None:
     swarm.answers.gate.clear()
-    await stream.say(asked(1, "UpdateConfig", update("write")))
+    await stream.send(make_call(1, "UpdateConfig", update("write")))
     await until(lambda: swarm.answers.begun == ["write"])
     ending = asyncio.create_task(swarm.pipelines.end(5))
     swarm.answers.gate.set()
-    (answer,) = await stream.hear()
+    (answer,) = await stream.receive()
     assert answer.HasField("response")
     await ending
 
 
-async def test_a_manager_that_is_gone_leaves_the_outcome_unknown(
-    listeners: Listeners, swarm: MadeUpSwarm
-) -> None:
+async def test_lost_connection_leaves_the_outcome_unknown(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     swarm.answers.gate.clear()
     async with node_channel(AS_CLIENT, listeners.nodes) as channel:
         pipe = Pipe(channel)

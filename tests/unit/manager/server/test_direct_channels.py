@@ -1,4 +1,4 @@
-"""Variables for a web proxy, as many hosts have them, change nothing about the ways within a swarm."""
+"""Web proxy environment variables do not affect connections within a swarm."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CONNECTS_DIRECTLY = re.compile(r'"grpc\.enable_http_proxy", 0|\bDIRECT\b')
 
 @pytest.fixture
 def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
-    """Where the variables lead: it takes connections, and answers none."""
+    """Point the proxy variables at a socket that accepts connections and never answers."""
     for name in ("no_proxy", "no_grpc_proxy"):
         monkeypatch.delenv(name, raising=False)
     with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -31,7 +31,7 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
         yield listening
 
 
-async def test_managers_reach_each_other_past_a_proxy(proxy: socket.socket, tmp_path: Path) -> None:
+async def test_manager_channels_bypass_the_proxy(proxy: socket.socket, tmp_path: Path) -> None:
     async with open_listeners(MadeUpSwarm(), tmp_path) as listeners:
         async with node_channel(AS_MANAGER, listeners.nodes) as channel:
             control = control_pb2_grpc.ControlStub(channel)

@@ -1,4 +1,4 @@
-"""A leader that is gone without a word, while another manager takes over: who was forwarded there is told."""
+"""Forwarded calls fail promptly when the leader disappears silently and another one is elected."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Forwarded:
         self.channel = channel
 
     async def lose_the_leader(self) -> None:
-        """As a follower does when another one leads."""
+        """Close the channel to the leader, as a follower does after an election."""
         assert self.follower.channel is not None
         await self.follower.channel.close(0)
 
@@ -56,7 +56,7 @@ async def test_a_workers_session_ends(forwarded: Forwarded) -> None:
     assert isinstance(said(ended.value), Unavailable)
 
 
-async def test_a_call_with_one_answer_ends(forwarded: Forwarded) -> None:
+async def test_unary_call_ends(forwarded: Forwarded) -> None:
     asked = asyncio.Event()
 
     async def never(request: Any, context: Any) -> None:

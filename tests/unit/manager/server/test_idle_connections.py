@@ -1,4 +1,4 @@
-"""Strangers who connect to a manager's ports and say nothing."""
+"""Unauthenticated clients that connect to a manager's ports and send nothing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from swarmnet.manager.server.connection_limits import ConnectionLimiter, _source
 from swarmnet.manager.server.tls import SERVER_OPTIONS
 
 DESCRIPTORS = 164  # of which the manager keeps 100
-"""That a manager thinks to have: 48 are for port 2377, and 8 for port 2378."""
+"""The simulated descriptor limit, which leaves 48 for port 2377 and 8 for port 2378."""
 
 
 async def get_cluster(channel: grpc.aio.Channel) -> None:
@@ -29,7 +29,7 @@ async def get_cluster(channel: grpc.aio.Channel) -> None:
 
 @pytest.mark.parametrize("port", ["nodes", "bootstrap"])
 @pytest.mark.slow
-async def test_operators_are_served_and_silence_ends(port: str, tmp_path: Path) -> None:
+async def test_operators_are_served_and_idle_connections_are_closed(port: str, tmp_path: Path) -> None:
     async with (
         open_listeners(MadeUpSwarm(), tmp_path) as listeners,
         idle(getattr(listeners, port), 300) as closed,
@@ -60,7 +60,7 @@ async def test_a_port_takes_its_share_of_descriptors(
 
 @pytest.mark.parametrize("port", ["nodes", "bootstrap"])
 @pytest.mark.slow
-async def test_an_address_keeps_few_connections_that_do_not_say_whose_they_are(
+async def test_unauthenticated_connections_are_limited_per_address(
     port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     patient = (*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(10_000 * TIMEOUT_S)))
@@ -86,12 +86,12 @@ async def test_an_address_keeps_few_connections_that_do_not_say_whose_they_are(
                         await asyncio.sleep(0.01)
                 await crowds.scan()
                 await get_cluster(channel)
-                assert len(set(swarm.met)) == 1, "the operator's connection was among them"
+                assert len(set(swarm.met)) == 1, "the operator's connection was closed"
                 assert sum(each.done() for each in crowd) == most + 1
                 assert not any(each.done() for each in (*others, *late))
 
 
-async def test_without_a_free_descriptor_it_looks_another_time() -> None:
+async def test_scan_is_skipped_without_a_free_descriptor() -> None:
     _, hard = limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
     try:
@@ -100,8 +100,8 @@ async def test_without_a_free_descriptor_it_looks_another_time() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_addresses_of_one_ipv6_network_are_one_source_key() -> None:
-    """A host there may have any of them."""
+def test_addresses_in_one_ipv6_network_share_a_limit() -> None:
+    """One host may use any address in its /64."""
     assert _source_key("2001:db8::1") == _source_key("2001:db8::ffff:0:2")
     assert _source_key("2001:db8::1") != _source_key("2001:db8:0:1::1")
     assert _source_key("192.0.2.1") != _source_key("192.0.2.2")

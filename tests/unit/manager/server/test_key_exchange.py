@@ -1,4 +1,4 @@
-"""Which key exchange the managers' TLS ports negotiate, as seen on the wire."""
+"""The key exchange that the managers' TLS ports negotiate, as seen on the wire."""
 
 from __future__ import annotations
 

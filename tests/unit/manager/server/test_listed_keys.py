@@ -40,8 +40,9 @@ def caller_of(pem: bytes) -> Caller:
 
 
 class Keys(Swarm):
-    """Certificates are PEM here. `signed` makes one without the state, as an earlier release, a restored copy
-    or a thief with the root's key does."""
+    """A swarm whose certificates are passed as PEM. `signed` issues one without listing it, as an earlier
+    release, a restored copy or a thief with the root key would.
+    """
 
     def signed(self, id_: str, role: CallerRole, age: timedelta = DAY, days: int = 90) -> bytes:
         subject = Subject(id_, role, "cluster")
@@ -116,7 +117,7 @@ async def test_a_copy_cannot_renew_a_registered_workers_certificate(swarm: Keys)
     assert swarm.accepts(await swarm.renew(current, signer=real)) == [True]
 
 
-async def test_a_kill_or_a_lost_answer_leaves_the_node_a_listed_key(swarm: Keys) -> None:
+async def test_node_keeps_a_listed_key_after_a_kill_or_lost_response(swarm: Keys) -> None:
     old = await swarm.report(swarm.signed(W1, WORKER))
     lost = [await swarm.renew(old) for _ in range(2 * PENDING_KEYS)]
     saved, late = await swarm.renew(old), await swarm.renew(old)
@@ -126,7 +127,7 @@ async def test_a_kill_or_a_lost_answer_leaves_the_node_a_listed_key(swarm: Keys)
     assert swarm.accepts(saved, again, old, late) == [True, True, False, False]
 
 
-async def test_a_promotion_lists_the_managers_key_beside_the_workers_until_it_is_done(swarm: Keys) -> None:
+async def test_promotion_lists_both_the_manager_and_worker_keys_until_done(swarm: Keys) -> None:
     worker = await swarm.report(swarm.signed(W1, WORKER))
     swarm.edit(W1, desired_role=types.ROLE_MANAGER)
     manager = await swarm.renew(worker, types.ROLE_MANAGER)
@@ -147,7 +148,7 @@ async def test_a_forwarded_call_needs_the_listed_keys_of_caller_and_manager(swar
     assert swarm.accepts_caller(worker)
     assert not swarm.accepts_caller(replace(worker, credential=None))
     assert not swarm.accepts_caller(replace(ROOT, via=HERE, via_credential=forged))
-    await list_own_key(swarm.store, HERE, forged)  # as a leader does that has lost its key
+    await list_own_key(swarm.store, HERE, forged)  # as a leader does after losing its key
     assert swarm.accepts_caller(replace(ROOT, via=HERE, via_credential=forged))
 
 
@@ -226,7 +227,7 @@ async def test_raft_refuses_an_unlisted_key_unless_this_manager_may_be_behind(sw
     keys = LocalKeyCheck(swarm.store.state, lambda: current, lambda _, id_: refused.append(id_), lambda: now)
 
     def verdicts() -> list[Trust]:
-        """Of a new connection with the unlisted key, and of an established one."""
+        """Return the verdicts on the unlisted key, for a new connection and for an established one."""
         keys.refresh()
         assert keys.judge(listed, False) is Trust.LISTED
         return [keys.judge(unlisted, established) for established in (False, True)]

@@ -1,4 +1,4 @@
-"""Channels to the leader: kept as long as anything goes over them, whatever is renewed meanwhile."""
+"""Channels to the leader stay open for their calls in progress, also across certificate renewals."""
 
 from __future__ import annotations
 
@@ -19,11 +19,10 @@ YEAR_S = 365 * 86400
 
 
 class Channel:
-    """Closed as soon as nothing goes over it, which `idle` says. As with gRPC's own, only the first call of
-    `close` does anything."""
+    """A fake channel that closes once `idle` is set. As in gRPC, only the first `close` has an effect."""
 
-    def __init__(self, mine: Identity) -> None:
-        self.mine = mine
+    def __init__(self, identity: Identity) -> None:
+        self.identity = identity
         self.graces: list[float] = []
         self.idle = asyncio.Event()
         self.closed = False
@@ -50,7 +49,7 @@ Made = tuple[Peers, Raft, list[Identity]]
 @pytest.fixture
 def made(monkeypatch: pytest.MonkeyPatch) -> Made:
     held, raft = [AS_MANAGER], Raft()
-    monkeypatch.setattr(peers_module, "node_channel", lambda mine, address, name: Channel(mine))
+    monkeypatch.setattr(peers_module, "node_channel", lambda identity, address, name: Channel(identity))
     peers = Peers(ME, lambda: held[-1])
     peers.attach(raft)  # type: ignore[arg-type]
     return peers, raft, held
@@ -61,7 +60,7 @@ async def turns() -> None:
         await asyncio.sleep(0)
 
 
-async def test_after_a_renewal_calls_end_by_themselves_and_new_ones_use_the_new_certificate(
+async def test_renewal_lets_old_calls_finish_and_new_calls_use_the_new_certificate(
     made: Made,
 ) -> None:
     peers: Any
@@ -70,7 +69,7 @@ async def test_after_a_renewal_calls_end_by_themselves_and_new_ones_use_the_new_
     assert peers.leader_channel() is first
     held.append(certificate(CallerRole.MANAGER, MANAGER))
     second = peers.leader_channel()
-    assert second.mine is held[-1]
+    assert second.identity is held[-1]
     await turns()
     assert first.graces[0] > YEAR_S
     assert not first.closed
@@ -82,13 +81,13 @@ async def test_after_a_renewal_calls_end_by_themselves_and_new_ones_use_the_new_
     assert len(first.graces) == 1
 
 
-async def test_who_takes_the_lead_lets_go_of_the_former_leader(made: Made) -> None:
+async def test_new_leader_closes_its_channel_to_the_former_one(made: Made) -> None:
     peers: Any = made[0]
     former = peers.leader_channel()
     peers.on_became_leader()
     await turns()
     assert former.closed
-    assert peers.leader_channel() is not former, "should that one lead again"
+    assert peers.leader_channel() is not former, "in case it leads again"
 
 
 async def test_every_channel_is_closed_however_fast_leaders_change(made: Made) -> None:
@@ -108,7 +107,7 @@ async def test_every_channel_is_closed_however_fast_leaders_change(made: Made) -
     await peers.close()
 
 
-async def test_a_manager_that_stops_waits_for_no_call_of_before_a_renewal(made: Made) -> None:
+async def test_close_does_not_wait_for_calls_from_before_a_renewal(made: Made) -> None:
     peers: Any
     peers, _, held = made
     peers.leader_channel()

@@ -1,4 +1,4 @@
-"""One worker or read-only client has only so many calls open at a manager; others are served meanwhile."""
+"""Quotas limit the open calls of one worker or read-only client, without delaying other callers."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def test_a_workers_streams_are_limited_until_one_ends(listeners: Listeners
         assert len([each async for each in stub.Session(iter([dispatcher_pb2.WorkerMessage()]))]) == 1
 
 
-async def test_open_requests_are_limited_by_their_size_and_a_cancelled_one_counts_no_more() -> None:
+async def test_open_requests_are_limited_by_size_and_released_on_cancel() -> None:
     quotas = Quotas()
     releases = [await quotas.begin_call(READER, 0) for _ in range(CALLER_RUNNING_CALLS)]
     waiting = asyncio.create_task(quotas.begin_call(READER, CALLER_REQUEST_BYTES))

@@ -1,4 +1,4 @@
-"""Calls that were turned away: added up, bounded, told once."""
+"""Refused calls become audit events: aggregated, bounded and recorded once."""
 
 from __future__ import annotations
 
@@ -33,14 +33,13 @@ from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.server.refusals import MAX_DISTINCT_REFUSALS, Refusals
 
 BAD_TOKEN = BadToken("A valid join token is necessary to join this cluster")
-Told = list[tuple[list[types.Event], str]]
 
 
-class Desk:
-    """Takes what is told; first it fails as often as `failures` says."""
+class Recorder:
+    """Collects delivered events. The first `failures` deliveries fail."""
 
     def __init__(self) -> None:
-        self.told: asyncio.Queue[tuple[list[types.Event], str]] = asyncio.Queue()
+        self.delivered: asyncio.Queue[tuple[list[types.Event], str]] = asyncio.Queue()
         self.attempts: list[str] = []
         self.failures = 0
         self.refusals = Refusals(self.take, window_s=0.01)
@@ -49,58 +48,58 @@ class Desk:
         self.attempts.append(request_id)
         if len(self.attempts) <= self.failures:
             raise NoLeader
-        await self.told.put((list(events), request_id))
+        await self.delivered.put((list(events), request_id))
 
     async def next(self) -> list[types.Event]:
         async with asyncio.timeout(TIMEOUT_S):
-            return (await self.told.get())[0]
+            return (await self.delivered.get())[0]
 
 
 @pytest.fixture
-async def desk() -> AsyncIterator[Desk]:
-    made = Desk()
+async def recorder() -> AsyncIterator[Recorder]:
+    made = Recorder()
     running = asyncio.create_task(made.refusals.run())
     yield made
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_the_same_refusals_are_one_event_with_their_number(desk: Desk) -> None:
+async def test_equal_refusals_become_one_event_with_a_count(recorder: Recorder) -> None:
     for _ in range(1000):
-        desk.refusals.note(BAD_TOKEN, address="203.0.113.9")
-    desk.refusals.note(Unauthenticated("no longer"), node_id="node-w1", via="node-m2")
-    strangers, former = await desk.next()
-    assert (strangers.type, strangers.action, strangers.count) == (types.EVENT_TYPE_KEY, "refuse", 1000)
-    assert dict(strangers.attributes) == {"address": "203.0.113.9", "code": "BAD_TOKEN"}
-    assert strangers.reason == BAD_TOKEN.message
+        recorder.refusals.note(BAD_TOKEN, address="203.0.113.9")
+    recorder.refusals.note(Unauthenticated("no longer"), node_id="node-w1", via="node-m2")
+    bad_tokens, former = await recorder.next()
+    assert (bad_tokens.type, bad_tokens.action, bad_tokens.count) == (types.EVENT_TYPE_KEY, "refuse", 1000)
+    assert dict(bad_tokens.attributes) == {"address": "203.0.113.9", "code": "BAD_TOKEN"}
+    assert bad_tokens.reason == BAD_TOKEN.message
     assert (list(former.nodes), former.attributes["via"], former.count) == (["node-w1"], "node-m2", 1)
 
 
-async def test_what_is_merely_wrong_is_not_told(desk: Desk) -> None:
-    desk.refusals.note(InvalidArgument("no such option"))
-    desk.refusals.note(PermissionDenied("not with this role"), node_id="node-w1")
-    (event,) = await desk.next()
+async def test_invalid_requests_are_not_recorded(recorder: Recorder) -> None:
+    recorder.refusals.note(InvalidArgument("no such option"))
+    recorder.refusals.note(PermissionDenied("not with this role"), node_id="node-w1")
+    (event,) = await recorder.next()
     assert event.attributes["code"] == "PERMISSION_DENIED"
 
 
-async def test_many_addresses_do_not_make_many_events(desk: Desk) -> None:
+async def test_many_addresses_do_not_make_many_events(recorder: Recorder) -> None:
     for number in range(10_000):
-        desk.refusals.note(BAD_TOKEN, address=f"2001:db8::{number:x}")
-    events = await desk.next()
+        recorder.refusals.note(BAD_TOKEN, address=f"2001:db8::{number:x}")
+    events = await recorder.next()
     assert len(events) == MAX_DISTINCT_REFUSALS + 1
     assert sum(each.count for each in events) == 10_000
     assert "address" not in events[-1].attributes
 
 
-async def test_what_cannot_be_told_yet_is_told_later_under_the_same_id(desk: Desk) -> None:
-    desk.failures = 2
-    desk.refusals.note(BAD_TOKEN)
-    assert [each.count for each in await desk.next()] == [1]
-    assert len(desk.attempts) == 3
-    assert len(set(desk.attempts)) == 1
+async def test_failed_delivery_is_retried_with_the_same_request_id(recorder: Recorder) -> None:
+    recorder.failures = 2
+    recorder.refusals.note(BAD_TOKEN)
+    assert [each.count for each in await recorder.next()] == [1]
+    assert len(recorder.attempts) == 3
+    assert len(set(recorder.attempts)) == 1
 
 
-async def test_another_manager_tells_refusals_and_nothing_else() -> None:
+async def test_another_manager_can_record_only_bounded_refusals() -> None:
     swarm = make_swarm()
     api = make_api(swarm, FakeManagers())
     before = len(list(swarm.state.all(types.Event)))
@@ -122,7 +121,7 @@ async def test_another_manager_tells_refusals_and_nothing_else() -> None:
     assert "other" not in events[0].attributes
 
 
-async def test_a_refused_attachment_names_the_network(desk: Desk) -> None:
+async def test_a_refused_attachment_names_the_network(recorder: Recorder) -> None:
     set_caller(Caller("node-w1", CallerRole.CLIENT))
     here = ControlContext(
         "m",
@@ -132,11 +131,11 @@ async def test_a_refused_attachment_names_the_network(desk: Desk) -> None:
         lambda _: (),
         fail_queries,
         fail_exec,
-        desk.refusals.note_attachment,
+        recorder.refusals.note_attachment,
     )
     api = Control(here)
     with pytest.raises(SwarmScoped):
         await named("AttachNetwork", "front")(api)
-    (event,) = await desk.next()
+    (event,) = await recorder.next()
     assert [(each.id, each.name) for each in event.subjects] == [("net-front", "front")]
     assert event.attributes["code"] == "SWARM_SCOPED"

@@ -1,4 +1,4 @@
-"""What a client follows at a manager when it is removed, by the doors that it came in through."""
+"""A client's streams end when the client is removed, on the leader and through a follower."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ from swarmnet.host.node.channel import node_channel
 from swarmnet.manager.store import Store
 
 FULL = 64
-"""Messages of a megabyte: more than what gRPC takes from a manager before its client reads."""
+"""The number of 1 MiB messages to send: more than gRPC buffers for a client that does not read."""
 
 
-class Telling(Answers):
-    """Has much to say, and then waits for more to happen."""
+class Streaming(Answers):
+    """A service whose Watch sends its messages and then stays open."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.told = asyncio.Semaphore(0)
+        self.sent = asyncio.Semaphore(0)
         self.ended = asyncio.Event()
 
     async def Watch(self, request: Any, context: Any) -> AsyncGenerator[control_pb2.WatchEvent, None]:
         await context.send_initial_metadata(())
         try:
             for _ in range(FULL if request.after else 1):
-                self.told.release()
+                self.sent.release()
                 yield control_pb2.WatchEvent(config=types.Config(data=bytes(1 << 20 if request.after else 1)))
             await asyncio.Event().wait()
         finally:
@@ -55,13 +55,15 @@ class Telling(Answers):
 
 
 @asynccontextmanager
-async def following(folder: Path, *, through: str, slowly: bool) -> AsyncIterator[tuple[Telling, Any, Store]]:
-    """A client's Watch, `through` the manager that leads or one that hands it on."""
+async def following(
+    folder: Path, *, through: str, slowly: bool
+) -> AsyncIterator[tuple[Streaming, Any, Store]]:
+    """Open a client's Watch `through` the leader or a follower."""
     store = Store(new_state())
     store.attach(LocalRaft(store))
-    answers = Telling()
+    answers = Streaming()
     leader, follower = MadeUpSwarm(answers), MadeUpSwarm(leading=False)
-    looking = asyncio.create_task(leader.streams.run(store))
+    rechecking = asyncio.create_task(leader.streams.run(store))
     for name in ("a", "b"):
         (folder / name).mkdir()
     async with (
@@ -75,7 +77,7 @@ async def following(folder: Path, *, through: str, slowly: bool) -> AsyncIterato
         await call.read()
         leader.unknown.add(CLIENT)
         yield answers, call, store
-    looking.cancel()
+    rechecking.cancel()
 
 
 async def remove(store: Store, version: int) -> None:
@@ -91,14 +93,16 @@ async def read_all(call: Any) -> None:
 
 @pytest.mark.parametrize(("through", "version"), [("leader", V0_3), ("follower", V0_2)])
 @pytest.mark.parametrize("slowly", [False, True])
-async def test_it_ends_at_once_and_says_why(through: str, version: int, slowly: bool, tmp_path: Path) -> None:
+async def test_stream_ends_immediately_with_unauthenticated(
+    through: str, version: int, slowly: bool, tmp_path: Path
+) -> None:
     async with following(tmp_path, through=through, slowly=slowly) as (answers, call, store):
         if slowly:
-            for _ in range(2):  # the second one is taken by nobody
-                await answers.told.acquire()
+            for _ in range(2):  # the client never reads the second one
+                await answers.sent.acquire()
         await remove(store, version)
         await answers.ended.wait()  # though the client reads nothing
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await read_all(call)
     assert isinstance(said(caught.value), Unauthenticated), caught.value
-    assert answers.told._value < FULL - 2
+    assert answers.sent._value < FULL - 2

@@ -1,4 +1,4 @@
-"""While the root is replaced, the TLS libraries of all sides believe the certificates of old and new."""
+"""During a root rotation, every TLS library in use accepts certificates from both the old and new root."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ OLD_ONLY, BOTH, NEW_ONLY = OLD.root_pem, NEW.root_pem + OLD.root_pem, NEW.root_p
 CROSS_SIGNED = OLD.certify(NEW.root_pem, NOW)
 
 End = tuple[Authority, bytes, bytes]
-"""Who issued its certificate, the roots that it trusts, and what it sends along."""
+"""One TLS endpoint: its issuer, the roots that it trusts, and the chain that it sends."""
 BEFORE: End = (OLD, OLD_ONLY, b"")
 MOVED: End = (NEW, BOTH, CROSS_SIGNED)
 AFTER: End = (NEW, NEW_ONLY, CROSS_SIGNED)
 RENEWED: End = (NEW, NEW_ONLY, b"")
-BELIEVE = [
+TRUSTING = [
     (BEFORE, BEFORE),
     (BEFORE, MOVED),
     (MOVED, BEFORE),
@@ -43,7 +43,7 @@ BELIEVE = [
     (AFTER, RENEWED),
     (RENEWED, AFTER),
 ]
-STRANGERS = [(AFTER, BEFORE), (BEFORE, AFTER), (RENEWED, BEFORE)]
+DISTRUSTING = [(AFTER, BEFORE), (BEFORE, AFTER), (RENEWED, BEFORE)]
 
 
 def made(end: End, node_id: str) -> Identity:
@@ -91,32 +91,32 @@ async def raft_works(server: Identity, client: Identity) -> bool:
     context = PeerSecurity(lambda: client).client()
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context, server_hostname=SERVER)
-        said = await reader.read()
+        received = await reader.read()
         writer.close()
     except (ssl.SSLError, ConnectionError):
         return False
     finally:
         listening.close()
-    return said == b"hello"
+    return received == b"hello"
 
 
-@pytest.mark.parametrize(("server", "client"), BELIEVE)
-async def test_at_every_step_of_a_rotation_both_sides_believe_each_other(server: End, client: End) -> None:
+@pytest.mark.parametrize(("server", "client"), TRUSTING)
+async def test_both_sides_trust_each_other_at_every_step_of_a_rotation(server: End, client: End) -> None:
     assert await grpc_works(made(server, SERVER), made(client, CLIENT))
     assert await raft_works(made(server, SERVER), made(client, CLIENT))
 
 
-@pytest.mark.parametrize(("server", "client"), STRANGERS)
-async def test_afterwards_nothing_of_the_old_root_is_believed(server: End, client: End) -> None:
+@pytest.mark.parametrize(("server", "client"), DISTRUSTING)
+async def test_old_root_is_not_trusted_after_the_rotation(server: End, client: End) -> None:
     assert not await grpc_works(made(server, SERVER), made(client, CLIENT))
     assert not await raft_works(made(server, SERVER), made(client, CLIENT))
 
 
 @pytest.mark.parametrize("server", [BEFORE, MOVED, AFTER])
-async def test_a_token_from_before_finds_its_root_while_it_is_replaced(server: End) -> None:
+async def test_old_join_token_still_verifies_the_server_during_a_rotation(server: End) -> None:
     listening = grpc.aio.server(handlers=(Echo(),))
-    mine = made(server, SERVER)
-    port = listening.add_secure_port("127.0.0.1:0", bootstrap_server(lambda: mine))
+    identity = made(server, SERVER)
+    port = listening.add_secure_port("127.0.0.1:0", bootstrap_server(lambda: identity))
     await listening.start()
     try:
         async with bootstrap_channel(OLD_ONLY, f"127.0.0.1:{port}") as channel:

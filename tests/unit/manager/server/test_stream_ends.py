@@ -1,4 +1,4 @@
-"""A stream that is broken off ends at its caller too, whatever was on its way at that moment."""
+"""An aborted stream also ends for its caller, whatever was being sent at that moment."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def watch_to_its_end(swarm: MadeUpSwarm, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("on_its_way", ["the header", "the first answer", "a later answer"])
-async def test_who_is_removed_is_told_so(
+async def test_removed_caller_gets_the_error(
     on_its_way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     swarm, work = MadeUpSwarm(), Cancellable()
@@ -62,7 +62,7 @@ async def test_who_is_removed_is_told_so(
     assert str(said(caught.value)) == str(Unauthenticated("it was removed"))
 
 
-async def test_a_stream_that_gives_up_its_first_answer_ends_well(
+async def test_stream_whose_first_write_is_cancelled_ends_normally(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     swarm, gave_up = MadeUpSwarm(), []
@@ -82,7 +82,7 @@ async def test_a_stream_that_gives_up_its_first_answer_ends_well(
 
 
 async def test_a_first_write_that_fails_keeps_nothing_alive() -> None:
-    """What it went through may hold a connection, and the collector looks at old objects seldom."""
+    """The error's traceback may hold a connection, and full collections are rare."""
 
     class Gone:
         async def write(self, message: object) -> None:
