@@ -109,7 +109,7 @@ def make(shape: Shape) -> Made:
             time.time(),
             cluster_id=cluster_id,
             authority=made.authority,
-            wishes=wishes,
+            options=wishes,
             node=manager,
         )
     )

@@ -25,7 +25,7 @@ CORE: Final = (
     *(f"network/{each}" for each in ("addresses", "endpoints", "entitlement", "index", "gossip/*")),
     "network/keys/replay",
     *(f"orchestrator/{each}" for each in ("placement", "references", "task_endpoints")),
-    *(f"store/{each}" for each in ("conflicts", "events", "history", "requests", "snapshot", "state")),
+    *(f"store/{each}" for each in ("conflicts", "events", "history", "requests", "state")),
 )
 RAFT: Final = (
     *("acceptance", "candidacy", "election", "engine", "entries", "guard", "node", "outbox", "pending"),

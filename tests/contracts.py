@@ -47,7 +47,6 @@ class ForbiddenApiNames(_ListingContract):
 
     folders: Any = fields.ListField(subfield=fields.StringField())
     pattern: Any = fields.StringField()
-    ignore_files: Any = fields.ListField(subfield=fields.StringField(), required=False)
 
     def violations(self, graph: Any) -> Iterator[str]:
         for folder in self.folders:
@@ -55,7 +54,7 @@ class ForbiddenApiNames(_ListingContract):
                 yield f"{folder} contains no modules"
             for path in paths:
                 for line, name in _api_names(ast.parse(path.read_text())):
-                    if re.fullmatch(self.pattern, name) and str(path) not in (self.ignore_files or ()):
+                    if re.fullmatch(self.pattern, name):
                         yield f"{path}:{line} uses {name}"
 
 

@@ -1,13 +1,7 @@
-"""The audit events of a change of the state, derived while it is applied, and so as certain as the change.
+"""Derives audit events from a command while it is applied, so they are as durable as the change itself.
 
-    Audit(state)       before: what the nodes concerned are entitled to
-      ... the changes are made ...
-    .facts(changes)    after: what happened, alike things together
-
-Nothing here decides anything; whoever changes the state need not know that there are events.
-
-Besides these there are the events that docker has of a swarm's objects (created, updated, removed), and those
-of new tokens and roots.
+Code that changes the state need not know about events. They cover keys and their holders, docker's object
+events (create, update, remove), and rotations of join tokens and the root.
 """
 
 from __future__ import annotations
@@ -26,12 +20,12 @@ from swarmnet.core.store.events import CollectedEvents, Facts, Subject
 from swarmnet.core.store.state import Event, State, Written
 
 _KEY: Final = types.EVENT_TYPE_KEY
-_UNNAMED: Final = "requested"
+_DEFAULT_REASON: Final = "requested"
 
 
 class Audit:
-    """Derives the events of one command. It is made before the command changes the state; `written` has the
-    objects as they will be."""
+    """Derives the audit events of one command. Create it with the command's writes before
+    they are applied."""
 
     def __init__(self, state: State, written: Sequence[Written]) -> None:
         self._state = state
@@ -40,19 +34,21 @@ class Audit:
         self._before = {node_id: scopes_of(state, node_id) for node_id in node_ids}
 
     def facts(self, changes: Sequence[Event]) -> list[Facts]:
-        """The facts of all events that these changes cause."""
+        """Return the audit events of the command's changes, after they were applied."""
         events = CollectedEvents()
         scopes = {_id_of(each): each for each in changes if each.kind is types.KeyScope}
         nodes = {_id_of(each): each for each in changes if each.kind is types.Node}
-        gained = self._tell_entitlement(events, nodes)
+        gained = self._add_entitlement_events(events, nodes)
         for change in scopes.values():
-            _tell_scope(events, self._state, change, gained)
+            _add_scope_events(events, self._state, change, gained)
         for change in changes:
-            tell_object(events, change)
+            _add_object_events(events, change)
         return events.facts()
 
-    def _tell_entitlement(self, events: CollectedEvents, nodes: Mapping[str, Event]) -> set[tuple[str, str]]:
-        """Adds the events of keys that nodes gain and lose. Returns the (scope, node) pairs that are new."""
+    def _add_entitlement_events(
+        self, events: CollectedEvents, nodes: Mapping[str, Event]
+    ) -> set[tuple[str, str]]:
+        """Add events for the keys that nodes gained or lost, and return the gained (scope, node) pairs."""
         moves, gained = self._state.get_index(EndpointIndex).take_moves(), set()
         for node_id in sorted(self._before.keys() | moves.keys()):
             change, after = nodes.get(node_id), scopes_of(self._state, node_id)
@@ -61,15 +57,15 @@ class Audit:
                 before = after ^ moves[node_id] if node is not None and may_hold_networks(node) else after
             for scope_id in sorted(after - before):
                 gained.add((scope_id, node_id))
-                for subject in self._live(scope_id):
+                for subject in self._live_epochs(scope_id):
                     events.add(_KEY, "issue", subject, (node_id,), _why_gained(change, scope_id))
             action, why = _why_lost(change)
             for scope_id in sorted(before - after):
-                for subject in self._live(scope_id):
+                for subject in self._live_epochs(scope_id):
                     events.add(_KEY, action, subject, (node_id,), why)
         return gained
 
-    def _live(self, scope_id: str) -> Iterator[Subject]:
+    def _live_epochs(self, scope_id: str) -> Iterator[Subject]:
         scope = self._state.get(types.KeyScope, scope_id)
         name = _name_of(self._state, scope_id)
         return ((scope_id, name, epoch.number) for epoch in (scope.epochs if scope is not None else ()))
@@ -95,7 +91,7 @@ def _why_gained(change: Event | None, scope_id: str) -> str:
 
 
 def _why_lost(change: Event | None) -> tuple[str, str]:
-    """(action, reason)"""
+    """Return the event's action and reason for a node that lost keys in this change."""
     if change is None:
         return "withdraw", "last task ended"
     if change.new is None:
@@ -108,7 +104,9 @@ def _why_lost(change: Event | None) -> tuple[str, str]:
     return "withdraw", "node drained by force" if node.drained_by_force else "last task ended"
 
 
-def _tell_scope(events: CollectedEvents, state: State, change: Event, gained: set[tuple[str, str]]) -> None:
+def _add_scope_events(
+    events: CollectedEvents, state: State, change: Event, gained: set[tuple[str, str]]
+) -> None:
     old, new = cast("types.KeyScope | None", change.old), cast("types.KeyScope | None", change.new)
     scope_id = _id_of(change)
     name = _name_of(state, scope_id)
@@ -127,7 +125,9 @@ def _tell_scope(events: CollectedEvents, state: State, change: Event, gained: se
             up = [n for n in entitled(state, scope_id) if _is_up(state, n)]
             events.add(_KEY, "acknowledge", (scope_id, name, current), up, reason)
         if new.again and not old.again:
-            events.add(_KEY, "rotate", (scope_id, name, current), (), new.again_reason or reason or _UNNAMED)
+            events.add(
+                _KEY, "rotate", (scope_id, name, current), (), new.again_reason or reason or _DEFAULT_REASON
+            )
     if old is not None and before & after:  # the change that ends a rotation may begin the next one
         reason = old.reason or reason
     for number in sorted(before - after):
@@ -153,12 +153,12 @@ def _is_up(state: State, node_id: str) -> bool:
     return node is not None and node.state != types.NODE_STATE_DOWN
 
 
-def tell_object(events: CollectedEvents, change: Event) -> None:
-    """Add what there is to tell of one object, if anything."""
+def _add_object_events(events: CollectedEvents, change: Event) -> None:
+    """Add the audit events for a change of one object, if it has any."""
     if change.kind is store.ClusterSecrets:
-        _tell_tokens(events, change.old, change.new)
+        _add_token_events(events, change.old, change.new)
     if change.kind is types.Cluster:
-        _tell_root(events, change.old, change.new)
+        _add_root_event(events, change.old, change.new)
     if (named := _NAMED.get(change.kind)) is None:
         return
     type_, name_of = named
@@ -172,53 +172,55 @@ def tell_object(events: CollectedEvents, change: Event) -> None:
 
 
 def _node_changed(old: types.Node, new: types.Node) -> Mapping[str, str] | None:
-    """The attributes of an event; None if nothing changed that operators or managers set."""
-    words = dict(_words("availability", types.Availability, old.availability, new.availability))
-    words |= _words("role", types.Role, old.role, new.role)
-    words |= _words("state", types.NodeState, old.state, new.state)
+    """Return the attributes of a node's update event, or None if the change needs no event."""
+    attributes = dict(
+        _enum_attributes("availability", types.Availability, old.availability, new.availability)
+    )
+    attributes |= _enum_attributes("role", types.Role, old.role, new.role)
+    attributes |= _enum_attributes("state", types.NodeState, old.state, new.state)
     same = old.hostname == new.hostname and old.labels == new.labels
-    return None if same and not words else words
+    return None if same and not attributes else attributes
 
 
-def _words(what: str, enum: Any, old: int, new: int) -> Iterator[tuple[str, str]]:
-    """The attributes `state.old` and `state.new`, as docker has them, if they differ."""
+def _enum_attributes(what: str, enum: Any, old: int, new: int) -> Iterator[tuple[str, str]]:
+    """Yield docker's event attributes `NAME.old` and `NAME.new`, if an enum field changed."""
     if old != new:
         for when, value in (("old", old), ("new", new)):
-            yield f"{what}.{when}", _word(enum, value)
+            yield f"{what}.{when}", _short_name(enum, value)
 
 
-def _word(enum: Any, value: int) -> str:
-    """The word for a value of an enum: `rollback_started` for UPDATE_STATE_ROLLBACK_STARTED of
-    UpdateState."""
+def _short_name(enum: Any, value: int) -> str:
+    """Return an enum value's short name, such as `rollback_started` for UPDATE_STATE_ROLLBACK_STARTED."""
     prefix = "".join(f"_{c}" if c.isupper() else c for c in enum.DESCRIPTOR.name)[1:].upper()
     return str(enum.Name(value)).removeprefix(f"{prefix}_").lower()
 
 
 def _service_changed(old: types.Service, new: types.Service) -> Mapping[str, str] | None:
     states = [each.update_status.state for each in (old, new)]
-    words = dict(_words("updatestate", types.UpdateState, *states)) if new.update_status.state else {}
+    attributes = (
+        dict(_enum_attributes("updatestate", types.UpdateState, *states)) if new.update_status.state else {}
+    )
     if old.spec.replicas != new.spec.replicas:
-        words |= {"replicas.old": str(old.spec.replicas), "replicas.new": str(new.spec.replicas)}
-    return None if old.spec == new.spec and not words else words
+        attributes |= {"replicas.old": str(old.spec.replicas), "replicas.new": str(new.spec.replicas)}
+    return None if old.spec == new.spec and not attributes else attributes
 
 
 def _labels_changed(
     old: types.Config | types.Secret, new: types.Config | types.Secret
 ) -> Mapping[str, str] | None:
-    return None if _same(old.labels, new.labels) else {}
+    return None if _maps_equal(old.labels, new.labels) else {}
 
 
-def _same(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
-    """Whether two maps are equal. Protobuf's own comparison makes two dictionaries, and takes three times as
-    long."""
+def _maps_equal(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
+    """Report whether two protobuf maps are equal. Protobuf's own comparison takes three times as long."""
     return len(old) == len(new) and all(key in new and old[key] == new[key] for key in old)
 
 
 def _no_change(old: object, new: object) -> None:
-    """There is no event: all other changes of these objects are the managers' own bookkeeping."""
+    """Return no event: updates of these objects are only the managers' bookkeeping."""
 
 
-def _tell_tokens(events: CollectedEvents, old: Any, new: Any) -> None:
+def _add_token_events(events: CollectedEvents, old: Any, new: Any) -> None:
     if old is None or new is None:
         return
     for role in ("worker", "manager"):
@@ -226,7 +228,7 @@ def _tell_tokens(events: CollectedEvents, old: Any, new: Any) -> None:
             events.add(types.EVENT_TYPE_SWARM, "join-token-rotate", (new.meta.id, "", 0), role=role)
 
 
-def _tell_root(events: CollectedEvents, old: Any, new: Any) -> None:
+def _add_root_event(events: CollectedEvents, old: Any, new: Any) -> None:
     if old is not None and new is not None and old.root_digest != new.root_digest:
         events.add(types.EVENT_TYPE_SWARM, "root-rotate", (new.meta.id, "", 0), digest=new.root_digest)
 

@@ -72,22 +72,22 @@ async def test_unauthenticated_connections_are_limited_per_address(
     ):
         await get_cluster(channel)
         address = getattr(listeners, port)
-        crowds = ConnectionLimiter(frozenset({int(address.rpartition(":")[2])}), most)
+        limiter = ConnectionLimiter(frozenset({int(address.rpartition(":")[2])}), most)
         for peer in swarm.met:
-            crowds.mark_authenticated(peer)
-        async with idle(address, 2 * most) as crowd, idle(address, most, "127.0.0.2") as others:
-            await crowds.scan()
-            assert not any(each.done() for each in crowd)
+            limiter.mark_authenticated(peer)
+        async with idle(address, 2 * most) as flood, idle(address, most, "127.0.0.2") as others:
+            await limiter.scan()
+            assert not any(each.done() for each in flood)
             async with idle(address, 1) as late:
                 async with asyncio.timeout(TIMEOUT_S):
                     # gRPC takes its time to accept the late one, and to close the others.
-                    while sum(each.done() for each in crowd) <= most:
-                        await crowds.scan()
+                    while sum(each.done() for each in flood) <= most:
+                        await limiter.scan()
                         await asyncio.sleep(0.01)
-                await crowds.scan()
+                await limiter.scan()
                 await get_cluster(channel)
                 assert len(set(swarm.met)) == 1, "the operator's connection was closed"
-                assert sum(each.done() for each in crowd) == most + 1
+                assert sum(each.done() for each in flood) == most + 1
                 assert not any(each.done() for each in (*others, *late))
 
 
