@@ -46,7 +46,7 @@ def shut_down(vm: Machine) -> None:
 
 @pytest.fixture(scope="session")
 def swarm() -> Iterator[Swarm]:
-    """The swarm after the README's first session. Console logs and journals stay in out/vm/run."""
+    """Yield the swarm after the README's quick start. Console logs and journals stay in out/vm/run."""
     shutil.rmtree(RUN, ignore_errors=True)
     prepare_packages(RUN / "packages")
     accelerator = choose_accelerator(IMAGE)
@@ -61,9 +61,9 @@ def swarm() -> Iterator[Swarm]:
         for vm in vms:
             vm.power_on()
             stack.callback(shut_down, vm)
-        made = Swarm(*vms, wire)
-        made.on_both(Machine.wait_for_boot)
-        made.install()
-        made.first_session()
-        made.start_probes()
-        yield made
+        cluster = Swarm(*vms, wire)
+        cluster.on_both(Machine.wait_for_boot)
+        cluster.install()
+        cluster.run_quick_start()
+        cluster.start_probes()
+        yield cluster

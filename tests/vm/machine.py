@@ -83,11 +83,11 @@ class Machine:
         self._requests = 0
 
     def power_on(self) -> None:
-        self._agent, theirs = socket.socketpair()
+        self._agent, qemu_end = socket.socketpair()
         self._received = b""
-        with theirs:
-            channel = ["-chardev", f"socket,id=agent,fd={theirs.fileno()}"]
-            self._qemu = subprocess.Popen([*self._command, *channel], pass_fds=[theirs.fileno()])
+        with qemu_end:
+            channel = ["-chardev", f"socket,id=agent,fd={qemu_end.fileno()}"]
+            self._qemu = subprocess.Popen([*self._command, *channel], pass_fds=[qemu_end.fileno()])
 
     def cut_power(self) -> None:
         """Kill qemu: whatever the guest has not written to its disk is lost."""
@@ -102,7 +102,7 @@ class Machine:
         deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             try:
-                boot_id = self._execute("cat /proc/sys/kernel/random/boot_id", answer_s=5).output
+                boot_id = self._execute("cat /proc/sys/kernel/random/boot_id", timeout_s=5).output
             except (TimeoutError, ChildProcessError):
                 continue  # the agent is not running, or was restarted
             if boot_id and boot_id != self._boot_id:
@@ -119,7 +119,7 @@ class Machine:
         """Run a bash script as root in /packages, and return its status and output."""
         limited = f"cd /packages; exec timeout {TIMEOUT_S} bash -e -o pipefail -c {shlex.quote(script)} 2>&1"
         began = time.monotonic()
-        result = self._execute(limited, answer_s=TIMEOUT_S)
+        result = self._execute(limited, timeout_s=TIMEOUT_S)
         took = f"[status {result.status}, {time.monotonic() - began:.0f} s]"
         print(f"{self.name}# {script.strip()}  {took}\n{result.output[-4000:]}".rstrip(), flush=True)
         return result
@@ -136,13 +136,13 @@ class Machine:
         return self.run(f'until out=$({once} 2>&1); do sleep 1; done; echo "$out"')
 
     def write(self, path: str, text: str) -> None:
-        result = self._execute(f"umask 022; cat >{path}", answer_s=TIMEOUT_S, stdin=text)
+        result = self._execute(f"umask 022; cat >{path}", timeout_s=TIMEOUT_S, stdin=text)
         assert result.status == 0, result.output
 
     def journal(self) -> str:
-        return self._execute("journalctl --no-pager --output short-monotonic", answer_s=60).output
+        return self._execute("journalctl --no-pager --output short-monotonic", timeout_s=60).output
 
-    def _execute(self, script: str, answer_s: float, stdin: str = "") -> Result:
+    def _execute(self, script: str, timeout_s: float, stdin: str = "") -> Result:
         arguments = {
             "path": "/bin/sh",
             "arg": ["-c", script],
@@ -150,18 +150,18 @@ class Machine:
             "input-data": base64.b64encode(stdin.encode()).decode(),
             "capture-output": True,
         }
-        process = self._call("guest-exec", arguments, answer_s)
+        process = self._call("guest-exec", arguments, timeout_s)
         pause_s = 0.05
-        while not (ended := self._call("guest-exec-status", process, answer_s))["exited"]:
+        while not (ended := self._call("guest-exec-status", process, timeout_s))["exited"]:
             time.sleep(pause_s)  # the agent has no way to announce the end
             pause_s = min(2 * pause_s, 0.5)
         output = b"".join(base64.b64decode(ended.get(each, "")) for each in ("out-data", "err-data"))
         return Result(ended.get("exitcode", -1), output.decode(errors="replace").strip())
 
-    def _call(self, command: str, arguments: dict[str, Any], answer_s: float) -> dict[str, Any]:
+    def _call(self, command: str, arguments: dict[str, Any], timeout_s: float) -> dict[str, Any]:
         """Send one request. Answers to earlier requests, which a boot may deliver late, are skipped."""
         self._requests += 1
-        self._agent.settimeout(answer_s)
+        self._agent.settimeout(timeout_s)
         request = {"execute": command, "arguments": arguments, "id": self._requests}
         self._agent.sendall(json.dumps(request).encode() + b"\n")
         while True:

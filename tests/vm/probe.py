@@ -13,7 +13,7 @@ FOLDER = Path("/srv/probe")
 CLEANUP_S = 3
 
 
-def note(text):
+def record_event(text):
     with (FOLDER / "events").open("a") as file:
         print(text, file=file)
 
@@ -22,9 +22,9 @@ def clean_up():
     """Use DNS and the encrypted network late in the grace period, as a real program's cleanup would."""
     time.sleep(CLEANUP_S)
     socket.gethostbyname("web")
-    note("name resolved")
+    record_event("name resolved")
     urllib.request.urlopen(f"http://{(FOLDER / 'peer').read_text()}:8000/", timeout=20).close()
-    note("peer answered")
+    record_event("peer answered")
 
 
 def main():
@@ -33,10 +33,10 @@ def main():
     os.chdir(FOLDER)
     server = http.server.ThreadingHTTPServer(("", 8000), http.server.SimpleHTTPRequestHandler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    note(signal.sigwait(awaited).name)
+    record_event(signal.sigwait(awaited).name)
     clean_up()
     for each in signal.sigpending():
-        note(each.name)
+        record_event(each.name)
 
 
 if __name__ == "__main__":

@@ -69,7 +69,7 @@ class Swarm:
         self.vm1.run(start_manager)
         self.on_both(lambda vm: vm.run(start_worker))
 
-    def first_session(self) -> None:
+    def run_quick_start(self) -> None:
         """Follow the README's "Quick start"."""
         init, join, *others = readme_commands("Quick start")
         join = join.replace("SWMTKN-1-…", re.search(r"SWMTKN-\S+", self.vm1.run(init))[0])

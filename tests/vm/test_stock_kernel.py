@@ -82,7 +82,7 @@ def test_names_virtual_ips_and_published_ports_work(swarm: Swarm) -> None:
 
 
 def test_encryption_verify_passes_with_esp_offload(swarm: Swarm) -> None:
-    """The README's session has run the command without the module."""
+    """The quick start has already run this command without the esp4_offload module."""
     link = "$(ip -o route show default | grep -Po 'dev \\K\\S+')"
     swarm.on_both(lambda vm: vm.run(f"modprobe esp4_offload; ethtool -K {link} gro on"))
     swarm.vm1.run(f"swarmnet encryption verify {NETWORK}")
