@@ -46,20 +46,22 @@ def _unhidden(launch: Launch) -> Launch:
 
 
 def _unfiltered(launch: Launch) -> Launch:
-    others = (each for each in launch.more if each[0] != "calls")
-    return replace(launch, more=(*others, ("calls", _ALLOW_ALL)))
+    others = (each for each in launch.extra_fields if each[0] != "calls")
+    return replace(launch, extra_fields=(*others, ("calls", _ALLOW_ALL)))
 
 
 def _not_handed_over(launch: Launch) -> Launch:
-    return replace(launch, more=tuple(each for each in launch.more if each[0] != "handed_over"))
+    return replace(
+        launch, extra_fields=tuple(each for each in launch.extra_fields if each[0] != "handed_over")
+    )
 
 
 def _with_usual_limits(launch: Launch) -> Launch:
-    return replace(launch, more=tuple(each for each in launch.more if each[0] != "ulimit"))
+    return replace(launch, extra_fields=tuple(each for each in launch.extra_fields if each[0] != "ulimit"))
 
 
 def _uncounted(launch: Launch) -> Launch:
-    return replace(launch, more=tuple(each for each in launch.more if each[0] != "cgroup"))
+    return replace(launch, extra_fields=tuple(each for each in launch.extra_fields if each[0] != "cgroup"))
 
 
 def _python(code: str) -> str:
