@@ -1,7 +1,7 @@
-"""The security associations of every host: each change as the kernel tells it, and all of them at the end.
+"""Tracking of every host's IPsec security associations (SAs), and a check of their final state.
 
-The kernel announces every SA that it adds or deletes (XFRMNLGRP_SA of linux/xfrm.h), in order. So how many
-epochs a host can receive is known at every instant, not only when somebody looks.
+The kernel announces each SA that it adds or deletes (XFRMNLGRP_SA of linux/xfrm.h), in order. The number of
+epochs that a host can receive is therefore known at every instant, without polling.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _NEW: Final = (0x10, 0x1A)
 _DELETED: Final = 0x11
 _FLUSHED: Final = 0x1C
 _ID_OF_NEW: Final = 56
-"""Where xfrm_usersa_info has its xfrm_id."""
+"""The offset of xfrm_id in xfrm_usersa_info."""
 _SO_RCVBUFFORCE: Final = 33
 _BUFFER_BYTES: Final = 16 << 20
 _HEADER: Final = struct.Struct("=IHHII")
@@ -42,18 +42,20 @@ class _Id(NamedTuple):
 
 
 class Monitor:
-    """From entering the context to its end. Must begin before a host has its first SA."""
+    """A context manager that follows SA notifications. Enter it before any host has an SA."""
 
     def __init__(self, lab: Lab, hosts: tuple[Host, ...]) -> None:
-        self._sockets = {in_namespace(lab.network_namespace(host), _listener): host.name for host in hosts}
+        self._sockets = {
+            in_namespace(lab.network_namespace(host), _open_listener): host.name for host in hosts
+        }
         self._known: dict[str, set[_Id]] = {host.name: set() for host in hosts}
         self._of_host: dict[tuple[str, int], Counter[int]] = defaultdict(Counter)
         self._of_network: dict[int, Counter[int]] = defaultdict(Counter)
-        self.most_on_a_host = 0
-        self.most_in_the_swarm = 0
+        self.max_host_epochs = 0
+        self.max_swarm_epochs = 0
         self.changes = 0
         self.missed = 0
-        """How often the kernel had to throw announcements away."""
+        """The number of times the kernel dropped notifications."""
         self._done = threading.Event()
         self._thread = threading.Thread(target=self._watch, daemon=True)
 
@@ -68,7 +70,7 @@ class Monitor:
         self._thread.join()
 
     def known(self, host: Host) -> int:
-        """As many SAs as the host must have by what was announced."""
+        """Return the number of SAs that the host should have according to the notifications."""
         return len(self._known[host.name])
 
     def _watch(self) -> None:
@@ -101,8 +103,8 @@ class Monitor:
         network, _, epoch = split_spi(id_.spi)
         for counter in (self._of_host[host, network], self._of_network[network]):
             counter[epoch] += 1
-        self.most_on_a_host = max(self.most_on_a_host, len(self._of_host[host, network]))
-        self.most_in_the_swarm = max(self.most_in_the_swarm, len(self._of_network[network]))
+        self.max_host_epochs = max(self.max_host_epochs, len(self._of_host[host, network]))
+        self.max_swarm_epochs = max(self.max_swarm_epochs, len(self._of_network[network]))
 
     def _remove(self, host: str, id_: _Id) -> None:
         if id_ not in self._known[host]:
@@ -115,11 +117,11 @@ class Monitor:
                 del counter[epoch]
 
 
-def _listener() -> socket.socket:
-    made = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, NETLINK_XFRM)
-    made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
-    made.bind((0, _GROUP_SA))
-    return made
+def _open_listener() -> socket.socket:
+    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, NETLINK_XFRM)
+    sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+    sock.bind((0, _GROUP_SA))
+    return sock
 
 
 def _messages(data: bytes) -> Iterator[tuple[int, bytes]]:
@@ -134,8 +136,8 @@ def _id_at(body: bytes, offset: int) -> _Id:
     return _Id(body[offset : offset + 4], int.from_bytes(body[offset + 16 : offset + 20], "big"))
 
 
-def listed(lab: Lab, host: Host) -> tuple[list[Sa], list[Policy]]:
-    """The SAs and policies of the host as `ip xfrm` would list them, without keys."""
+def list_xfrm(lab: Lab, host: Host) -> tuple[list[Sa], list[Policy]]:
+    """Return the host's SAs, without their keys, and its policies."""
     netlink = in_namespace(lab.network_namespace(host), lambda: Netlink(NETLINK_XFRM))
     try:
         return [sa for sa, _ in xfrm.list_sas(netlink)], xfrm.list_policies(netlink)
@@ -144,15 +146,15 @@ def listed(lab: Lab, host: Host) -> tuple[list[Sa], list[Policy]]:
 
 
 def leftovers(lab: Lab, monitor: Monitor, hosts: tuple[Host, ...], networks: Mapping[int, int]) -> list[str]:
-    """What differs from exactly one SA for each direction between any two hosts, of the current epoch, at
-    both ends; and from what the monitor knows.
+    """Describe how the hosts' SAs and policies differ from the expected state and from the monitor's count.
 
-    `networks`: the current epoch of each network, by its index; each has a task on every host.
+    Each direction between two hosts must have exactly one SA, of the current epoch, at both ends. `networks`
+    maps each network's index to its current epoch. Every network has a task on every host.
     """
     differences = []
-    everywhere = {host.name: listed(lab, host) for host in hosts}
+    by_host = {host.name: list_xfrm(lab, host) for host in hosts}
     for host in hosts:
-        sas, policies = everywhere[host.name]
+        sas, policies = by_host[host.name]
         wanted = Counter(
             (index, epoch % 16, source, target)
             for index, epoch in networks.items()
@@ -165,17 +167,17 @@ def leftovers(lab: Lab, monitor: Monitor, hosts: tuple[Host, ...], networks: Map
         differences += [f"{host.name} lacks {dict(wanted - seen)}"] if wanted - seen else []
         known = monitor.known(host)
         differences += (
-            [f"{host.name}: {len(sas)} SAs, {known} by what was announced"] if len(sas) != known else []
+            [f"{host.name}: {len(sas)} SAs, {known} according to notifications"] if len(sas) != known else []
         )
         expected = len(networks) * (2 + len(hosts) - 1)
         differences += [f"{host.name} has {len(policies)} policies"] if len(policies) != expected else []
-    return differences + _unpaired(everywhere)
+    return differences + _unpaired(by_host)
 
 
-def _unpaired(everywhere: dict[str, tuple[list[Sa], list[Policy]]]) -> list[str]:
-    """SAs that only one of their two ends has, or that have another key there."""
+def _unpaired(by_host: dict[str, tuple[list[Sa], list[Policy]]]) -> list[str]:
+    """Describe the SAs that exist at only one end, or whose ends have different keys."""
     ends = Counter(
-        (sa.source, sa.destination, sa.spi, sa.fingerprint) for sas, _ in everywhere.values() for sa in sas
+        (sa.source, sa.destination, sa.spi, sa.fingerprint) for sas, _ in by_host.values() for sa in sas
     )
     return [
         f"SA {spi:#010x} {source} to {to} is at {n} ends"

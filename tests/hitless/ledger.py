@@ -1,12 +1,12 @@
-"""What was sent and what came, in a file that the story, the sender and the receiver map.
+"""Counters of sent and received datagrams, in a file that the experiment, sender and receiver all map.
 
-    8 bytes each    rate, mark       the story's: datagrams a second in total; a new stretch begins
-                    sent             the sender's: datagrams so far; they are numbered from 0
-                    reordered, strayed, dropped, delay      the receiver's, see the properties
-    then 1 byte a datagram: how often it came, by its number; the receiver's
+    8 bytes each   RATE, MARK                              written by the experiment
+                   SENT                                    written by the sender
+                   REORDERED, STRAYED, DROPPED, DELAY_NS   written by the receiver
+    1 byte each    the receive count of each datagram      written by the receiver
 
-Every field has one writer, and is written and read as one aligned word: nobody needs a lock. `struct` would
-write zeros first, and then byte by byte.
+Every field has one writer and is accessed as one aligned word, so no lock is needed. `struct` cannot be used:
+it writes zeros first, and then byte by byte.
 """
 
 from __future__ import annotations
@@ -21,7 +21,16 @@ _HEAD_BYTES: Final = 64
 
 
 class Field(IntEnum):
-    """By place."""
+    """The header fields, by index.
+
+    RATE        datagrams per second, over all streams
+    MARK        incremented when a measurement interval begins
+    SENT        datagrams sent so far, which are numbered from 0
+    REORDERED   datagrams received after a later one of their stream
+    STRAYED     datagrams received by the wrong task
+    DROPPED     datagrams dropped by a full receiving socket
+    DELAY_NS    the longest transit time since MARK changed
+    """
 
     RATE = 0
     MARK = 1
@@ -33,7 +42,7 @@ class Field(IntEnum):
 
 
 class Ledger:
-    """A new file if there is none; sparse, so it takes what was used of it."""
+    """The mapped counter file. It is sparse, and is created if it does not exist."""
 
     def __init__(self, path: Path) -> None:
         with path.open("a+b") as file:
@@ -43,9 +52,6 @@ class Ledger:
         self._numbers, self._reals = head.cast("Q"), head.cast("d")
 
     def get(self, field: Field) -> int:
-        """REORDERED: came after a later one of its stream. STRAYED: came to a task it was not sent to.
-        DROPPED: by a receiving socket that was full. DELAY_NS: the longest on its way since MARK changed.
-        """
         return int(self._numbers[field])
 
     def put(self, field: Field, value: int) -> None:
@@ -59,11 +65,11 @@ class Ledger:
     def rate_per_s(self, rate: float) -> None:
         self._reals[Field.RATE] = rate
 
-    def came(self, number: int) -> None:
-        """Once more; 255 times are as many as any more."""
+    def record_arrival(self, number: int) -> None:
+        """Increment the datagram's receive count, which saturates at 255."""
         place = _HEAD_BYTES + number
         self._memory[place] = min(self._memory[place] + 1, 255)
 
-    def times(self, first: int, end: int) -> bytes:
-        """How often each of the datagrams from `first` up to, not including, `end` came."""
+    def receive_counts(self, first: int, end: int) -> bytes:
+        """Return the receive counts of the datagrams from `first` up to, but excluding, `end`."""
         return self._memory[_HEAD_BYTES + first : _HEAD_BYTES + end]

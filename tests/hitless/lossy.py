@@ -1,7 +1,7 @@
-"""Loses control messages on their way: a fifth of all packets of the control ports, none of others.
+"""Packet loss on the control plane: drop a fifth of the packets on control ports, and no others.
 
-At the bridge's port of each host, on the way to it. The queues are there from the start, so that to change
-what is lost is one word to netem: putting queues in place loses whatever passes meanwhile.
+Packets are dropped at each host's bridge port, in the direction of the host. The qdiscs are installed at the
+start and only netem's loss rate changes later, because installing a qdisc drops packets in flight.
 """
 
 from __future__ import annotations
@@ -21,35 +21,35 @@ _ESP: Final = 50
 
 
 class ControlLoss:
-    """For all managers and workers of the lab."""
+    """Switchable loss of control packets for all managers and workers of the lab."""
 
     def __init__(self, lab: Lab) -> None:
         self._hosts = [host.name for host in (*lab.of_kind("manager"), *lab.of_kind("worker"))]
         for host in self._hosts:
-            _tc(_queues(host))
+            _tc(_qdisc_commands(host))
 
     @contextmanager
-    def raging(self) -> Iterator[None]:
-        self._lose(LOST_PERCENT)
+    def enabled(self) -> Iterator[None]:
+        self._set_loss(LOST_PERCENT)
         try:
             yield
         finally:
-            self._lose(0)
+            self._set_loss(0)
 
-    def _lose(self, percent: int) -> None:
+    def _set_loss(self, percent: int) -> None:
         _tc(f"qdisc change dev {host} parent 1:2 handle 20: netem loss {percent}%" for host in self._hosts)
 
     def lost(self) -> int:
-        """Packets so far."""
-        shown = subprocess.run(
+        """Return the number of packets dropped so far."""
+        output = subprocess.run(
             ["tc", "-s", "qdisc", "show"], capture_output=True, text=True, check=True
         ).stdout
-        netem = [part for part in shown.split("qdisc ") if part.startswith("netem")]
+        netem = [part for part in output.split("qdisc ") if part.startswith("netem")]
         return sum(int(part.split("dropped ")[1].split(",")[0]) for part in netem)
 
 
-def _queues(host: str) -> Iterator[str]:
-    """Everything into the first of two bands, the control ports into the second, which is netem's."""
+def _qdisc_commands(host: str) -> Iterator[str]:
+    """Yield tc commands that send the control ports through netem and all other traffic past it."""
     yield f"qdisc add dev {host} root handle 1: prio bands 2 priomap {' '.join('0' * 16)}"
     yield f"qdisc add dev {host} parent 1:2 handle 20: netem loss 0%"
     filter_ = f"filter add dev {host} parent 1: protocol ip prio"

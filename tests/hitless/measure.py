@@ -1,4 +1,4 @@
-"""Stretches of time, and what became of the datagrams that were sent in them."""
+"""Measurement of datagram loss, reordering and delay over intervals of time."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from typing import Final
 
 from tests.hitless.ledger import Field, Ledger
 from tests.hitless.streams import Plan
-from tests.hitless.swarm import Broken
+from tests.hitless.swarm import ExperimentError
 
 from swarmnet.cli.lab.instance import Host, Lab
 
-_ON_ITS_WAY_S: Final = 5.0
-"""No datagram is longer on its way than this: what has not come by then is lost."""
+_MAX_TRANSIT_S: Final = 5.0
+"""The maximum transit time. A datagram that has not arrived by then counts as lost."""
 _PAUSE_S: Final = 0.05
-_SHOWN: Final = 5
+_MAX_SHOWN: Final = 5
 
 
 @dataclass(slots=True)
-class Stretch:
-    """What came of what was sent in it. `causes`: what the kernels counted meanwhile, where it is not 0."""
+class Interval:
+    """The results for the datagrams sent in one interval. `causes` holds the counters that changed in it."""
 
     name: str
     seconds: float = 0.0
@@ -37,11 +37,11 @@ class Stretch:
     reordered: int = 0
     strayed: int = 0
     delay_ms: float = 0.0
-    """The longest that one was on its way."""
+    """The longest transit time."""
     rotations: int = 0
     causes: dict[str, int] = field(default_factory=dict)
     where: list[str] = field(default_factory=list)
-    """Of the lost ones: between whom, and at what moment of the journal."""
+    """The streams and journal entries with the most lost datagrams."""
 
     @property
     def rate_per_s(self) -> float:
@@ -49,27 +49,27 @@ class Stretch:
 
     @property
     def refused(self) -> int:
-        """Packets that XFRM of any worker refused, for want of a key or a policy or for another reason."""
+        """The number of packets that XFRM dropped on any worker, such as for a missing SA or policy."""
         return sum(n for name, n in self.causes.items() if " Xfrm" in name)
 
     @property
-    def crowded_out(self) -> int:
-        """Packets, whatever they were, that one CPU for all hosts had no room for: the lab's own loss."""
-        return self.causes.get(_NO_ROOM, 0)
+    def backlog_drops(self) -> int:
+        """The number of packets of any kind dropped by a full CPU backlog queue. The lab causes this loss."""
+        return self.causes.get(_BACKLOG_DROPS, 0)
 
-    def words(self) -> str:
+    def summary(self) -> str:
         parts = [
             f"{self.name}: {self.lost} of {self.sent} lost in {self.seconds:.1f} s",
-            f"{self.rate_per_s:.0f}/s, {self.duplicated} twice, {self.reordered} out of order",
-            f"at most {self.delay_ms:.0f} ms on its way",
+            f"{self.rate_per_s:.0f}/s, {self.duplicated} duplicated, {self.reordered} out of order",
+            f"maximum delay {self.delay_ms:.0f} ms",
         ]
         parts += [f"{self.rotations} rotations"] if self.rotations else []
-        parts += [f"counted {self.causes}"] if self.causes else []
+        parts += [f"counters {self.causes}"] if self.causes else []
         return "; ".join([*parts, *self.where])
 
 
 class Streams:
-    """The two processes of streams.py, and what they did so far."""
+    """The sender and receiver processes of streams.py, and their counters."""
 
     def __init__(self, lab: Lab, folder: Path, plan: Plan) -> None:
         self._lab = lab
@@ -90,26 +90,26 @@ class Streams:
             for what in ("receive", "send")
         }
         self.journal: list[tuple[int, str]] = []
-        """(datagrams sent, what the story did then), in order."""
+        """(datagrams sent so far, the experiment's action at that moment), in order."""
 
     def note(self, what: str) -> None:
         self.journal.append((self.ledger.get(Field.SENT), what))
 
-    def start(self, rate_per_s: float, patience_s: float) -> None:
-        """Returns when a datagram of every stream has come."""
+    def start(self, rate_per_s: float, timeout_s: float) -> None:
+        """Start sending, and wait until every stream has delivered a datagram."""
         self.ledger.rate_per_s = rate_per_s
-        deadline = time.monotonic() + patience_s
-        while missing := self._silent():
-            self._check()
+        deadline = time.monotonic() + timeout_s
+        while missing := self._silent_streams():
+            self._check_processes()
             if time.monotonic() > deadline:
-                raise Broken(f"{len(missing)} streams never arrive, such as {missing[0]}")
+                raise ExperimentError(f"{len(missing)} streams deliver nothing, such as {missing[0]}")
             time.sleep(_PAUSE_S)
 
     def wait_for(self, count: int) -> None:
-        """Returns when so many more were sent."""
+        """Wait until `count` more datagrams have been sent."""
         end = self.ledger.get(Field.SENT) + count
         while self.ledger.get(Field.SENT) < end:
-            self._check()
+            self._check_processes()
             time.sleep(_PAUSE_S)
 
     def stop(self) -> None:
@@ -117,73 +117,75 @@ class Streams:
             process.kill()
             process.wait()
 
-    def _silent(self) -> list[tuple[str, str]]:
+    def _silent_streams(self) -> list[tuple[str, str]]:
         count = len(self._plan.streams)
-        times = self.ledger.times(0, self.ledger.get(Field.SENT))
-        return [pair for number, pair in enumerate(self._plan.streams) if not any(times[number::count])]
+        receive_counts = self.ledger.receive_counts(0, self.ledger.get(Field.SENT))
+        return [
+            pair for number, pair in enumerate(self._plan.streams) if not any(receive_counts[number::count])
+        ]
 
-    def _check(self) -> None:
+    def _check_processes(self) -> None:
         for what, process in self._processes.items():
             if process.poll() is not None:
-                raise Broken(f"the process that is to {what} ended with {process.returncode}")
+                raise ExperimentError(f"the {what} process exited with status {process.returncode}")
 
     @contextmanager
-    def stretch(self, name: str) -> Iterator[Stretch]:
-        """Complete once the block has ended, and what was on its way has come."""
-        made = Stretch(name)
-        first, begun, before = self.ledger.get(Field.SENT), time.monotonic(), self._counted()
+    def interval(self, name: str) -> Iterator[Interval]:
+        """Measure the block. The result is filled in afterwards, once datagrams in flight have arrived."""
+        result = Interval(name)
+        first, begun, before = self.ledger.get(Field.SENT), time.monotonic(), self._read_counters()
         self.ledger.put(Field.MARK, self.ledger.get(Field.MARK) + 1)
-        yield made
+        yield result
         end = self.ledger.get(Field.SENT)
-        made.seconds, made.sent = time.monotonic() - begun, end - first
-        self._await(first, end)
-        times = self.ledger.times(first, end)
-        made.lost = times.count(0)
-        made.duplicated = made.sent - made.lost - times.count(1)
-        made.delay_ms = self.ledger.get(Field.DELAY_NS) / 1e6
-        after = self._counted()
-        made.reordered = after["reordered"] - before["reordered"]
-        made.strayed = after["strayed"] - before["strayed"]
-        made.causes = {name: n - before[name] for name, n in after.items() if n != before[name]}
-        made.where = self._where([first + place for place, n in enumerate(times) if not n])
+        result.seconds, result.sent = time.monotonic() - begun, end - first
+        self._wait_for_arrival(first, end)
+        receive_counts = self.ledger.receive_counts(first, end)
+        result.lost = receive_counts.count(0)
+        result.duplicated = result.sent - result.lost - receive_counts.count(1)
+        result.delay_ms = self.ledger.get(Field.DELAY_NS) / 1e6
+        after = self._read_counters()
+        result.reordered = after["reordered"] - before["reordered"]
+        result.strayed = after["strayed"] - before["strayed"]
+        result.causes = {name: n - before[name] for name, n in after.items() if n != before[name]}
+        result.where = self._locate_losses([first + index for index, n in enumerate(receive_counts) if not n])
 
-    def _await(self, first: int, end: int) -> None:
-        deadline = time.monotonic() + _ON_ITS_WAY_S
-        while time.monotonic() < deadline and 0 in self.ledger.times(first, end):
+    def _wait_for_arrival(self, first: int, end: int) -> None:
+        deadline = time.monotonic() + _MAX_TRANSIT_S
+        while time.monotonic() < deadline and 0 in self.ledger.receive_counts(first, end):
             time.sleep(_PAUSE_S)
-        self._check()
+        self._check_processes()
 
-    def _counted(self) -> Counter[str]:
+    def _read_counters(self) -> Counter[str]:
         counts = Counter({each.name.lower(): self.ledger.get(each) for each in _COUNTED})
         for host in self._lab.of_kind("worker"):
             counts.update({f"{host.name} {name}": n for name, n in xfrm_statistics(host).items()})
-        counts[_NO_ROOM] = softnet_dropped()
+        counts[_BACKLOG_DROPS] = softnet_dropped()
         return counts
 
-    def _where(self, lost: Sequence[int]) -> list[str]:
+    def _locate_losses(self, lost: Sequence[int]) -> list[str]:
         pairs = Counter(self._plan.streams[number % len(self._plan.streams)] for number in lost)
-        moments = Counter(self._moment(number) for number in lost)
+        moments = Counter(self._preceding_action(number) for number in lost)
         return [
-            *(f"{n} from {source} to {target}" for (source, target), n in pairs.most_common(_SHOWN)),
-            *(f"{n} {moment}" for moment, n in moments.most_common(_SHOWN)),
+            *(f"{n} from {source} to {target}" for (source, target), n in pairs.most_common(_MAX_SHOWN)),
+            *(f"{n} {moment}" for moment, n in moments.most_common(_MAX_SHOWN)),
         ]
 
-    def _moment(self, number: int) -> str:
-        place = bisect_right(self.journal, number, key=lambda entry: entry[0]) - 1
-        return f"after {self.journal[place][1]}" if place >= 0 else "before all"
+    def _preceding_action(self, number: int) -> str:
+        index = bisect_right(self.journal, number, key=lambda entry: entry[0]) - 1
+        return f"after {self.journal[index][1]}" if index >= 0 else "before the first journal entry"
 
 
-_NO_ROOM: Final = "packets that the CPU's queue had no room for"
+_BACKLOG_DROPS: Final = "CPU backlog drops"
 _COUNTED: Final = (Field.REORDERED, Field.STRAYED, Field.DROPPED)
 
 
 def xfrm_statistics(host: Host) -> Mapping[str, int]:
-    """/proc/net/xfrm_stat of the host."""
+    """Return the counters in the host's /proc/net/xfrm_stat."""
     lines = Path(f"/proc/{host.pid}/net/xfrm_stat").read_text().splitlines()
     return {name: int(count) for name, count in (line.split() for line in lines)}
 
 
 def softnet_dropped() -> int:
-    """Packets that found a CPU's queue full, of all namespaces."""
+    """Return the number of packets dropped by full CPU backlog queues, in all namespaces."""
     lines = Path("/proc/net/softnet_stat").read_text().splitlines()
     return sum(int(line.split()[1], 16) for line in lines)

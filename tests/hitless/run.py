@@ -1,9 +1,9 @@
-"""Rotations under streams of datagrams, none of which may be lost to them.
+"""Rotate keys under streams of datagrams, and check that no datagram is lost.
 
     make hitless ROTATIONS=1000 SEED=1
 
-Tells what happens on standard error, and on standard output one JSON object a figure. The exit status is 1 if
-anything did not hold. The figures known so far are in figures.jsonl beside the logs.
+Logs to standard error, and prints one JSON object per figure. The exit status is 1 if a check fails. During
+the run, figures are appended to figures.jsonl in the log directory.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from tests.hitless.stage import ATTACKER
+from tests.hitless.workload import ATTACKER
 
 from swarmnet.cli.lab import linux
 
@@ -33,16 +33,16 @@ def hitless(
     kernel: str = "auto",
     scale: str = "long",
 ) -> int:
-    """The exit status; the figures are in `logs`/figures.jsonl."""
+    """Run the experiment in a new lab and return its exit status. Figures go to `logs`/figures.jsonl."""
     logs.mkdir(parents=True, exist_ok=True)
     figures = logs / FIGURES
     figures.unlink(missing_ok=True)
     lab = [_SWARMNET, "lab", "run", "--kernel", kernel, "--managers", "3", "--workers", str(workers)]
     lab += ["--host", ATTACKER, "--logs", str(logs), "--"]
-    story = [sys.executable, "-m", "tests.hitless.story", str(figures)]
-    story += [str(rotations), str(faulty), str(seed), scale]
+    experiment = [sys.executable, "-m", "tests.hitless.experiment", str(figures)]
+    experiment += [str(rotations), str(faulty), str(seed), scale]
     return subprocess.run(
-        [*lab, *story],
+        [*lab, *experiment],
         cwd=_ROOT,
         stdout=sys.stderr,
         check=False,
@@ -55,7 +55,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rotations", type=int, default=1000)
-    parser.add_argument("--faulty", type=int, help="of them, while daemons are killed (default: one in 20)")
+    parser.add_argument("--faulty", type=int, help="rotations to run under faults (default: one in 20)")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--workers", type=int, default=10)
     parser.add_argument("--logs", type=Path, default=Path("out/hitless"))

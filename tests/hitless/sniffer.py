@@ -1,7 +1,7 @@
-"""Plaintext on the underlay: every IPv4 packet that is not ESP is looked at, for the whole run.
+"""Detection of plaintext on the underlay by inspecting every IPv4 packet that is not ESP.
 
-The kernel drops ESP before it comes here (a classic BPF program, linux/filter.h), else this would cost more
-than the streams do. Each packet is seen once, where it enters the bridge.
+A classic BPF filter (linux/filter.h) drops ESP in the kernel; otherwise the capture would cost more than the
+streams. Each packet is seen once, where it enters the bridge.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ _PROGRAM: Final = (
     (_RETURN, 0, 0, _SNAP_BYTES),
     (_RETURN, 0, 0, 0),
 )
-"""(operation, to skip if true, to skip if false, operand)."""
+"""Each instruction is (opcode, jump if true, jump if false, operand)."""
 
 
 class Sniffer:
-    """Counts from entering the context to its end, beside the underlay's bridge."""
+    """A context manager that counts packets in the network namespace of the underlay's bridge."""
 
     def __init__(self) -> None:
         self.counts = Counts()
@@ -64,10 +64,10 @@ class Sniffer:
         self._thread.join()
         self._socket.close()
 
-    def overlooked(self) -> int:
-        """Packets that came too fast to be looked at, so far."""
+    def dropped(self) -> int:
+        """Return the number of packets that the capture socket has dropped so far."""
         statistics = self._socket.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8)
-        self._dropped += struct.unpack("=II", statistics)[1]  # the kernel forgets them with each answer
+        self._dropped += struct.unpack("=II", statistics)[1]  # reading resets the kernel's counter
         return self._dropped
 
     def _read(self) -> None:
@@ -79,11 +79,11 @@ class Sniffer:
 
 
 def _open() -> socket.socket:
-    made = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
+    sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
     code = b"".join(struct.pack("=HBBI", *each) for each in _PROGRAM)
     buffer = ctypes.create_string_buffer(code, len(code))
     filter_ = struct.pack("@HP", len(_PROGRAM), ctypes.addressof(buffer))
-    made.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, filter_)
-    made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
-    made.settimeout(_POLL_S)
-    return made
+    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, filter_)
+    sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+    sock.settimeout(_POLL_S)
+    return sock

@@ -1,10 +1,10 @@
-"""Streams of numbered UDP datagrams between tasks: the sender's process and the receiver's.
+"""The sender and receiver processes for streams of numbered UDP datagrams between tasks.
 
     python -m tests.hitless.streams send|receive LEDGER PLAN
 
-PLAN: {"tasks": {name: [network namespace, address]}, "streams": [[from, to], ...]}. Datagram number n is that
-of sequence n // streams of stream n % streams, so that all streams have the same rate. Each tells its stream,
-its sequence, when it was sent (ns, of the clock that all processes share), and a marker for sniffers.
+PLAN is {"tasks": {name: [network namespace, address]}, "streams": [[from, to], ...]}. Datagram n has sequence
+number n // streams in stream n % streams, so all streams have the same rate. It carries its stream, its
+sequence number, its send time (monotonic clock, ns) and a marker for sniffers.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ _SO_MEMINFO: Final = 55
 _MEMINFO_DROPS: Final = 8
 _BUFFER_BYTES: Final = 16 << 20
 _BURST: Final = 128
-"""At most so many at once, when the sender was not let run for a while."""
-_BEHIND_S: Final = 1.0
-"""What it is behind by more than this is not sent at all: the rate of a stretch is what was sent of it."""
+"""The maximum number of datagrams sent in one batch when the sender catches up."""
+_MAX_BACKLOG_S: Final = 1.0
+"""A backlog longer than this is skipped. An interval's rate counts only the datagrams actually sent."""
 _PAUSE_S: Final = 0.002
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 _NICE: Final = 3
-"""The lab's one CPU is all the hosts' CPUs: tasks that use up theirs must not keep daemons from running."""
+"""All hosts of the lab share one CPU, so the streams must not starve the daemons."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,22 +57,23 @@ class Plan:
         file.write_text(json.dumps({"tasks": self.tasks, "streams": self.streams}))
 
     def sockets(self, port: int) -> dict[str, socket.socket]:
-        """A UDP socket in each task."""
+        """Open a UDP socket in each task's network namespace."""
         return {
-            name: in_namespace(namespace, lambda: _bound(port)) for name, (namespace, _) in self.tasks.items()
+            name: in_namespace(namespace, lambda: _bind_socket(port))
+            for name, (namespace, _) in self.tasks.items()
         }
 
 
-def _bound(port: int) -> socket.socket:
-    made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
-    made.setblocking(False)
-    made.bind(("0.0.0.0", port))
-    return made
+def _bind_socket(port: int) -> socket.socket:
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+    sock.setblocking(False)
+    sock.bind(("0.0.0.0", port))
+    return sock
 
 
 class Sender:
-    """Sends what is due at the ledger's rate, for ever. A sender that wakes up late sends all that is due."""
+    """An endless sender that follows the ledger's rate, and catches up after a late wake-up."""
 
     def __init__(self, ledger: Ledger, plan: Plan) -> None:
         self._ledger = ledger
@@ -92,7 +93,7 @@ class Sender:
         if self._ledger.rate_per_s != self._rate:
             self._rate, self._since, self._base = self._ledger.rate_per_s, now, self._sent
         due = self._base + int((now - self._since) * self._rate)
-        if due - self._sent > max(self._rate * _BEHIND_S, _BURST):
+        if due - self._sent > max(self._rate * _MAX_BACKLOG_S, _BURST):
             self._since, self._base = now, self._sent
             return self._sent
         return due
@@ -103,20 +104,20 @@ class Sender:
             source, target = self._streams[stream]
             try:
                 source.sendto(HEAD.pack(stream, sequence, time.monotonic_ns()) + _FILLER, target)
-            except OSError:  # the task's network is gone, or full: it counts as sent, and is lost
+            except OSError:  # the network is gone or a buffer is full: counted as sent and lost
                 continue
         self._sent = max(end, self._sent)
         self._ledger.put(Field.SENT, self._sent)
 
 
 class Receiver:
-    """Notes what comes, for ever."""
+    """An endless receiver that records each datagram in the ledger."""
 
     def __init__(self, ledger: Ledger, plan: Plan) -> None:
         self._ledger = ledger
         sockets = plan.sockets(PORT)
         self._sockets = {each.fileno(): each for each in sockets.values()}
-        self._meant = [sockets[target].fileno() for _, target in plan.streams]
+        self._expected_fds = [sockets[target].fileno() for _, target in plan.streams]
         self._latest = [-1] * len(plan.streams)
         self._mark = 0
         self._counts = dict.fromkeys((Field.REORDERED, Field.STRAYED, Field.DELAY_NS), 0)
@@ -125,34 +126,34 @@ class Receiver:
         poll = select.epoll()
         for number in self._sockets:
             poll.register(number, select.EPOLLIN)
-        look_at = 0.0
+        next_poll = 0.0
         while True:
-            for number, _ in poll.poll(_LOOK_S):
+            for number, _ in poll.poll(_POLL_S):
                 self._drain(number)
-            self._tell()
-            if time.monotonic() >= look_at:
+            self._publish_counts()
+            if time.monotonic() >= next_poll:
                 self._ledger.put(Field.DROPPED, sum(map(_dropped, self._sockets.values())))
-                look_at = time.monotonic() + _LOOK_S
+                next_poll = time.monotonic() + _POLL_S
 
     def _drain(self, number: int) -> None:
         try:
             for _ in range(_BURST):
-                self._take(number, self._sockets[number].recv(2048))
+                self._record(number, self._sockets[number].recv(2048))
         except BlockingIOError:
             return
 
-    def _take(self, number: int, data: bytes) -> None:
+    def _record(self, number: int, data: bytes) -> None:
         stream, sequence, sent_ns = HEAD.unpack_from(data)
-        if self._meant[stream] != number:
+        if self._expected_fds[stream] != number:
             self._counts[Field.STRAYED] += 1
             return
-        self._ledger.came(sequence * len(self._meant) + stream)
+        self._ledger.record_arrival(sequence * len(self._expected_fds) + stream)
         if sequence < self._latest[stream]:
             self._counts[Field.REORDERED] += 1
         self._latest[stream] = max(sequence, self._latest[stream])
         self._counts[Field.DELAY_NS] = max(self._counts[Field.DELAY_NS], time.monotonic_ns() - sent_ns)
 
-    def _tell(self) -> None:
+    def _publish_counts(self) -> None:
         if (mark := self._ledger.get(Field.MARK)) != self._mark:
             self._mark, self._counts[Field.DELAY_NS] = mark, 0
         for field, value in self._counts.items():
@@ -166,8 +167,8 @@ def _dropped(receiver: socket.socket) -> int:
 
 def main() -> None:
     os.nice(_NICE)
-    what, ledger, plan = sys.argv[1], Ledger(Path(sys.argv[2])), Plan.load(Path(sys.argv[3]))
-    (Sender if what == "send" else Receiver)(ledger, plan).run()
+    role, ledger, plan = sys.argv[1], Ledger(Path(sys.argv[2])), Plan.load(Path(sys.argv[3]))
+    (Sender if role == "send" else Receiver)(ledger, plan).run()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The swarm as an operator sees it, whichever of its managers happens to be alive."""
+"""An operator's client for the lab's swarm that fails over between managers."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from swarmnet.cli.lab.instance import Host, Lab
 TIMEOUT_S: Final = 600.0
 _CALL_S: Final = 10.0
 _PAUSE_S: Final = 0.05
-_LOOK_S: Final = 0.5
-"""Each look costs the managers several linearizable reads, on the one CPU that all hosts share."""
-_PASSING: Final = {
+_POLL_S: Final = 0.5
+"""Each poll costs the managers several linearizable reads, on the one CPU that all hosts share."""
+_TRANSIENT_CODES: Final = {
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.UNKNOWN,
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.CANCELLED,
     grpc.StatusCode.ABORTED,
 }
-"""What a call may end with while a manager is gone, or another one is being elected."""
+"""The status codes to expect while a manager is down or an election is in progress."""
 _OPTIONS: Final = (("grpc.enable_http_proxy", 0), ("grpc.initial_reconnect_backoff_ms", 50))
 
 AnswerT = TypeVar("AnswerT")
 
 
-class Broken(Exception):
-    """What has to hold for the experiment to go on does not."""
+class ExperimentError(Exception):
+    """A condition failed without which the experiment cannot continue."""
 
 
 class Swarm:
-    """Calls that are repeated at another manager until one answers."""
+    """A control API client that retries each call on the next manager until one responds."""
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
@@ -45,36 +45,36 @@ class Swarm:
         self._stubs = [ControlStub(_channel(lab, host)) for host in self.managers]
 
     def call(self, rpc: str, request: Any) -> Any:
-        """Broken when no manager answers for minutes; grpc.RpcError for what is refused."""
+        """Call `rpc`. Raise ExperimentError if no manager responds in time, or grpc.RpcError if refused."""
         deadline = time.monotonic() + TIMEOUT_S
         while True:
             try:
                 return getattr(self._stubs[0], rpc)(request, timeout=_CALL_S)
             except grpc.RpcError as error:
-                if error.code() not in _PASSING:
+                if error.code() not in _TRANSIENT_CODES:
                     raise
                 if time.monotonic() > deadline:
-                    raise Broken(f"no manager answers {rpc}: {error.details()}") from None
+                    raise ExperimentError(f"no manager answers {rpc}: {error.details()}") from None
             self._stubs.append(self._stubs.pop(0))
             time.sleep(_PAUSE_S)
 
     def keys(self) -> dict[str, types_pb2.KeyScope]:
-        """Every scope by its id."""
-        answer = self.call("ListKeys", control_pb2.ListKeysRequest())
-        return {view.scope.meta.id: view.scope for view in answer.keys}
+        """Return all key scopes by ID."""
+        response = self.call("ListKeys", control_pb2.ListKeysRequest())
+        return {view.scope.meta.id: view.scope for view in response.keys}
 
     def waiting_for(self) -> dict[str, list[str]]:
-        """Of each scope, the hosts that keep its step waiting."""
+        """Return the hosts that each scope's rotation is waiting for, by scope name."""
         names = {view.node.meta.id: view.node.hostname for view in self.nodes()}
-        answer = self.call("ListKeys", control_pb2.ListKeysRequest())
-        return {view.name: [names[each] for each in view.waiting_for] for view in answer.keys}
+        response = self.call("ListKeys", control_pb2.ListKeysRequest())
+        return {view.name: [names[each] for each in view.waiting_for] for view in response.keys}
 
     def rotate(self) -> None:
-        """Every scope, as `swarmnet key rotate` does."""
+        """Request a rotation of every scope, as `swarmnet key rotate` does."""
         self.call("RotateKeys", control_pb2.RotateKeysRequest())
 
     def update(self, **settings_s: int) -> None:
-        """Settings of the cluster, in seconds."""
+        """Update cluster settings that are durations, given in seconds."""
         fields: Any = {name: Duration(seconds=each) for name, each in settings_s.items()}
         self.call("UpdateCluster", control_pb2.UpdateClusterRequest(**fields))
 
@@ -83,10 +83,10 @@ class Swarm:
         return nodes
 
     def leader(self) -> str:
-        """The leading manager's host; empty when there is none just now."""
+        """Return the leader's host name, or an empty string if there is no leader."""
         return next((each.node.hostname for each in self.nodes() if each.manager_status == "Leader"), "")
 
-    def all_managers_there(self) -> bool:
+    def all_managers_reachable(self) -> bool:
         status = sorted(view.manager_status for view in self.nodes() if view.manager_status)
         return status == ["Leader", *["Reachable"] * (len(self.managers) - 1)]
 
@@ -99,11 +99,11 @@ class Swarm:
             name=name, driver="overlay", options={"encrypted": ""}, request_id=f"network {name}"
         )
         self.call("CreateNetwork", request)
-        made: types_pb2.Network = self.call("GetNetwork", control_pb2.GetRequest(ref=name))
-        return made
+        network: types_pb2.Network = self.call("GetNetwork", control_pb2.GetRequest(ref=name))
+        return network
 
     def create_service(self, name: str, network: str) -> None:
-        """One task on each worker, that does nothing."""
+        """Create a global service of idle tasks on the network."""
         spec = types_pb2.ServiceSpec(
             name=name,
             image="host",
@@ -114,7 +114,7 @@ class Swarm:
         self.call("CreateService", control_pb2.CreateServiceRequest(spec=spec, request_id=f"service {name}"))
 
     def running(self, service: str) -> dict[str, types_pb2.Task]:
-        """Its running tasks, by host."""
+        """Return the service's running tasks by host name."""
         names: Mapping[str, str] = {view.node.meta.id: view.node.hostname for view in self.nodes()}
         tasks = self.call("ListTasks", control_pb2.ListTasksRequest(services=[service])).tasks
         return {names[each.node_id]: each for each in tasks if each.state == types_pb2.TASK_STATE_RUNNING}
@@ -124,10 +124,10 @@ def _channel(lab: Lab, host: Host) -> grpc.Channel:
     return grpc.insecure_channel(f"unix://{lab.root()}{lab.socket(host)}", options=_OPTIONS)
 
 
-def eventually(condition: Callable[[], object], what: str, patience_s: float = TIMEOUT_S) -> None:
-    """Asks until it holds; Broken with `what` at the deadline."""
-    deadline = time.monotonic() + patience_s
+def eventually(condition: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S) -> None:
+    """Poll until `condition` is true. On timeout, raise ExperimentError with the description `what`."""
+    deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
-            raise Broken(f"not within {patience_s:.0f} s: {what}")
-        time.sleep(_LOOK_S)
+            raise ExperimentError(f"timed out after {timeout_s:.0f} s waiting until {what}")
+        time.sleep(_POLL_S)

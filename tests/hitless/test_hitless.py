@@ -1,4 +1,4 @@
-"""Some rotations under streams, some of them under faults; `make hitless` is the long one."""
+"""A short run of key rotations under traffic, some under faults. `make hitless` is the long run."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from tests.hitless.run import FIGURES, hitless
 ROTATIONS: Final = 8
 FAULTY: Final = 2
 SEED: Final = 5
-"""The leading manager and a worker are the first to be killed."""
+"""With this seed, the leader and a worker are killed first."""
 WORKERS: Final = 3
 UNDER_FAULTS: Final = "datagrams lost in rotations under faults"
-"""0 on a machine of its own, which `make hitless` holds it to; beside other tests the one CPU of the lab now
-and then has no room for a packet."""
+"""`make hitless` requires 0 for this figure. Alongside other tests, the lab's single CPU drops a few packets.
+"""
 
 
 @pytest.mark.kernel
 @pytest.mark.timeout(900)
-def test_rotations_lose_nothing_and_the_wrong_order_does(tmp_path: Path) -> None:
+def test_rotations_lose_no_datagrams_unless_senders_switch_first(tmp_path: Path) -> None:
     status = hitless(ROTATIONS, FAULTY, SEED, WORKERS, tmp_path, kernel="host", scale="short")
-    told = [json.loads(each) for each in (tmp_path / FIGURES).read_text().splitlines()]
-    missed = {each["case"] for each in told if each["ok"] is False}
+    figures = [json.loads(each) for each in (tmp_path / FIGURES).read_text().splitlines()]
+    missed = {each["case"] for each in figures if each["ok"] is False}
     assert missed <= {UNDER_FAULTS}
     assert status == bool(missed)
-    seen = {each["case"]: each["max"] for each in told}
+    seen = {each["case"]: each["max"] for each in figures}
     assert seen["rotations of networks"] >= ROTATIONS
     assert seen["rotations under faults"] >= FAULTY
     assert seen["datagrams sent in rotations"] > 0

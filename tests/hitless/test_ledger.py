@@ -1,4 +1,4 @@
-"""The ledger of the streams, read while another process writes it."""
+"""Reading the stream ledger while another process writes it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ for number in range(1, {_COUNT} + 1):
 """
 
 
-def test_a_number_is_never_seen_half_written(tmp_path: Path) -> None:
+def test_counter_reads_are_never_torn(tmp_path: Path) -> None:
     ledger = Ledger(tmp_path / "ledger")
     seen = 0
     with subprocess.Popen([sys.executable, "-c", _WRITE, str(tmp_path / "ledger")]) as writer:

@@ -1,6 +1,6 @@
-"""A swarmnet-manager with one thing wrong: senders move to a key before receivers have it.
+"""A deliberately faulty swarmnet-manager that lets senders switch to a key before receivers have it.
 
-It stands in for the managers in the experiment's last part, to show that the measurement can fail.
+It replaces the managers in the experiment's last phase, to show that the measurement can fail.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from swarmnet.manager import main
 _gated = rotation.waiting_for
 
 
-def _ungated(scope: types.KeyScope, up: Iterable[str], reports: Mapping[str, Ack]) -> frozenset[str]:
-    return frozenset() if scope.phase == rotation.PREPARE else _gated(scope, up, reports)
+def _ungated(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack]) -> frozenset[str]:
+    return frozenset() if scope.phase == rotation.PREPARE else _gated(scope, up, acks)
 
 
 rotation.waiting_for = _ungated

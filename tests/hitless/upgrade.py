@@ -1,9 +1,9 @@
-"""A running swarm is upgraded node by node, under streams between tasks on encrypted networks.
+"""Upgrade a running swarm node by node, under streams between tasks on encrypted networks.
 
     make upgrade FROM=RELEASE
 
-The lab and its daemons are of that release; this process and the daemons that replace them are not. Logs to
-standard error, and prints one JSON object per figure. The exit status is 1 if a check fails.
+The lab and its initial daemons run that release. This process and the replacement daemons run the working
+tree. Logs to standard error, and prints one JSON object per figure. The exit status is 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Final
 
 from bench.report import line
-from tests.hitless.measure import Streams, Stretch
+from tests.hitless.measure import Interval, Streams
 from tests.hitless.rotations import Rotations
-from tests.hitless.stage import NETWORKS, Stage
-from tests.hitless.swarm import Broken, Swarm, eventually
+from tests.hitless.swarm import ExperimentError, Swarm, eventually
+from tests.hitless.workload import NETWORKS, Workload
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -32,73 +32,78 @@ _RATE_PER_S: Final = 100.0
 _TIMEOUT_S: Final = 180.0
 _GRACE_S: Final = 1
 _HEARTBEAT_S: Final = 20
-"""A worker may be away for three: all hosts of the lab share one CPU, which takes up to 20 s to start one."""
+"""A worker may miss three heartbeats. Restarting one takes up to 20 s on the lab's single CPU."""
 _UNTIL_REFUSED: Final = """
 "$1" >"$2" 2>&1 &
 until grep 'too old' "$2"; do kill -0 $! || exit 1; sleep 0.5; done
 kill $!; wait
 """
-"""Runs a daemon, with its log in a file, until the managers refuse it."""
+"""A script that runs daemon $1, logging to file $2, until the managers refuse it."""
 _LATE: Final = "late"
-"""A network and its service, made when the managers are upgraded and the workers are not."""
+"""The name of a network and service created after the managers are upgraded and before the workers are."""
 
 
 class Upgrade:
-    def __init__(self, lab: Lab, earlier: Path, folder: Path) -> None:
-        """`earlier`: where the commands of the release are that the lab began with."""
+    def __init__(self, lab: Lab, old_bin: Path, folder: Path) -> None:
+        """`old_bin` is the directory with the commands of the release that the lab started with."""
         self._lab = lab
-        self._earlier = earlier
+        self._old_bin = old_bin
         self._folder = folder
         self._swarm = Swarm(lab)
-        self._stage = Stage(self._swarm)
+        self._workload = Workload(self._swarm)
         self._managers, self._workers = lab.of_kind("manager"), lab.of_kind("worker")
         self._replaced_s: list[float] = []
         self.ok = True
 
-    def figure(self, case: str, unit: str, values: Sequence[float], reach: float | None = None) -> None:
-        told = line("upgrade", case, unit, values, reach)
-        self.ok = self.ok and '"ok": false' not in told
-        print(told, flush=True)
+    def figure(self, case: str, unit: str, values: Sequence[float], target: float | None = None) -> None:
+        record = line("upgrade", case, unit, values, target)
+        self.ok = self.ok and '"ok": false' not in record
+        print(record, flush=True)
 
     def run(self) -> None:
-        """Raises Broken where it cannot go on."""
+        """Upgrade all nodes and print the figures. Raise ExperimentError if the run cannot continue."""
         self._swarm.update(retire_grace=_GRACE_S, heartbeat_period=_HEARTBEAT_S)
-        self._stage.build()
-        streams = Streams(self._lab, self._folder, self._stage.plan())
+        self._workload.build()
+        streams = Streams(self._lab, self._folder, self._workload.plan())
         try:
             streams.start(_RATE_PER_S, _TIMEOUT_S)
-            with streams.stretch("upgrade") as stretch:
-                self._replace_all(streams, stretch)
+            with streams.interval("upgrade") as interval:
+                self._replace_all(streams, interval)
         finally:
             streams.stop()
-        print(stretch.words(), file=sys.stderr)
-        self.figure("datagrams sent meanwhile", "datagrams", [stretch.sent])
-        self.figure("datagrams lost", "datagrams", [stretch.lost], 0)
-        self.figure("packets that the lab's CPU had no room for", "packets", [stretch.crowded_out])
-        self.figure("key rotations meanwhile", "rotations", [stretch.rotations])
+        print(interval.summary(), file=sys.stderr)
+        self.figure("datagrams sent meanwhile", "datagrams", [interval.sent])
+        self.figure("datagrams lost", "datagrams", [interval.lost], 0)
+        self.figure("packets that the lab's CPU had no room for", "packets", [interval.backlog_drops])
+        self.figure("key rotations meanwhile", "rotations", [interval.rotations])
         self.figure("a daemon replaced, until all nodes are well", "s", self._replaced_s)
         self.figure("cluster versions below this release's", "versions", [CURRENT - self._version()], 0)
         self.figure("epochs without per-pair keys", "epochs", [self._weak_epochs()], 0)
-        self.figure("daemons left of the earlier release", "daemons", [len(self._left())], 0)
-        self.figure("networks whose tasks did not live through it", "networks", [len(self._stage.moved())], 0)
+        self.figure("daemons left of the earlier release", "daemons", [len(self._old_daemons())], 0)
+        self.figure(
+            "networks whose tasks did not live through it",
+            "networks",
+            [len(self._workload.changed_networks())],
+            0,
+        )
         self._start_old_manager(self._managers[-1])
         self._start_old_worker(self._workers[-1])
 
-    def _replace_all(self, streams: Streams, stretch: Stretch) -> None:
-        """Managers first. After each node, whoever is of either release takes part in a key rotation."""
-        rotations = Rotations(self._swarm, self._stage.scope_ids(), streams.note)
+    def _replace_all(self, streams: Streams, interval: Interval) -> None:
+        """Upgrade each node, managers first, and rotate all keys after each one."""
+        rotations = Rotations(self._swarm, self._workload.scope_ids(), streams.note)
         for host in (*self._managers, *self._workers):
             if host is self._workers[0]:
                 self._make_late_network()
             if self._version() >= CURRENT:
-                raise Broken(f"the cluster version rose before {host.name} was upgraded")
+                raise ExperimentError(f"the cluster version rose before {host.name} was upgraded")
             streams.note(f"{host.name} is replaced")
             begun = time.monotonic()
             self._replace(host)
             self._replaced_s.append(time.monotonic() - begun)
             if host is self._workers[-1]:
                 eventually(lambda: self._version() == CURRENT, "the cluster version rises", _TIMEOUT_S)
-            stretch.rotations += rotations.run(len(NETWORKS))
+            interval.rotations += rotations.run(len(NETWORKS))
             print(f"{host.name}: replaced, and all keys rotated", file=sys.stderr, flush=True)
 
     def _version(self) -> int:
@@ -113,7 +118,7 @@ class Upgrade:
     def _replace(self, host: Host) -> None:
         self._stop(host)
         self._lab.start_daemon(host)
-        eventually(self._swarm.all_managers_there, "all managers are reached")
+        eventually(self._swarm.all_managers_reachable, "all managers are reachable")
         eventually(self._swarm.all_workers_ready, "all workers are ready")
 
     def _make_late_network(self) -> None:
@@ -124,12 +129,12 @@ class Upgrade:
     def _pid(self, host: Host) -> str:
         return (self._lab.folder / "pids" / host.name).read_text().strip()
 
-    def _left(self) -> list[str]:
+    def _old_daemons(self) -> list[str]:
         commands = {
             host.name: Path("/proc", self._pid(host), "cmdline").read_text()
             for host in (*self._managers, *self._workers)
         }
-        return [name for name, command in commands.items() if str(self._earlier) in command]
+        return [name for name, command in commands.items() if str(self._old_bin) in command]
 
     def _weak_epochs(self) -> int:
         """Count the epochs in use that have common keys, for all nodes or for some."""
@@ -141,21 +146,21 @@ class Upgrade:
         )
 
     def _start_old_manager(self, host: Host) -> None:
-        """The old release refuses the manager's directory, and changes nothing."""
+        """Check that the old release refuses the upgraded state directory and leaves it unchanged."""
         stamp = HOSTS / host.name / "state/manager" / RELEASE_FILE
         self._stop(host)
         before = stamp.read_text()
-        old = self._lab.run(host.name, [str(self._earlier / "swarmnet-manager")])
+        old = self._lab.run(host.name, [str(self._old_bin / "swarmnet-manager")])
         print(old.stderr, file=sys.stderr)
-        wrong = old.returncode == 0 or "cannot read" not in old.stderr or stamp.read_text() != before
-        self.figure("downgrades not refused", "daemons", [int(wrong)], 0)
+        not_refused = old.returncode == 0 or "cannot read" not in old.stderr or stamp.read_text() != before
+        self.figure("downgrades not refused", "daemons", [int(not_refused)], 0)
         self._lab.start_daemon(host)
-        eventually(self._swarm.all_managers_there, "the manager is back")
+        eventually(self._swarm.all_managers_reachable, "the manager is back")
 
     def _start_old_worker(self, host: Host) -> None:
-        """The managers refuse a worker of the old release, and accept it again once it is upgraded."""
+        """Check that the managers refuse a worker of the old release, and accept it once it is upgraded."""
         self._stop(host)
-        files = [str(self._earlier / "swarmnet-worker"), str(self._lab.logs / "downgraded.log")]
+        files = [str(self._old_bin / "swarmnet-worker"), str(self._lab.logs / "downgraded.log")]
         old = self._lab.run(host.name, ["sh", "-c", _UNTIL_REFUSED, "sh", *files], timeout_s=_TIMEOUT_S)
         print(old.stdout, file=sys.stderr)
         self.figure("downgraded workers not refused", "daemons", [int(old.returncode != 0)], 0)
@@ -168,8 +173,8 @@ def main() -> int:
         upgrade = Upgrade(Lab.load(), Path(sys.argv[1]), Path(folder))
         try:
             upgrade.run()
-        except Broken as broken:
-            print(f"broken: {broken}", file=sys.stderr)
+        except ExperimentError as error:
+            print(f"aborted: {error}", file=sys.stderr)
             return 1
     return 0 if upgrade.ok else 1
 

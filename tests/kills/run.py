@@ -1,8 +1,8 @@
-"""SIGKILL for a worker's data path at any instant, while keys rotate and tasks come and go under traffic.
+"""Kill a worker's data path at random instants while keys rotate and tasks change under traffic.
 
     make kills KILLS=200 SEED=1
 
-One JSON object a figure. The exit status is 1 if a datagram was lost or anything is left behind.
+Prints one JSON object per figure. The exit status is 1 if a datagram is lost or a kernel object is leaked.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from typing import IO, Any, Final
 import structlog
 from bench.report import Target, line
 from tests.kernel.hosts import TASK_PORT, Host, Lab
-from tests.kills.wish import Wish, ip, task_id, wishes
+from tests.kills.steps import Step, generate_steps, ip, task_id
 
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.layout import layout
@@ -37,23 +37,23 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 
 _ROOT: Final = Path(__file__).parents[2]
 _PERIOD_S: Final = 0.01
-_ON_ITS_WAY_S: Final = 1.0
-_LONGEST_S: Final = 60.0
+_MAX_TRANSIT_S: Final = 1.0
+_TIMEOUT_S: Final = 60.0
 _CONTROL: Final = 20
-"""Datagrams in the control."""
-_FIRST_LONGEST_S: Final = 0.5
-"""Before a whole change was seen to last: kills fall within twice that of the last one."""
+"""The number of datagrams sent in the control experiment."""
+_INITIAL_DURATION_S: Final = 0.5
+"""The initial estimate of a change's duration. Kills fall within twice the last measured duration."""
 
 
 class Flow:
-    """Numbered datagrams from one task to another, and which of them arrived."""
+    """A stream of numbered datagrams from one task to another, with a record of those received."""
 
     def __init__(self, sender: socket.socket, receiver: socket.socket, to: str) -> None:
         self.sent = 0
-        self.heard: set[int] = set()
+        self.received: set[int] = set()
         self._sender, self._receiver, self._to = sender, receiver, to
         self._stopped, self._quiet = threading.Event(), threading.Event()
-        self._threads = [threading.Thread(target=each, daemon=True) for each in (self._send, self._hear)]
+        self._threads = [threading.Thread(target=each, daemon=True) for each in (self._send, self._receive)]
 
     def start(self) -> None:
         for thread in self._threads:
@@ -62,19 +62,19 @@ class Flow:
     def stop(self) -> None:
         self._stopped.set()
         self._threads[0].join()
-        self._quiet.wait(_LONGEST_S)
-        self._threads[1].join(_LONGEST_S)
+        self._quiet.wait(_TIMEOUT_S)
+        self._threads[1].join(_TIMEOUT_S)
 
     def _send(self) -> None:
         while not self._stopped.wait(_PERIOD_S):
             self._sender.sendto(str(self.sent).encode(), (self._to, TASK_PORT))
             self.sent += 1
 
-    def _hear(self) -> None:
-        self._receiver.settimeout(_ON_ITS_WAY_S)
+    def _receive(self) -> None:
+        self._receiver.settimeout(_MAX_TRANSIT_S)
         while True:
             try:
-                self.heard.add(int(self._receiver.recv(100)))
+                self.received.add(int(self._receiver.recv(100)))
             except TimeoutError:
                 if self._stopped.is_set():
                     self._quiet.set()
@@ -82,16 +82,16 @@ class Flow:
 
     @property
     def lost(self) -> int:
-        return self.sent - len(self.heard)
+        return self.sent - len(self.received)
 
 
 class Victim:
-    """The process of victim.py in the namespace of w1."""
+    """A handle on the victim.py process, which runs in the network namespace of w1."""
 
-    def __init__(self, lab: Lab, chance: random.Random) -> None:
-        self._chance = chance
-        self._longest_s = _FIRST_LONGEST_S
-        self.broken_off = 0
+    def __init__(self, lab: Lab, rng: random.Random) -> None:
+        self._rng = rng
+        self._duration_s = _INITIAL_DURATION_S
+        self.interrupted = 0
         namespace = lab.namespaces.path("w1")
         self._process = subprocess.Popen(
             [
@@ -107,38 +107,41 @@ class Victim:
             stdout=subprocess.PIPE,
         )
 
-    def try_for(self, wish: Wish, *, kill: bool) -> bool:
-        """Whether the wish was carried out; killed at some instant, or when it has been."""
-        _pipe(self._process.stdin).write(json.dumps(wish.told()).encode() + b"\n")
+    def attempt(self, step: Step, *, kill: bool) -> bool:
+        """Have a child apply `step`, and report whether it finished.
+
+        The child is killed when it finishes or, with `kill`, at a random instant if that comes first.
+        """
+        _pipe(self._process.stdin).write(json.dumps(step.to_json()).encode() + b"\n")
         _pipe(self._process.stdin).flush()
-        pid = self._hear()["pid"]
+        pid = self._receive()["pid"]
         started = time.monotonic()
-        timer = threading.Timer(self._chance.uniform(0, 2 * self._longest_s), os.kill, (pid, signal.SIGKILL))
+        timer = threading.Timer(self._rng.uniform(0, 2 * self._duration_s), os.kill, (pid, signal.SIGKILL))
         if kill:
             timer.start()
-        said = self._hear()
-        done = "done" in said
+        reply = self._receive()
+        done = "done" in reply
         if done:
-            assert said["done"] == [], said
-            self._longest_s = time.monotonic() - started
+            assert reply["done"] == [], reply
+            self._duration_s = time.monotonic() - started
             timer.cancel()
-            with suppress(ProcessLookupError):  # the timer was faster
+            with suppress(ProcessLookupError):  # the timer fired first
                 os.kill(pid, signal.SIGKILL)
-            said = self._hear()
+            reply = self._receive()
         timer.cancel()
-        assert said["died"] == -signal.SIGKILL, said
-        self.broken_off += not done
+        assert reply["died"] == -signal.SIGKILL, reply
+        self.interrupted += not done
         return done
 
-    def _hear(self) -> dict[str, Any]:
-        said = _pipe(self._process.stdout).readline()
-        assert said, "the victim's process ended"
-        message: dict[str, Any] = json.loads(said)
+    def _receive(self) -> dict[str, Any]:
+        reply = _pipe(self._process.stdout).readline()
+        assert reply, "the victim's process ended"
+        message: dict[str, Any] = json.loads(reply)
         return message
 
     def close(self) -> None:
         _pipe(self._process.stdin).close()
-        self._process.wait(_LONGEST_S)
+        self._process.wait(_TIMEOUT_S)
         _pipe(self._process.stdout).close()
 
 
@@ -148,8 +151,8 @@ def _pipe(end: IO[bytes] | None) -> IO[bytes]:
 
 
 @contextmanager
-def flowing(one: Host, two: Host) -> Iterator[list[Flow]]:
-    """Both ways between the first tasks of the two."""
+def run_flows(one: Host, two: Host) -> Iterator[list[Flow]]:
+    """Run a flow in each direction between the first tasks of the two hosts."""
     with one.task_socket(task_id("w1", 1)) as a, two.task_socket(task_id("w2", 1)) as b:
         flows = [Flow(a, b, ip("w2", 1)), Flow(b, a, ip("w1", 1))]
         for flow in flows:
@@ -162,7 +165,7 @@ def flowing(one: Host, two: Host) -> Iterator[list[Flow]]:
 
 
 def leftovers(host: Host, wanted: Desired) -> list[str]:
-    """What of ours the kernel has beyond what is wanted, or lacks of it."""
+    """Return the SAs, policies, links and namespaces in which the host differs from `wanted`."""
     plan = layout(wanted, 1500) if wanted.networks else layout(Desired("w1", 1, host.address), 1500)
     xfrm_socket, route = host.xfrm(), host.here(lambda: Netlink(NETLINK_ROUTE))
     sas = {sa.id for sa, _ in xfrm.list_sas(xfrm_socket)} ^ plan.sas.keys()
@@ -174,58 +177,58 @@ def leftovers(host: Host, wanted: Desired) -> list[str]:
     return [str(each) for each in (*sas, *policies, *links, *(names ^ {*plan.networks, *plan.sandboxes}))]
 
 
-def lost_without_policies(one: Host, two: Host, wish: Wish) -> int:
-    """What is lost while a hand has deleted them: datagrams that are lost are counted."""
-    with flowing(one, two) as flows, closing(one.xfrm()) as netlink:
+def lost_without_policies(one: Host, two: Host, step: Step) -> int:
+    """Return the datagrams lost while the IPsec policies are deleted, to show that loss is detected."""
+    with run_flows(one, two) as flows, closing(one.xfrm()) as netlink:
         netlink.execute(*(xfrm.delete_policy(each) for each in xfrm.list_policies(netlink)))
         _wait_for(lambda: flows[0].sent > _CONTROL)
-        one.apply(wish.desired("w1"))
+        one.apply(step.desired("w1"))
         one.run(one.datapath.reconcile())
     return sum(each.lost for each in flows)
 
 
 def _wait_for(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + _LONGEST_S
+    deadline = time.monotonic() + _TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline
         threading.Event().wait(_PERIOD_S)
 
 
 def kills(directory: Path, number: int, seed: int) -> list[str]:
-    """The figures as lines of JSON."""
+    """Run `number` kills and return the figures as lines of JSON."""
     with ExitStack() as stack:
         lab = Lab(directory)
         stack.callback(lab.close)
         one, two = lab.bare("w1"), lab.host("w2")
         victim = Victim(lab, random.Random(seed))
         stack.callback(victim.close)
-        story = wishes()
-        wish = next(story)
-        two.apply(wish.desired("w2"))
-        assert victim.try_for(wish, kill=False)
+        sequence = generate_steps()
+        step = next(sequence)
+        two.apply(step.desired("w2"))
+        assert victim.attempt(step, kill=False)
         left: list[str] = []
-        with flowing(one, two) as flows:
+        with run_flows(one, two) as flows:
             for _ in range(number):
-                if victim.try_for(wish, kill=True):
-                    left += leftovers(one, wish.desired("w1"))
-                    wish = next(story)
-                    two.apply(wish.desired("w2"))
-            assert victim.try_for(wish, kill=False)
+                if victim.attempt(step, kill=True):
+                    left += leftovers(one, step.desired("w1"))
+                    step = next(sequence)
+                    two.apply(step.desired("w2"))
+            assert victim.attempt(step, kill=False)
         one.start()
         nothing = Desired("w1", 1, one.address)
-        unseen = lost_without_policies(one, two, wish)
-        present = len(leftovers(one, nothing))
+        control_lost = lost_without_policies(one, two, step)
+        control_leftovers = len(leftovers(one, nothing))
         one.apply(nothing)
         left += leftovers(one, nothing)
     print(*left, sep="\n", file=sys.stderr, end="\n" if left else "")
     figures = {
         "kills": (number, None),
-        "kills in the middle of a change": (victim.broken_off, Target(max(1, number // 10), at_least=True)),
+        "kills in the middle of a change": (victim.interrupted, Target(max(1, number // 10), at_least=True)),
         "datagrams sent": (sum(each.sent for each in flows), None),
         "datagrams lost": (sum(each.lost for each in flows), 0),
         "leftovers": (len(left), 0),
-        "control: datagrams lost without policies": (unseen, Target(1, at_least=True)),
-        "control: leftovers where nothing is taken away": (present, Target(1, at_least=True)),
+        "control: datagrams lost without policies": (control_lost, Target(1, at_least=True)),
+        "control: leftovers where nothing is taken away": (control_leftovers, Target(1, at_least=True)),
     }
     return [line("kills", case, "number", [value], target) for case, (value, target) in figures.items()]
 

@@ -1,9 +1,8 @@
-/* Preloaded, this gives all programs of a host the time of day that the run wants them to have.
+/* A preloaded library that offsets the wall clock of every program on a lab host.
  *
- * $SOAK_CLOCKS/HOSTNAME holds how far that is from the machine's, in nanoseconds, as a signed number of 8 bytes.
- * Each call looks anew, so a clock steps while its programs run. What counts seconds since the start of the
- * machine is as it was, as on a real host whose clock is set. Whoever waits until a time of day has that turned
- * back for the kernel, which knows no other clock.
+ * $SOAK_CLOCKS/HOSTNAME holds the offset in nanoseconds, as a signed 64-bit integer. Every call reads the current
+ * value, so the clock can step while programs run. Monotonic clocks are unaffected, as on a real host. Absolute
+ * wall-clock deadlines are converted back to real time before they are passed to the kernel.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -82,7 +81,7 @@ time_t time(time_t *at)
     return now.tv_sec;
 }
 
-/* gRPC's threads wait by futex, until a time of day. */
+/* gRPC's threads wait on futexes with absolute wall-clock deadlines. */
 long syscall(long number, ...)
 {
     va_list rest;

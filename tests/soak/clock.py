@@ -1,4 +1,4 @@
-"""Clocks of a lab's hosts that can be set, each by itself: clock.c, preloaded into all that runs there."""
+"""Independently adjustable wall clocks for a lab's hosts, implemented by preloading clock.c."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ class Clocks:
 
     @classmethod
     def build(cls, folder: Path, hosts: Iterable[str]) -> Self:
-        """For a lab that is started with `environment`."""
+        """Compile the library and create a zero offset for each host. Start the lab with `environment`."""
         folder.mkdir(parents=True, exist_ok=True)
         library = folder / "clock.so"
         subprocess.run(
             ["gcc", "-O2", "-Wall", "-shared", "-fPIC", "-o", library, _SOURCE, "-ldl"], check=True
         )
-        made = cls(folder)
+        clocks = cls(folder)
         for host in hosts:
             (folder / host).write_bytes(bytes(8))
-        return made
+        return clocks
 
     @classmethod
     def of_lab(cls) -> Self:
-        """The one that this process' lab was started with."""
+        """Return the clocks that this process's lab was started with."""
         return cls(Path(os.environ[_VARIABLE]))
 
     def environment(self) -> dict[str, str]:
         return {_VARIABLE: str(self._folder), "LD_PRELOAD": str(self._folder / "clock.so")}
 
     def step(self, host: str, offset_s: float) -> None:
-        """How far the host's clock is from the machine's, from now on."""
+        """Set the offset of the host's clock from the real time."""
         with (self._folder / host).open("r+b", buffering=0) as file:
             file.write(struct.pack("=q", int(offset_s * 1e9)))

@@ -1,4 +1,4 @@
-"""What the daemons themselves said around a fault, told by the run's clock."""
+"""Extraction of the daemons' log lines around a failure, with times relative to the start of the run."""
 
 from __future__ import annotations
 
@@ -9,15 +9,20 @@ from pathlib import Path
 from typing import Final
 
 _LINE: Final = re.compile(r"timestamp=(\S+) level=\w+ (.*)")
-_DAILY: Final = ("data path programmed", "task changed", "data key", "firewall rules reinstalled")
-"""Events that are told all the time, and explain nothing."""
+_ROUTINE_EVENTS: Final = ("data path programmed", "task changed", "data key", "firewall rules reinstalled")
+"""Frequent log events that do not help to explain a failure."""
 _TAIL_BYTES: Final = 1 << 18
-_LONGEST: Final = 200
+_MAX_LINE_LENGTH: Final = 200
 
 
-def said(folder: Path, hosts: Iterable[str], begun: float, since_s: float) -> Iterator[tuple[float, str]]:
-    """(Second of the run, words), of the hosts' daemons from `since_s` on. The run began at `begun`, s since
-    1970. One whose clock was stepped seems to speak at another time: it is not heard, or too early."""
+def read_log_lines(
+    folder: Path, hosts: Iterable[str], begun: float, since_s: float
+) -> Iterator[tuple[float, str]]:
+    """Yield (seconds into the run, text) for the hosts' log lines from `since_s` on.
+
+    `begun` is the start of the run in Unix time. Lines from a host with a stepped clock are missed or
+    misplaced.
+    """
     for host in hosts:
         file = folder / f"{host}.log"
         if not file.exists():
@@ -26,7 +31,7 @@ def said(folder: Path, hosts: Iterable[str], begun: float, since_s: float) -> It
             log.seek(max(0, file.stat().st_size - _TAIL_BYTES))
             lines = log.read().decode(errors="replace").splitlines()
         for line in lines:
-            if (match := _LINE.match(line)) and not any(each in line for each in _DAILY):
+            if (match := _LINE.match(line)) and not any(each in line for each in _ROUTINE_EVENTS):
                 at_s = datetime.fromisoformat(match[1]).timestamp() - begun
                 if at_s >= since_s:
-                    yield at_s, f"{host}: {match[2][:_LONGEST]}"
+                    yield at_s, f"{host}: {match[2][:_MAX_LINE_LENGTH]}"

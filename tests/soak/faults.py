@@ -1,7 +1,7 @@
-"""What happens to hosts: daemons killed, leaders moved, cables pulled, addresses and clocks changed.
+"""Fault injection: killed daemons, leadership transfers, disconnections, and address and clock changes.
 
-One at a time, so that it is known what was to blame. The last host of each kind keeps its daemon for the
-whole run: what grows in an hour is seen there.
+Faults are injected one at a time, so that a failure can be attributed. The last manager and the last worker
+are never killed, so that they show any growth over the whole run.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Final
 
 import grpc
+from tests.soak.actors import TIMEOUT_S, Actor, Context, WaitTimeout
 from tests.soak.clock import Clocks
-from tests.soak.hands import TIMEOUT_S, Hand, Stage, Stuck
 from tests.soak.journal import Check
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -24,171 +24,179 @@ from swarmnet.cli.lab.instance import Host
 
 _DEAD_S: Final = (0.1, 3.0)
 _SHORT_S: Final = (0.5, 5.0)
-"""Less than two heartbeats: nobody may be given up for it."""
+"""Shorter than two heartbeats, so the node must not be marked down."""
 _LONG_S: Final = (22.0, 40.0)
-_LOOK_S: Final = 0.1
+_POLL_S: Final = 0.1
 _STEP_S: Final = (30.0, 2700.0)
-"""Certificates bear an hour."""
+"""Certificates tolerate one hour of clock skew."""
 _STEPPED_S: Final = (10.0, 45.0)
-_BY_ITSELF_S: Final = 10.0
+_ADDRESS_DETECTION_S: Final = 10.0
 _SPARE: Final = 70
-"""Added to the last number of an address for the other one that the host can have."""
+"""The offset from a host's address to its alternative address, in the last octet."""
 
 
-class Faults(Hand):
+class Faults(Actor):
     name = "fault"
     pause_s = (3.0, 12.0)
 
-    def __init__(self, stage: Stage, clocks: Clocks | None) -> None:
-        super().__init__(stage)
+    def __init__(self, context: Context, clocks: Clocks | None) -> None:
+        super().__init__(context)
         self._clocks = clocks
         self._kinds: dict[Callable[[], None], int] = {
             self._kill_worker: 6,
             self._kill_manager: 4,
             self._kill_leader: 2,
             self._move_leader: 3,
-            self._pull_shortly: 3,
-            self._pull_worker: 2,
-            self._pull_manager: 2,
+            self._disconnect_briefly: 3,
+            self._disconnect_worker: 2,
+            self._disconnect_manager: 2,
             self._change_address: 1,
         }
         if clocks is not None:
             self._kinds[self._step_clock] = 3
 
     def act(self) -> None:
-        self.choose.choices(list(self._kinds), weights=list(self._kinds.values()))[0]()
+        self.rng.choices(list(self._kinds), weights=list(self._kinds.values()))[0]()
 
     # Daemons
 
     def _kill_worker(self) -> None:
-        with self.stage.wires:
-            self._kill(self.choose.choice(self.stage.workers[:-1]), "workers killed")
+        with self.context.disruption_lock:
+            self._kill(self.rng.choice(self.context.workers[:-1]), "workers killed")
 
     def _kill_manager(self) -> None:
-        self._kill(self.choose.choice(self.stage.managers[:-1]), "managers killed")
+        self._kill(self.rng.choice(self.context.managers[:-1]), "managers killed")
 
     def _kill_leader(self) -> None:
-        if (leader := self._leader()) not in (None, self.stage.managers[-1]):
+        if (leader := self._leader()) not in (None, self.context.managers[-1]):
             assert leader is not None
             self._kill(leader, "leaders killed")
 
     def _kill(self, host: Host, what: str) -> None:
-        dead_s = self.choose.uniform(*_DEAD_S)
-        silence = self.stage.silences.begin(host.name, self.journal.now_s())
-        self.journal.did(what, f"the daemon of {host.name} is killed, for {dead_s:.1f} s", *_about(host))
-        self.stage.lab.kill_daemon(host.name)
-        self.stage.lab.socket(host).unlink(missing_ok=True)
+        dead_s = self.rng.uniform(*_DEAD_S)
+        outage = self.context.outages.begin(host.name, self.journal.now_s())
+        self.journal.record_action(
+            what, f"the daemon of {host.name} is killed, for {dead_s:.1f} s", *_subjects(host)
+        )
+        self.context.lab.kill_daemon(host.name)
+        self.context.lab.socket(host).unlink(missing_ok=True)
         time.sleep(dead_s)
-        self.stage.lab.start_daemon(host)
-        self._await(host, lambda info: info.state == "active", "answers again")
-        silence.end_s = self.journal.now_s()
+        self.context.lab.start_daemon(host)
+        self._await(host, lambda info: info.state == "active", "responds again")
+        outage.end_s = self.journal.now_s()
         self._await_swarm(host)
 
     def _move_leader(self) -> None:
-        self.journal.did("leaders moved", "the leader hands over")
-        self.ask(self.client.TransferLeadership, control.TransferLeadershipRequest(), "the leader hands over")
+        self.journal.record_action("leaders moved", "leadership is transferred")
+        self.retry_call(
+            self.client.TransferLeadership, control.TransferLeadershipRequest(), "leadership is transferred"
+        )
 
     def _leader(self) -> Host | None:
-        view = self.ask(self.client.ListNodes, control.ListNodesRequest(), "nodes are listed")
+        view = self.retry_call(self.client.ListNodes, control.ListNodesRequest(), "nodes are listed")
         leads = {each.node.hostname for each in view.nodes if each.manager_status == "Leader"}
-        return next((host for host in self.stage.managers if host.name in leads), None)
+        return next((host for host in self.context.managers if host.name in leads), None)
 
-    # Cables and addresses
+    # Links and addresses
 
-    def _pull_shortly(self) -> None:
-        host = self.choose.choice((*self.stage.managers, *self.stage.workers))
-        self._pull(host, self.choose.uniform(*_SHORT_S), "hosts cut off shortly")
+    def _disconnect_briefly(self) -> None:
+        host = self.rng.choice((*self.context.managers, *self.context.workers))
+        self._disconnect(host, self.rng.uniform(*_SHORT_S), "hosts cut off shortly")
 
-    def _pull_worker(self) -> None:
-        """Long enough to be down: its tasks are replaced, and it comes back."""
-        host = self.choose.choice(self.stage.workers)
-        self._pull(host, self.choose.uniform(*_LONG_S), "workers cut off")
+    def _disconnect_worker(self) -> None:
+        """Disconnect a worker for long enough that it is marked down and its tasks are replaced."""
+        host = self.rng.choice(self.context.workers)
+        self._disconnect(host, self.rng.uniform(*_LONG_S), "workers cut off")
 
-    def _pull_manager(self) -> None:
-        host = self.choose.choice(self.stage.managers)
-        self._pull(host, self.choose.uniform(*_LONG_S), "managers cut off")
+    def _disconnect_manager(self) -> None:
+        host = self.rng.choice(self.context.managers)
+        self._disconnect(host, self.rng.uniform(*_LONG_S), "managers cut off")
 
-    def _pull(self, host: Host, lasts_s: float, what: str) -> None:
-        with self.stage.wires:
+    def _disconnect(self, host: Host, duration_s: float, what: str) -> None:
+        with self.context.disruption_lock:
             now_s = self.journal.now_s()
-            silence = self.stage.silences.begin(host.name, now_s) if lasts_s >= _LONG_S[0] else None
-            self.journal.did(what, f"{host.name} is cut off, for {lasts_s:.1f} s", *_about(host))
-            cables.disconnect(self.stage.lab, host.name)
+            outage = self.context.outages.begin(host.name, now_s) if duration_s >= _LONG_S[0] else None
+            self.journal.record_action(
+                what, f"{host.name} is disconnected for {duration_s:.1f} s", *_subjects(host)
+            )
+            cables.disconnect(self.context.lab, host.name)
             try:
-                time.sleep(lasts_s)
+                time.sleep(duration_s)
             finally:
-                cables.connect(self.stage.lab, host.name)
-            self.journal.note(f"{host.name} is back on the network", *_about(host))
-            if silence is not None:
-                silence.end_s = self.journal.now_s()
+                cables.connect(self.context.lab, host.name)
+            self.journal.note(f"{host.name} is back on the network", *_subjects(host))
+            if outage is not None:
+                outage.end_s = self.journal.now_s()
             self._await_swarm(host)
 
     def _change_address(self) -> None:
-        """As by DHCP: the old one is gone before the new one is there. A worker that does not take the new
-        one by itself is started again, as its operator would do."""
-        host = self.choose.choice(self.stage.workers[:-1])
-        with self.stage.wires:
-            node = self.picture.node(host.name)
+        """Replace a worker's address as DHCP would, removing the old one first.
+
+        Restart the worker, as an operator would, if it does not adopt the new address automatically.
+        """
+        host = self.rng.choice(self.context.workers[:-1])
+        with self.context.disruption_lock:
+            node = self.cache.node(host.name)
             assert node is not None
             prefix, _, last = host.address.rpartition(".")
             spare = f"{prefix}.{int(last) + _SPARE}"
             new = host.address if node.data_path_address == spare else spare
-            self.journal.did("addresses changed", f"{host.name} gets the address {new}", host.name)
+            self.journal.record_action("addresses changed", f"{host.name} gets the address {new}", host.name)
             change = f"ip addr flush dev eth0 scope global; ip addr add {new}/24 dev eth0"
-            self.stage.lab.run(host.name, ["sh", "-c", change])
+            self.context.lab.run(host.name, ["sh", "-c", change])
 
             def known() -> bool:
-                now = self.picture.node(host.name)
+                now = self.cache.node(host.name)
                 return now is not None and now.data_path_address == new
 
-            if not self.picture.until(known, _BY_ITSELF_S):
+            if not self.cache.until(known, _ADDRESS_DETECTION_S):
                 self._kill(host, "workers started again for their new address")
             self.wait(known, f"{host.name} is known at its new address", host.name)
 
     # Clocks
 
     def _step_clock(self) -> None:
-        """A while later it is right again."""
+        """Step a host's clock, and restore it after a while."""
         assert self._clocks is not None
-        host = self.choose.choice((*self.stage.managers, *self.stage.workers))
-        offset_s = self.choose.choice((-1, 1)) * self.choose.uniform(*_STEP_S)
-        self.journal.did(
-            "clocks stepped", f"the clock of {host.name} steps by {offset_s:.0f} s", *_about(host)
+        host = self.rng.choice((*self.context.managers, *self.context.workers))
+        offset_s = self.rng.choice((-1, 1)) * self.rng.uniform(*_STEP_S)
+        self.journal.record_action(
+            "clocks stepped", f"the clock of {host.name} steps by {offset_s:.0f} s", *_subjects(host)
         )
         self._clocks.step(host.name, offset_s)
-        self.stage.over.wait(self.choose.uniform(*_STEPPED_S))
-        self.journal.note(f"the clock of {host.name} is right again", *_about(host))
+        self.context.stopping.wait(self.rng.uniform(*_STEPPED_S))
+        self.journal.note(f"the clock of {host.name} is restored", *_subjects(host))
         self._clocks.step(host.name, 0.0)
 
-    # Being well again
+    # Recovery
 
     def _await_swarm(self, host: Host) -> None:
-        """The host takes part again, as managers and host see it."""
+        """Wait until the host is connected to a manager and, for a worker, is reported as ready."""
         if host.kind == "worker":
             self._await(host, lambda info: bool(info.manager_id), "has a manager")
             self.wait(
-                lambda: (now := self.picture.node(host.name)) and now.state == types.NODE_STATE_READY,
+                lambda: (now := self.cache.node(host.name)) and now.state == types.NODE_STATE_READY,
                 f"{host.name} is ready",
                 host.name,
             )
         else:
-            self._await(host, lambda info: bool(info.manager_id), "knows who leads")
+            self._await(host, lambda info: bool(info.manager_id), "knows the leader")
 
-    def _await(self, host: Host, holds: Callable[[local_pb2.LocalInfo], bool], what: str) -> None:
+    def _await(self, host: Host, condition: Callable[[local_pb2.LocalInfo], bool], what: str) -> None:
         deadline = time.monotonic() + TIMEOUT_S
-        with grpc.insecure_channel(f"unix:{self.stage.lab.socket(host)}") as channel:
+        with grpc.insecure_channel(f"unix:{self.context.lab.socket(host)}") as channel:
             while time.monotonic() < deadline:
                 try:
-                    if holds(LocalStub(channel).GetInfo(local_pb2.GetInfoRequest(), timeout=5)):
-                        self.journal.note(f"{host.name} {what}", *_about(host))
+                    if condition(LocalStub(channel).GetInfo(local_pb2.GetInfoRequest(), timeout=5)):
+                        self.journal.note(f"{host.name} {what}", *_subjects(host))
                         return
                 except grpc.RpcError:
                     pass
-                time.sleep(_LOOK_S)
+                time.sleep(_POLL_S)
         self.journal.fault(Check.WAIT, f"{host.name} {what}", host.name)
-        raise Stuck(what)
+        raise WaitTimeout(what)
 
 
-def _about(host: Host) -> tuple[str, ...]:
-    """Whom it concerns: what happens to a manager, everybody."""
+def _subjects(host: Host) -> tuple[str, ...]:
+    """Return the journal subjects for a fault on `host`. A manager's fault has none: it affects all."""
     return (host.name,) if host.kind == "worker" else ()

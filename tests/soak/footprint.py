@@ -1,4 +1,4 @@
-"""What the swarm takes of its hosts: memory, descriptors, firewall rules, files, namespaces and the rest."""
+"""The swarm's resource usage: memory, descriptors, firewall rules, files, namespaces and more."""
 
 from __future__ import annotations
 
@@ -12,47 +12,47 @@ from swarmnet.cli.lab.instance import HOSTS, Host, Lab
 from swarmnet.core.limits import MANAGER_PORT
 
 Footprint: TypeAlias = Mapping[tuple[str, str], int]
-"""By host and what."""
+"""Usage by (host, resource)."""
 
-BEARABLE: Final = 0.05
+TOLERANCE: Final = 0.05
 _RULES: Final = "iptables-legacy-save; ip6tables-legacy-save; nft list ruleset"
 _LINKS: Final = (
     "ip -o link; ip -o -4 route show table all; ip -o -6 route show table all; ip -o neigh show nud permanent"
 )
-_SHOWN: Final = 150
+_MAX_COMMAND_LENGTH: Final = 150
 _MIB: Final = 1 << 20
 THREADS: Final = "threads"
 POOL: Final = 8
-"""Threads that a daemon starts when it has use for them, and keeps: as many as its pool has."""
+"""The size of a daemon's thread pool, whose threads start on demand and never exit."""
 PROCESSES: Final = "processes"
 DESCRIPTORS: Final = "descriptors"
-SURPLUS: Final = "connections too many to a manager"
-"""A worker needs one for its session, a follower one to the leader."""
+SURPLUS: Final = "surplus connections to managers"
+"""A worker needs one connection for its session, and a follower needs one to the leader."""
 MEMORY: Final = "memory, MiB"
 STATE: Final = "state on disk, MiB"
 
 
-def taken(lab: Lab) -> Footprint:
-    """Of every host, and of the lab as a whole. Inside the lab only.
+def measure(lab: Lab) -> Footprint:
+    """Measure every host and the lab as a whole. Must be called inside the lab.
 
-    The memory is that of the last manager and the last worker, which are never killed (faults.py): a daemon's
-    memory grows for some ten minutes after its start, while its tables fill.
+    Memory is measured only on the last manager and the last worker, which are never killed (faults.py),
+    because a daemon's memory grows for about ten minutes after it starts while its tables fill.
     """
     footprint: dict[tuple[str, str], int] = {}
     for hosts in (lab.of_kind("manager"), lab.of_kind("worker")):
         for host in hosts:
-            footprint.update({(host.name, what): count for what, count in _of_host(lab, host)})
+            footprint.update({(host.name, resource): count for resource, count in _of_host(lab, host)})
         footprint[hosts[-1].name, MEMORY] = _resident(_daemon(lab, hosts[-1])) // _MIB
-    footprint.update({("lab", what): count for what, count in _of_lab()})
+    footprint.update({("lab", resource): count for resource, count in _of_lab()})
     return footprint
 
 
 def _of_host(lab: Lab, host: Host) -> Iterator[tuple[str, int]]:
     daemon = _daemon(lab, host)
-    calls = _calls(lab, host)
-    yield DESCRIPTORS, len(os.listdir(daemon / "fd")) - len(calls)
-    made = sum(peer.endswith(f":{MANAGER_PORT}") for peer in calls)
-    yield SURPLUS, max(0, made - 1)
+    peers = _api_peers(lab, host)
+    yield DESCRIPTORS, len(os.listdir(daemon / "fd")) - len(peers)
+    outgoing = sum(peer.endswith(f":{MANAGER_PORT}") for peer in peers)
+    yield SURPLUS, max(0, outgoing - 1)
     yield THREADS, len(os.listdir(daemon / "task"))
     yield "firewall rules", _lines(lab, host, _RULES)
     yield "links, routes and neighbours", _lines(lab, host, _LINKS)
@@ -69,28 +69,30 @@ def _daemon(lab: Lab, host: Host) -> Path:
 
 def _of_lab() -> Iterator[tuple[str, int]]:
     namespaces: set[str] = set()
-    processes = dead = 0
+    processes = zombies = 0
     for process in Path("/proc").iterdir():
         if not process.name.isdigit():
             continue
         with suppress(OSError):
             state = (process / "stat").read_text().rpartition(")")[2].split()[0]
             processes += 1
-            dead += state == "Z"
+            zombies += state == "Z"
             namespaces.update(
                 os.readlink(process / "ns" / kind) for kind in ("net", "mnt", "uts", "pid", "ipc")
             )
     yield "namespaces of processes", len(namespaces)
     yield PROCESSES, processes
-    yield "processes that nobody reaped", dead
+    yield "zombie processes", zombies
 
 
-def _calls(lab: Lab, host: Host) -> list[str]:
-    """The other ends of connections to managers' API. Which manager has how many is chance: workers and
-    clients go to any, and all but the leader pass them on."""
+def _api_peers(lab: Lab, host: Host) -> list[str]:
+    """Return the peer addresses of the host's connections to or from a manager's API port.
+
+    Their distribution is random: workers and clients pick any manager, and followers forward to the leader.
+    """
     ports = f"( sport = :{MANAGER_PORT} or dport = :{MANAGER_PORT} )"
-    shown = lab.run(host.name, ["ss", "--tcp", "--numeric", "--no-header", "state", "established", ports])
-    return [line.split()[3] for line in shown.stdout.splitlines()]
+    result = lab.run(host.name, ["ss", "--tcp", "--numeric", "--no-header", "state", "established", ports])
+    return [line.split()[3] for line in result.stdout.splitlines()]
 
 
 def _resident(process: Path) -> int:
@@ -115,23 +117,25 @@ def _size(file: Path) -> int:
 
 
 def running() -> str:
-    """Every process of the lab, as it was started."""
+    """Return the PID and command line of every process in the lab."""
     processes = []
     for cmdline in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
-            processes.append(f"{cmdline.parent.name} {cmdline.read_text().replace(chr(0), ' ')[:_SHOWN]}")
+            processes.append(
+                f"{cmdline.parent.name} {cmdline.read_text().replace(chr(0), ' ')[:_MAX_COMMAND_LENGTH]}"
+            )
     return "\n".join(processes)
 
 
 def connections(lab: Lab, host: str) -> str:
-    """With whom the host's daemon talks."""
+    """Return the host's TCP sockets as `ss` lists them."""
     return lab.run(host, ["ss", "--tcp", "--all", "--numeric", "--processes"]).stdout
 
 
 def grown(before: Footprint, after: Footprint) -> Footprint:
-    """What is more than it was, beyond what is borne; one more of a few is more."""
+    """Return the resources that grew by more than the tolerance. For small counts, any increase does."""
     return {
-        (host, what): now
-        for (host, what), now in after.items()
-        if now > before.get((host, what), 0) * (1 + BEARABLE) + (POOL if what == THREADS else 0)
+        (host, resource): now
+        for (host, resource), now in after.items()
+        if now > before.get((host, resource), 0) * (1 + TOLERANCE) + (POOL if resource == THREADS else 0)
     }

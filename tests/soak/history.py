@@ -1,5 +1,4 @@
-"""Fills what managers remember up to a limit, while there is churn: events of both sorts, and the ids of
-requests."""
+"""Filling of the managers' bounded histories during the churn: both kinds of events, and request IDs."""
 
 from __future__ import annotations
 
@@ -15,16 +14,16 @@ from swarmnet.core.limits import KEPT_KEY_EVENTS
 from swarmnet.core.store.requests import REMEMBERED
 
 _NETWORKS: Final = KEPT_KEY_EVENTS // 2 + 1
-"""That each tells of a key when it comes and when it goes."""
+"""Each network causes one key event when it is created and one when it is removed."""
 _CONFIGS: Final = REMEMBERED // 2 - _NETWORKS
-_NETWORKS_AT_ONCE: Final = 2
-"""Only one of those that are made at the same moment comes through at once: the others are tried again."""
-_CONFIGS_AT_ONCE: Final = 16
-_AGAIN_S: Final = 0.25
+_NETWORK_CONCURRENCY: Final = 2
+"""Concurrent network creations conflict: one succeeds and the others are retried."""
+_CONFIG_CONCURRENCY: Final = 16
+_RETRY_S: Final = 0.25
 
 
 def begin(managers: Sequence[str]) -> threading.Thread:
-    """It has ended when all is full."""
+    """Start and return a thread that exits when the histories are full."""
     filling = threading.Thread(target=lambda: asyncio.run(_fill(managers)), name="history", daemon=True)
     filling.start()
     return filling
@@ -34,35 +33,35 @@ async def _fill(managers: Sequence[str]) -> None:
     async with Client(managers, timeout_s=60) as client:
 
         async def network(name: str) -> None:
-            await _surely(client.CreateNetwork, control.CreateNetworkRequest(name=name, driver="overlay"))
-            await _surely(client.RemoveNetwork, control.GetRequest(ref=name))
+            await _retry(client.CreateNetwork, control.CreateNetworkRequest(name=name, driver="overlay"))
+            await _retry(client.RemoveNetwork, control.GetRequest(ref=name))
 
         async def config(name: str) -> None:
-            await _surely(client.CreateConfig, control.CreateConfigRequest(name=name, data=b"-"))
-            await _surely(client.RemoveConfig, control.GetRequest(ref=name))
+            await _retry(client.CreateConfig, control.CreateConfigRequest(name=name, data=b"-"))
+            await _retry(client.RemoveConfig, control.GetRequest(ref=name))
 
-        await _each(network, _NETWORKS, _NETWORKS_AT_ONCE)
-        await _each(config, _CONFIGS, _CONFIGS_AT_ONCE)
+        await _run_concurrently(network, _NETWORKS, _NETWORK_CONCURRENCY)
+        await _run_concurrently(config, _CONFIGS, _CONFIG_CONCURRENCY)
 
 
-async def _each(make: Callable[[str], Awaitable[None]], count: int, at_once: int) -> None:
+async def _run_concurrently(make: Callable[[str], Awaitable[None]], count: int, concurrency: int) -> None:
     names = (f"fill{number}" for number in range(count))
 
-    async def some() -> None:
+    async def consume() -> None:
         for name in names:
             await make(name)
 
-    await asyncio.gather(*(some() for _ in range(at_once)))
+    await asyncio.gather(*(consume() for _ in range(concurrency)))
 
 
-async def _surely(call: Callable[[Any], Awaitable[object]], request: object) -> None:
-    """Also while managers are killed and leaders moved."""
+async def _retry(call: Callable[[Any], Awaitable[object]], request: object) -> None:
+    """Make the call, retrying while managers are killed and leadership moves."""
     while True:
         try:
             await call(request)
         except (AlreadyExists, NotFound):
-            return  # by the try before, whose answer was lost
+            return  # done by an earlier attempt whose response was lost
         except (DeadlineExceeded, OutcomeUnknown, Unavailable):
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_S)
         else:
             return

@@ -1,4 +1,4 @@
-"""What the run did and what it saw, in order; and what must not be, each with what happened around it."""
+"""A log of the run's actions and observations, and reports of failed checks with their context."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from tests.soak.daemon_logs import said
+from tests.soak.daemon_logs import read_log_lines
 
 JOURNAL: Final = "journal.txt"
-STORIES: Final = "faults.txt"
-_REMEMBERED: Final = 20_000
-_BEFORE_S: Final = 75.0
-"""More than the minute that something may take."""
-_TOLD_IN_FULL: Final = 25
-"""Stories of each kind: the hundredth tells nothing new."""
+REPORTS: Final = "faults.txt"
+_MAX_ENTRIES: Final = 20_000
+_CONTEXT_S: Final = 75.0
+"""Longer than the one-minute timeout for any operation."""
+_MAX_REPORTS: Final = 25
+"""The maximum number of full reports for each check."""
 
 
 class Check(StrEnum):
-    """What must not be; each is a figure at the end."""
+    """The kinds of failure. Each is counted in a figure that must be 0."""
 
     DOWN = "nodes marked down that answered"
     REPLACED = "tasks replaced without a cause"
@@ -38,9 +38,9 @@ class Check(StrEnum):
 @dataclass(frozen=True, slots=True)
 class Entry:
     at_s: float
-    """Since the run began."""
-    about: frozenset[str]
-    """Names of nodes and services; empty: everybody is concerned."""
+    """Seconds since the start of the run."""
+    subjects: frozenset[str]
+    """The names of the nodes and services concerned. Empty means all."""
     text: str
 
     def __str__(self) -> str:
@@ -48,10 +48,10 @@ class Entry:
 
 
 class Journal:
-    """Any thread may write. All of it goes to journal.txt, the story of each fault to faults.txt.
+    """A thread-safe log, written to journal.txt, with a report of each failure in faults.txt.
 
-    `folder` also has the logs of the daemons; those of `managers` belong to each story. What standard error
-    gets begins with `title`: several runs may have the same.
+    `folder` also holds the daemons' logs, and every report includes those of `managers`. Lines on standard
+    error start with `title`, because parallel runs share that stream.
     """
 
     def __init__(self, folder: Path, managers: Sequence[str], title: str) -> None:
@@ -60,59 +60,59 @@ class Journal:
         self._title = title
         self._begun_at = time.time()
         self._begun = time.monotonic()
-        self._entries: deque[Entry] = deque(maxlen=_REMEMBERED)
-        self._whole = (folder / JOURNAL).open("w", buffering=1)
-        self._stories = (folder / STORIES).open("w", buffering=1)
+        self._entries: deque[Entry] = deque(maxlen=_MAX_ENTRIES)
+        self._file = (folder / JOURNAL).open("w", buffering=1)
+        self._reports = (folder / REPORTS).open("w", buffering=1)
         self._lock = threading.Lock()
         self.faults: Counter[Check] = Counter()
         self.counts: Counter[str] = Counter()
-        """How often the run did what."""
+        """The number of actions of each kind that the run has performed."""
 
     def now_s(self) -> float:
         return time.monotonic() - self._begun
 
-    def note(self, text: str, *about: str) -> Entry:
-        entry = Entry(self.now_s(), frozenset(about), text)
+    def note(self, text: str, *subjects: str) -> Entry:
+        entry = Entry(self.now_s(), frozenset(subjects), text)
         self._entries.append(entry)
-        self._whole.write(f"{entry}\n")
+        self._file.write(f"{entry}\n")
         return entry
 
-    def did(self, what: str, text: str, *about: str) -> None:
-        """The run itself did it: one more of `what`."""
+    def record_action(self, what: str, text: str, *subjects: str) -> None:
+        """Record an action of the run, and count it under `what`."""
         with self._lock:
             self.counts[what] += 1
-        self.note(text, *about)
+        self.note(text, *subjects)
 
-    def say(self, text: str) -> None:
+    def announce(self, text: str) -> None:
         self._show(self.note(text))
 
-    def fault(self, check: Check, text: str, *about: str) -> None:
-        """It goes on: an hour finds more than its first fault."""
-        entry = self.note(f"!! {check}: {text}", *about)
+    def fault(self, check: Check, text: str, *subjects: str) -> None:
+        """Record a failed check. The run continues, so that it can find further failures."""
+        entry = self.note(f"!! {check}: {text}", *subjects)
         with self._lock:
             self.faults[check] += 1
-            if self.faults[check] > _TOLD_IN_FULL:
+            if self.faults[check] > _MAX_REPORTS:
                 return
-            self._stories.writelines(f"{line}\n" for line in (*self._story(entry), ""))
+            self._reports.writelines(f"{line}\n" for line in (*self._report_lines(entry), ""))
         self._show(entry)
 
     def _show(self, entry: Entry) -> None:
         print(f"{self._title} {entry}", file=sys.stderr, flush=True)
 
-    def _story(self, end: Entry) -> Iterator[str]:
-        yield f"{end.text}  [{', '.join(sorted(end.about))}]"
-        entries = around(list(self._entries), end)
-        hosts = {*self._managers, *end.about}
-        heard = said(self._folder, sorted(hosts), self._begun_at, end.at_s - _BEFORE_S)
-        entries += [Entry(at_s, end.about, words) for at_s, words in heard if at_s <= end.at_s]
+    def _report_lines(self, end: Entry) -> Iterator[str]:
+        yield f"{end.text}  [{', '.join(sorted(end.subjects))}]"
+        entries = related_entries(list(self._entries), end)
+        hosts = {*self._managers, *end.subjects}
+        logged = read_log_lines(self._folder, sorted(hosts), self._begun_at, end.at_s - _CONTEXT_S)
+        entries += [Entry(at_s, end.subjects, text) for at_s, text in logged if at_s <= end.at_s]
         yield from map(str, sorted(entries, key=lambda each: each.at_s))
 
 
-def around(entries: Collection[Entry], end: Entry) -> list[Entry]:
-    """What led to it: what concerns the same nodes and services, or everybody."""
+def related_entries(entries: Collection[Entry], end: Entry) -> list[Entry]:
+    """Return the entries shortly before `end` that concern the same nodes and services, or all of them."""
     return [
         entry
         for entry in entries
-        if end.at_s - _BEFORE_S <= entry.at_s <= end.at_s
-        and (not entry.about or not end.about or entry.about & end.about)
+        if end.at_s - _CONTEXT_S <= entry.at_s <= end.at_s
+        and (not entry.subjects or not end.subjects or entry.subjects & end.subjects)
     ]

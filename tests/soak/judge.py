@@ -1,6 +1,6 @@
-"""What the run has itself to thank for: why a task was given up, and whether a node could be held for dead.
+"""Rules that decide whether the run's own actions explain a stopped task or a node that is marked down.
 
-Pure: messages and times in, words out. What the managers replicate is judged as it was at that very change.
+The rules do no I/O. Each replicated change is judged against the state at the time of that change.
 """
 
 from __future__ import annotations
@@ -13,25 +13,25 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, HEARTBEATS_MISSED_DOWN
 
 FAILS: Final = "soak.fails"
-"""The label of services whose tasks may end by themselves."""
+"""The label of services whose tasks are expected to exit."""
 SILENCE_S: Final = HEARTBEATS_MISSED_DOWN * HEARTBEAT_PERIOD_S
 _EARLY_S: Final = HEARTBEAT_PERIOD_S + 1.0
-"""A node may have been silent for so long already when the run silenced it: its last heartbeat was before."""
+"""The time by which a node's last heartbeat may precede the start of its outage."""
 _LATE_S: Final = 5.0
-"""From when the run lets a node speak until the managers have heard it, and this process of that."""
+"""The time from the end of an outage until the managers, and then this process, see the node again."""
 
 
-def given_up(before: types.Task, after: types.Task) -> bool:
-    """Whether a task that was to run is to run no more, or no longer does."""
-    was = before.desired_state <= types.TASK_STATE_RUNNING and before.state <= types.TASK_STATE_RUNNING
-    is_ = after.desired_state <= types.TASK_STATE_RUNNING and after.state <= types.TASK_STATE_RUNNING
-    return was and not is_
+def was_stopped(before: types.Task, after: types.Task) -> bool:
+    """Report whether a task that was meant to run has now stopped or been told to stop."""
+    was_active = before.desired_state <= types.TASK_STATE_RUNNING and before.state <= types.TASK_STATE_RUNNING
+    is_active = after.desired_state <= types.TASK_STATE_RUNNING and after.state <= types.TASK_STATE_RUNNING
+    return was_active and not is_active
 
 
 def cause(task: types.Task, service: types.Service | None, node: types.Node | None, lost_s: float) -> str:
-    """Why a task that was to run was given up; empty: the run gave no cause.
+    """Return the action of the run that explains why the task stopped, or an empty string if none does.
 
-    `lost_s`: how long ago its node was marked down last. The node itself is judged where that happens.
+    `lost_s` is the time since the task's node was last marked down. That event is judged separately.
     """
     if service is None:
         return "its service was removed"
@@ -51,13 +51,13 @@ def cause(task: types.Task, service: types.Service | None, node: types.Node | No
 
 
 @dataclass
-class Silence:
-    """From when to when the run kept a node from speaking, in seconds of the run."""
+class Outage:
+    """A period in which the run kept a node from sending heartbeats, in seconds since the run started."""
 
     begin_s: float
     end_s: float | None = None
     seen: bool = False
-    """The node was marked down for it. Once is right: a second time it was heard of in between."""
+    """True once the node has been marked down for this outage. An outage explains only one such event."""
 
     def explains(self, at_s: float) -> bool:
         if self.seen:
@@ -67,37 +67,37 @@ class Silence:
 
 
 @dataclass
-class Silences:
-    """By host. One thread writes, another one reads: lists only grow."""
+class Outages:
+    """The outages of each host. The lists only grow, so one thread may read while another writes."""
 
-    _of: dict[str, list[Silence]] = field(default_factory=dict)
+    _by_host: dict[str, list[Outage]] = field(default_factory=dict)
 
-    def begin(self, host: str, now_s: float) -> Silence:
-        made = Silence(now_s)
-        self._of.setdefault(host, []).append(made)
-        return made
+    def begin(self, host: str, now_s: float) -> Outage:
+        outage = Outage(now_s)
+        self._by_host.setdefault(host, []).append(outage)
+        return outage
 
-    def is_silent(self, host: str) -> bool:
-        return any(each.end_s is None for each in tuple(self._of.get(host, ())))
+    def in_outage(self, host: str) -> bool:
+        return any(each.end_s is None for each in tuple(self._by_host.get(host, ())))
 
-    def touched(self, host: str, now_s: float) -> bool:
-        """Whether the run silenced it just now, or let it speak again a moment ago."""
+    def recently_affected(self, host: str, now_s: float) -> bool:
+        """Report whether the host is in an outage, or one has just ended."""
         return any(
-            silence.begin_s <= now_s and (silence.end_s is None or now_s <= silence.end_s + _LATE_S)
-            for silence in tuple(self._of.get(host, ()))
+            outage.begin_s <= now_s and (outage.end_s is None or now_s <= outage.end_s + _LATE_S)
+            for outage in tuple(self._by_host.get(host, ()))
         )
 
     def explain(self, host: str, at_s: float) -> bool:
-        """Whether the managers were right to mark it down then, which they have done."""
-        for silence in tuple(self._of.get(host, ())):
-            if silence.explains(at_s):
-                silence.seen = True
+        """Report whether an outage explains marking the host down at `at_s`, and if so mark it as used."""
+        for outage in tuple(self._by_host.get(host, ())):
+            if outage.explains(at_s):
+                outage.seen = True
                 return True
         return False
 
 
 def settled(service: types.Service, tasks: Mapping[str, types.Task], nodes: Mapping[str, types.Node]) -> bool:
-    """Whether every place of the service has a running task of its newest spec, and no update goes on."""
+    """Report whether every slot of the service runs a task of the latest spec, with no update in progress."""
     if service.update_status.state in (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED):
         return False
     running = [

@@ -1,4 +1,4 @@
-"""What comes and goes beside services: networks, secrets, configs, keys, and clients that are killed."""
+"""Actors that churn networks, secrets, configs and keys, and that kill CLI clients."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import partial
 from itertools import count
 from typing import Final
 
-from tests.soak.hands import Hand, Removal, Stage
+from tests.soak.actors import Actor, Context, Removal
 from tests.soak.journal import Check
 from tests.soak.services import SHARED
 
@@ -18,63 +18,63 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.keys import rotation
 
-_LIVES_S: Final = (0.5, 6.0)
+_CLIENT_LIFETIME_S: Final = (0.5, 6.0)
 
 
-class Objects(Hand):
-    """Made a few at a time, and removed in another order."""
+class Objects(Actor):
+    """An actor that creates a few networks, secrets and configs, and removes them in random order."""
 
     name = "thing"
 
-    def __init__(self, stage: Stage, number: int = 0) -> None:
-        super().__init__(stage, number)
+    def __init__(self, context: Context, number: int = 0) -> None:
+        super().__init__(context, number)
         self._numbers = count(1)
 
     def act(self) -> None:
-        made = [self._make(f"{self.title}{next(self._numbers)}") for _ in range(self.choose.randint(1, 4))]
-        self.choose.shuffle(made)
-        for remove, name in made:
+        created = [self._make(f"{self.title}{next(self._numbers)}") for _ in range(self.rng.randint(1, 4))]
+        self.rng.shuffle(created)
+        for remove, name in created:
             self.remove(remove, name)
-            self.journal.did("things removed", f"{name} removed", name)
+            self.journal.record_action("things removed", f"{name} removed", name)
 
     def _make(self, name: str) -> Removal:
-        kind = self.choose.choice(("network", "network", "secret", "config"))
-        return self.make(kind, name, encrypted=self.choose.random() < 0.5)
+        kind = self.rng.choice(("network", "network", "secret", "config"))
+        return self.make(kind, name, encrypted=self.rng.random() < 0.5)
 
 
-class Keys(Hand):
-    """All keys are rotated, and have to come to rest.
+class Keys(Actor):
+    """An actor that rotates all keys and checks that the rotations finish.
 
-    A node that is lost meanwhile adds a rotation of its networks. That is another wait, with its own minute.
+    A node that goes down meanwhile causes another rotation of its networks, which gets its own timeout.
     """
 
     name = "keys"
     pause_s = (10.0, 40.0)
 
     def act(self) -> None:
-        before = {id_: _epoch(scope) for id_, scope in list(self.picture.scopes.items())}
-        losses = self.picture.losses
-        self.journal.did("rotations of all keys", "all keys are to rotate")
-        self.ask(self.client.RotateKeys, control.RotateKeysRequest(), "all keys are rotated")
+        before = {id_: _epoch(scope) for id_, scope in list(self.cache.scopes.items())}
+        losses = self.cache.losses
+        self.journal.record_action("rotations of all keys", "rotation of all keys is requested")
+        self.retry_call(self.client.RotateKeys, control.RotateKeysRequest(), "all keys are rotated")
         old, what = before, "all keys have rotated"
         for ended in count(1):
-            took_s = self.wait(partial(have_retired, self.picture.scopes, old), what)
+            took_s = self.wait(partial(have_retired, self.cache.scopes, old), what)
             self.journal.note(f"{what} after {took_s:.1f} s")
-            old, what = in_rotation(self.picture.scopes, before), "the rotations that followed have ended"
+            old, what = in_rotation(self.cache.scopes, before), "the rotations that followed have ended"
             if not old:
                 return
-            if ended > 1 + self.picture.losses - losses:  # 1: a rotation may have been under way
-                self.journal.fault(Check.WAIT, "keys go on rotating without a cause")
+            if ended > 1 + self.cache.losses - losses:  # 1: a rotation may have been under way
+                self.journal.fault(Check.WAIT, "keys keep rotating without a cause")
                 return
 
 
 def have_retired(scopes: Mapping[str, types.KeyScope], old: Mapping[str, int]) -> bool:
-    """Whether each of those scopes is without its `old` epoch, or is gone."""
+    """Report whether each scope in `old` has retired the given epoch or has been removed."""
     return all(_oldest(scope) > old[id_] for id_, scope in list(scopes.items()) if id_ in old)
 
 
 def in_rotation(scopes: Mapping[str, types.KeyScope], among: Container[str]) -> dict[str, int]:
-    """The epoch that each scope is to retire next, of those that rotate or are about to."""
+    """Return the next epoch to be retired for each scope in `among` with a running or pending rotation."""
     return {
         id_: _oldest(scope)
         for id_, scope in list(scopes.items())
@@ -90,8 +90,8 @@ def _epoch(scope: types.KeyScope) -> int:
     return rotation.number_of(scope, types.EPOCH_ROLE_CURRENT)
 
 
-class Clients(Hand):
-    """Commands that list, watch and follow, and are killed in the middle."""
+class Clients(Actor):
+    """An actor that runs CLI commands that list, watch and follow, and kills them part-way."""
 
     name = "client"
     pause_s = (2.0, 8.0)
@@ -108,13 +108,13 @@ class Clients(Hand):
     )
 
     def act(self) -> None:
-        host, command = self.choose.choice(self.stage.managers), self.choose.choice(self._COMMANDS)
-        self.journal.did("clients killed", f"`swarmnet {command}` on {host.name}", host.name)
-        process = self.stage.lab.popen(
+        host, command = self.rng.choice(self.context.managers), self.rng.choice(self._COMMANDS)
+        self.journal.record_action("clients killed", f"`swarmnet {command}` on {host.name}", host.name)
+        process = self.context.lab.popen(
             host.name, ["swarmnet", *command.split()], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
         try:
-            process.wait(self.choose.uniform(*_LIVES_S))
+            process.wait(self.rng.uniform(*_CLIENT_LIFETIME_S))
         except subprocess.TimeoutExpired:
             os.kill(process.pid, signal.SIGKILL)
             process.wait()

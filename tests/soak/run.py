@@ -1,12 +1,12 @@
-"""A swarm that lives for an hour, with the churn and the mishaps of a real one.
+"""Run a swarm for a long time under realistic churn and faults.
 
     make soak MINUTES=60 SEED="1 2 3"
 
-Three managers and five workers in a lab of this kernel; one lab for each seed, side by side. Tells what
-happens on standard error, and on standard output one JSON object a figure. The exit status is 1 if anything
-did not hold: faults.txt, beside the logs, then tells of each fault what happened around it.
+Each seed gets its own lab on the host's kernel, with three managers and five workers, and the labs run in
+parallel. Logs to standard error, and prints one JSON object per figure. The exit status is 1 if a check
+fails; faults.txt in the log directory then shows the events that led to each failure.
 
-A long run takes more than its minutes: the first measure waits until the managers' histories are full.
+A long run takes more than MINUTES, because the baseline is measured once the managers' histories are full.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.soak.clock import Clocks
-from tests.soak.story import FIGURES
+from tests.soak.experiment import FIGURES
 
 from swarmnet.cli.lab import linux
 
@@ -31,7 +31,7 @@ _ROOT: Final = Path(__file__).parents[2]
 def begin(
     seconds: float, seed: int, managers: int, workers: int, logs: Path, *, kernel: str = "host"
 ) -> subprocess.Popen[bytes]:
-    """A soak of its own. At its end the figures are in `logs`/figures.jsonl."""
+    """Start a soak run in a new lab. The run writes its figures to `logs`/figures.jsonl."""
     logs.mkdir(parents=True, exist_ok=True)
     for old in logs.glob("*.*"):
         old.unlink()
@@ -39,13 +39,13 @@ def begin(
     clocks = Clocks.build(logs / "clocks", hosts)
     lab = [_SWARMNET, "lab", "run", "--kernel", kernel, "--managers", str(managers)]
     lab += ["--workers", str(workers), "--logs", str(logs), "--"]
-    story = [sys.executable, "-m", "tests.soak.story", str(logs), str(seconds), str(seed)]
+    command = [sys.executable, "-m", "tests.soak.experiment", str(logs), str(seconds), str(seed)]
     return subprocess.Popen(
-        [*lab, *story],
+        [*lab, *command],
         cwd=_ROOT,
         env=os.environ | clocks.environment(),
         stdout=sys.stderr,
-        preexec_fn=linux.die_with_parent,  # noqa: PLW1509  no other thread is here
+        preexec_fn=linux.die_with_parent,  # noqa: PLW1509 - this process has no other threads
     )
 
 
@@ -59,17 +59,18 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=5)
     parser.add_argument("--kernel", choices=("host", "auto", "uml"), default="host")
     parser.add_argument("--logs", type=Path, default=Path("out/soak"))
-    chosen = parser.parse_args()
-    logs = {seed: (chosen.logs / f"seed-{seed}").absolute() for seed in chosen.seed}
-    size = chosen.managers, chosen.workers
+    arguments = parser.parse_args()
+    logs = {seed: (arguments.logs / f"seed-{seed}").absolute() for seed in arguments.seed}
+    size = arguments.managers, arguments.workers
     runs = [
-        begin(chosen.minutes * 60, seed, *size, folder, kernel=chosen.kernel) for seed, folder in logs.items()
+        begin(arguments.minutes * 60, seed, *size, folder, kernel=arguments.kernel)
+        for seed, folder in logs.items()
     ]
     statuses = [each.wait() for each in runs]
     for seed, folder in logs.items():
         figures = folder / FIGURES
-        for told in figures.read_text().splitlines() if figures.exists() else ():
-            print(json.dumps({"seed": seed} | json.loads(told)))
+        for figure in figures.read_text().splitlines() if figures.exists() else ():
+            print(json.dumps({"seed": seed} | json.loads(figure)))
     sys.exit(max(statuses))
 
 

@@ -1,9 +1,9 @@
-"""What the soak holds against the swarm, and what it has itself to thank for."""
+"""The soak's rules for distinguishing failures of the swarm from effects of the run's own actions."""
 
 from __future__ import annotations
 
 import pytest
-from tests.soak.judge import FAILS, Silences, cause, given_up
+from tests.soak.judge import FAILS, Outages, cause, was_stopped
 from tests.soak.objects import have_retired, in_rotation
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -18,7 +18,7 @@ def service(**spec: int) -> types.Service:
     return types.Service(spec=types.ServiceSpec(replicas=spec.get("replicas", 2)), spec_version=3)
 
 
-def test_a_task_on_a_node_that_is_well_has_no_cause_to_end() -> None:
+def test_task_on_healthy_node_has_no_cause_to_stop() -> None:
     assert cause(TASK, service(), READY, LONG_AGO) == ""
 
 
@@ -39,30 +39,30 @@ def test_a_task_on_a_node_that_is_well_has_no_cause_to_end() -> None:
         (service(), types.Node(availability=types.AVAILABILITY_DRAIN), LONG_AGO),
     ],
 )
-def test_what_the_run_did_is_a_cause(
+def test_actions_of_the_run_explain_a_stopped_task(
     of: types.Service | None, node: types.Node | None, lost_s: float
 ) -> None:
     assert cause(TASK, of, node, lost_s)
 
 
-def test_a_task_is_given_up_once() -> None:
+def test_task_counts_as_stopped_only_once() -> None:
     runs = types.Task(state=types.TASK_STATE_RUNNING, desired_state=types.TASK_STATE_RUNNING)
     stops = types.Task(state=types.TASK_STATE_RUNNING, desired_state=types.TASK_STATE_SHUTDOWN)
     failed = types.Task(state=types.TASK_STATE_FAILED, desired_state=types.TASK_STATE_RUNNING)
-    assert [given_up(runs, stops), given_up(runs, failed)] == [True, True]
-    assert [given_up(runs, runs), given_up(stops, failed)] == [False, False]
+    assert [was_stopped(runs, stops), was_stopped(runs, failed)] == [True, True]
+    assert [was_stopped(runs, runs), was_stopped(stops, failed)] == [False, False]
 
 
-def test_only_a_long_silence_explains_that_a_node_is_down() -> None:
-    silences = Silences()
-    silence = silences.begin("w1", 100.0)
-    assert [silences.explain("w1", at) for at in (99, 102, 112)] == [False, False, True]
-    assert not silences.explain("w2", 112.0)
-    silence.end_s = 120.0
-    assert [silences.touched("w1", at) for at in (99, 101, 121, 140)] == [False, True, True, False]
-    assert not silences.explain("w1", 121.0), "it was heard of since, and answers"
-    silences.begin("w1", 200.0).end_s = 203.0
-    assert not silences.explain("w1", 212.0), "it spoke again in time"
+def test_only_a_long_outage_explains_a_down_node() -> None:
+    outages = Outages()
+    outage = outages.begin("w1", 100.0)
+    assert [outages.explain("w1", at) for at in (99, 102, 112)] == [False, False, True]
+    assert not outages.explain("w2", 112.0)
+    outage.end_s = 120.0
+    assert [outages.recently_affected("w1", at) for at in (99, 101, 121, 140)] == [False, True, True, False]
+    assert not outages.explain("w1", 121.0), "the outage already explained one event"
+    outages.begin("w1", 200.0).end_s = 203.0
+    assert not outages.explain("w1", 212.0), "the outage was too short"
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_only_a_long_silence_explains_that_a_node_is_down() -> None:
         ((5,), types.ROTATION_PHASE_STABLE, False, True, {}),
     ],
 )
-def test_each_rotation_is_a_wait_of_its_own_until_its_old_epoch_is_gone(
+def test_each_rotation_is_awaited_until_its_old_epoch_is_retired(
     epochs: tuple[int, ...], phase: int, again: bool, retired: bool, next_: dict[str, int]
 ) -> None:
     scope = types.KeyScope(epochs=[types.Epoch(number=each) for each in epochs], phase=phase, again=again)

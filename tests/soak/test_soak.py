@@ -1,4 +1,4 @@
-"""Half a minute of churn and mishaps; `make soak` is the long one."""
+"""Half a minute of churn and faults. `make soak` is the long run."""
 
 from __future__ import annotations
 
@@ -7,20 +7,21 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from tests.soak.experiment import FIGURES
 from tests.soak.journal import Check
 from tests.soak.run import begin
-from tests.soak.story import FIGURES
 
 SECONDS: Final = 30.0
 SEED: Final = 490
-"""Daemons are killed, the leader among them, which moves once more; a host is cut off; a clock steps."""
+"""This seed kills daemons, including the leader, transfers leadership, disconnects a host and steps a clock.
+"""
 
 
 @pytest.mark.timeout(600)
-def test_nothing_is_given_up_for_half_a_minute(tmp_path: Path) -> None:
+def test_short_soak_loses_no_node_task_or_command(tmp_path: Path) -> None:
     begin(SECONDS, SEED, 3, 3, tmp_path).wait()
-    told = [json.loads(each) for each in (tmp_path / FIGURES).read_text().splitlines()]
-    counts = {each["case"]: each["max"] for each in told}
+    figures = [json.loads(each) for each in (tmp_path / FIGURES).read_text().splitlines()]
+    counts = {each["case"]: each["max"] for each in figures}
     assert counts["services made"] > 0
     assert counts["start-first updates under requests"] > 0
     assert counts["requests answered in start-first updates"] > 0

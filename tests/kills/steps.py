@@ -1,4 +1,4 @@
-"""What a worker is wished to have while it is killed: keys that rotate, tasks that come and go."""
+"""The sequence of desired states that the killed worker applies: keys rotate, and tasks start and stop."""
 
 from __future__ import annotations
 
@@ -36,17 +36,17 @@ def task_id(name: str, slot: int) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
-    """Live epochs of one network, and how many tasks each of two workers has on it."""
+class Step:
+    """A desired state: the live epochs of one network, and the number of tasks on each of two workers."""
 
     live: tuple[tuple[int, Role], ...]
     slots: int
 
     @classmethod
-    def of(cls, told: dict[str, Any]) -> Wish:
-        return cls(tuple((number, Role(role)) for number, role in told["epochs"]), told["slots"])
+    def from_json(cls, fields: dict[str, Any]) -> Step:
+        return cls(tuple((number, Role(role)) for number, role in fields["epochs"]), fields["slots"])
 
-    def told(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         return {"epochs": [(number, role.value) for number, role in self.live], "slots": self.slots}
 
     def desired(self, name: str) -> Desired:
@@ -73,13 +73,13 @@ class Wish:
         return Desired(name, NUMBERS[name], underlay(name), (network,), tasks)
 
 
-def wishes() -> Iterator[Wish]:
-    """One after the other, for ever: rotations in three steps each, a second task in every other step."""
+def generate_steps() -> Iterator[Step]:
+    """Yield an endless series of three-step rotations, with a second task in every other step."""
     for number in count(1):
-        steps = (
+        phases = (
             ((number, Role.CURRENT),),
             ((number, Role.CURRENT), (number + 1, Role.NEXT)),
             ((number, Role.PREVIOUS), (number + 1, Role.CURRENT)),
         )
-        for at, live in enumerate(steps):
-            yield Wish(live, 1 + (number + at) % 2)
+        for at, live in enumerate(phases):
+            yield Step(live, 1 + (number + at) % 2)

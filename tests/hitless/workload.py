@@ -1,4 +1,4 @@
-"""What the story plays on: encrypted networks, a task of each on every worker, streams between them."""
+"""The experiment's workload: encrypted networks, each with a task on every worker, and their streams."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from swarmnet.core.network.keys import rotation
 NETWORKS: Final = ("n1", "n2", "n3")
 ATTACKER: Final = "attacker"
 """A host without swarmnet."""
-_SEEN_S: Final = 10.0
+_CAPTURE_TIMEOUT_S: Final = 10.0
 
 
-class Stage:
+class Workload:
     def __init__(self, swarm: Swarm) -> None:
         self._swarm = swarm
         self._lab = swarm.lab
@@ -29,7 +29,7 @@ class Stage:
         self._tasks: dict[str, Mapping[str, types.Task]] = {}
 
     def build(self) -> None:
-        """Returns when every task runs. One network at a time: the hosts share a CPU."""
+        """Create the networks and wait for their tasks, one at a time because the hosts share a CPU."""
         for name in NETWORKS:
             self._networks[name] = self._swarm.create_network(name)
             self._swarm.create_service(f"on-{name}", name)
@@ -40,7 +40,7 @@ class Stage:
         return len(self._tasks[name]) == len(self._swarm.workers)
 
     def plan(self) -> Plan:
-        """On each network, from the task of each host to that of each other host."""
+        """Return a plan with one stream for each ordered pair of tasks on each network."""
         tasks = {
             f"{name} {host}": (self._namespace(host, task), address(task))
             for name, by_host in self._tasks.items()
@@ -61,21 +61,21 @@ class Stage:
         return frozenset(each.meta.id for each in self._networks.values())
 
     def epochs(self) -> dict[int, int]:
-        """The current epoch of each network, by its index."""
+        """Return the current epoch of each network, by network index."""
         scopes = self._swarm.keys()
         return {
             network.index: rotation.number_of(scopes[network.meta.id], types.EPOCH_ROLE_CURRENT)
             for network in self._networks.values()
         }
 
-    def moved(self) -> list[str]:
-        """The networks on which not all the tasks run that ran at the beginning."""
+    def changed_networks(self) -> list[str]:
+        """Return the networks whose running tasks have changed since `build`."""
         return [
             name for name in NETWORKS if _ids(self._swarm.running(f"on-{name}")) != _ids(self._tasks[name])
         ]
 
-    def show_plaintext(self, sniffer: Sniffer, count: int) -> int:
-        """Has an attacker send so many VXLAN packets with a marker in clear; how many the sniffer sees."""
+    def inject_plaintext(self, sniffer: Sniffer, count: int) -> int:
+        """Send `count` marked plaintext VXLAN packets from the attacker host. Return the number captured."""
         network, tasks = self._networks[NETWORKS[0]], self._tasks[NETWORKS[0]]
         (victim, task), (_, neighbour) = sorted(tasks.items())[:2]
         target = Target(
@@ -89,12 +89,16 @@ class Stage:
         )
         before = sniffer.counts.plaintext
         inject(self._lab.network_namespace(self._lab.host(ATTACKER)), target, count)
-        eventually(lambda: sniffer.counts.plaintext - before >= count, "the sniffer sees plaintext", _SEEN_S)
+        eventually(
+            lambda: sniffer.counts.plaintext - before >= count,
+            "the sniffer sees plaintext",
+            _CAPTURE_TIMEOUT_S,
+        )
         return sniffer.counts.plaintext - before
 
 
 def address(task: types.Task) -> str:
-    """Without the prefix length."""
+    """Return the task's IP address without its prefix length."""
     return task.attachments[0].address.split("/")[0]
 
 

@@ -1,4 +1,4 @@
-"""The server of a web service: a line for each who connects. Told to end, it first answers who is there."""
+"""A server that sends one line per connection. On SIGTERM it drains its backlog and exits."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import socket
 from typing import Final
 
 PORT: Final = 80
-_LAST_S: Final = 0.2
+_ACCEPT_TIMEOUT_S: Final = 0.2
 
 
 def main() -> None:
@@ -17,10 +17,10 @@ def main() -> None:
 
         def end(number: int, _frame: object) -> None:
             ending.append(number)
-            server.settimeout(_LAST_S)
+            server.settimeout(_ACCEPT_TIMEOUT_S)
 
         signal.signal(signal.SIGTERM, end)
-        server.settimeout(_LAST_S)
+        server.settimeout(_ACCEPT_TIMEOUT_S)
         while True:
             try:
                 caller, _ = server.accept()
@@ -32,7 +32,7 @@ def main() -> None:
                 try:
                     caller.sendall(f"{os.environ.get('TURN', '')} {socket.gethostname()}\n".encode())
                 except OSError:
-                    continue  # gone: as a health check is
+                    continue  # the client has disconnected, as health checks do
 
 
 if __name__ == "__main__":

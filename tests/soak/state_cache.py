@@ -1,7 +1,7 @@
-"""The swarm as its managers tell changes, each judged as it comes; whoever waits for something waits here.
+"""A cache of the swarm's state, fed by watches, that checks each change as it arrives.
 
-Every manager is watched, since one that is cut off from the others tells nothing and keeps the line open.
-What they tell is the same: a change that another one has told already is passed over.
+All managers are watched, because a partitioned one keeps its stream open but sends nothing. They send the
+same changes, so duplicates are skipped.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from tests.soak.journal import Check, Journal
-from tests.soak.judge import Silences, cause, given_up
+from tests.soak.judge import Outages, cause, was_stopped
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -27,26 +27,26 @@ _KINDS: Final = {
     "task": control.OBJECT_KIND_TASK,
     "key_scope": control.OBJECT_KIND_KEY_SCOPE,
 }
-_AGAIN_S: Final = 0.3
+_RETRY_S: Final = 0.3
 _NEVER: Final = -1e9
 _STATE: Final = len("TASK_STATE_")
 
 
-class Picture:
-    """From `begin` on. Tables are by id; who reads several of them at once does so in `until`."""
+class StateCache:
+    """The swarm's nodes, services, tasks and key scopes by ID. Use `until` to read several consistently."""
 
-    def __init__(self, sockets: list[str], journal: Journal, silences: Silences) -> None:
+    def __init__(self, sockets: list[str], journal: Journal, outages: Outages) -> None:
         self._sockets = sockets
         self._journal = journal
-        self._silences = silences
+        self._outages = outages
         self._changed = threading.Condition()
         self._tables: dict[str, dict[str, Any]] = {name: {} for name in _KINDS}
         self._seen = 0
         self._lost_at: dict[str, float] = defaultdict(lambda: _NEVER)
         self.losses = 0
-        """How often a node was marked down."""
-        self.judges = True
-        """False while the run takes everything away."""
+        """The number of times a node was marked down."""
+        self.checking = True
+        """Set to False to stop checking changes, as during teardown."""
 
     @property
     def nodes(self) -> dict[str, types.Node]:
@@ -65,7 +65,7 @@ class Picture:
         return self._tables["key_scope"]
 
     def begin(self) -> None:
-        """Returns when it knows all that there is."""
+        """Load the current state, then follow changes in the background."""
         with BlockingClient(self._sockets) as client:
             watch = client.watch(*_KINDS.values())
             begun = next(watch)
@@ -82,10 +82,10 @@ class Picture:
         for socket in self._sockets:
             threading.Thread(target=self._follow, args=(socket,), daemon=True).start()
 
-    def until(self, holds: Callable[[], object], patience_s: float) -> bool:
-        """Whether it came to hold in time."""
+    def until(self, condition: Callable[[], object], timeout_s: float) -> bool:
+        """Wait until `condition` is true, and report whether that happened before the timeout."""
         with self._changed:
-            return bool(self._changed.wait_for(holds, patience_s))
+            return bool(self._changed.wait_for(condition, timeout_s))
 
     def node(self, hostname: str) -> types.Node | None:
         return next((each for each in list(self.nodes.values()) if each.hostname == hostname), None)
@@ -96,19 +96,19 @@ class Picture:
     def tasks_of(self, service_id: str) -> list[types.Task]:
         return [each for each in list(self.tasks.values()) if each.service_id == service_id]
 
-    # What is told
+    # Watches
 
     def _follow(self, socket: str) -> None:
         while True:
             with BlockingClient([socket]) as client:
                 try:
-                    self._take_all(client)
+                    self._consume_watch(client)
                 except SwarmnetError as error:
                     if error.reason == "MISSED_CHANGES":
                         self._journal.note(f"a watch at {socket} missed changes")
-            time.sleep(_AGAIN_S)
+            time.sleep(_RETRY_S)
 
-    def _take_all(self, client: BlockingClient) -> None:
+    def _consume_watch(self, client: BlockingClient) -> None:
         commit: list[control.WatchEvent] = []
         for event in client.watch(*_KINDS.values(), after=self._seen):
             if event.WhichOneof("object") is not None:
@@ -118,11 +118,11 @@ class Picture:
                     if event.index > self._seen:
                         self._seen = event.index
                         for change in commit:
-                            self._take(change)
+                            self._apply(change)
                         self._changed.notify_all()
                 commit = []
 
-    def _take(self, event: control.WatchEvent) -> None:
+    def _apply(self, event: control.WatchEvent) -> None:
         kind = event.WhichOneof("object")
         assert kind is not None
         new = getattr(event, kind)
@@ -132,43 +132,45 @@ class Picture:
             table.pop(new.meta.id, None)
             return
         if old is not None and old.meta.version >= new.meta.version:
-            return  # it was in the list already
+            return  # already included in the initial listing
         table[new.meta.id] = new
         if kind == "node" and old is not None and old.state != new.state:
-            self._see_node(new)
+            self._check_node(new)
         if kind == "task":
-            self._see_task(old, new)
+            self._check_task(old, new)
 
-    # What it means
+    # Checks
 
-    def _see_node(self, node: types.Node) -> None:
+    def _check_node(self, node: types.Node) -> None:
         state = types.NodeState.Name(node.state).removeprefix("NODE_STATE_").lower()
         now_s = self._journal.note(f"{node.hostname} is {state} {node.message}".strip(), node.hostname).at_s
         if node.state != types.NODE_STATE_DOWN:
             return
         self._lost_at[node.meta.id] = now_s
         self.losses += 1
-        if self.judges and not self._silences.explain(node.hostname, now_s):
+        if self.checking and not self._outages.explain(node.hostname, now_s):
             self._journal.fault(Check.DOWN, f"{node.hostname}: {node.message}", node.hostname)
 
-    def _see_task(self, old: types.Task | None, new: types.Task) -> None:
+    def _check_task(self, old: types.Task | None, new: types.Task) -> None:
         node, service = self.nodes.get(new.node_id), self.services.get(new.service_id)
         host = node.hostname if node is not None else "no node"
         title = f"{new.spec.name}.{new.slot or host} ({new.meta.id[:SHORT_ID_LENGTH]})"
-        about = (host, new.spec.name)
+        subjects = (host, new.spec.name)
         if old is None or (old.state, old.desired_state) != (new.state, new.desired_state):
-            self._journal.note(f"{title} on {host}: {_states(new)} {new.message}".strip(), *about)
-        if old is None or not given_up(old, new) or not self.judges:
+            self._journal.note(f"{title} on {host}: {_states(new)} {new.message}".strip(), *subjects)
+        if old is None or not was_stopped(old, new) or not self.checking:
             return
         now_s = self._journal.now_s()
         if cause(new, service, node, now_s - self._lost_at[new.node_id]):
             return
-        if old.state < types.TASK_STATE_RUNNING and self._silences.touched(host, now_s):
-            self._journal.did("tasks lost whose worker was killed while it started them", title, *about)
+        if old.state < types.TASK_STATE_RUNNING and self._outages.recently_affected(host, now_s):
+            self._journal.record_action(
+                "tasks lost whose worker was killed while it started them", title, *subjects
+            )
         else:
-            self._journal.fault(Check.REPLACED, f"{title} on {host}: {_states(new)} {new.message}", *about)
+            self._journal.fault(Check.REPLACED, f"{title} on {host}: {_states(new)} {new.message}", *subjects)
 
 
 def _states(task: types.Task) -> str:
-    is_, wanted = (types.TaskState.Name(each)[_STATE:].lower() for each in (task.state, task.desired_state))
-    return is_ if wanted == "running" else f"{is_}, to be {wanted}"
+    state, wanted = (types.TaskState.Name(each)[_STATE:].lower() for each in (task.state, task.desired_state))
+    return state if wanted == "running" else f"{state}, desired {wanted}"

@@ -1,4 +1,4 @@
-"""Hands at work in the swarm: each does one sort of thing, again and again, by its own part of the seed."""
+"""Actors: threads that each repeat one kind of operation on the swarm, with their own seeded generator."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Final, TypeAlias, TypeVar
 
 from google.protobuf.message import Message
 from tests.soak.journal import Check, Journal
-from tests.soak.judge import Silences, settled
-from tests.soak.picture import Picture
+from tests.soak.judge import Outages, settled
+from tests.soak.state_cache import StateCache
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.cli.lab.instance import Host, Lab
@@ -22,31 +22,31 @@ from swarmnet.client.control import BlockingCall
 from swarmnet.core.errors import DeadlineExceeded, InUse, NotFound, OutcomeUnknown, SwarmnetError, Unavailable
 
 TIMEOUT_S: Final = 60.0
-_AGAIN_S: Final = 0.25
-_PASSING: Final = (Unavailable, OutcomeUnknown, DeadlineExceeded)
+_RETRY_S: Final = 0.25
+_TRANSIENT_ERRORS: Final = (Unavailable, OutcomeUnknown, DeadlineExceeded)
 
 RequestT = TypeVar("RequestT", bound=Message)
 AnswerT = TypeVar("AnswerT", bound=Message)
 Removal: TypeAlias = tuple[BlockingCall[control.GetRequest, control.RemoveResponse], str]
-"""How to remove what, by its name."""
+"""The call that removes an object, and the object's name."""
 
 
-class Stuck(Exception):
-    """Something was waited for in vain, and the journal has it."""
+class WaitTimeout(Exception):
+    """A wait timed out. The failure is already recorded in the journal."""
 
 
 @dataclass
-class Stage:
-    """What all hands share."""
+class Context:
+    """The state shared by all actors."""
 
     lab: Lab
     seed: int
-    picture: Picture
+    cache: StateCache
     journal: Journal
-    silences: Silences
-    over: threading.Event = field(default_factory=threading.Event)
-    wires: threading.Lock = field(default_factory=threading.Lock)
-    """Held by who cuts off a host or its worker, and by who says that no request fails meanwhile."""
+    outages: Outages
+    stopping: threading.Event = field(default_factory=threading.Event)
+    disruption_lock: threading.Lock = field(default_factory=threading.Lock)
+    """Held while a worker is killed or a host is disconnected, and while requests must not fail."""
 
     @property
     def managers(self) -> tuple[Host, ...]:
@@ -60,20 +60,20 @@ class Stage:
         return [f"unix:{self.lab.socket(host)}" for host in self.managers]
 
 
-class Hand:
-    """`act` is one piece of work, which leaves nothing behind that the next one would find."""
+class Actor:
+    """A thread that repeatedly calls `act`, which performs one operation and cleans up after it."""
 
     name = ""
     pause_s = (1.0, 4.0)
 
-    def __init__(self, stage: Stage, number: int = 0) -> None:
-        self.stage = stage
-        self.picture = stage.picture
-        self.journal = stage.journal
-        self.choose = random.Random(f"{stage.seed} {self.name} {number}")
+    def __init__(self, context: Context, number: int = 0) -> None:
+        self.context = context
+        self.cache = context.cache
+        self.journal = context.journal
+        self.rng = random.Random(f"{context.seed} {self.name} {number}")
         self.title = f"{self.name}{number or ''}"
-        sockets = stage.sockets()
-        self.choose.shuffle(sockets)
+        sockets = context.sockets()
+        self.rng.shuffle(sockets)
         self.client = BlockingClient(sockets, timeout_s=TIMEOUT_S)
         self._thread = threading.Thread()
 
@@ -88,80 +88,80 @@ class Hand:
         self._thread.join()
 
     def _work(self) -> None:
-        while not self.stage.over.wait(self.choose.uniform(*self.pause_s)):
+        while not self.context.stopping.wait(self.rng.uniform(*self.pause_s)):
             try:
                 self.act()
-            except Stuck:
+            except WaitTimeout:
                 continue
             except SwarmnetError as error:
                 self.journal.fault(Check.COMMAND, f"{self.title}: {error.reason} {error.message}")
             except Exception:
                 self.journal.fault(Check.COMMAND, f"{self.title}: {traceback.format_exc()}")
 
-    # What all of them do
+    # Helpers for subclasses
 
-    def wait(self, holds: Callable[[], object], what: str, *about: str) -> float:
-        """Until the managers tell that it holds; returns how long that took. Stuck after a minute."""
+    def wait(self, condition: Callable[[], object], what: str, *subjects: str) -> float:
+        """Wait until `condition` is true and return the time taken. Raise WaitTimeout after a minute."""
         begun = time.monotonic()
-        if not self.picture.until(holds, TIMEOUT_S):
-            self.journal.fault(Check.WAIT, what, *about)
-            raise Stuck(what)
+        if not self.cache.until(condition, TIMEOUT_S):
+            self.journal.fault(Check.WAIT, what, *subjects)
+            raise WaitTimeout(what)
         return time.monotonic() - begun
 
     def settle(self, name: str, when: str = "") -> None:
-        """Until the service has all its tasks, as it is by now: what is watched comes a moment later."""
+        """Wait until the service has all the tasks of its current version. The watch may lag behind."""
         get = control.GetRequest(ref=name)
-        told = self.ask(self.client.GetService, get, f"{name} is told").service
+        current = self.retry_call(self.client.GetService, get, f"{name} is read").service
 
         def done() -> bool:
-            now = self.picture.service(name)
-            if now is None or now.meta.version < told.meta.version:
+            now = self.cache.service(name)
+            if now is None or now.meta.version < current.meta.version:
                 return False
-            return settled(now, self.picture.tasks, self.picture.nodes)
+            return settled(now, self.cache.tasks, self.cache.nodes)
 
         took_s = self.wait(done, f"{name} has all its tasks {when}".strip(), name)
         self.journal.note(f"{name} has all its tasks after {took_s:.1f} s", name)
 
-    def ask(self, call: BlockingCall[RequestT, AnswerT], request: RequestT, what: str) -> AnswerT:
-        """Of calls that may be made twice. Stuck when no manager did it within a minute."""
+    def retry_call(self, call: BlockingCall[RequestT, AnswerT], request: RequestT, what: str) -> AnswerT:
+        """Make an idempotent call, retrying transient errors. Raise WaitTimeout after a minute."""
         deadline = time.monotonic() + TIMEOUT_S
         while True:
             try:
                 return call(request, timeout_s=max(deadline - time.monotonic(), 0.1))
-            except _PASSING as error:
+            except _TRANSIENT_ERRORS as error:
                 if time.monotonic() > deadline:
                     self.journal.fault(Check.WAIT, f"{what}: {error.message}")
-                    raise Stuck(what) from None
-            time.sleep(_AGAIN_S)
+                    raise WaitTimeout(what) from None
+            time.sleep(_RETRY_S)
 
     def make(self, kind: str, name: str, *, encrypted: bool = False) -> Removal:
-        """A network, or a secret or config with something in it."""
-        what = f"{kind} {name} is made"
-        self.journal.did(f"{kind}s made", what, name)
+        """Create a network, or a secret or config with random data, and return the means to remove it."""
+        what = f"{kind} {name} is created"
+        self.journal.record_action(f"{kind}s made", what, name)
         if kind == "network":
             options = {"encrypted": str(encrypted).lower()}
             request = control.CreateNetworkRequest(name=name, driver="overlay", options=options)
-            self.ask(self.client.CreateNetwork, request, what)
+            self.retry_call(self.client.CreateNetwork, request, what)
             return self.client.RemoveNetwork, name
-        data = self.choose.randbytes(self.choose.randint(1, 20_000))
+        data = self.rng.randbytes(self.rng.randint(1, 20_000))
         if kind == "secret":
-            self.ask(self.client.CreateSecret, control.CreateSecretRequest(name=name, data=data), what)
+            self.retry_call(self.client.CreateSecret, control.CreateSecretRequest(name=name, data=data), what)
             return self.client.RemoveSecret, name
-        self.ask(self.client.CreateConfig, control.CreateConfigRequest(name=name, data=data), what)
+        self.retry_call(self.client.CreateConfig, control.CreateConfigRequest(name=name, data=data), what)
         return self.client.RemoveConfig, name
 
     def remove(self, call: BlockingCall[control.GetRequest, control.RemoveResponse], ref: str) -> None:
-        """Also what is in use by tasks that are being stopped: as soon as they are."""
+        """Remove an object, retrying while it is still in use by tasks that are stopping."""
         deadline, what = time.monotonic() + TIMEOUT_S, f"{ref} is removed"
         while True:
             try:
-                self.ask(call, control.GetRequest(ref=ref), what)
+                self.retry_call(call, control.GetRequest(ref=ref), what)
             except NotFound:
-                return  # by the try before, whose answer was lost
+                return  # removed by an earlier attempt whose response was lost
             except InUse as error:
                 if time.monotonic() > deadline:
                     self.journal.fault(Check.WAIT, f"{what}: {error.message}", ref)
-                    raise Stuck(what) from None
-                time.sleep(_AGAIN_S)
+                    raise WaitTimeout(what) from None
+                time.sleep(_RETRY_S)
             else:
                 return
