@@ -318,7 +318,7 @@ bench-size: setup
 	@$(BIN)/python -m bench.size $(ARGS)
 
 bench-idle-connections bench-strangers: setup
-	@$(BIN)/python -m bench.strangers $(ARGS)
+	@$(BIN)/python -m bench.idle_connections $(ARGS)
 
 bench-gossip: setup
 	@$(INSTALL) golang-go golang-github-hashicorp-memberlist-dev
@@ -365,10 +365,10 @@ attack: setup
 	@$(RUN_KERNEL) $(BIN)/python -m tests.attack.run --count $(or $(COUNT),50) $(ARGS)
 
 upgrade: setup
-	@earlier=$$($(BIN)/python -c 'import sys, bench.earlier; print(bench.earlier.prepared(sys.argv[1]).parents[2])' \
+	@previous=$$($(BIN)/python -c 'import sys, bench.previous_release as r; print(r.install_release(sys.argv[1]).parents[2])' \
 	  "$(or $(FROM),$(error FROM=RELEASE, a number such as 0.2.0 or a commit))")
-	$(RUN_KERNEL) $$earlier/.venv/bin/swarmnet lab run --kernel host --managers 3 --workers 3 --logs $$earlier/logs -- \
-	  $(CURDIR)/$(BIN)/python -m tests.hitless.upgrade $$earlier/.venv/bin
+	$(RUN_KERNEL) $$previous/.venv/bin/swarmnet lab run --kernel host --managers 3 --workers 3 --logs $$previous/logs -- \
+	  $(CURDIR)/$(BIN)/python -m tests.hitless.upgrade $$previous/.venv/bin
 
 kills: setup
 	@$(RUN_KERNEL) $(BIN)/python -m tests.kills.run --kills $(or $(KILLS),200) --seed $(or $(SEED),1) $(ARGS)

@@ -1,9 +1,9 @@
-"""How long an operator waits for `swarmnet` to answer at all: processes from start to end, one by one.
+"""Benchmark of CLI latency: the time from process start to exit, one command at a time.
 
     python -m bench.cli [--runs 30]
 
-Lists are asked of a manager in a lab, over its unix socket. Beside each a Python that does nothing, which
-tells how fast the machine is.
+The list commands query a lab manager over its unix socket. Each figure is compared with an empty Python
+program, which shows the speed of the machine.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final
 from bench.report import new_parser, parse, reporting
 
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
-NOTHING: Final = (sys.executable, "-c", "pass")
+EMPTY_PROGRAM: Final = (sys.executable, "-c", "pass")
 INSIDE: Final = "SWARMNET_LAB"
 TARGET_S: Final = {
     "--help": 0.15,
@@ -42,15 +42,15 @@ def main() -> None:
     options = parse(parser, runs=1)
     if INSIDE not in os.environ:
         lab = [SWARMNET, "lab", "run", "--kernel", "host", "--managers", "1", "--workers", "1", "--"]
-        again = [sys.executable, "-m", "bench.cli", *sys.argv[1:]]
-        sys.exit(subprocess.run([*lab, *again], check=False, cwd=Path(__file__).parents[1]).returncode)
+        rerun = [sys.executable, "-m", "bench.cli", *sys.argv[1:]]
+        sys.exit(subprocess.run([*lab, *rerun], check=False, cwd=Path(__file__).parents[1]).returncode)
     with reporting("cli", smoke=options.smoke) as report:
         for command, target_s in TARGET_S.items():
             argv = (SWARMNET, *command.split())
             if not options.smoke:
-                measure(*argv)  # the files are in memory from here on
+                measure(*argv)  # warm the page cache
             times, bare = zip(
-                *((measure(*argv), measure(*NOTHING)) for _ in range(options.runs)), strict=True
+                *((measure(*argv), measure(*EMPTY_PROGRAM)) for _ in range(options.runs)), strict=True
             )
             report.figure(f"swarmnet {command}", "s", times, target_s, peer=bare, peer_name="python -c pass")
 

@@ -1,12 +1,12 @@
-"""The figures of a cluster: three managers and three workers, five times on each kernel.
+"""Benchmark of common operations on three managers and three workers.
 
     python -m bench.cluster [--runs 5] [--kernel host|uml]... [--beside COMMIT]
 
-On this machine's kernel with plain networks; in the one with ESP with encrypted ones. Each run is a new lab,
-in which cluster_run.py measures. Each figure is one JSON line. A smoke run uses only this machine's kernel.
+Networks are plain on the host kernel and encrypted on the ESP kernel. Each run starts a new lab and executes
+cluster_run.py in it. A smoke run uses only the host kernel.
 
-With --beside an earlier release is measured as well, in turns: to start a task must not take 10% longer than
-it did there. Neither of the two is compiled then.
+With --beside, runs alternate with those of a previous release, and starting a task must be at most 10% slower
+than in that release. Both then run uncompiled.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench.cluster_run import STARTED
-from bench.earlier import prepared
+from bench.previous_release import install_release
 from bench.report import Report, Target, new_parser, parse, reporting
 
 ROOT: Final = Path(__file__).parents[1]
 _SOURCES: Final = ":".join(str(ROOT / each) for each in ("core", "manager"))
-"""First in the path, they are taken in place of what was compiled of them."""
+"""A PYTHONPATH that makes the sources take precedence over their compiled modules."""
 
 
 class Release(NamedTuple):
-    """`swarmnet`: its command."""
+    """A release to measure: its `swarmnet` executable and extra environment variables."""
 
     swarmnet: Path
     variables: Mapping[str, str] = {}
 
 
-OURS: Final = Release(Path(sys.executable).with_name("swarmnet"))
+CURRENT: Final = Release(Path(sys.executable).with_name("swarmnet"))
 
-_SLOWER: Final = Target(1.1, "ratio")
+_MAX_SLOWDOWN: Final = Target(1.1, "ratio")
 TARGET: Final = {
-    # case: (unit, this machine's kernel with plain networks, the ESP kernel with encrypted ones)
+    # case: (unit, target on the host kernel, target on the ESP kernel)
     "worker joined, by the API": ("s", 0.1, 0.5),
     "worker joined, by the CLI": ("s", 0.25, 1.0),
     "network created, by the CLI": ("s", 0.25, 1.0),
@@ -56,7 +56,7 @@ TARGET: Final = {
 
 
 def measure(kernel: str, release: Release, *, smoke: bool) -> dict[str, list[float]]:
-    """The figures of one run in a lab of its own."""
+    """Run cluster_run.py once in a new lab, and return its samples by case."""
     with tempfile.TemporaryDirectory() as folder:
         figures = Path(folder) / "figures.json"
         lab = [
@@ -96,11 +96,14 @@ def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--kernel", choices=("host", "uml"), action="append")
-    parser.add_argument("--beside", default="", metavar="COMMIT", help="measure this release as well")
+    parser.add_argument("--beside", default="", metavar="COMMIT", help="compare with this release")
     arguments = parse(parser, runs=1)
-    releases = [OURS]
+    releases = [CURRENT]
     if arguments.beside:
-        releases = [OURS._replace(variables={"PYTHONPATH": _SOURCES}), Release(prepared(arguments.beside))]
+        releases = [
+            CURRENT._replace(variables={"PYTHONPATH": _SOURCES}),
+            Release(install_release(arguments.beside)),
+        ]
     kernels = arguments.kernel or (("host",) if arguments.smoke else ("host", "uml"))
     with reporting("cluster", smoke=arguments.smoke) as report:
         for kernel in kernels:
@@ -114,14 +117,14 @@ def main() -> None:
 
 
 def _report_case(
-    report: Report, case: str, kernel: str, found: list[defaultdict[str, list[float]]], beside: str
+    report: Report, case: str, kernel: str, samples: list[defaultdict[str, list[float]]], beside: str
 ) -> None:
     unit, *targets = TARGET[case]
     name = f"{case} ({'host kernel, plain' if kernel == 'host' else 'ESP kernel, encrypted'})"
-    ours, *earlier = (each[case] for each in found)
-    if earlier:
-        target = _SLOWER if case == STARTED else None
-        report.figure(name, unit, ours, target, peer=earlier[0], peer_name=beside, in_turns=True)
+    ours, *previous = (each[case] for each in samples)
+    if previous:
+        target = _MAX_SLOWDOWN if case == STARTED else None
+        report.figure(name, unit, ours, target, peer=previous[0], peer_name=beside, in_turns=True)
     else:
         report.figure(name, unit, ours, targets[kernel == "uml"])
 

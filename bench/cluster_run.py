@@ -1,9 +1,9 @@
-"""One run of bench/cluster.py, inside a lab whose daemons run and are in no swarm yet.
+"""One run of bench/cluster.py, inside a lab whose daemons have not joined a swarm yet.
 
     python -m bench.cluster_run FIGURES_FILE plain|encrypted [--smoke]
 
-Writes {case: [values]}. Times are those of an operator: from before the call to after the answer, or to
-the first answered ping.
+Writes {case: [values]}. Times are as an operator sees them: from before the call until its response, or until
+the first ping reply.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from swarmnet.cli.lab.instance import Host, Lab
 NETWORK: Final = "bench"
 STARTED: Final = "one more task, until it runs"
 TIMEOUT_S: Final = 60.0
-REST_S: Final = 1.0
-"""Before each join: what the one before it set off is over."""
+JOIN_PAUSE_S: Final = 1.0
+"""The pause before each join, in which the effects of the previous join finish."""
 IDLE_S: Final = 3.0
-"""Before memory is read."""
+"""The idle time before memory use is read."""
 STARTS: Final = 10
 
 _PROMPT: Final = 'echo ready; read -r line; "$@"'
-"""A shell that waits for Return: what it costs to get onto the host is not the command's."""
+"""A shell that waits for a newline, so that the time to enter the host is not counted."""
 
 Figures = dict[str, list[float]]
 
@@ -55,7 +55,7 @@ class Cluster:
         self.smoke = smoke
         self.leader = lab.host("m1")
 
-    def rest(self, seconds: float) -> None:
+    def pause(self, seconds: float) -> None:
         if not self.smoke:
             time.sleep(seconds)
 
@@ -67,7 +67,7 @@ class Cluster:
         return ControlStub(channel)
 
     def cli(self, host: str, *arguments: str) -> float:
-        """How long the command takes that an operator types at a prompt on that host, in seconds."""
+        """Run a `swarmnet` command on a host, and return its duration in seconds."""
         pipes: dict[str, Any] = {
             "stdin": subprocess.PIPE,
             "stdout": subprocess.PIPE,
@@ -78,14 +78,14 @@ class Cluster:
             assert shell.stdout is not None
             shell.stdout.readline()
             started = time.monotonic()
-            said, _ = shell.communicate("\n", timeout=TIMEOUT_S)
+            output, _ = shell.communicate("\n", timeout=TIMEOUT_S)
             taken = time.monotonic() - started
         if shell.returncode:
-            sys.exit(f"{host}# swarmnet {' '.join(arguments)}\n{said}exit status {shell.returncode}")
+            sys.exit(f"{host}# swarmnet {' '.join(arguments)}\n{output}exit status {shell.returncode}")
         return taken
 
-    def running(self, service: str, count: int) -> list[types_pb2.Task]:
-        """Wait until that many tasks of the service run, by watching."""
+    def wait_for_tasks(self, service: str, count: int) -> list[types_pb2.Task]:
+        """Wait until `count` tasks of the service are running, and return them in slot order."""
         control = self.control()
         watch = control.Watch(
             control_pb2.WatchRequest(kinds=[control_pb2.OBJECT_KIND_TASK]), timeout=TIMEOUT_S
@@ -101,13 +101,13 @@ class Cluster:
             next(watch)
 
     def reached(self, pairs: Sequence[tuple[types_pb2.Task, types_pb2.Task]]) -> float:
-        """When (monotonic) each second task had answered a ping of the first one."""
+        """Wait until each pair's second task answers a ping from its first. Return the monotonic time."""
         with ExitStack() as pinging:
             pingers = [pinging.enter_context(self.pinger(*pair, 100)) for pair in pairs]
             deadline = time.monotonic() + TIMEOUT_S
             while not all(pinger.answered for pinger in pingers):
                 if time.monotonic() > deadline:
-                    sys.exit("tasks do not reach each other")
+                    sys.exit("timed out waiting for the tasks to reach each other")
                 time.sleep(0.002)
             return time.monotonic()
 
@@ -119,16 +119,16 @@ class Cluster:
         return Pinger(file, server.attachments[0].address.split("/")[0], rate_per_s)
 
 
-def form(cluster: Cluster, figures: Figures) -> None:
+def form_swarm(cluster: Cluster, figures: Figures) -> None:
     cluster.local(cluster.leader).Init(local_pb2.InitRequest(), timeout=TIMEOUT_S)
     tokens = cluster.control().GetJoinTokens(control_pb2.GetJoinTokensRequest(), timeout=TIMEOUT_S)
     for name in ("m2", "m3"):
         join(cluster, name, tokens.manager, tokens.manager_address)
     joined = figures["worker joined, by the API"] = []
     for name in ("w1", "w2"):
-        cluster.rest(REST_S)
+        cluster.pause(JOIN_PAUSE_S)
         joined.append(timed(lambda: join(cluster, name, tokens.worker, tokens.manager_address)))  # noqa: B023
-    cluster.rest(REST_S)
+    cluster.pause(JOIN_PAUSE_S)
     line = ("swarm", "join", "--token", tokens.worker, tokens.manager_address)
     figures["worker joined, by the CLI"] = [cluster.cli("w3", *line)]
 
@@ -148,12 +148,12 @@ def run_service(cluster: Cluster, encrypted: bool, figures: Figures) -> list[typ
     )
     started = time.monotonic()
     control.CreateService(control_pb2.CreateServiceRequest(spec=spec, request_id="web"), timeout=TIMEOUT_S)
-    tasks = cluster.running("web", 3)
+    tasks = cluster.wait_for_tasks("web", 3)
     reached = cluster.reached(list(permutations(tasks, 2)))
     figures["service of 3 created until all reach each other"] = [reached - started]
     started = time.monotonic()
     control.ScaleService(control_pb2.ScaleServiceRequest(ref="web", replicas=4), timeout=TIMEOUT_S)
-    tasks = cluster.running("web", 4)
+    tasks = cluster.wait_for_tasks("web", 4)
     other = next(task for task in tasks if task.node_id != tasks[-1].node_id)
     reached = cluster.reached([(other, tasks[-1])])
     figures["scaled up until the new task answers on another host"] = [reached - started]
@@ -162,12 +162,12 @@ def run_service(cluster: Cluster, encrypted: bool, figures: Figures) -> list[typ
 
 
 def start_one(cluster: Cluster, count: int) -> float:
-    """The service has that many tasks then."""
+    """Scale the service up to `count` tasks, and return the seconds until all are running."""
     started = time.monotonic()
     cluster.control().ScaleService(
         control_pb2.ScaleServiceRequest(ref="web", replicas=count), timeout=TIMEOUT_S
     )
-    cluster.running("web", count)
+    cluster.wait_for_tasks("web", count)
     return time.monotonic() - started
 
 
@@ -180,7 +180,7 @@ def rotate(cluster: Cluster, tasks: Sequence[types_pb2.Task], figures: Figures) 
 
 
 def read_memory(cluster: Cluster, figures: Figures) -> None:
-    cluster.rest(IDLE_S)
+    cluster.pause(IDLE_S)
     for role, names in (("manager", ("m1", "m2", "m3")), ("worker", ("w1", "w2", "w3"))):
         figures[f"memory of an idle {role}"] = [resident_mib(cluster.lab, name) for name in names]
 
@@ -217,7 +217,7 @@ def kill_leader(cluster: Cluster, figures: Figures) -> None:
 def main() -> None:
     file, kind = Path(sys.argv[1]), sys.argv[2]
     cluster, figures = Cluster(Lab.load(), smoke="--smoke" in sys.argv[3:]), Figures()
-    form(cluster, figures)
+    form_swarm(cluster, figures)
     read_memory(cluster, figures)
     tasks = run_service(cluster, kind == "encrypted", figures)
     rotate(cluster, tasks, figures)

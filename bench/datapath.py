@@ -1,9 +1,8 @@
-"""The figures of the data path, in a kernel with ESP; see docs/performance.md.
+"""Benchmark of the data path. Needs a kernel with ESP; see docs/performance.md.
 
     make bench-datapath     ARGS=--quick, or "--only traffic"
 
-Each figure is one JSON line. The parts run one after the other, each in
-processes of its own.
+The parts run one after the other, each in separate processes.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from bench.report import Report, Target, new_parser, reporting
 
 ROOT: Final = Path(__file__).parents[1]
 _TIMEOUT_S: Final = 600
-_LEAST_OF_HANDMADE: Final = {"encrypted": 0.95, "plain": 0.97}
+_MIN_RATIO_TO_MANUAL: Final = {"encrypted": 0.95, "plain": 0.97}
 _TURNS: Final = 40
 _BATCH_PEERS: Final = 500
 _NODE_SIZE: Final = (199, 2_000)
-"""Peers and endpoints."""
+"""The number of peers and of endpoints."""
 _TRAFFIC: Final = {
     "tcp": ("TCP, one stream", "Mbit/s"),
     "udp": ("UDP, the largest datagrams", "Mbit/s"),
@@ -32,28 +31,30 @@ _TRAFFIC: Final = {
 
 
 def run(module: str, *arguments: object) -> dict[str, list[float]]:
-    """What the module tells, alone in a network namespace."""
+    """Run a benchmark module in a new network namespace, and return its JSON output."""
     command = ["unshare", "--net", sys.executable, "-m", f"bench.{module}", *map(str, arguments)]
     done = subprocess.run(command, stdout=subprocess.PIPE, cwd=ROOT, check=True, timeout=_TIMEOUT_S)
-    told: dict[str, list[float]] = json.loads(done.stdout)
-    return told
+    samples: dict[str, list[float]] = json.loads(done.stdout)
+    return samples
 
 
-def traffic(report: Report, rounds: int) -> None:
-    """Beside a tunnel made by hand that serves several tasks as ours does; and, for information, beside one
-    whose VXLAN device is the only task's own interface. `rounds` times anew.
+def measure_traffic(report: Report, rounds: int) -> None:
+    """Compare throughput with manually configured tunnels, which are recreated in each round.
+
+    The target applies to the bridged tunnel, which supports several tasks per host as swarmnet does. The
+    direct tunnel, whose VXLAN device is the only task's interface, is reported for information.
     """
     turns = 1 if report.smoke else _TURNS
-    for kind, least in _LEAST_OF_HANDMADE.items():
-        told: list[Any] = [run("datapath_traffic", turns, kind) for _ in range(rounds)]
-        for measure, (what, unit) in _TRAFFIC.items():
+    for kind, min_ratio in _MIN_RATIO_TO_MANUAL.items():
+        samples: list[Any] = [run("datapath_traffic", turns, kind) for _ in range(rounds)]
+        for measure, (label, unit) in _TRAFFIC.items():
             ours, bridged, direct = (
-                [value for each in told for value in each[measure][name]]
+                [value for each in samples for value in each[measure][name]]
                 for name in ("swarmnet", "bridged", "direct")
             )
-            target = Target(least, of="ratio", at_least=True)
+            target = Target(min_ratio, of="ratio", at_least=True)
             report.figure(
-                f"{kind}: {what}",
+                f"{kind}: {label}",
                 unit,
                 ours,
                 target,
@@ -62,7 +63,7 @@ def traffic(report: Report, rounds: int) -> None:
                 in_turns=True,
             )
             report.figure(
-                f"{kind}: {what}, a host's only task",
+                f"{kind}: {label}, a host's only task",
                 unit,
                 ours,
                 None,
@@ -72,29 +73,29 @@ def traffic(report: Report, rounds: int) -> None:
             )
 
 
-def programming(report: Report, rounds: int) -> None:
+def measure_programming(report: Report, rounds: int) -> None:
     peers = 2 if report.smoke else _BATCH_PEERS
-    told = run("datapath_batch", rounds, peers)
+    samples = run("datapath_batch", rounds, peers)
     case = f"{2 * peers:,} SAs and {peers + 2} policies added"
-    for peer, most in (("ip -batch", 1.2), ("one by one", 0.2)):
-        target = Target(most, of="ratio")
+    for peer, max_ratio in (("ip -batch", 1.2), ("one by one", 0.2)):
+        target = Target(max_ratio, of="ratio")
         report.figure(
             case,
             "ms",
-            told["ours"],
+            samples["ours"],
             target,
-            peer=told[peer],
+            peer=samples[peer],
             peer_name=peer,
             in_turns=True,
         )
 
 
-def node(report: Report, rounds: int) -> None:
+def measure_node(report: Report, rounds: int) -> None:
     peers, endpoints = (2, 4) if report.smoke else _NODE_SIZE
-    told: defaultdict[str, list[float]] = defaultdict(list)
+    samples: defaultdict[str, list[float]] = defaultdict(list)
     for _ in range(rounds):
         for name, values in run("datapath_node", peers, endpoints).items():
-            told[name] += values
+            samples[name] += values
     network = f"a network of {peers + 1} nodes and {endpoints:,} endpoints"
     rows = (
         (f"{network}: joined, from assignment to ready", "s", "joined_s", 1.0),
@@ -104,17 +105,23 @@ def node(report: Report, rounds: int) -> None:
         (f"{network}: reconciled with nothing to do, CPU", "ms", "reconciled_ms", 100.0),
     )
     for case, unit, name, target in rows:
-        report.figure(case, unit, told[name], target)
+        report.figure(case, unit, samples[name], target)
 
 
-PARTS: Final = {"programming": (programming, 15, 2), "node": (node, 5, 1), "traffic": (traffic, 4, 1)}
-"""Each with its rounds, and those of a quick run."""
+PARTS: Final = {
+    "programming": (measure_programming, 15, 2),
+    "node": (measure_node, 5, 1),
+    "traffic": (measure_traffic, 4, 1),
+}
+"""Each part's function, its number of rounds, and its number of rounds with --quick."""
 
 
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--only", choices=PARTS, action="append")
-    parser.add_argument("--quick", action="store_true", help="fewer rounds: it works, but says little")
+    parser.add_argument(
+        "--quick", action="store_true", help="run fewer rounds; the figures are less reliable"
+    )
     arguments = parser.parse_args()
     with reporting("datapath", smoke=arguments.smoke) as report:
         for name in arguments.only or PARTS:

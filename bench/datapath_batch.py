@@ -1,11 +1,11 @@
-"""A network put into XFRM, two SAs and a policy for each peer: by us, by `ip -batch`, and one by one.
+"""Time to install a network's XFRM state (two SAs and a policy per peer) by three methods.
 
-    unshare --net python -m bench.datapath_batch ROUNDS PEERS     one JSON line: {way: [milliseconds]}
+    unshare --net python -m bench.datapath_batch ROUNDS PEERS     one JSON line: {method: [milliseconds]}
 
-All start with the keys at hand and an empty kernel, and take turns. Ours is the data path's own way: it
-plans, notes in the ledger how far each key was used, and programs. `ip -batch` is one process with a file,
-and gets the same SAs and policies. One by one are our own messages, each of which waits for its answer. The
-process runs as a worker does: it overwrites what it frees, and seldom looks for garbage.
+The methods alternate, and each starts with derived keys and an empty kernel. "ours" is the data path: it
+plans, records key usage in the ledger, and programs the kernel. "ip -batch" is one process that reads the
+same SAs and policies from a file. "one by one" sends swarmnet's netlink messages and waits for each reply. As
+in a worker, the process wipes freed memory and rarely runs a full garbage collection.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 import structlog
-from bench.datapath_handmade import state_line
+from bench.datapath_manual import state_line
 
 from swarmnet.core.limits import ESP_SOFT_LIMIT_BYTES, ESP_SOFT_LIMIT_PACKETS
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
@@ -44,8 +44,8 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 _NETWORK: Final = "n" * 25
 
 
-def wanted(peer_count: int) -> Layout:
-    """The SAs and policies of one network, nothing else."""
+def desired_layout(peer_count: int) -> Layout:
+    """Return a layout with only the SAs and policies of one network."""
     current = Epoch(EpochSecret(_NETWORK, 1, SecretBytes(bytes(range(32)))), Role.CURRENT)
     peers = tuple(Peer(f"node{n}", n, f"10.133.{n // 250}.{n % 250 + 2}") for n in range(2, peer_count + 2))
     network = DesiredNetwork(
@@ -74,41 +74,44 @@ def policy_line(policy: Policy) -> str:
     return f"{head} priority {policy.priority} {template} mode transport"
 
 
-class Ways:
-    """Each puts all of it in, and says how long that took, in ms."""
+class Installers:
+    """The methods of installing the SAs and policies. `timed` runs one and returns its duration in ms."""
 
     def __init__(self, folder: Path, peer_count: int) -> None:
         self._folder = folder
-        self._wanted = wanted(peer_count)
+        self._desired = desired_layout(peer_count)
         self._netlink = Netlink(NETLINK_XFRM)
         namespaces = Namespaces(folder / "netns")
         self._links, self._balancers = Links(namespaces, Netlink(NETLINK_ROUTE)), Balancers(namespaces)
         self._batch = folder / "batch"
-        lines = [*map(sa_line, self._wanted.sas.values()), *map(policy_line, self._wanted.policies.values())]
+        lines = [
+            *map(sa_line, self._desired.sas.values()),
+            *map(policy_line, self._desired.policies.values()),
+        ]
         self._batch.write_text("\n".join(lines) + "\n")
 
     def ours(self) -> None:
         ledger = Ledger(self._folder / "ledger" / f"{time.monotonic_ns()}.json")
         kernel = Kernel(self._links, Ipsec(self._netlink, ledger), self._balancers)
-        failures = kernel.execute(plan(self._wanted, Layout()), Layout(), {})
+        failures = kernel.execute(plan(self._desired, Layout()), Layout(), {})
         assert not failures, failures
 
     def ip_batch(self) -> None:
         subprocess.run(["ip", "-batch", self._batch], check=True)
 
     def one_by_one(self) -> None:
-        for sa in self._wanted.sas.values():
+        for sa in self._desired.sas.values():
             self._netlink.execute(xfrm.new_sa(sa))
-        for policy in self._wanted.policies.values():
+        for policy in self._desired.policies.values():
             self._netlink.execute(xfrm.put_policy(policy))
 
-    def timed(self, way: Callable[[], None]) -> float:
+    def timed(self, install: Callable[[], None]) -> float:
         began = time.perf_counter()
-        way()
+        install()
         took = time.perf_counter() - began
         sas, policies = xfrm.list_sas(self._netlink), xfrm.list_policies(self._netlink)
-        assert {sa for sa, _ in sas} == set(self._wanted.sas.values()), "not the SAs that were wanted"
-        assert set(policies) == set(self._wanted.policies.values()), "not the policies that were wanted"
+        assert {sa for sa, _ in sas} == set(self._desired.sas.values()), "unexpected SAs"
+        assert set(policies) == set(self._desired.policies.values()), "unexpected policies"
         self._netlink.execute(*map(xfrm.delete_policy, policies), *(xfrm.delete_sa(sa) for sa, _ in sas))
         return 1000 * took
 
@@ -118,13 +121,17 @@ def main() -> None:
     make_full_collections_rare()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     with tempfile.TemporaryDirectory() as folder:
-        ways = Ways(Path(folder), int(sys.argv[2]))
-        methods = {"ours": ways.ours, "ip -batch": ways.ip_batch, "one by one": ways.one_by_one}
+        installers = Installers(Path(folder), int(sys.argv[2]))
+        methods = {
+            "ours": installers.ours,
+            "ip -batch": installers.ip_batch,
+            "one by one": installers.one_by_one,
+        }
         times_ms: dict[str, list[float]] = {name: [] for name in methods}
-        ways.timed(ways.ours)  # the first SA of a kernel has it load modules
-        for at in range(int(sys.argv[1])):
-            for name in methods if at % 2 else reversed(methods):
-                times_ms[name].append(ways.timed(methods[name]))
+        installers.timed(installers.ours)  # warm up: the first SA makes the kernel load modules
+        for turn in range(int(sys.argv[1])):
+            for name in methods if turn % 2 else reversed(methods):
+                times_ms[name].append(installers.timed(methods[name]))
     print(json.dumps(times_ms))
 
 

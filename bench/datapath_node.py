@@ -1,11 +1,10 @@
-"""One node of a large network: joined, rotated and reconciled by the real agent, gossip and data path.
+"""Time for one node to join, rotate and reconcile a large network, with the real agent, gossip and data path.
 
     unshare --net python -m bench.datapath_node PEERS ENDPOINTS     one JSON line: {case: [values]}
 
-The peers have that many tasks on the network in all. They are known by gossip, and tell of these tasks
-when they are asked; the managers' part is played here. What a task's own process costs is left out. The
-process runs as a worker does: it overwrites what it frees, and its threads take short turns. CPU time counts
-child processes, too.
+The peers have ENDPOINTS tasks in total. The node learns of the peers by gossip, and of their tasks by a sync.
+The managers are simulated, and task processes are not started. As in a worker, the process wipes freed memory
+and uses a short thread switch interval. CPU time includes child processes.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from typing import Final
 
 import structlog
 from bench.gossip_fleet import NETWORK, Managers
-from bench.gossip_pieces import Friend, Lateness, current, join, new_node, table
+from bench.gossip_pieces import FakePeer, LoopLag, current, join, new_node, table
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -50,12 +49,12 @@ from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 
 ROTATIONS: Final = 3
 PASSES: Final = 10
-"""Reconciliations in a row, to measure one."""
+"""The number of consecutive reconciliations that are averaged."""
 _UNDERLAY: Final = "10.133.0.1"
 _TASK: Final = make_id(bytes([7] * 16))
 _TASK_IP: Final = "10.0.255.1"
 _TIMEOUT_S: Final = 60.0
-_REST_S: Final = 0.5
+_PAUSE_S: Final = 0.5
 _ROLES: Final = {
     Role.NEXT: types.EPOCH_ROLE_NEXT,
     Role.CURRENT: types.EPOCH_ROLE_CURRENT,
@@ -65,7 +64,7 @@ Live = tuple[tuple[int, Role], ...]
 
 
 class TimedDatapath(Datapath):
-    """Knows how long it was at work, and the last wish that it has carried out."""
+    """A data path that records its busy time and the last desired state that it applied."""
 
     busy_s = 0.0
     done: Desired | None = None
@@ -79,7 +78,7 @@ class TimedDatapath(Datapath):
 
 
 class TimedNetlink(Netlink):
-    """Knows how long batches took: the kernel's work, and ours to write and read the messages."""
+    """A netlink socket that records the time spent in batches, including encoding and decoding."""
 
     busy_s = 0.0
 
@@ -91,8 +90,8 @@ class TimedNetlink(Netlink):
             TimedNetlink.busy_s += time.perf_counter() - began
 
 
-class Tasks:
-    """Run as soon as they are started."""
+class FakeExecutor:
+    """A fake executor whose tasks are running as soon as they are started."""
 
     def __init__(self) -> None:
         self._known: dict[str, dispatcher.TaskStatus] = {}
@@ -114,7 +113,7 @@ class Tasks:
 
 
 class Node:
-    """The node under test, and what it last reported."""
+    """The node under test, with the state that it last reported."""
 
     def __init__(self, folder: Path, managers: Managers, peers: Sequence[Rumor], endpoints: int) -> None:
         self._managers, self._peers, self._endpoints = managers, peers, endpoints
@@ -127,9 +126,9 @@ class Node:
             endpoints_file=folder / "endpoints.json",
             pair_key=managers.pair_key(self._id),
         )
-        self.agent = Agent(network, TaskReconciler(Tasks()), self._reported)
-        self._news = asyncio.Condition()
-        self._telling: set[asyncio.Task[None]] = set()
+        self.agent = Agent(network, TaskReconciler(FakeExecutor()), self._reported)
+        self._report_arrived = asyncio.Condition()
+        self._notifiers: set[asyncio.Task[None]] = set()
         self.running: frozenset[str] = frozenset()
         self.network = dispatcher.ScopeReport()
 
@@ -137,20 +136,20 @@ class Node:
         self.running = frozenset(i for i, each in statuses.items() if each.state == types.TASK_STATE_RUNNING)
         of_network = (each for each in keys.scopes if each.scope == NETWORK)
         self.network = next(of_network, dispatcher.ScopeReport())
-        telling = asyncio.get_running_loop().create_task(self._tell())
-        self._telling.add(telling)
-        telling.add_done_callback(self._telling.discard)
+        notifier = asyncio.get_running_loop().create_task(self._notify())
+        self._notifiers.add(notifier)
+        notifier.add_done_callback(self._notifiers.discard)
 
-    async def _tell(self) -> None:
-        async with self._news:
-            self._news.notify_all()
+    async def _notify(self) -> None:
+        async with self._report_arrived:
+            self._report_arrived.notify_all()
 
-    async def until(self, holds: Callable[[], bool]) -> None:
-        async with asyncio.timeout(_TIMEOUT_S), self._news:
-            await self._news.wait_for(holds)
+    async def until(self, condition: Callable[[], bool]) -> None:
+        async with asyncio.timeout(_TIMEOUT_S), self._report_arrived:
+            await self._report_arrived.wait_for(condition)
 
     def assign(self, live: Live) -> None:
-        """The node has a task on the network, and these epochs."""
+        """Assign the node one task on the network, and the given key epochs."""
         self.agent.assign(
             dispatcher.Assignment(
                 node_id=self._id,
@@ -171,11 +170,11 @@ class Node:
         network = types.Network(meta=types.Meta(id=NETWORK), index=1, vni=4097, port=20001, encrypted=True)
         network.subnets.add(cidr="10.0.0.0/16")
         made = dispatcher.AssignedNetwork(network=network)
-        for at, peer in enumerate(self._peers):
-            address = f"10.133.{1 + at // 250}.{1 + at % 250}"
+        for index, peer in enumerate(self._peers):
+            address = f"10.133.{1 + index // 250}.{1 + index % 250}"
             public = self._managers.pair_key(peer.node_id).public
             made.peers.add(
-                node_id=peer.node_id, node_index=at + 2, data_path_address=address, pair_key=public
+                node_id=peer.node_id, node_index=index + 2, data_path_address=address, pair_key=public
             )
         return made
 
@@ -195,7 +194,7 @@ class Node:
         )
 
     def ready(self) -> bool:
-        """Its task runs, all SAs are there, and all endpoints of the others."""
+        """Report whether the task is running and all SAs and remote endpoints are installed."""
         networks = self.datapath.done.networks if self.datapath.done is not None else ()
         installed = bool(self.network.installed) and not self.network.error
         complete = [len(each.endpoints) for each in networks] == [self._endpoints]
@@ -203,15 +202,15 @@ class Node:
 
 
 def _task() -> dispatcher.AssignedTask:
-    place = types.Attachment(network_id=NETWORK, address=f"{_TASK_IP}/16", mac=mac_of(_TASK_IP))
+    attachment = types.Attachment(network_id=NETWORK, address=f"{_TASK_IP}/16", mac=mac_of(_TASK_IP))
     spec = types.ServiceSpec(image="host", command=["true"])
     running = types.TASK_STATE_RUNNING
-    made = types.Task(meta=types.Meta(id=_TASK), desired_state=running, spec=spec, attachments=[place])
+    made = types.Task(meta=types.Meta(id=_TASK), desired_state=running, spec=spec, attachments=[attachment])
     return dispatcher.AssignedTask(task=made, service_name="web")
 
 
 def make_underlay() -> None:
-    """A link with the address of this node. What is sent to the others ends there."""
+    """Create a link with this node's address. Packets to the peers are dropped there."""
     netlink = Netlink(NETLINK_ROUTE)
     netlink.execute(rt.new_bridge("underlay", 1500))
     links = rt.list_links(netlink)
@@ -221,14 +220,14 @@ def make_underlay() -> None:
 
 
 def cpu_s() -> float:
-    """Of this process and of those it started."""
+    """Return the CPU time of this process and its children."""
     used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
     return sum(each.ru_utime + each.ru_stime for each in used)
 
 
 async def join_network(node: Node) -> float:
-    """Seconds from the assignment until the node is ready."""
-    await asyncio.sleep(_REST_S)
+    """Return the seconds from the assignment until the node is ready."""
+    await asyncio.sleep(_PAUSE_S)
     began = time.perf_counter()
     node.assign(((1, Role.CURRENT),))
     await node.until(node.ready)
@@ -236,16 +235,19 @@ async def join_network(node: Node) -> float:
 
 
 async def rotate(node: Node, old: int) -> tuple[float, float, float]:
-    """Milliseconds: how long the data path was at work in all three steps, how long of it the kernel with SAs
-    and policies (messages included), and the longest time in which the event loop served nobody."""
+    """Run the three steps of a key rotation, and return three times in ms.
+
+    They are the data path's busy time, the part of it spent in netlink batches for SAs and policies, and the
+    longest event loop delay.
+    """
     new = old + 1
     steps: tuple[tuple[Live, int], ...] = (
         (((old, Role.CURRENT), (new, Role.NEXT)), old),
         (((old, Role.PREVIOUS), (new, Role.CURRENT)), new),
         (((new, Role.CURRENT),), new),
     )
-    await asyncio.sleep(_REST_S)
-    lateness, before, kernel_before = Lateness(), node.datapath.busy_s, TimedNetlink.busy_s
+    await asyncio.sleep(_PAUSE_S)
+    loop_lag, before, kernel_before = LoopLag(), node.datapath.busy_s, TimedNetlink.busy_s
     for live, sending in steps:
         node.assign(live)
         wanted = [number for number, _ in live]
@@ -255,11 +257,11 @@ async def rotate(node: Node, old: int) -> tuple[float, float, float]:
             )
         )
     busy_s, kernel_s = node.datapath.busy_s - before, TimedNetlink.busy_s - kernel_before
-    return 1000 * busy_s, 1000 * kernel_s, 1000 * lateness.stop()
+    return 1000 * busy_s, 1000 * kernel_s, 1000 * loop_lag.stop()
 
 
 async def reconcile(node: Node) -> float:
-    """Milliseconds of CPU for a pass of the agent that lists the whole kernel and finds nothing to do."""
+    """Return the CPU ms of an agent pass that lists all kernel state and finds nothing to change."""
     passes = 0
 
     def count(_: Desired) -> None:
@@ -269,7 +271,7 @@ async def reconcile(node: Node) -> float:
     period, reconciler.REPAIR_PERIOD_S = reconciler.REPAIR_PERIOD_S, 0.0  # type: ignore[misc]
     node.datapath.on_applied = count
     node.agent.wake()
-    await node.until(lambda: passes > 1)  # the first one also listed the firewall's rules
+    await node.until(lambda: passes > 1)  # the first pass also lists the firewall rules
     began, first = cpu_s(), passes
     await node.until(lambda: passes >= first + PASSES)
     took = (cpu_s() - began) / (passes - first)
@@ -280,13 +282,15 @@ async def reconcile(node: Node) -> float:
 async def measure(folder: Path, peer_count: int, endpoints: int) -> dict[str, list[float]]:
     make_underlay()
     managers = Managers()
-    others = [Friend(managers, f"127.1.{at // 250}.{at % 250 + 1}:7946") for at in range(peer_count)]
+    others = [
+        FakePeer(managers, f"127.1.{index // 250}.{index % 250 + 1}:7946") for index in range(peer_count)
+    ]
     peers = [each.rumor for each in others]
     node = Node(folder, managers, peers, endpoints)
     capability = await node.datapath.start()
     if not capability.esp:
-        sys.exit(f"no encryption here: {capability.reason}")
-    await node.datapath.prepare_egress()  # as a worker does before it has tasks
+        sys.exit(f"this kernel cannot encrypt: {capability.reason}")
+    await node.datapath.prepare_egress()  # as a worker does before its first task
     await node.gossip.start()
     node.gossip.set_epochs(current(managers, GOSSIP_SCOPE))
     server = await join(node.gossip, others, peers, table(managers, peers, endpoints))
@@ -307,16 +311,20 @@ async def measure(folder: Path, peer_count: int, endpoints: int) -> dict[str, li
     return figures
 
 
-def wake_event_loop_first() -> None:
-    """User-mode-linux counts how long a thread ran in ticks of 10 ms, and lets others wait for up to three of
-    them, even for a thread that computes nothing. A finer clock wakes the event loop when it is due, as this
-    does for its thread alone: it still waits for Python's lock, and for the kernel's work."""
+def prioritize_event_loop() -> None:
+    """Give the event loop's thread real-time priority, so that it wakes on time.
+
+    User-mode-linux accounts CPU time in 10 ms ticks and makes a runnable thread wait for up to three of them,
+    even behind an idle one. A kernel with a finer clock has no such delay. The thread still waits for the GIL
+    and for work in the kernel.
+    """
     os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(1))
 
 
 def main() -> None:
-    wake_event_loop_first()
-    ipsec.Netlink = TimedNetlink  # type: ignore[attr-defined]  # the data path has its XFRM socket from there
+    prioritize_event_loop()
+    # the data path opens its XFRM socket through this name
+    ipsec.Netlink = TimedNetlink  # type: ignore[attr-defined]
     enable_memory_wiping()
     set_switch_interval()
     make_full_collections_rare()

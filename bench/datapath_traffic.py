@@ -1,10 +1,10 @@
-"""Traffic between two tasks on two hosts: our tunnel beside ones made by hand.
+"""Throughput between tasks on two hosts, through swarmnet's tunnel and manually configured ones.
 
     python -m bench.datapath_traffic ROUNDS plain|encrypted     one JSON line: {measure: {tunnel: [values]}}
 
-All tunnels are there at once, each between hosts of its own, and take turns of 40 ms, none twice in a row: a
-machine's speed changes within a second. One thread sends and receives, so that there is nothing in it but the
-way of the packets: it is the whole work of both hosts, on one CPU, that limits the throughput.
+All tunnels exist at the same time, each between its own hosts. They take turns of 40 ms, never two in a row,
+because a machine's speed varies within a second. A single thread sends and receives, so the throughput is
+limited only by the packet processing of both hosts on one CPU.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 import structlog
-from bench.datapath_handmade import make_tunnel
+from bench.datapath_manual import make_tunnel
 from tests.kernel.hosts import Lab, desired, task_id, task_ip
 
 from swarmnet.core.network.datapath.layout import endpoint_mtu
@@ -32,30 +32,31 @@ OURS: Final = "swarmnet"
 TURN_S: Final = 0.04
 _WARM_S: Final = 0.05
 _PORT: Final = 7001
-_STREAM: Final = bytes(1 << 18)
-_TAKEN: Final = bytearray(1 << 18)
+_PAYLOAD: Final = bytes(1 << 18)
+_RECEIVE_BUFFER: Final = bytearray(1 << 18)
 _SOCKET_BYTES: Final = 200_000
-"""The same for all tunnels: where these lie in memory, and how large the kernel would make its own, is worth
-up to a tenth."""
+"""The socket buffer size. All tunnels share it and the buffers above, because the buffers' memory addresses
+and the kernel's autotuning change the result by up to 10%.
+"""
 _IN_FLIGHT: Final = 32
-"""Datagrams: they fit into the default receive buffer."""
+"""The number of datagrams per burst. They fit into the default receive buffer."""
 _SMALL: Final = bytes(64)
 _TIMEOUT_S: Final = 5.0
 
 Flow = Callable[[float], float]
-"""Runs for so many seconds, and says how fast it was."""
-Place = tuple[Namespaces, str, str]
-"""Of a task: where its namespace is, its name there, and its IP address."""
+"""A function that sends traffic for the given seconds and returns the rate."""
+Location = tuple[Namespaces, str, str]
+"""A task's location: its namespace directory, its namespace name and its IP address."""
 
 
 @contextmanager
-def tunnels(lab: Lab, *, encrypted: bool) -> Iterator[dict[str, tuple[Place, Place]]]:
-    """The two tasks of each."""
+def tunnels(lab: Lab, *, encrypted: bool) -> Iterator[dict[str, tuple[Location, Location]]]:
+    """Create all tunnels, and yield the two tasks of each by tunnel name."""
     one, two = lab.host("w1"), lab.host("w2")
     for host, other in ((one, two), (two, one)):
         report = host.apply(desired(host, other, encrypted=encrypted))
         assert not report.sandboxes, report
-    places = {
+    locations = {
         OURS: tuple(
             (Namespaces(path.parent), path.name, task_ip(host))
             for host in (one, two)
@@ -65,23 +66,23 @@ def tunnels(lab: Lab, *, encrypted: bool) -> Iterator[dict[str, tuple[Place, Pla
     for shape in ("bridged", "direct"):
         hosts = (lab.bare(f"{shape[0]}1"), lab.bare(f"{shape[0]}2"))
         ends = make_tunnel(lab, hosts, shape, encrypted=encrypted)
-        places[shape] = tuple((lab.namespaces, end.namespace, end.ip) for end in ends)
-    yield {name: (a, b) for name, (a, b) in places.items()}
+        locations[shape] = tuple((lab.namespaces, end.namespace, end.ip) for end in ends)
+    yield {name: (a, b) for name, (a, b) in locations.items()}
 
 
-def _socket(place: Place, kind: socket.SocketKind) -> socket.socket:
-    namespaces, name, ip = place
+def _socket(location: Location, kind: socket.SocketKind) -> socket.socket:
+    namespaces, name, ip = location
     with namespaces.entered(name):
-        made = socket.socket(socket.AF_INET, kind)
-    made.bind((ip, _PORT))
-    made.settimeout(_TIMEOUT_S)
+        sock = socket.socket(socket.AF_INET, kind)
+    sock.bind((ip, _PORT))
+    sock.settimeout(_TIMEOUT_S)
     for buffer in (socket.SO_SNDBUF, socket.SO_RCVBUF):
-        made.setsockopt(socket.SOL_SOCKET, buffer, _SOCKET_BYTES)
-    return made
+        sock.setsockopt(socket.SOL_SOCKET, buffer, _SOCKET_BYTES)
+    return sock
 
 
-def stream(ends: tuple[Place, Place], stack: ExitStack) -> Flow:
-    """One TCP connection; Mbit/s that the other side took."""
+def stream(ends: tuple[Location, Location], stack: ExitStack) -> Flow:
+    """Open a TCP connection, and return a flow that measures the received Mbit/s."""
     listener = stack.enter_context(_socket(ends[1], socket.SOCK_STREAM))
     listener.listen()
     sender = stack.enter_context(_socket(ends[0], socket.SOCK_STREAM))
@@ -91,26 +92,26 @@ def stream(ends: tuple[Place, Place], stack: ExitStack) -> Flow:
     receiver.setblocking(False)
 
     def run(seconds: float) -> float:
-        """Until all has arrived: what is on its way takes its time from nobody else's turn."""
+        """Send, then drain the connection, so that data in flight does not slow the next turn."""
         sent, count, began = 0, 0, time.perf_counter()
         while (now := time.perf_counter()) < began + seconds or count < sent:
             with suppress(BlockingIOError):
                 while now < began + seconds:
-                    sent += sender.send(_STREAM)
+                    sent += sender.send(_PAYLOAD)
             with suppress(BlockingIOError):
                 while True:
-                    count += receiver.recv_into(_TAKEN)
+                    count += receiver.recv_into(_RECEIVE_BUFFER)
         return 8e-6 * count / (now - began)
 
     return run
 
 
-def datagrams(ends: tuple[Place, Place], stack: ExitStack, size: int) -> tuple[Flow, Flow]:
-    """UDP: Mbit/s of datagrams of that size, all of which arrive; round trips of small ones in a second."""
+def datagrams(ends: tuple[Location, Location], stack: ExitStack, size: int) -> tuple[Flow, Flow]:
+    """Return two UDP flows: lossless Mbit/s with datagrams of `size`, and small round trips per second."""
     one, two = (stack.enter_context(_socket(end, socket.SOCK_DGRAM)) for end in ends)
     one.connect((ends[1][2], _PORT))
     two.connect((ends[0][2], _PORT))
-    data = memoryview(_STREAM)[:size]
+    data = memoryview(_PAYLOAD)[:size]
 
     def throughput(seconds: float) -> float:
         count, began = 0, time.perf_counter()
@@ -118,7 +119,7 @@ def datagrams(ends: tuple[Place, Place], stack: ExitStack, size: int) -> tuple[F
             for _ in range(_IN_FLIGHT):
                 one.send(data)
             for _ in range(_IN_FLIGHT):
-                count += two.recv_into(_TAKEN)
+                count += two.recv_into(_RECEIVE_BUFFER)
         return 8e-6 * count / (now - began)
 
     def round_trips(seconds: float) -> float:
@@ -126,9 +127,9 @@ def datagrams(ends: tuple[Place, Place], stack: ExitStack, size: int) -> tuple[F
         while (now := time.perf_counter()) < began + seconds:
             for _ in range(_IN_FLIGHT):
                 one.send(_SMALL)
-                two.recv_into(_TAKEN)
+                two.recv_into(_RECEIVE_BUFFER)
                 two.send(_SMALL)
-                one.recv_into(_TAKEN)
+                one.recv_into(_RECEIVE_BUFFER)
             count += _IN_FLIGHT
         return count / (now - began)
 

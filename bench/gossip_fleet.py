@@ -1,10 +1,10 @@
-"""A fleet of real gossip nodes in one process, for bench/gossip.py: the worker's shell, its sockets and keys.
+"""A fleet of real gossip nodes, with sockets and keys, in one process. Driven by bench/gossip.py.
 
     unshare --net python -m bench.gossip_fleet
 
-Commands come on standard input and answers go to standard output, one JSON object a line; they are those of
-bench/memberlist/main.go. The process runs as a worker does, overwriting what it frees, and is alone in its
-network namespace, so that what goes over the loopback is its own.
+Reads commands from standard input and writes replies to standard output, one JSON object per line, in the
+same protocol as bench/memberlist/main.go. The process wipes freed memory as a worker does. It is alone in its
+network namespace, so all loopback traffic is its own.
 """
 
 from __future__ import annotations
@@ -40,30 +40,30 @@ from swarmnet.worker.network.gossip.transport import Gossip
 
 NETWORK: Final = make_id(bytes(range(16)))
 SEEDS: Final = 3
-_LOOK_S: Final = 0.01
+_POLL_S: Final = 0.01
 
 Answer = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Spent:
-    """What this process has used, and what has gone over the loopback."""
+class Usage:
+    """A snapshot of this process's CPU time and the loopback traffic counters."""
 
     byte_count: float
     packets: float
     cpu_s: float
 
     @classmethod
-    def so_far(cls) -> Spent:
+    def read(cls) -> Usage:
         for row in Path("/proc/net/dev").read_text().splitlines():
             name, _, numbers = row.partition(":")
             if name.strip() == "lo":
                 fields = numbers.split()
                 return cls(float(fields[8]), float(fields[9]), time.process_time())
-        raise OSError("there is no loopback")
+        raise OSError("no loopback interface in /proc/net/dev")
 
     def since(self) -> Answer:
-        now = self.so_far()
+        now = self.read()
         return {
             "bytes": now.byte_count - self.byte_count,
             "packets": now.packets - self.packets,
@@ -75,13 +75,15 @@ class Spent:
 class Node:
     node_id: str
     address: str
-    shell: Gossip
+    gossip: Gossip
     own: list[tuple[Endpoint, bytes]] = field(default_factory=list)
 
 
 class Managers:
-    """What the managers do for gossip: keys of a scope, signatures of endpoints, and their word on nodes' own
-    keys, which they would not know in a swarm."""
+    """A stand-in for the managers: creates scope keys, and signs endpoints and the nodes' public keys.
+
+    Unlike real managers, it also holds the nodes' private keys.
+    """
 
     def __init__(self) -> None:
         self._private = SecretBytes(secrets.token_bytes(32))
@@ -102,16 +104,16 @@ class Managers:
         key = self.pair_key(node_id)
         return vouch(self._private, node_id, key.public, key.signing_key)
 
-    def signed_rumor(self, said: Rumor) -> Rumor:
-        """As the member itself says it."""
-        signature = self.pair_key(said.node_id).sign(statement(said, left=False))
-        return said._replace(voucher=self.voucher(said.node_id), signature=signature)
+    def signed_rumor(self, unsigned: Rumor) -> Rumor:
+        """Return the rumor, signed by the member that it describes."""
+        signature = self.pair_key(unsigned.node_id).sign(statement(unsigned, left=False))
+        return unsigned._replace(voucher=self.voucher(unsigned.node_id), signature=signature)
 
     def public_keys(self, node_ids: Iterable[str]) -> dict[str, bytes]:
         return {each: self.pair_key(each).public for each in node_ids}
 
     def signed(self, node_ids: Sequence[str]) -> list[tuple[Endpoint, bytes]]:
-        """Endpoints of new tasks on these nodes, all placed together."""
+        """Return one new endpoint for each node, signed as a single batch."""
         endpoints = [self._endpoint(each) for each in node_ids]
         return list(zip(endpoints, sign_all(self._private, endpoints), strict=True))
 
@@ -137,84 +139,86 @@ class Fleet:
 
     # -- the nodes -----------------------------------------------------------------------------------------
 
-    async def start(self, *, nodes: int, patience_s: float, **_: Any) -> Answer:
-        """All at once: each joins by the ones that come after it, as the managers give out seeds."""
+    async def start(self, *, nodes: int, timeout_s: float, **_: Any) -> Answer:
+        """Start all nodes concurrently. Each uses its successors as seeds, as the managers assign them."""
         self.nodes = [self._make(index) for index in range(nodes)]
         peers = frozenset(node.node_id for node in self.nodes)
         first = self.managers.epochs(GOSSIP_SCOPE, (self._epoch, Role.CURRENT))
         of_network = self.managers.epochs(NETWORK, (self._epoch, Role.CURRENT))
         for index, node in enumerate(self.nodes):
-            after = [self.nodes[(index + step) % nodes].node_id for step in range(1, SEEDS + 1)]
-            node.shell.set_pair_keys(self.managers.voucher(node.node_id), self.managers.public_keys(after))
-            await node.shell.start()
-            node.shell.set_endpoint_key(self.managers.public)
-            node.shell.set_peers(NETWORK, peers)
-            node.shell.set_epochs(first)
-            node.shell.set_epochs(of_network)
-            node.shell.publish(NETWORK, ())
+            seed_ids = [self.nodes[(index + step) % nodes].node_id for step in range(1, SEEDS + 1)]
+            node.gossip.set_pair_keys(
+                self.managers.voucher(node.node_id), self.managers.public_keys(seed_ids)
+            )
+            await node.gossip.start()
+            node.gossip.set_endpoint_key(self.managers.public)
+            node.gossip.set_peers(NETWORK, peers)
+            node.gossip.set_epochs(first)
+            node.gossip.set_epochs(of_network)
+            node.gossip.publish(NETWORK, ())
         began = time.perf_counter()
         for index, node in enumerate(self.nodes):
             after = [self.nodes[(index + step) % nodes] for step in range(1, SEEDS + 1)]
-            node.shell.join([(seed.node_id, seed.address) for seed in after])
-        took = await self._until(self._complete, began, patience_s)
+            node.gossip.join([(seed.node_id, seed.address) for seed in after])
+        took = await self._until(self._has_converged, began, timeout_s)
         return {"s": took, "false_deaths": self._false_deaths()}
 
     async def stop(self, **_: Any) -> Answer:
         for node in self.nodes:
-            await node.shell.stop()
+            await node.gossip.stop()
         self.nodes = []
-        gc.collect()  # what this fleet leaves is no part of the next one
+        gc.collect()  # so that this fleet's garbage is not collected during the next measurement
         return {}
 
-    async def kill(self, *, patience_s: float, **_: Any) -> Answer:
-        """One falls silent without a word."""
+    async def kill(self, *, timeout_s: float, **_: Any) -> Answer:
+        """Stop a random node without a leave message, and time until all others declare it dead."""
         victim = self.nodes.pop(random.randrange(len(self.nodes)))
         began = time.perf_counter()
-        await victim.shell.stop()
-        return {"s": await self._until(lambda: self._gone(victim), began, patience_s)}
+        await victim.gossip.stop()
+        return {"s": await self._until(lambda: self._is_declared_dead(victim), began, timeout_s)}
 
     def _make(self, index: int) -> Node:
         node_id = make_id(secrets.token_bytes(16))
         address = f"127.21.{index // 200}.{index % 200 + 1}:7946"
         key = self.managers.pair_key(node_id)
-        shell = Gossip(node_id, address, address, lambda _: self._on_changed(node_id), pair_key=key)
-        return Node(node_id, address, shell)
+        gossip = Gossip(node_id, address, address, lambda _: self._on_changed(node_id), pair_key=key)
+        return Node(node_id, address, gossip)
 
-    def _complete(self) -> bool:
+    def _has_converged(self) -> bool:
         return all(
-            sum(rumor.state is State.ALIVE for rumor in node.shell.members()) == len(self.nodes)
+            sum(rumor.state is State.ALIVE for rumor in node.gossip.members()) == len(self.nodes)
             for node in self.nodes
         )
 
     def _false_deaths(self) -> int:
         return sum(
-            rumor.state in (State.DEAD, State.LEFT) for each in self.nodes for rumor in each.shell.members()
+            rumor.state in (State.DEAD, State.LEFT) for each in self.nodes for rumor in each.gossip.members()
         )
 
-    def _gone(self, victim: Node) -> bool:
+    def _is_declared_dead(self, victim: Node) -> bool:
         return all(
             rumor.state is State.DEAD
             for node in self.nodes
-            for rumor in node.shell.members()
+            for rumor in node.gossip.members()
             if rumor.node_id == victim.node_id
         )
 
-    async def _until(self, holds: Callable[[], bool], began: float, patience_s: float) -> float | None:
-        while not holds():
-            if time.perf_counter() - began > patience_s:
+    async def _until(self, condition: Callable[[], bool], began: float, timeout_s: float) -> float | None:
+        while not condition():
+            if time.perf_counter() - began > timeout_s:
                 return None
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         return time.perf_counter() - began
 
     # -- what is measured ----------------------------------------------------------------------------------
 
     async def idle(self, *, seconds: float, **_: Any) -> Answer:
-        before = Spent.so_far()
+        before = Usage.read()
         await asyncio.sleep(seconds)
         return before.since()
 
     async def update(self, *, seconds: float, **_: Any) -> Answer:
-        """One new endpoint; the answer comes when the window is over."""
+        """Publish one endpoint, and return its propagation time and cost after a window of `seconds`."""
         origin = random.choice(self.nodes)
         (made,) = self.managers.signed([origin.node_id])
         arrived: dict[str, float] = {}
@@ -223,82 +227,83 @@ class Fleet:
             arrived.setdefault(node_id, time.perf_counter())
 
         self._on_changed = changed
-        before = Spent.so_far()
+        before = Usage.read()
         began = time.perf_counter()
         self._publish(origin, made)
         await asyncio.sleep(began + seconds - time.perf_counter())
         answer = before.since()
         self._on_changed = lambda node_id: None
-        everywhere = self._everywhere([made[0]]) and len(arrived) == len(self.nodes) - 1
+        everywhere = self._count_propagated([made[0]]) and len(arrived) == len(self.nodes) - 1
         return answer | {"s": max(arrived.values()) - began if everywhere else None}
 
     async def rate(self, *, per_s: float, seconds: float, grace_s: float, **_: Any) -> Answer:
-        """Many new endpoints of one large service, by random nodes; then some seconds in which the last ones
-        arrive."""
+        """Publish endpoints of one large service from random nodes, then wait `grace_s` for the last ones."""
         count = int(per_s * seconds)
         chosen = [random.choice(self.nodes) for _ in range(count)]
         made = self.managers.signed([each.node_id for each in chosen])
-        before, began = Spent.so_far(), time.perf_counter()
+        before, began = Usage.read(), time.perf_counter()
         for number, (origin, endpoint) in enumerate(zip(chosen, made, strict=True)):
             await asyncio.sleep(max(began + number / per_s - time.perf_counter(), 0))
             self._publish(origin, endpoint)
         await asyncio.sleep(grace_s)
         answer = before.since()
-        return answer | {"offered": count, "everywhere": self._everywhere([each[0] for each in made])}
+        return answer | {"offered": count, "everywhere": self._count_propagated([each[0] for each in made])}
 
-    async def rotate(self, *, patience_s: float, **_: Any) -> Answer:
-        """Both scopes' keys, each step once all nodes have confirmed the one before, under updates.
-        `s`: until all have confirmed that they send with the new ones; what was refused until the old ones
-        are gone is lost."""
+    async def rotate(self, *, timeout_s: float, **_: Any) -> Answer:
+        """Rotate the keys of both scopes during updates. Each step starts when all nodes confirmed the last.
+
+        `s` is the time until all nodes send with the new keys. `lost` counts the updates that did not arrive
+        and the messages dropped until the old keys are removed.
+        """
         old = self._epoch
         self._epoch = new = old + 1
-        lost_before = self._refused()
+        lost_before = self._count_dropped()
         updates = asyncio.create_task(self.rate(per_s=50.0, seconds=1.5, grace_s=1.0))
         await asyncio.sleep(0.2)
         began = time.perf_counter()
-        await self._step(((old, Role.CURRENT), (new, Role.NEXT)), began, patience_s)
-        took = await self._step(((old, Role.PREVIOUS), (new, Role.CURRENT)), began, patience_s)
+        await self._step(((old, Role.CURRENT), (new, Role.NEXT)), began, timeout_s)
+        took = await self._step(((old, Role.PREVIOUS), (new, Role.CURRENT)), began, timeout_s)
         await asyncio.sleep(0.5)
-        await self._step(((new, Role.CURRENT),), began, patience_s)
-        told = await updates
-        missing = told["offered"] - told["everywhere"]
-        return {"s": took, "lost": missing + self._refused() - lost_before}
+        await self._step(((new, Role.CURRENT),), began, timeout_s)
+        result = await updates
+        missing = result["offered"] - result["everywhere"]
+        return {"s": took, "lost": missing + self._count_dropped() - lost_before}
 
     async def _step(
-        self, roles: tuple[tuple[int, Role], ...], began: float, patience_s: float
+        self, roles: tuple[tuple[int, Role], ...], began: float, timeout_s: float
     ) -> float | None:
         wanted = {scope: self.managers.epochs(scope, *roles) for scope in (GOSSIP_SCOPE, NETWORK)}
         for node in self.nodes:
-            for told in wanted.values():
-                node.shell.set_epochs(told)
-            await asyncio.sleep(0)  # what has come is handled between two nodes
+            for scope_epochs in wanted.values():
+                node.gossip.set_epochs(scope_epochs)
+            await asyncio.sleep(0)  # handle received messages between two nodes
         using = next(number for number, role in roles if role is Role.CURRENT)
         numbers = tuple(number for number, _ in roles)
 
         def confirmed() -> bool:
             return all(
-                node.shell.installed(scope) == (numbers, using) for node in self.nodes for scope in wanted
+                node.gossip.installed(scope) == (numbers, using) for node in self.nodes for scope in wanted
             )
 
-        return await self._until(confirmed, began, patience_s)
+        return await self._until(confirmed, began, timeout_s)
 
-    def _refused(self) -> int:
+    def _count_dropped(self) -> int:
         return sum(
             count
             for node in self.nodes
-            for name, count in node.shell.counters().items()
+            for name, count in node.gossip.counters().items()
             if name.startswith("dropped_")
         )
 
     def _publish(self, origin: Node, made: tuple[Endpoint, bytes]) -> None:
         origin.own.append(made)
-        origin.shell.publish(NETWORK, origin.own)
+        origin.gossip.publish(NETWORK, origin.own)
 
-    def _everywhere(self, made: list[Endpoint]) -> int:
-        """How many of them every other node has."""
+    def _count_propagated(self, made: list[Endpoint]) -> int:
+        """Return how many of the endpoints have reached every other node."""
         missing: set[Endpoint] = set()
         for node in self.nodes:
-            held = set(node.shell.endpoints(NETWORK))
+            held = set(node.gossip.endpoints(NETWORK))
             missing |= {endpoint for endpoint in made if endpoint.node_id != node.node_id} - held
         return len(made) - len(missing)
 
@@ -314,7 +319,7 @@ async def commands() -> AsyncIterator[dict[str, Any]]:
 
 async def serve() -> None:
     fleet = Fleet()
-    does: dict[str, Callable[..., Awaitable[Answer]]] = {
+    handlers: dict[str, Callable[..., Awaitable[Answer]]] = {
         "start": fleet.start,
         "stop": fleet.stop,
         "idle": fleet.idle,
@@ -324,7 +329,7 @@ async def serve() -> None:
         "rotate": fleet.rotate,
     }
     async for command in commands():
-        answer = await does[command.pop("do")](**command)
+        answer = await handlers[command.pop("do")](**command)
         print(json.dumps(answer), flush=True)
     await fleet.stop()
 

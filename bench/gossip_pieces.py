@@ -1,4 +1,4 @@
-"""Parts of a node by themselves, each in a process of its own: the pipeline, replayed messages, memory.
+"""Gossip microbenchmarks, each in its own process: the datagram pipeline, replay rejection and memory.
 
 python -m bench.gossip_pieces pipeline|replay|memory AMOUNT     one JSON line
 """
@@ -59,11 +59,11 @@ ROOT: Final = Path(__file__).parents[1]
 ENDPOINTS: Final = 10_000
 ENDPOINTS_EACH: Final = 10
 _NODE: Final = "127.0.0.1:17946"
-_FRIEND: Final = "127.0.0.2:17946"
+_PEER: Final = "127.0.0.2:17946"
 _ADDRESSES: Final = {"a": "10.0.0.1:7946", "b": "10.0.0.2:7946"}
 _NAMES: Final = {address: name for name, address in _ADDRESSES.items()}
 _LENGTH: Final = struct.Struct("!I")
-_LOOK_S: Final = 0.01
+_POLL_S: Final = 0.01
 _BURST: Final = 32
 _PAUSE_S: Final = 0.0002
 _TIMEOUT_S: Final = 60.0
@@ -75,39 +75,39 @@ def measure_pieces(report: Report, *, quick: bool) -> None:
     pings, replays, endpoints = (20_000, 100_000, ENDPOINTS) if quick else (100_000, 1_000_000, ENDPOINTS)
     if report.smoke:
         pings, replays, endpoints = 100, 100, 50
-    rates = [_alone("pipeline", pings) for _ in range(1 if quick else 3)]
+    rates = [_run_isolated("pipeline", pings) for _ in range(1 if quick else 3)]
     case = "a core's datagrams: received, opened, merged, answer sealed and sent"
     report.figure(
         case, "datagrams/s of CPU", [each["per_s"] for each in rates], Target(60_000, at_least=True)
     )
-    told = _alone("replay", replays)
+    result = _run_isolated("replay", replays)
     for when in ("at once", "after the receiver's restart", "after the sender's restart"):
         case = f"a captured message sent {replays} times again, {when}"
-        report.figure(case, "accepted", [told[when]], Target(0, of="max"))
-    held = _alone("memory", endpoints)
+        report.figure(case, "accepted", [result[when]], Target(0, of="max"))
+    held = _run_isolated("memory", endpoints)
     case = f"a worker's memory with {endpoints // ENDPOINTS_EACH} members and {endpoints} endpoints"
     report.figure(case, "MiB", [held["mib"]], Target(150))
     report.figure(f"{case}: event loop held up by taking them in", "ms", [held["held_up_ms"]])
 
 
-def _alone(piece: str, amount: int) -> dict[str, Any]:
+def _run_isolated(piece: str, amount: int) -> dict[str, Any]:
     command = [*ALONE, sys.executable, "-m", "bench.gossip_pieces", piece, str(amount)]
     done = subprocess.run(command, stdout=subprocess.PIPE, cwd=ROOT, check=True, timeout=300)
-    told: dict[str, Any] = json.loads(done.stdout)
-    return told
+    result: dict[str, Any] = json.loads(done.stdout)
+    return result
 
 
-class Friend:
-    """A member that the benchmark speaks for, by the protocol's own sealing."""
+class FakePeer:
+    """A simulated member whose messages the benchmark builds with the protocol's own sealer."""
 
-    def __init__(self, managers: Managers, address: str = _FRIEND) -> None:
+    def __init__(self, managers: Managers, address: str = _PEER) -> None:
         self.rumor = rumor(managers, address)
         self.node_id = self.rumor.node_id
         self.sealer = Sealer(
             self.node_id,
             self.rumor.boot,
             pair_key=managers.pair_key(self.node_id),
-            vouched=trusting(managers).vouched,
+            vouched=new_verifier(managers).vouched,
         )
         for scope in (GOSSIP_SCOPE, NETWORK):
             self.sealer.set_epochs(current(managers, scope))
@@ -115,7 +115,7 @@ class Friend:
     def reply(
         self, request: bytes, challenge: bytes, rumors: Sequence[Rumor], frames: Sequence[bytes]
     ) -> bytes:
-        """To a sync: these members, or these endpoints."""
+        """Return the sealed reply to a sync request: `rumors` for a cluster sync, else `frames`."""
         opened = self.sealer.open_request(request, challenge)
         if opened.scope == GOSSIP_SCOPE:
             asked, _ = sync.parse_body(pb.ClusterSync, opened.body)
@@ -125,7 +125,7 @@ class Friend:
         return self.sealer.seal_reply(opened.scope, body, opened.to, challenge)
 
 
-def trusting(managers: Managers) -> Verifier:
+def new_verifier(managers: Managers) -> Verifier:
     verifier = Verifier()
     verifier.set_key(managers.public)
     return verifier
@@ -136,23 +136,25 @@ def current(managers: Managers, scope: str) -> Epochs:
 
 
 async def join(
-    node: Gossip, friends: Sequence[Friend], rumors: Sequence[Rumor], frames: Sequence[bytes]
+    node: Gossip, peers: Sequence[FakePeer], rumors: Sequence[Rumor], frames: Sequence[bytes]
 ) -> asyncio.Server:
-    """The node takes the first friend for a seed. Each of them, all at one port, tells it of these members,
-    and of these endpoints."""
-    by_host = {split_address(each.rumor.address)[0]: each for each in friends}
+    """Join `node` through the first fake peer, and return the server that plays all of them.
+
+    The peers share one port. Each answers a sync with the members in `rumors` or the endpoints in `frames`.
+    """
+    by_host = {split_address(each.rumor.address)[0]: each for each in peers}
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        friend = by_host[writer.get_extra_info("sockname")[0]]
+        peer = by_host[writer.get_extra_info("sockname")[0]]
         challenge = secrets.token_bytes(CHALLENGE_BYTES)
         writer.write(challenge)
         (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
-        reply = friend.reply(await reader.readexactly(length), challenge, rumors, frames)
+        reply = peer.reply(await reader.readexactly(length), challenge, rumors, frames)
         writer.write(_LENGTH.pack(len(reply)) + reply)
         await writer.drain()
         writer.close()
 
-    first = friends[0].rumor
+    first = peers[0].rumor
     server = await asyncio.start_server(answer, [*by_host], split_address(first.address)[1])
     node.set_pair_keys(b"", {first.node_id: pair_key(first.voucher)})
     node.join([(first.node_id, first.address)])
@@ -160,10 +162,10 @@ async def join(
     return server
 
 
-async def _until(holds: Callable[[], bool]) -> None:
+async def _until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(_TIMEOUT_S):
-        while not holds():  # noqa: ASYNC110 - nodes tell of no change among members
-            await asyncio.sleep(_LOOK_S)
+        while not condition():  # noqa: ASYNC110 - there is no membership callback
+            await asyncio.sleep(_POLL_S)
 
 
 def new_node(managers: Managers, changed: Callable[[str], None] = lambda _: None) -> Gossip:
@@ -178,16 +180,16 @@ def new_node(managers: Managers, changed: Callable[[str], None] = lambda _: None
 
 
 async def pipeline(pings: int) -> Answer:
-    """Pings with a rumor, each answered by a worker's shell: how many a second of its process's time."""
+    """Measure how many pings with a rumor a node answers per second of CPU time."""
     managers = Managers()
-    node, friend = new_node(managers), Friend(managers)
+    node, peer = new_node(managers), FakePeer(managers)
     await node.start()
     node.set_epochs(current(managers, GOSSIP_SCOPE))
-    server = await join(node, [friend], [friend.rumor], [])
+    server = await join(node, [peer], [peer.rumor], [])
     me = node.members()[0]
     to = receiver(me.node_id, me.boot)
-    friend.sealer.add_member(me.node_id, me.boot, pair_key(me.voucher))
-    sealed = [friend.sealer.seal(GOSSIP_SCOPE, _ping(number, friend.rumor), to) for number in range(1, pings)]
+    peer.sealer.add_member(me.node_id, me.boot, pair_key(me.voucher))
+    sealed = [peer.sealer.seal(GOSSIP_SCOPE, _ping(number, peer.rumor), to) for number in range(1, pings)]
     spawned = multiprocessing.get_context("spawn")
     ready, go = spawned.Event(), spawned.Event()
     sender = spawned.Process(target=send_all, args=(sealed, ready, go))
@@ -202,7 +204,7 @@ async def pipeline(pings: int) -> Answer:
     await node.stop()
     received, sent = (after[name] - before.get(name, 0) for name in ("received", "sent"))
     if sent < received or any(name.startswith("dropped_") for name in after):
-        raise RuntimeError(f"not all that came was answered: {after}")
+        raise RuntimeError(f"some received pings were not answered: {after}")
     return {"per_s": received / took, "received": received, "of": pings}
 
 
@@ -211,11 +213,11 @@ def _ping(number: int, rumor: Rumor) -> bytes:
 
 
 def send_all(datagrams: Sequence[bytes], ready: Event, go: Event) -> None:
-    """More than the receiver has time for; the rest is lost."""
+    """Send the datagrams faster than the receiver can process them. The excess is dropped."""
     ready.set()
     go.wait()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.bind(split_address(_FRIEND))
+        sock.bind(split_address(_PEER))
         sock.connect(split_address(_NODE))
         for number, datagram in enumerate(datagrams):
             sock.send(datagram)
@@ -227,7 +229,7 @@ def send_all(datagrams: Sequence[bytes], ready: Event, go: Event) -> None:
 
 
 class Pair:
-    """Two nodes, without sockets, and what the one has sent to the other."""
+    """Two protocol instances without sockets, "a" and "b", and the datagrams that a has sent to b."""
 
     def __init__(self) -> None:
         self._managers = Managers()
@@ -238,7 +240,7 @@ class Pair:
             self.start(name)
 
     def start(self, name: str) -> None:
-        """For the first time, or again."""
+        """Start or restart a node."""
         core = self.cores[name] = protocol.Gossip(
             name,
             _ADDRESSES[name],
@@ -257,7 +259,7 @@ class Pair:
         core.join(_ADDRESSES.items())
 
     def run(self, seconds: float) -> None:
-        """Everything arrives at once."""
+        """Advance the clock by `seconds`, delivering every message without delay."""
         end = self._now + seconds
         while self._now < end:
             self._now += 0.01
@@ -285,9 +287,9 @@ class Pair:
         source.sync_answered(request.ticket, reply, self._now)
 
     def replay(self, times: int) -> int:
-        """What was captured, over and over: how often b did anything but count it as refused."""
+        """Replay `times` captured datagrams to b, and return how many it did not reject."""
         core, captured = self.cores["b"], self.captured[:]
-        before = core.members(), core.endpoints(NETWORK), refused(core)
+        before = core.members(), core.endpoints(NETWORK), count_dropped(core)
         for number in range(times):
             core.receive(captured[number % len(captured)], self._now)
         out = core.take()
@@ -298,46 +300,49 @@ class Pair:
             or before[:2] != (core.members(), core.endpoints(NETWORK))
         ):
             return times
-        return times - (refused(core) - before[2])
+        return times - (count_dropped(core) - before[2])
 
 
-def refused(core: protocol.Gossip) -> int:
+def count_dropped(core: protocol.Gossip) -> int:
     return sum(count for name, count in core.counters().items() if name.startswith("dropped_"))
 
 
 def replay(times: int) -> Answer:
     pair = Pair()
     pair.run(3.0)
-    told = {"at once": pair.replay(times)}
-    for who, when in (("b", "after the receiver's restart"), ("a", "after the sender's restart")):
-        pair.start(who)
+    result = {"at once": pair.replay(times)}
+    for name, when in (("b", "after the receiver's restart"), ("a", "after the sender's restart")):
+        pair.start(name)
         before = len(pair.captured)
         pair.run(3.0)
         del pair.captured[before:]
-        told[when] = pair.replay(times)
-    return told
+        result[when] = pair.replay(times)
+    return result
 
 
 # -- memory ------------------------------------------------------------------------------------------------
 
 
 async def memory(endpoints: int) -> Answer:
-    """A worker's process, with all that it imports, once it has heard of that many endpoints."""
+    """Measure the memory of a process with a worker's imports that holds `endpoints` endpoints."""
     importlib.import_module("swarmnet.worker.command")
     make_full_collections_rare()
     managers, changed = Managers(), asyncio.Event()
-    node, friend = new_node(managers, lambda _: changed.set()), Friend(managers)
+    node, peer = new_node(managers, lambda _: changed.set()), FakePeer(managers)
     members = endpoints // ENDPOINTS_EACH
     rumors = [
-        friend.rumor,
-        *(rumor(managers, f"127.0.{at // 250 + 1}.{at % 250 + 1}:7946") for at in range(members - 1)),
+        peer.rumor,
+        *(
+            rumor(managers, f"127.0.{index // 250 + 1}.{index % 250 + 1}:7946")
+            for index in range(members - 1)
+        ),
     ]
     await node.start()
     for scope in (GOSSIP_SCOPE, NETWORK):
         node.set_epochs(current(managers, scope))
-    node.set_peers(NETWORK, frozenset([friend.node_id]))
-    server = await join(node, [friend], rumors, table(managers, rumors, endpoints))
-    lateness = Lateness()
+    node.set_peers(NETWORK, frozenset([peer.node_id]))
+    server = await join(node, [peer], rumors, table(managers, rumors, endpoints))
+    loop_lag = LoopLag()
     node.publish(NETWORK, ())
     async with asyncio.timeout(_TIMEOUT_S):
         while len(node.endpoints(NETWORK)) < endpoints:
@@ -347,7 +352,7 @@ async def memory(endpoints: int) -> Answer:
     neighbours = RemoteEndpoints()
     neighbours.update(NETWORK, node.endpoints(NETWORK), frozenset(), frozenset(), 0.0)
     await asyncio.sleep(1.0)
-    held_up_s = lateness.stop()
+    held_up_s = loop_lag.stop()
     server.close()
     await node.stop()
     return {
@@ -363,8 +368,8 @@ def resident_mib() -> float:
 
 
 def table(managers: Managers, owners: Sequence[Rumor], endpoints: int) -> list[bytes]:
-    """The endpoints of services that are spread over these nodes, as they come in a sync."""
-    spread = [owners[at % len(owners)].node_id for at in range(endpoints)]
+    """Return the sync frames for `endpoints` endpoints spread over the owner nodes."""
+    spread = [owners[index % len(owners)].node_id for index in range(endpoints)]
     rows: dict[str, list[tuple[Endpoint, bytes]]] = defaultdict(list)
     for owner, made in zip(spread, managers.signed(spread), strict=True):
         rows[owner].append(made)
@@ -377,8 +382,10 @@ def _row(key: PairKey, owner: str, row: Sequence[tuple[Endpoint, bytes]]) -> lis
         Entry(owner, endpoint.id, start + number, endpoint, signature)
         for number, (endpoint, signature) in enumerate(row)
     )
-    said = (told[FRAME_HEAD_BYTES:] for _, told in delta_frames(Delta(owner, 0, entries[-1].time, entries)))
-    return [frame(DELTA, with_signature(raw, key.sign(delta_statement(NETWORK, raw)))) for raw in said]
+    payloads = (
+        result[FRAME_HEAD_BYTES:] for _, result in delta_frames(Delta(owner, 0, entries[-1].time, entries))
+    )
+    return [frame(DELTA, with_signature(raw, key.sign(delta_statement(NETWORK, raw)))) for raw in payloads]
 
 
 def rumor(managers: Managers, address: str) -> Rumor:
@@ -386,24 +393,24 @@ def rumor(managers: Managers, address: str) -> Rumor:
     return managers.signed_rumor(Rumor(node_id, address, now_ms, State.ALIVE, boot=boot))
 
 
-class Lateness:
-    """How long the event loop was kept from a timer, at most."""
+class LoopLag:
+    """A monitor of the longest delay with which the event loop ran a timer."""
 
     _PERIOD_S: Final = 0.005
 
     def __init__(self) -> None:
         self._longest_s = 0.0
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(self._PERIOD_S, self._look, self._loop.time())
+        self._timer = self._loop.call_later(self._PERIOD_S, self._tick, self._loop.time())
 
     def stop(self) -> float:
         self._timer.cancel()
         return self._longest_s
 
-    def _look(self, since: float) -> None:
+    def _tick(self, since: float) -> None:
         now = self._loop.time()
         self._longest_s = max(self._longest_s, now - since - self._PERIOD_S)
-        self._timer = self._loop.call_later(self._PERIOD_S, self._look, now)
+        self._timer = self._loop.call_later(self._PERIOD_S, self._tick, now)
 
 
 def main() -> None:
@@ -412,14 +419,14 @@ def main() -> None:
     piece, amount = sys.argv[1], int(sys.argv[2])
     match piece:
         case "pipeline":
-            told = asyncio.run(pipeline(amount))
+            result = asyncio.run(pipeline(amount))
         case "replay":
-            told = replay(amount)
+            result = replay(amount)
         case "memory":
-            told = asyncio.run(memory(amount))
+            result = asyncio.run(memory(amount))
         case _:
             sys.exit(f"unknown piece {piece}")
-    print(json.dumps(told))
+    print(json.dumps(result))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The two fleets that bench/gossip.py compares: processes that take commands, each in its own network."""
+"""Control of the two fleet processes that bench/gossip.py compares, each in its own network namespace."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Answer = dict[str, Any]
 
 
 class Fleet:
-    """A fleet's process; it ends with the `with` block."""
+    """A fleet's process, which ends with the `with` block."""
 
     def __init__(self, side: str) -> None:
         self._process = subprocess.Popen(
@@ -49,18 +49,18 @@ class Fleet:
             except subprocess.TimeoutExpired:
                 self._process.kill()
 
-    def do(self, what: str, **arguments: Any) -> Answer:
-        """The answer of that command; what is null in it is not there."""
+    def do(self, command: str, **arguments: Any) -> Answer:
+        """Send a command to the fleet, and return its reply without the null fields."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        print(json.dumps({"do": what, **arguments}), file=self._process.stdin, flush=True)
+        print(json.dumps({"do": command, **arguments}), file=self._process.stdin, flush=True)
         if not (raw := self._process.stdout.readline()):
-            raise RuntimeError(f"the fleet of {self._process.args!r} ended before it answered {what}")
+            raise RuntimeError(f"the fleet of {self._process.args!r} exited before replying to {command}")
         return {key: value for key, value in json.loads(raw).items() if value is not None}
 
 
 def update_bytes() -> int:
-    """How long one endpoint of ours is in a datagram, if no others were placed with it."""
+    """Return the size in a datagram of one swarmnet endpoint that was signed alone."""
     owner = make_id(bytes(range(16)))
     endpoint, signature = Managers().signed([owner])[0]
     time = 1_700_000_000_000

@@ -1,5 +1,4 @@
-"""The same protocol in memory, at sizes and for times that no machine has sockets for: bench/gossip.py's
-simulated cases."""
+"""The simulated cases of bench/gossip.py: the protocol in memory, at sizes and durations beyond sockets."""
 
 from __future__ import annotations
 
@@ -21,8 +20,8 @@ _UDP_BYTES: Final = 28
 
 
 @dataclass(frozen=True, slots=True)
-class Large:
-    """What one large cluster told: bytes/s of a node, and hops of updates."""
+class LargeResults:
+    """The results of a large cluster: idle bytes/s per node, and the hop counts of updates."""
 
     idle_bytes_s: float
     hops: list[float]
@@ -33,13 +32,13 @@ def measure_simulated(report: Report, *, quick: bool) -> None:
     size, small, idle_s, updates = (200, SMALL, 5.0, 3) if quick else (LARGE, SMALL, 10.0, 10)
     if report.smoke:
         size, small, idle_s, updates = 8, 4, 1.0, 1
-    spread = large(size, idle_s, updates)
+    spread = measure_large(size, idle_s, updates)
     small_bytes_s = idle_bytes_s(settled(small, 1), idle_s if report.smoke else 10.0)
-    most = log2(size) + 4
+    max_hops = log2(size) + 4
     case = f"simulated, one update at all of {size} nodes"
-    report.figure(case, "hops", spread.hops, Target(most, of="max"))
+    report.figure(case, "hops", spread.hops, Target(max_hops, of="max"))
     report.figure(
-        f"{case}, 5% loss, 1% just died", "hops", spread.hops_under_faults, Target(2 * most, of="max")
+        f"{case}, 5% loss, 1% just died", "hops", spread.hops_under_faults, Target(2 * max_hops, of="max")
     )
     report.figure(f"simulated, idle, a node of {size}", "bytes/s", [spread.idle_bytes_s])
     case = f"simulated, idle: bytes of a node of {size} / of one of {small}"
@@ -48,21 +47,23 @@ def measure_simulated(report: Report, *, quick: bool) -> None:
 
 
 def measure_deaths(report: Report, size: int, *, quick: bool) -> None:
-    """Live nodes held for dead by others. Of the many node-hours, what is quiet is skipped (gossip_years)."""
+    """Count live nodes that were declared dead. The simulation skips quiet periods (see gossip_years)."""
     years = [Span(seed, FEW, 0.05, 50_000) for seed in range(1, 2 if quick else 21)]
     hour = [Span(seed, size, 0.1, size / 4) for seed in range(1, 2 if quick else 5)]
     if report.smoke:
         years, hour = [Span(1, 4, 0.05, 0.01)], [Span(1, size, 0.1, 0.01)]
-    lived = {
+    outcomes = {
         each.span: each for each in (map(live, hour + years) if report.smoke else live_all(hour + years))
     }
     for spans in (years, hour):
-        hours = sum(lived[span].node_hours for span in spans)
+        hours = sum(outcomes[span].node_hours for span in spans)
         case = f"simulated, {spans[0].nodes} nodes, {spans[0].loss:.0%} loss, {hours:,.0f} node-hours"
-        report.figure(case, "false deaths", [sum(lived[span].deaths for span in spans)], Target(0, of="max"))
+        report.figure(
+            case, "false deaths", [sum(outcomes[span].deaths for span in spans)], Target(0, of="max")
+        )
 
 
-def large(size: int, idle_s: float, updates: int) -> Large:
+def measure_large(size: int, idle_s: float, updates: int) -> LargeResults:
     cluster = settled(size, 1)
     idle = idle_bytes_s(cluster, idle_s)
     hops = [update_hops(cluster, number) for number in range(updates)]
@@ -70,27 +71,29 @@ def large(size: int, idle_s: float, updates: int) -> Large:
     for name in sorted(cluster.nodes)[:: size // max(size // 100, 1)]:
         cluster.crash(name)
     under_faults = [update_hops(cluster, updates + number) for number in range(updates)]
-    return Large(idle, hops, under_faults)
+    return LargeResults(idle, hops, under_faults)
 
 
 def idle_bytes_s(cluster: Cluster, seconds: float) -> float:
-    """Of a node, with UDP's and IP's headers."""
+    """Return the bytes per second that an idle node sends, including UDP and IP headers."""
     before = cluster.sent_bytes + _UDP_BYTES * cluster.sent
     cluster.run(seconds)
     return (cluster.sent_bytes + _UDP_BYTES * cluster.sent - before) / seconds / len(cluster.nodes)
 
 
 def update_hops(cluster: Cluster, number: int) -> float:
-    """From node to node until the last one has it: the longest of the ways by which it came first, by
-    datagram or sync. If one never has it, as many as there are nodes."""
+    """Publish an update, and return the most hops by which it first reached any node, by datagram or sync.
+
+    Return the number of nodes if some node never receives it.
+    """
     origin = sorted(cluster.nodes)[-1 - number]
     hops: dict[str, float] = {origin: 0}
 
-    def happened(node: Node, event: Event) -> None:
+    def on_event(node: Node, event: Event) -> None:
         if isinstance(event, EndpointsChanged) and node.name not in hops:
             hops[node.name] = hops[cluster.speaker] + 1
 
-    before, cluster.on_event = cluster.on_event, happened
+    before, cluster.on_event = cluster.on_event, on_event
     cluster.publish(origin, f"10.1.{number // 250}.{number % 250 + 1}")
     cluster.run(30.0, until=lambda: len(hops) == len(cluster.nodes))
     cluster.on_event = before

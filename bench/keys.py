@@ -1,11 +1,11 @@
-"""The key plane under load: rotations of many scopes on many workers, and one key to very many.
+"""Benchmark of key distribution: rotating many scopes on many workers, and sending one key to very many.
 
     python -m bench.keys [--scopes 1000] [--workers 200] [--holders 10] [--streams 1000] [--rounds 5]
 
-One real manager with its journal on this disk; the workers are real mutual-TLS streams of another process
-(keys_workers.py), which acknowledge as workers do, and have no kernel to program. Each network is held by
-`--holders` workers. Each figure is one JSON line. What else this machine
-does counts in all of them but one: how long the manager's own work kept its event loop.
+One real manager keeps its Raft log on this disk. The workers are simulated in another process
+(keys_workers.py): they use real mutual-TLS streams and acknowledge keys, but program no kernel. Each
+network's key goes to `--holders` workers. Other load on the machine affects every figure except the time for
+which the manager's own work blocked its event loop.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ _POLL_S: Final = 0.1
 
 
 @dataclass
-class Measured(Manager):
-    """A manager that tells its metrics, and not much to its log."""
+class MeteredManager(Manager):
+    """A manager that serves metrics and logs only warnings."""
 
     metrics_port: int = field(default_factory=free_port)
 
@@ -53,7 +53,7 @@ class Measured(Manager):
         return [*kept, f"--metrics-addr=127.0.0.1:{self.metrics_port}", "--log-level=warning"]
 
     async def lag_s(self) -> tuple[float, float]:
-        """The longest of the last ten seconds: (late, of its own work)."""
+        """Return the longest event loop delay and the longest busy period of the last ten seconds."""
         text = await asyncio.to_thread(self.metrics)
         values = [
             re.search(rf"^swarmnet_event_loop_{name}_max_seconds (\S+)$", text, re.MULTILINE)
@@ -64,13 +64,13 @@ class Measured(Manager):
         return late, busy
 
     def cpu_s(self) -> float:
-        """That its process has had. Unlike the clock this says the same on a busy machine."""
+        """Return the manager's CPU time, which does not depend on other load on the machine."""
         assert self.process is not None
         fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def metrics(self) -> str:
-        """Once it has the time to tell them."""
+        """Return the metrics page, retrying while the manager is too busy to serve it."""
         while True:
             with suppress(HTTPError):
                 return self._metrics()
@@ -82,35 +82,35 @@ class Measured(Manager):
 
 
 class Fleet:
-    """The process of the workers, and what it told last."""
+    """The process of the simulated workers, and the status that it last reported."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
-        self.told: dict[str, float] = {}
+        self.status: dict[str, float] = {}
         self.ended = False
         self._changed = asyncio.Condition()
 
     async def listen(self) -> None:
         assert self.process.stdout is not None
         async for raw in self.process.stdout:
-            said = json.loads(raw)
+            update = json.loads(raw)
             async with self._changed:
-                self.told.update(said)
+                self.status.update(update)
                 self._changed.notify_all()
         async with self._changed:
             self.ended = True
             self._changed.notify_all()
 
-    async def until(self, holds: Callable[[dict[str, float]], bool]) -> None:
+    async def until(self, condition: Callable[[dict[str, float]], bool]) -> None:
         async with asyncio.timeout(_TIMEOUT_S), self._changed:
-            await self._changed.wait_for(lambda: self.ended or holds(self.told))
+            await self._changed.wait_for(lambda: self.ended or condition(self.status))
         assert not self.ended, "the workers' process ended"
 
 
 @asynccontextmanager
-async def cluster(folder: Path, workers: int) -> AsyncIterator[tuple[Measured, Fleet]]:
-    """A manager and its workers, all of them connected."""
-    manager = Measured(folder / "m1")
+async def cluster(folder: Path, workers: int) -> AsyncIterator[tuple[MeteredManager, Fleet]]:
+    """Yield a manager and its fleet once all workers are connected."""
+    manager = MeteredManager(folder / "m1")
     manager.folder.mkdir()
     await manager.start()
     try:
@@ -130,7 +130,7 @@ async def cluster(folder: Path, workers: int) -> AsyncIterator[tuple[Measured, F
         fleet = Fleet(process)
         listening = asyncio.create_task(fleet.listen())
         try:
-            await fleet.until(lambda told: "ready" in told)
+            await fleet.until(lambda status: "ready" in status)
             yield manager, fleet
         finally:
             process.kill()
@@ -140,8 +140,8 @@ async def cluster(folder: Path, workers: int) -> AsyncIterator[tuple[Measured, F
         await manager.stop(signal.SIGKILL)
 
 
-async def fill(manager: Measured, fleet: Fleet, plan: Plan) -> None:
-    """Networks, and services that bring each to its holders; until all hold their keys."""
+async def populate(manager: MeteredManager, fleet: Fleet, plan: Plan) -> None:
+    """Create the networks, and services that place tasks on them. Wait until all keys are distributed."""
     async with grpc.aio.insecure_channel(manager.socket) as channel:
         control = control_pb2_grpc.ControlStub(channel)
         for number in range(plan.scopes):
@@ -154,7 +154,7 @@ async def fill(manager: Measured, fleet: Fleet, plan: Plan) -> None:
             names = [f"n{n}" for n in range(first, min(first + NETWORKS_PER_SERVICE, plan.scopes))]
             spec = types.ServiceSpec(name=f"s{first}", image="host", replicas=plan.holders, networks=names)
             await answered(control.CreateService(control_pb2.CreateServiceRequest(spec=spec), timeout=30))
-    await fleet.until(lambda told: told.get("keys") == plan.scopes * plan.holders + plan.workers)
+    await fleet.until(lambda status: status.get("keys") == plan.scopes * plan.holders + plan.workers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +167,7 @@ class Plan:
 
 
 @dataclass
-class Found:
+class Samples:
     rotations_s: list[float] = field(default_factory=list)
     cpu_s: list[float] = field(default_factory=list)
     late_ms: list[float] = field(default_factory=list)
@@ -176,15 +176,15 @@ class Found:
     fanouts_cpu_s: list[float] = field(default_factory=list)
 
 
-async def rotate_all(manager: Measured) -> float:
-    """Seconds from asking until every scope's new epoch is acknowledged by all that hold it."""
+async def rotate_all(manager: MeteredManager) -> float:
+    """Rotate all keys, and return the seconds until every holder has acknowledged every new epoch."""
     async with grpc.aio.insecure_channel(manager.socket) as channel:
         control = control_pb2_grpc.ControlStub(channel)
         events = control.Watch(control_pb2.WatchRequest(kinds=[control_pb2.OBJECT_KIND_KEY_SCOPE]))
         await events.initial_metadata()
         started = time.monotonic()
-        asked = await answered(control.RotateKeys(control_pb2.RotateKeysRequest(), timeout=60))
-        waiting = set(asked.scopes)
+        response = await answered(control.RotateKeys(control_pb2.RotateKeysRequest(), timeout=60))
+        waiting = set(response.scopes)
         async for event in events:
             if event.key_scope.phase == RETIRE:
                 waiting.discard(event.key_scope.meta.id)
@@ -193,8 +193,8 @@ async def rotate_all(manager: Measured) -> float:
     raise AssertionError("the watch ended")
 
 
-async def settled(manager: Measured) -> None:
-    """Until no rotation is in progress."""
+async def wait_until_stable(manager: MeteredManager) -> None:
+    """Wait until no rotation is in progress."""
 
     async def all_stable() -> bool:
         async with grpc.aio.insecure_channel(manager.socket) as channel:
@@ -206,49 +206,49 @@ async def settled(manager: Measured) -> None:
     await eventually(all_stable, _TIMEOUT_S, 1.0)
 
 
-async def measure_rotations(report: Report, manager: Measured, plan: Plan, found: Found) -> None:
+async def measure_rotations(report: Report, manager: MeteredManager, plan: Plan, samples: Samples) -> None:
     for _ in range(plan.rounds):
-        await settled(manager)
+        await wait_until_stable(manager)
         await asyncio.sleep(report.wait_s(REMEMBERED_S + 0.5))
         lags: list[tuple[float, float]] = []
         watching = asyncio.create_task(watch_lag(manager, lags))
         cpu_s = manager.cpu_s()
-        found.rotations_s.append(await rotate_all(manager))
-        found.cpu_s.append(manager.cpu_s() - cpu_s)
+        samples.rotations_s.append(await rotate_all(manager))
+        samples.cpu_s.append(manager.cpu_s() - cpu_s)
         watching.cancel()
         lags.append(await manager.lag_s())
-        found.late_ms.append(1000 * max(late for late, _ in lags))
-        found.busy_ms.append(1000 * max(busy for _, busy in lags))
+        samples.late_ms.append(1000 * max(late for late, _ in lags))
+        samples.busy_ms.append(1000 * max(busy for _, busy in lags))
 
 
-async def watch_lag(manager: Measured, lags: list[tuple[float, float]]) -> None:
+async def watch_lag(manager: MeteredManager, lags: list[tuple[float, float]]) -> None:
     while True:
         await asyncio.sleep(REMEMBERED_S / 2)
         lags.append(await manager.lag_s())
 
 
-async def measure_fanout(manager: Measured, fleet: Fleet, plan: Plan, found: Found) -> None:
-    """Seconds from asking for a new key of gossip until the last worker has it."""
+async def measure_fanout(manager: MeteredManager, fleet: Fleet, plan: Plan, samples: Samples) -> None:
+    """Measure the time from requesting a new gossip key until the last worker has it."""
     async with grpc.aio.insecure_channel(manager.socket) as channel:
         control = control_pb2_grpc.ControlStub(channel)
         for _ in range(plan.rounds):
-            await settled(manager)
-            before = fleet.told["gossip"]
+            await wait_until_stable(manager)
+            before = fleet.status["gossip"]
             cpu_s, started = manager.cpu_s(), time.monotonic()
             await answered(control.RotateKeys(control_pb2.RotateKeysRequest(ref="gossip"), timeout=60))
-            await fleet.until(lambda told, before=before: told["gossip"] > before)  # type: ignore[misc]
-            found.fanouts_cpu_s.append(manager.cpu_s() - cpu_s)
-            found.fanouts_s.append(fleet.told["at"] - started)
+            await fleet.until(lambda status, before=before: status["gossip"] > before)  # type: ignore[misc]
+            samples.fanouts_cpu_s.append(manager.cpu_s() - cpu_s)
+            samples.fanouts_s.append(fleet.status["at"] - started)
 
 
 async def measure(report: Report, plan: Plan, only: str) -> None:
     (ROOT / "out").mkdir(exist_ok=True)
-    figures = Found()
+    figures = Samples()
     with tempfile.TemporaryDirectory(dir=ROOT / "out", prefix="bench-keys-") as folder:
         if only in ("", "rotation"):
             (Path(folder) / "rotation").mkdir()
             async with cluster(Path(folder) / "rotation", plan.workers) as (manager, fleet):
-                await fill(manager, fleet, plan)
+                await populate(manager, fleet, plan)
                 await measure_rotations(report, manager, plan, figures)
             report_rotations(report, plan, figures)
         if only in ("", "fanout"):
@@ -258,22 +258,22 @@ async def measure(report: Report, plan: Plan, only: str) -> None:
             report_fanouts(report, plan, figures)
 
 
-def report_rotations(report: Report, plan: Plan, found: Found) -> None:
+def report_rotations(report: Report, plan: Plan, samples: Samples) -> None:
     what = f"{plan.scopes} scopes of {plan.holders} holders and gossip on {plan.workers} workers"
     rows: list[tuple[str, str, list[float], Any]] = [
-        (f"{what} rotated, until all acknowledged", "s", found.rotations_s, Target(20.0, of="max")),
-        ("processor time of the leader for that", "s", found.cpu_s, None),
-        ("leader's event loop late, longest meanwhile", "ms", found.late_ms, Target(50.0, of="max")),
-        ("of that by its own work", "ms", found.busy_ms, Target(50.0, of="max")),
+        (f"{what} rotated, until all acknowledged", "s", samples.rotations_s, Target(20.0, of="max")),
+        ("processor time of the leader for that", "s", samples.cpu_s, None),
+        ("leader's event loop late, longest meanwhile", "ms", samples.late_ms, Target(50.0, of="max")),
+        ("of that by its own work", "ms", samples.busy_ms, Target(50.0, of="max")),
     ]
     for case, unit, values, target in rows:
         report.figure(case, unit, values, target)
 
 
-def report_fanouts(report: Report, plan: Plan, found: Found) -> None:
+def report_fanouts(report: Report, plan: Plan, samples: Samples) -> None:
     what = f"a new key on {plan.streams} streams"
-    report.figure(what, "s", found.fanouts_s, Target(2.0, of="max"))
-    report.figure(f"processor time of the leader for {what}", "s", found.fanouts_cpu_s, None)
+    report.figure(what, "s", samples.fanouts_s, Target(2.0, of="max"))
+    report.figure(f"processor time of the leader for {what}", "s", samples.fanouts_cpu_s, None)
 
 
 def main() -> None:
@@ -284,10 +284,10 @@ def main() -> None:
     parser.add_argument("--streams", type=int, default=1000)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--only", choices=("rotation", "fanout"), default="")
-    chosen = parse(parser, scopes=2, workers=3, holders=2, streams=3, rounds=1)
-    plan = Plan(chosen.scopes, chosen.workers, chosen.holders, chosen.streams, chosen.rounds)
-    with reporting("keys", smoke=chosen.smoke) as report:
-        asyncio.run(measure(report, plan, chosen.only))
+    options = parse(parser, scopes=2, workers=3, holders=2, streams=3, rounds=1)
+    plan = Plan(options.scopes, options.workers, options.holders, options.streams, options.rounds)
+    with reporting("keys", smoke=options.smoke) as report:
+        asyncio.run(measure(report, plan, options.only))
 
 
 if __name__ == "__main__":

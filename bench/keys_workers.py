@@ -1,10 +1,12 @@
-"""Workers without kernels: real certificates, real streams, each acknowledging as a worker does.
+"""Simulated workers with real certificates and streams, which acknowledge keys but program no kernel.
 
     python -m bench.keys_workers BOOTSTRAP ADDRESS TOKEN_FILE ROOT_FILE COUNT
 
-Prints a JSON object a line: {"ready": workers} once all have their first assignment, {"keys": n} whenever all
-of them together hold another number of keys for a moment, {"gossip": epoch, "at": s} when the last has
-that epoch.
+Prints one JSON object per line:
+
+    {"ready": workers}          all workers have their first assignment
+    {"keys": n}                 the total number of keys held has changed
+    {"gossip": epoch, "at": s}  the last worker has received that gossip epoch
 """
 
 from __future__ import annotations
@@ -35,11 +37,11 @@ from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_
 from swarmnet.worker.session.addresses import KnownManagers
 from swarmnet.worker.session.stream import Session
 
-AT_ONCE = 20
+CONCURRENCY = 20
 
 
 class Worker:
-    """Installs whatever it is told at once, and says so."""
+    """A simulated worker that immediately reports every assigned task and key as installed."""
 
     def __init__(self, number: int, identity: Identity, managers: KnownManagers, fleet: Fleet) -> None:
         self.number = number
@@ -79,12 +81,12 @@ class Worker:
         for keys in assignment.keys:
             if keys.scope == "gossip":
                 self.gossip = max(epoch.number for epoch in keys.epochs)
-        self._fleet.heard()
+        self._fleet.on_assignment()
 
 
 @cache
 def pair_key(number: int) -> PairKey:
-    """A worker's own. The managers refuse a worker without one."""
+    """Return the key pair of worker `number`. The managers refuse a worker without one."""
     return PairKey(SecretBytes(random.Random(number).randbytes(PAIR_KEY_BYTES)))
 
 
@@ -102,36 +104,36 @@ def installed(keys: dispatcher.ScopeKeys) -> dispatcher.ScopeReport:
 
 
 class Fleet:
-    """All of them, and what the last one of them has."""
+    """All simulated workers. Prints their combined progress."""
 
     def __init__(self) -> None:
         self.workers: list[Worker] = []
         self._gossip = 0
         self._changed = asyncio.Event()
 
-    def heard(self) -> None:
+    def on_assignment(self) -> None:
         self._changed.set()
-        if (least := min(each.gossip for each in self.workers)) > self._gossip:
-            self._gossip = least
-            tell({"gossip": least, "at": time.monotonic()})
+        if (oldest := min(each.gossip for each in self.workers)) > self._gossip:
+            self._gossip = oldest
+            print_json({"gossip": oldest, "at": time.monotonic()})
 
-    async def tell_keys(self) -> None:
-        told = -1
+    async def print_key_counts(self) -> None:
+        printed = -1
         while True:
             await self._changed.wait()
             await asyncio.sleep(0.25)
             self._changed.clear()
-            if (keys := sum(each.keys for each in self.workers)) != told:
-                told = keys
-                tell({"keys": keys})
+            if (keys := sum(each.keys for each in self.workers)) != printed:
+                printed = keys
+                print_json({"keys": keys})
 
 
-def tell(what: dict[str, float]) -> None:
-    print(json.dumps(what), flush=True)
+def print_json(document: dict[str, float]) -> None:
+    print(json.dumps(document), flush=True)
 
 
 async def join(bootstrap: str, root_pem: bytes, token: str, number: int) -> Identity:
-    """From one address, so many at once are turned away now and then, and try again."""
+    """Obtain a worker certificate, retrying when the manager limits concurrent joins from one address."""
     key = new_key()
     options = (("grpc.ssl_target_name_override", "swarmnet-manager"),)
     credentials = grpc.ssl_channel_credentials(root_pem)
@@ -160,34 +162,34 @@ async def join(bootstrap: str, root_pem: bytes, token: str, number: int) -> Iden
 
 async def run(bootstrap: str, address: str, token: str, root_pem: bytes, count: int) -> None:
     fleet = Fleet()
-    gate = asyncio.Semaphore(AT_ONCE)
+    gate = asyncio.Semaphore(CONCURRENCY)
     with tempfile.TemporaryDirectory() as folder:
         managers = KnownManagers(Path(folder), random.Random(0))
         managers.replace_addresses([address])
 
-        async def enter(number: int) -> None:
+        async def add_worker(number: int) -> None:
             async with gate:
                 identity = await join(bootstrap, root_pem, token, number)
             fleet.workers.append(Worker(number, identity, managers, fleet))
 
-        await asyncio.gather(*(enter(number) for number in range(1, count + 1)))
+        await asyncio.gather(*(add_worker(number) for number in range(1, count + 1)))
         sessions = []
         for worker in fleet.workers:
             sessions.append(asyncio.create_task(worker.session.run()))
-            if len(sessions) % AT_ONCE == 0:
+            if len(sessions) % CONCURRENCY == 0:
                 await worker.session.established.wait()
         for worker in fleet.workers:
             await worker.session.established.wait()
-        tell({"ready": count})
-        telling = asyncio.create_task(fleet.tell_keys())
-        await asyncio.gather(telling, *sessions)
+        print_json({"ready": count})
+        printing = asyncio.create_task(fleet.print_key_counts())
+        await asyncio.gather(printing, *sessions)
 
 
 def main() -> None:
     bootstrap, address, token, root, count = sys.argv[1:]
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL)
-    )  # stdout is ours
+    )  # stdout carries the JSON lines
     with asyncio.Runner(loop_factory=GrpcLoop) as runner:
         runner.run(run(bootstrap, address, Path(token).read_text(), Path(root).read_bytes(), int(count)))
 

@@ -1,13 +1,13 @@
-"""Networks without managers, through each cluster store on this host: JSON lines.
+"""Benchmark of networks without managers, for each kind of cluster store.
 
-    network_create     `network create` until it is answered
-    endpoint_visible   a task's address claimed on one host, until another host has been told
-    endpoints_1000     1,000 of them on one network, from ten hosts at once, until the last host knows all
-    endpoints_1000_cpu what that cost this process: all ten hosts together, without the store
+    network_create     the latency of `network create`
+    endpoint_visible   from claiming a task's address on one host until another host sees it
+    endpoints_1000     1,000 concurrent claims from ten hosts on one network, until every host sees all
+    endpoints_1000_cpu the CPU time for that of all ten hosts, excluding the store
 
-The stores are single servers that sync to disk; Consul is a stand-in in Python that keeps all in memory, so
-its figures are those of our client. All hosts are in one process, without their kernels' part. There is no
-peer: docker no longer has this mode.
+The stores are single servers that sync to disk. Consul is an in-memory fake in Python, so its figures measure
+only the client. All hosts run in one process and program no kernel. There is no comparison with docker, which
+no longer has this mode.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from swarmnet.core.errors import OutcomeUnknown, Unavailable
 from swarmnet.worker.network.kvstore.stores import address
 from swarmnet.worker.network.kvstore.stores.open import open_store
 
-_FEW: Final = 2
+_LATENCY_HOSTS: Final = 2
 _HOSTS: Final = 10
 _TTL_S: Final = 15.0
-"""As `--cluster-store-opt discovery.ttl` by default."""
+"""The default of `--cluster-store-opt discovery.ttl`."""
 _ENDPOINTS: Final = 1000
 _TIMEOUT_S: Final = 300.0
 
@@ -45,9 +45,9 @@ async def measure(report: Report, kind: str, url: str, folder: Path, rounds: int
         for number, store in enumerate(stores, start=1):
             hosts.append(Host(store, folder / str(number), number, ttl_s=_TTL_S))
             await hosts[-1].present()
-            if number == _FEW:
-                await _few(report, kind, hosts, rounds)
-        await _many(report, kind, hosts, endpoints)
+            if number == _LATENCY_HOSTS:
+                await _measure_latency(report, kind, hosts, rounds)
+        await _measure_bulk(report, kind, hosts, endpoints)
     finally:
         for host in hosts:
             await host.close()
@@ -55,38 +55,38 @@ async def measure(report: Report, kind: str, url: str, folder: Path, rounds: int
             await store.close()
 
 
-async def _few(report: Report, kind: str, hosts: Sequence[Host], rounds: int) -> None:
+async def _measure_latency(report: Report, kind: str, hosts: Sequence[Host], rounds: int) -> None:
     created, visible = [], []
     for number in range(rounds):
         start = time.perf_counter()
         network_id = await create(hosts[0], f"n{number}")
         created.append(time.perf_counter() - start)
-    there = hosts[1].registry.cache.endpoints.setdefault(network_id, {})
+    cached = hosts[1].registry.cache.endpoints.setdefault(network_id, {})
     for number in range(rounds):
         start = time.perf_counter()
         claim = asyncio.create_task(hosts[0].run(network_id))
-        await hosts[1].until(lambda number=number: len(there) > number)  # type: ignore[misc]
+        await hosts[1].until(lambda number=number: len(cached) > number)  # type: ignore[misc]
         visible.append(time.perf_counter() - start)
         await claim
     report.figure(f"network_create.{kind}", "s", created)
     report.figure(f"endpoint_visible.{kind}", "s", visible)
 
 
-async def _many(report: Report, kind: str, hosts: Sequence[Host], endpoints: int) -> None:
+async def _measure_bulk(report: Report, kind: str, hosts: Sequence[Host], endpoints: int) -> None:
     network_id = await create(hosts[0], "large", subnet="10.200.0.0/20")
     start, cpu = time.perf_counter(), time.process_time()
 
-    async def some(host: Host) -> None:
+    async def claim_share(host: Host) -> None:
         left = endpoints // _HOSTS
         while left:
-            with suppress(Unavailable, OutcomeUnknown):  # too slow for once: asked again, as a user would
+            with suppress(Unavailable, OutcomeUnknown):  # retry after a timeout, as a user would
                 await host.run("large")
                 left -= 1
 
-    await asyncio.gather(*map(some, hosts))
+    await asyncio.gather(*map(claim_share, hosts))
     for host in hosts:
-        there = host.registry.cache.endpoints[network_id]
-        await host.until(lambda there=there: len(there) == endpoints, _TIMEOUT_S)  # type: ignore[misc]
+        cached = host.registry.cache.endpoints[network_id]
+        await host.until(lambda cached=cached: len(cached) == endpoints, _TIMEOUT_S)  # type: ignore[misc]
     report.figure(f"endpoints_{endpoints}.{kind}", "s", [time.perf_counter() - start])
     report.figure(f"endpoints_{endpoints}_cpu.{kind}", "s", [time.process_time() - cpu])
 

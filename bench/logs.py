@@ -1,8 +1,10 @@
-"""What `service logs` costs a worker when a container has written 10 GB: python -m bench.logs [--answers N]
+"""Benchmark of what `service logs` costs a worker when a container has written 10 GB.
 
-A stand-in for an engine, in a process of its own, sends such a log for as long as somebody reads. The figures
-are the worker's: how much more memory it has had, and the longest time that its event loop computed in one
-piece, as that thread's CPU time, which other work on the machine does not change.
+    python -m bench.logs [--answers N]
+
+A fake engine in another process streams the log for as long as it is read. The figures are the growth of the
+worker's peak memory and its longest event loop callback. The callback is measured in thread CPU time, which
+other load on the machine does not affect.
 """
 
 from __future__ import annotations
@@ -32,13 +34,13 @@ from swarmnet.worker.orchestrator.docker.files import SecretFiles
 
 _LOG_BYTES: Final = 10 << 30
 _LINES: Final = {"long lines": 16_000, "short lines": 20}
-"""Bytes of each."""
-_MOST_MEMORY_MIB: Final = 32
-_LONGEST_TURN_S: Final = 0.1
+"""The line length in bytes, by case."""
+_MAX_MEMORY_MIB: Final = 32
+_MAX_CALLBACK_S: Final = 0.1
 
 
 async def _serve(socket: Path, size: int) -> None:
-    """Until this process is ended."""
+    """Run a fake engine with a log of lines of `size` bytes, until the process is killed."""
     engine = FakeEngine(socket)
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     lines = frame(10**18, b"x" * size + b"\n") * max((64 << 10) // size, 1)
@@ -48,14 +50,14 @@ async def _serve(socket: Path, size: int) -> None:
         await asyncio.Event().wait()
 
 
-class Turns:
-    """Of the event loop: what it does without looking at anything else."""
+class CallbackTimer:
+    """A monitor of the longest CPU time that one event loop callback took."""
 
     def __init__(self) -> None:
         self.longest_s = 0.0
 
     def watch(self) -> None:
-        run: Callable[[Any], None] = events.Handle._run  # noqa: SLF001 - asyncio tells nobody
+        run: Callable[[Any], None] = events.Handle._run  # noqa: SLF001 - asyncio has no public hook
 
         def timed(handle: Any) -> None:
             began = time.thread_time()
@@ -65,32 +67,32 @@ class Turns:
         setattr(events.Handle, "_run", timed)  # noqa: B010 - as above
 
 
-async def _read(socket: Path, answers: int, turns: Turns) -> tuple[float, float, int]:
-    """MiB of memory, the longest turn, and how much was read."""
+async def _read(socket: Path, answers: int, timer: CallbackTimer) -> tuple[float, float, int]:
+    """Read the log. Return the memory growth in MiB, the longest callback in seconds, and the bytes read."""
     client = EngineContainers(
         Engine(f"unix://{socket}"), socket.parent, SecretFiles(socket.parent / "f"), lambda: None
     )
     await client.adopt()
-    before, got = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, 0
-    turns.longest_s = 0.0
-    asked = dispatcher.LogPosition(task_id="t", tail=-1)
+    before, read_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, 0
+    timer.longest_s = 0.0
+    position = dispatcher.LogPosition(task_id="t", tail=-1)
     for number in count():
         answer = dispatcher.Answer(
-            id=number, logs=await client.read_logs(dispatcher.LogQuestion(tasks=[asked]))
+            id=number, logs=await client.read_logs(dispatcher.LogQuestion(tasks=[position]))
         )
-        got += len(answer.SerializeToString())  # as the worker's session does
-        (asked,) = answer.logs.next
+        read_bytes += len(answer.SerializeToString())  # as the worker's session does
+        (position,) = answer.logs.next
         if number == answers or not answer.logs.more:
             break
     memory = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024
-    longest_s = turns.longest_s
+    longest_s = timer.longest_s
     await client.close()
-    return memory, longest_s, got
+    return memory, longest_s, read_bytes
 
 
 def measure(report: Report, answers: int) -> None:
-    turns = Turns()
-    turns.watch()
+    timer = CallbackTimer()
+    timer.watch()
     for case, size in _LINES.items():
         with TemporaryDirectory() as folder:
             socket = Path(folder) / "docker.sock"
@@ -99,17 +101,17 @@ def measure(report: Report, answers: int) -> None:
                 try:
                     assert engine.stdout is not None
                     assert engine.stdout.readline() == b"ready\n"
-                    memory, longest_s, got = asyncio.run(_read(socket, answers, turns))
+                    memory, longest_s, read_bytes = asyncio.run(_read(socket, answers, timer))
                 finally:
                     engine.kill()
-        report.figure(f"{case}: read", "MiB", [got / (1 << 20)])
-        report.figure(f"{case}: memory", "MiB", [memory], Target(_MOST_MEMORY_MIB, of="max"))
-        report.figure(f"{case}: event loop in one piece", "s", [longest_s], Target(_LONGEST_TURN_S, of="max"))
+        report.figure(f"{case}: read", "MiB", [read_bytes / (1 << 20)])
+        report.figure(f"{case}: memory", "MiB", [memory], Target(_MAX_MEMORY_MIB, of="max"))
+        report.figure(f"{case}: event loop in one piece", "s", [longest_s], Target(_MAX_CALLBACK_S, of="max"))
 
 
 def main() -> None:
     parser = new_parser(__doc__)
-    parser.add_argument("--answers", type=int, default=100, help="how many to read, some 512 KiB each")
+    parser.add_argument("--answers", type=int, default=100, help="responses to read, about 512 KiB each")
     parser.add_argument("--serve", nargs=2, help=argparse.SUPPRESS)
     arguments = parse(parser, answers=1)
     if arguments.serve:

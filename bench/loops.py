@@ -1,11 +1,10 @@
-"""What one more thing costs the leader's control loops, beside a swarm with a tenth of everything.
+"""Benchmark of how the cost of one change to the leader's control loops grows with the swarm.
 
     python -m bench.loops [--times 10] [--rounds 15]
 
-Two swarms in memory, one with 100 networks, 500 services and 3,000 tasks, the other with `--times` as much,
-both on 100 workers. Each figure is CPU time, from the decision until every loop is at rest, in turns; one
-JSON line each, with the ratio and whether it meets its target. Raft, disks and workers are left out: they do
-not see how much there is.
+Two in-memory swarms of 100 workers are measured alternately. One has 100 networks, 500 services and 3,000
+tasks, and the other `--times` as many. Each figure is the CPU time from the change until every loop is idle.
+Raft, disks and workers are omitted, because their cost does not depend on the number of objects.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ from swarmnet.manager.orchestrator.scheduler import Scheduler
 
 WORKERS: Final = 100
 NETWORKS, SERVICES_EACH, TASKS_EACH = 100, 5, 6
-MOST: Final = Target(2.0, of="ratio")
+MAX_RATIO: Final = Target(2.0, of="ratio")
 
 
 class Swarm:
-    """A replicated state in memory with the leader's loops, at rest."""
+    """An in-memory cluster state with the leader's control loops."""
 
     def __init__(self, networks: int) -> None:
         self.state = new_state()
@@ -50,7 +49,7 @@ class Swarm:
         self.settle()
 
     def _put_service(self, number: int, network: str) -> None:
-        """With its tasks, which run."""
+        """Add a service with running tasks."""
         made = local.service(f"s{number}", TASKS_EACH, [network])
         tasks = [
             types.Task(
@@ -70,7 +69,7 @@ class Swarm:
         local.put(self.state, made, *tasks)
 
     def settle(self) -> None:
-        """Every loop has had its say."""
+        """Run the control loops until none changes the state."""
         while True:
             before = self.state.index
             due = [local.commit(self.state, lambda t, plan=plan: plan(t, local.NOW)) for plan in self._plans]  # type: ignore[misc]
@@ -91,29 +90,29 @@ class Swarm:
     def service(self, name: str) -> None:
         local.put(self.state, local.service(name, 3, ["n1"]))
 
-    def nothing(self, name: str) -> None:
-        """A task says something."""
+    def update_task(self, name: str) -> None:
+        """Change the status message of one task."""
         local.edit(self.state, types.Task, f"{0:08}-1", lambda task: setattr(task, "message", name))
 
 
-def cost_ms(swarm: Swarm, act: Callable[[Swarm, str], None], name: str) -> float:
+def cost_ms(swarm: Swarm, change: Callable[[Swarm, str], None], name: str) -> float:
     began = time.process_time()
-    act(swarm, name)
+    change(swarm, name)
     swarm.settle()
     return (time.process_time() - began) * 1000
 
 
 def compare(report: Report, small: Swarm, large: Swarm, rounds: int) -> None:
-    for case, act in (
+    for case, change in (
         ("one more network", Swarm.network),
         ("one more config", Swarm.config),
         ("one more service", Swarm.service),
-        ("a task that changes", Swarm.nothing),
+        ("a task that changes", Swarm.update_task),
     ):
         names = [f"{case.rsplit(' ', 1)[1]}-{number}" for number in range(rounds)]
-        pairs = [(cost_ms(large, act, name), cost_ms(small, act, name)) for name in names]
+        pairs = [(cost_ms(large, change, name), cost_ms(small, change, name)) for name in names]
         ours, peer = zip(*pairs, strict=True)
-        report.figure(case, "ms", ours, MOST, peer=peer, peer_name="a tenth of it", in_turns=True)
+        report.figure(case, "ms", ours, MAX_RATIO, peer=peer, peer_name="a tenth of it", in_turns=True)
 
 
 def main() -> None:

@@ -1,11 +1,11 @@
-"""Three managers against three members of etcd: writes, linearizable reads, and the time without a leader.
+"""Benchmark of three managers against three etcd members: writes, linearizable reads and failover.
 
     python -m bench.raft [--quick] [--rounds 5] [--seconds 3] [--kills 100] [--only writes|reads|failover]
 
-Both clusters run on loopback with mutual TLS, on the same disk, synced before anything is acknowledged; the
-load is that of one client process, for both the same (raft_load.py): of ours through its client for programs,
-which has one stream for all calls, and beside it with one rpc a call ("unary"). They take turns, so that what
-else the machine does meets both. Each figure is one JSON line.
+Both clusters run on loopback with mutual TLS, on the same disk, and sync before they acknowledge. One client
+process generates the same load for both (raft_load.py). swarmnet is measured through `swarmnet.client`, which
+sends all calls over one stream, and also with one RPC per call ("unary"). The clusters alternate, so that
+other load on the machine affects both.
 """
 
 from __future__ import annotations
@@ -55,8 +55,7 @@ class Plan:
 
 
 async def compare_load(clusters: Clusters, what: str, plan: Plan) -> Figures:
-    """`what`: writer or reader. Ours through the client for programs; and, as cases of their own, each call
-    by itself."""
+    """Measure both clusters under load. `what` is "writer" or "reader". Unary calls are separate cases."""
     ours, peer = clusters
     leader = await ours.leader()
     piped, unary = ours.client(leader), ours.unary_client(leader)
@@ -69,8 +68,8 @@ async def compare_load(clusters: Clusters, what: str, plan: Plan) -> Figures:
                 await load(_call(each, what), tasks, plan.seconds, plan.warm_up_s)
                 for each in (piped, other, unary)
             ]
-            _note(figures, case, loads[0], loads[1])
-            _note(figures, f"{case}, unary", loads[2], loads[1])
+            _record(figures, case, loads[0], loads[1])
+            _record(figures, f"{case}, unary", loads[2], loads[1])
     for client in (piped, unary, other):
         await client.close()
     return figures
@@ -80,7 +79,7 @@ def _call(client: Client, what: str) -> Callable[[int, str], Awaitable[object]]:
     return client.write if what == "writer" else lambda key, _: client.read(key)
 
 
-def _note(figures: Figures, case: str, *sides: Load) -> None:
+def _record(figures: Figures, case: str, *sides: Load) -> None:
     for side, measured in enumerate(sides):
         figures[f"{case}, rate", "calls/s"][side].append(measured.per_s)
         figures[f"{case}, p50", "ms"][side].append(measured.p50_ms)
@@ -88,7 +87,7 @@ def _note(figures: Figures, case: str, *sides: Load) -> None:
 
 
 async def compare_failover(clusters: Clusters, plan: Plan) -> Figures:
-    """Five kills of ours for one of etcd's, which takes longer."""
+    """Measure failover times. etcd, which takes longer, is killed once for every five swarmnet kills."""
     taken: tuple[list[float], list[float]] = ([], [])
     for number in range(plan.kills):
         taken[0].append(await failover(clusters[0]))
@@ -104,7 +103,7 @@ def report_figures(report: Report, figures: Figures, peer_name: str) -> None:
 
 
 async def measure(report: Report, plan: Plan, only: str) -> None:
-    """SIGTERM ends it, too, and the servers with it."""
+    """Run the selected cases. SIGTERM cancels the run and stops the servers."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -128,18 +127,18 @@ async def measure(report: Report, plan: Plan, only: str) -> None:
 
 def main() -> None:
     parser = new_parser(__doc__)
-    parser.add_argument("--quick", action="store_true", help="one short round and five kills: to iterate")
+    parser.add_argument("--quick", action="store_true", help="run one short round and five kills")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--kills", type=int, default=100)
     parser.add_argument("--only", choices=("writes", "reads", "failover"), default="")
-    chosen = parse(parser, rounds=1, seconds=0.05, kills=1)
-    plan = Plan(1, 1.5, 5) if chosen.quick else Plan(chosen.rounds, chosen.seconds, chosen.kills)
-    if chosen.smoke:
+    options = parse(parser, rounds=1, seconds=0.05, kills=1)
+    plan = Plan(1, 1.5, 5) if options.quick else Plan(options.rounds, options.seconds, options.kills)
+    if options.smoke:
         plan = replace(plan, tasks=(2,), warm_up_s=0.0)
     try:
-        with reporting("raft", smoke=chosen.smoke) as report:
-            asyncio.run(measure(report, plan, chosen.only))
+        with reporting("raft", smoke=options.smoke) as report:
+            asyncio.run(measure(report, plan, options.only))
     except asyncio.CancelledError:
         sys.exit("stopped")
 

@@ -1,4 +1,4 @@
-"""Three members of etcd on loopback: TLS with client certificates for peers and clients, fsync on."""
+"""A three-member etcd cluster on loopback, with fsync and mutual TLS for peers and clients."""
 
 from __future__ import annotations
 
@@ -53,9 +53,9 @@ class Etcd:
     def __init__(self, folder: Path, keys: int) -> None:
         program = shutil.which("etcd")
         if program is None:
-            sys.exit("there is no etcd here: `make bench-raft` installs Debian's etcd-server")
-        said = subprocess.run([program, "--version"], stdout=subprocess.PIPE, check=True, text=True).stdout
-        self.name = f"etcd {said.splitlines()[0].split()[-1]}"
+            sys.exit("etcd is not installed: `make bench-raft` installs Debian's etcd-server")
+        version = subprocess.run([program, "--version"], stdout=subprocess.PIPE, check=True, text=True).stdout
+        self.name = f"etcd {version.splitlines()[0].split()[-1]}"
         self._program = program
         self.keys = keys
         self._folder = folder
@@ -75,7 +75,7 @@ class Etcd:
         await client.close()
 
     async def leader(self) -> int:
-        """Which member; an error while they do not agree on one."""
+        """Return the leader's index. Raise ValueError if there is no leader."""
         statuses = [await self._status(member) for member in range(MEMBERS)]
         return [each.header.member_id for each in statuses].index(statuses[0].leader)
 
@@ -98,7 +98,7 @@ class Etcd:
             await self.kill(member)
 
     async def _healthy(self) -> bool:
-        """All have the same leader, and each accepts a write."""
+        """Report whether all members agree on a leader and accept a write."""
         leaders = set()
         for member in range(MEMBERS):
             client = self.client(member)

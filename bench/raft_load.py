@@ -1,4 +1,4 @@
-"""What bench/raft.py asks of a cluster, and the one load generator for all of them."""
+"""The cluster interface of bench/raft.py, and the load generator that all clusters share."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ ATTEMPT_EVERY_S: Final = 0.02
 ATTEMPT_TIMEOUT_S: Final = 0.5
 WRITABLE_WITHIN_S: Final = 60.0
 
-_PASSING: Final = {
+_TRANSIENT: Final = {
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.UNKNOWN,
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.CANCELLED,
 }
-"""What a call may end with while there is no leader."""
+"""The status codes that a call may fail with while there is no leader."""
 
 
 class Client(Protocol):
     """One connection to one member, over mutual TLS."""
 
     async def write(self, key: int, value: str, timeout_s: float | None = None) -> None:
-        """Returns when it is committed."""
+        """Write a value, and return when it is committed."""
 
     async def read(self, key: int) -> str:
-        """Linearizable."""
+        """Read a value linearizably."""
 
     async def close(self) -> None: ...
 
@@ -47,28 +47,28 @@ class Cluster(Protocol):
     keys: int
 
     async def start(self) -> None:
-        """Returns when there is a leader and every key has a value."""
+        """Start the members, and return when there is a leader and every key has a value."""
 
     async def leader(self) -> int: ...
 
     def client(self, member: int) -> Client:
-        """As its users call it who have much to do."""
+        """Return the client that is recommended for high throughput."""
 
     def unary_client(self, member: int) -> Client:
-        """Each call by itself. What it raises is grpc's own."""
+        """Return a client that makes one RPC per call and raises gRPC's own errors."""
 
     async def kill(self, member: int) -> None:
-        """SIGKILL."""
+        """Kill a member with SIGKILL."""
 
     async def restart(self, member: int) -> None:
-        """Returns when all three are members of one cluster again, and answer."""
+        """Restart a member, and return when all three are in the cluster and responding."""
 
     async def stop(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Calls a second, and milliseconds that half and 99 in 100 of them took at most."""
+    """The result of a load run: calls per second, and the median and 99th percentile latency."""
 
     per_s: float
     p50_ms: float
@@ -78,7 +78,8 @@ class Load:
 async def load(
     call: Callable[[int, str], Awaitable[object]], tasks: int, seconds: float, warm_up_s: float
 ) -> Load:
-    """`call(key, value)` by that many tasks, each with its own key, and another value each time.
+    """Run `call(key, value)` in a loop in `tasks` concurrent tasks, each with its own key and changing
+    values.
 
     The warm-up does not count. If no call ends within `seconds`, the next one is the only sample.
     """
@@ -105,7 +106,7 @@ async def load(
 
 
 async def failover(cluster: Cluster) -> float:
-    """Seconds from SIGKILL of the leader to the next write that a survivor accepts. All three run then."""
+    """Kill the leader, and return the seconds until a survivor accepts a write. Restart it afterwards."""
     leader = await cluster.leader()
     survivors = [cluster.unary_client(member) for member in range(MEMBERS) if member != leader]
     for client in survivors:
@@ -113,22 +114,25 @@ async def failover(cluster: Cluster) -> float:
     await asyncio.sleep(random.uniform(0, 0.2))  # not in step with any heartbeat
     killed = time.monotonic()
     await cluster.kill(leader)
-    accepted = await _accepted(survivors, cluster.keys)
+    accepted = await _first_accepted_write(survivors, cluster.keys)
     for client in survivors:
         await client.close()
     await cluster.restart(leader)
     return accepted - killed
 
 
-async def _accepted(clients: Sequence[Client], keys: int) -> float:
-    """When the first write was accepted: they take turns, an attempt every 20 ms, each of 0.5 s."""
+async def _first_accepted_write(clients: Sequence[Client], keys: int) -> float:
+    """Return the monotonic time of the first accepted write.
+
+    The clients take turns. An attempt starts every 20 ms and times out after 0.5 s.
+    """
     accepted: asyncio.Future[float] = asyncio.get_running_loop().create_future()
 
     async def attempt(number: int) -> None:
         try:
             await clients[number % len(clients)].write(number % keys, f"{number}", ATTEMPT_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            if error.code() not in _PASSING:
+            if error.code() not in _TRANSIENT:
                 raise
             return
         if not accepted.done():

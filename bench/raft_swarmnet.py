@@ -1,4 +1,4 @@
-"""Three swarmnet-managers on loopback as they are installed, and a client with an operator's certificate."""
+"""Three managers on loopback with default settings, and clients with an operator's certificate."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_
 
 
 class SwarmnetClient:
-    """As programs do it: all calls over one stream."""
+    """A client built on `swarmnet.client`, which sends all calls over one stream."""
 
     def __init__(self, credentials: Identity, address: str) -> None:
         identity = ClientIdentity(credentials.root_pem, credentials.certificate_pem, credentials.key)
@@ -35,7 +35,7 @@ class SwarmnetClient:
 
 
 class UnaryClient:
-    """As gRPC's own stubs do it: each call by itself."""
+    """A client built on the generated gRPC stub, which makes one RPC per call."""
 
     def __init__(self, credentials: Identity, address: str) -> None:
         self._channel = node_channel(credentials, address)
@@ -80,7 +80,7 @@ class Swarmnet:
                 )
 
     async def leader(self) -> int:
-        """Which member; an error while none is known."""
+        """Return the leader's index. Raise ValueError if there is no leader."""
         nodes = await self._managers[0].nodes()
         (leader,) = (view.node.address for view in nodes if view.manager_status == "Leader")
         return [each.address for each in self._managers].index(leader)
@@ -108,7 +108,7 @@ class Swarmnet:
                 await manager.stop(signal.SIGKILL)
 
     async def _healthy(self) -> bool:
-        """Each answers a linearizable read, in which the leader has a connection to all."""
+        """Report whether every manager serves a linearizable read that shows all members as reachable."""
         for manager in self._managers:
             nodes = await manager.nodes()
             statuses = sorted(view.manager_status for view in nodes)
@@ -122,7 +122,7 @@ def _name(key: int) -> str:
 
 
 async def _issue(manager: Manager) -> Identity:
-    """A client's certificate, as `swarmnet swarm credentials` gets one."""
+    """Obtain a client certificate, as `swarmnet swarm credentials` does."""
     key = new_key()
     request = ca_pb2.RenewCertificateRequest(csr_pem=signing_request(key).decode())
     async with grpc.aio.insecure_channel(manager.socket) as channel:

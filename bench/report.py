@@ -1,4 +1,4 @@
-"""What all benchmarks share: figures as JSON lines, targets, the exit status, and `--smoke`."""
+"""Shared benchmark support: figures as JSON lines, targets, the exit status, and `--smoke`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Target:
             return False
         return bool(number >= self.bound if self.at_least else number <= self.bound)
 
-    def words(self) -> str:
+    def describe(self) -> str:
         return f"{self.of} at {'least' if self.at_least else 'most'}"
 
 
@@ -45,12 +45,13 @@ def line(
     peer_name: str = "",
     in_turns: bool = False,
 ) -> str:
-    """Format one figure, with the values of a `peer` (another product, measured in the same run).
+    """Format one figure as JSON, with the values of a `peer` (a baseline measured in the same run).
 
-    `ratio` is that of the medians; if both were measured `in_turns`, the median of the turns' ratios, as a
-    machine's speed that changes from turn to turn hits both alike.
-    `target` is an upper bound for the median, or any Target; `ok` says whether it is met. Both are null
-    without one. `reach` and `reach_is` repeat `target` and `target_is` under their original names.
+    `ratio` is the ratio of the medians. If the two were measured alternately (`in_turns`), it is the median
+    of the pairwise ratios, which cancels changes in the machine's speed.
+
+    `target` is an upper bound for the median, or any Target, and `ok` reports whether it is met. Both are
+    null without a target. `reach` and `reach_is` repeat `target` and `target_is` under their original names.
     """
     figure: dict[str, Any] = {"bench": bench, "case": case, "unit": unit, "n": len(values)}
     figure |= {"min": min(values), "median": median(values), "max": max(values)}
@@ -58,8 +59,8 @@ def line(
         figure |= {"peer_name": peer_name, "peer_n": len(peer)}
         figure |= {"peer": median(peer), "peer_min": min(peer), "peer_max": max(peer)}
         pairs = list(zip(values, peer, strict=True)) if in_turns else [(figure["median"], figure["peer"])]
-        whole = all(other for _, other in pairs)
-        figure["ratio"] = median(ours / other for ours, other in pairs) if whole else None
+        computable = all(other for _, other in pairs)
+        figure["ratio"] = median(ours / other for ours, other in pairs) if computable else None
     figure |= _verdict(figure, Target(target) if isinstance(target, int | float) else target)
     return json.dumps(
         {key: round(each, 4) if isinstance(each, float) else each for key, each in figure.items()}
@@ -69,8 +70,8 @@ def line(
 def _verdict(figure: dict[str, Any], target: Target | None) -> dict[str, Any]:
     if target is None:
         return {"target": None, "reach": None, "ok": None}
-    bound, words = target.bound, target.words()
-    return {"target": bound, "target_is": words, "reach": bound, "reach_is": words, "ok": target.met(figure)}
+    bound, kind = target.bound, target.describe()
+    return {"target": bound, "target_is": kind, "reach": bound, "reach_is": kind, "ok": target.met(figure)}
 
 
 class Report:

@@ -1,10 +1,10 @@
-"""A large cluster on one manager: thousands of tasks on hundreds of workers, and a drained node.
+"""Benchmark of one manager with thousands of tasks on hundreds of workers, and of draining a node.
 
     python -m bench.scale [--services 100] [--replicas 100] [--workers 500] [--drains 5]
 
-One real manager with its journal on this disk; the workers are real mutual-TLS streams of another process
-(keys_workers.py), whose tasks run the moment that they are told to. Each service has a network of its own.
-Each figure is one JSON line.
+One real manager keeps its Raft log on this disk. The workers are simulated in another process
+(keys_workers.py): they use real mutual-TLS streams and report each task as running immediately. Each service
+has its own network.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 import grpc.aio
-from bench.keys import ROOT, Measured, cluster, watch_lag
+from bench.keys import ROOT, MeteredManager, cluster, watch_lag
 from bench.report import Report, Target, new_parser, parse, reporting
 from tests.e2e.manager_process import answered
 
@@ -28,7 +28,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import MAX_ANSWER_BYTES
 
 _OPTIONS: Final = (("grpc.max_receive_message_length", MAX_ANSWER_BYTES),)
-_AT_ONCE: Final = 20
+_CONCURRENCY: Final = 20
 _POLL_S: Final = 0.25
 _TIMEOUT_S: Final = 600.0
 
@@ -46,15 +46,15 @@ class Plan:
 
 
 class Operator:
-    """Asks for services, and looks at them."""
+    """A control API client that creates services and waits for their tasks."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._control = control_pb2_grpc.ControlStub(channel)
 
     async def create(self, plan: Plan) -> None:
-        gate = asyncio.Semaphore(_AT_ONCE)
+        gate = asyncio.Semaphore(_CONCURRENCY)
 
-        async def one(number: int) -> None:
+        async def create_one(number: int) -> None:
             name = f"s{number}"
             spec = types.ServiceSpec(
                 name=name, image="host", command=["x"], replicas=plan.replicas, networks=[name]
@@ -67,7 +67,7 @@ class Operator:
                     self._control.CreateService(control_pb2.CreateServiceRequest(spec=spec), timeout=60)
                 )
 
-        await asyncio.gather(*(one(number) for number in range(plan.services)))
+        await asyncio.gather(*(create_one(number) for number in range(plan.services)))
 
     async def running(self) -> int:
         answer = await answered(self._control.ListServices(control_pb2.ListRequest(), timeout=60))
@@ -75,14 +75,14 @@ class Operator:
 
     async def until_running(self, tasks: int) -> None:
         async with asyncio.timeout(_TIMEOUT_S):
-            while await self.running() != tasks:  # noqa: ASYNC110 - how a person would look
+            while await self.running() != tasks:  # noqa: ASYNC110 - polls as an operator would
                 await asyncio.sleep(_POLL_S)
 
     async def drain(self) -> tuple[int, float]:
-        """Take a node's tasks from it: how many, and seconds until as many more run elsewhere."""
+        """Drain the busiest node. Return its task count and the seconds until their replacements run."""
         listed = await answered(self._control.ListTasks(control_pb2.ListTasksRequest(), timeout=60))
-        here = Counter(each.node_id for each in listed.tasks if each.state == types.TASK_STATE_RUNNING)
-        node, count = here.most_common(1)[0]
+        per_node = Counter(each.node_id for each in listed.tasks if each.state == types.TASK_STATE_RUNNING)
+        node, count = per_node.most_common(1)[0]
         known = {each.meta.id for each in listed.tasks}
         request = control_pb2.WatchRequest(kinds=[control_pb2.OBJECT_KIND_TASK])
         events = self._control.Watch(request)
@@ -90,13 +90,13 @@ class Operator:
         started = time.monotonic()
         update = control_pb2.UpdateNodeRequest(ref=node, availability=types.AVAILABILITY_DRAIN)
         await answered(self._control.UpdateNode(update, timeout=60))
-        fresh: set[str] = set()
+        replacements: set[str] = set()
         async with asyncio.timeout(_TIMEOUT_S):
             async for event in events:
                 task = event.task
                 if task.meta.id not in known and task.state == types.TASK_STATE_RUNNING:
-                    fresh.add(task.meta.id)
-                if len(fresh) == count:
+                    replacements.add(task.meta.id)
+                if len(replacements) == count:
                     break
         events.cancel()
         return count, time.monotonic() - started
@@ -137,7 +137,7 @@ async def measure(report: Report, plan: Plan) -> None:
     report.figure("of that by its own work", "ms", [1000 * busy for _, busy in lags])
 
 
-def memory_mib(manager: Measured) -> float:
+def memory_mib(manager: MeteredManager) -> float:
     assert manager.process is not None
     status = Path(f"/proc/{manager.process.pid}/status").read_text()
     peak = re.search(r"VmHWM:\s+(\d+) kB", status)
@@ -145,8 +145,8 @@ def memory_mib(manager: Measured) -> float:
     return int(peak[1]) / 1024
 
 
-async def commit_p99(manager: Measured) -> float:
-    """Upper bound in seconds, from the histogram that the manager tells."""
+async def commit_p99(manager: MeteredManager) -> float:
+    """Return an upper bound in seconds for the 99th percentile commit latency, from the metrics."""
     text = await asyncio.to_thread(manager.metrics)
     buckets = re.findall(
         r'^swarmnet_raft_commit_duration_seconds_bucket\{le="([^"]+)"\} (\S+)$', text, re.MULTILINE
@@ -162,9 +162,9 @@ def main() -> None:
     parser.add_argument("--replicas", type=int, default=100)
     parser.add_argument("--workers", type=int, default=500)
     parser.add_argument("--drains", type=int, default=5)
-    chosen = parse(parser, services=2, replicas=2, workers=3, drains=1)
-    plan = Plan(chosen.services, chosen.replicas, chosen.workers, chosen.drains)
-    with reporting("scale", smoke=chosen.smoke) as report:
+    options = parse(parser, services=2, replicas=2, workers=3, drains=1)
+    plan = Plan(options.services, options.replicas, options.workers, options.drains)
+    with reporting("scale", smoke=options.smoke) as report:
         asyncio.run(measure(report, plan))
 
 

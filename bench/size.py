@@ -1,11 +1,11 @@
-"""Swarms of hundreds of workers, and of ten times the usual size: what fails, waits or slows down in them.
+"""Benchmark of failures and latency in swarms with hundreds of workers and ten times the usual objects.
 
     python -m bench.size [--only ROW] [--tenth]
 
-Three real managers with their journals on this disk, and workers that are real mutual-TLS streams of other
-processes (size_workers.py). A swarm is filled by a backup that is made up (size_state.py) and restored. Each
-figure is one JSON line. What did not come to pass is told as how long it was
-waited for. All of it shares this machine: where processors are few, the workers slow the managers down.
+Three real managers keep their Raft logs on this disk. The workers are simulated in other processes
+(size_workers.py) and use real mutual-TLS streams. A swarm is populated by restoring a generated backup
+(size_state.py). An operation that times out counts as its timeout. Everything shares this machine, so with
+few CPUs the workers slow the managers down.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Final
 
-from bench import size_answers, size_changes, size_failures
+from bench import size_changes, size_failures, size_responses
 from bench.keys import ROOT
 from bench.report import Report, new_parser, reporting
 from bench.size_swarm import Swarms
@@ -28,16 +28,16 @@ ROWS: Final[Mapping[str, Callable[[Report, Swarms], Awaitable[None]]]] = {
     "restart": size_failures.managers_restart,
     "loop": size_changes.loop_held_up,
     "growth": size_changes.growth,
-    "encryption": size_answers.encryption,
+    "encryption": size_responses.encryption,
     "outage": size_failures.leader_and_workers_die,
 }
 """The outage comes last: it kills the workers, and a smoke run has one swarm for all rows."""
-_LONGEST_S: Final = 1200.0
-"""Of one row: what takes longer hangs."""
+_ROW_TIMEOUT_S: Final = 1200.0
+"""The timeout of one row."""
 
 
 async def measure(report: Report, rows: list[str], *, tenth: bool) -> None:
-    """Ended by SIGTERM as by Ctrl-C: with all processes gone."""
+    """Run the rows. SIGTERM, like Ctrl-C, cancels the run and stops all processes."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -46,19 +46,19 @@ async def measure(report: Report, rows: list[str], *, tenth: bool) -> None:
         async with AsyncExitStack() as cleanup:
             swarms = Swarms(report, Path(folder), cleanup, tenth=tenth)
             for name in rows:
-                async with asyncio.timeout(_LONGEST_S):
+                async with asyncio.timeout(_ROW_TIMEOUT_S):
                     await ROWS[name](report, swarms)
 
 
 def main() -> None:
     parser = new_parser(__doc__)
-    parser.add_argument("--only", choices=tuple(ROWS), help="one row")
+    parser.add_argument("--only", choices=tuple(ROWS), help="run only this row")
     parser.add_argument(
-        "--tenth", action="store_true", help="of all sizes, to try this out: ok means nothing then"
+        "--tenth", action="store_true", help="use a tenth of every size; `ok` is then meaningless"
     )
-    chosen = parser.parse_args()
-    with reporting("size", smoke=chosen.smoke) as report:
-        asyncio.run(measure(report, [chosen.only] if chosen.only else list(ROWS), tenth=chosen.tenth))
+    options = parser.parse_args()
+    with reporting("size", smoke=options.smoke) as report:
+        asyncio.run(measure(report, [options.only] if options.only else list(ROWS), tenth=options.tenth))
 
 
 if __name__ == "__main__":

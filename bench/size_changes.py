@@ -1,4 +1,4 @@
-"""What one more object costs a large swarm, and how long its leader keeps everybody waiting for one thing."""
+"""Rows of bench/size.py for the cost of one more object, and for stalls of the leader's event loop."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from itertools import count
 from signal import SIGKILL
 from typing import Final
 
-from bench.keys import Measured, watch_lag
+from bench.keys import MeteredManager, watch_lag
 from bench.report import Report, Target
 from bench.size_state import Shape
 from bench.size_swarm import Swarm, Swarms
@@ -23,73 +23,76 @@ USUAL: Final = Shape(100, networks=100, services=500, replicas=6)
 LARGE: Final = Shape(100, networks=1000, services=5000, replicas=6)
 _ROUNDS: Final = 15
 _CHANGES: Final = 10
-_HELD_UP_MS: Final = 50.0
-_NOWHERE: Final = 1000
-_NO_NODE_HAS_BYTES: Final = 1 << 50
+_MAX_BUSY_MS: Final = 50.0
+_UNSCHEDULABLE_TASKS: Final = 1000
+_EXCESSIVE_MEMORY_BYTES: Final = 1 << 50
 _numbers = count(1)
 
 
 async def growth(report: Report, swarms: Swarms) -> None:
-    """By turns, so that whatever else this machine does hits both."""
+    """Compare the time to create an object in a usual and a large swarm, alternating between them."""
     few, many = swarms.scaled(USUAL), swarms.scaled(LARGE)
     async with swarms.running(few) as usual, swarms.running(many) as large:
-        for what, make in _MORE.items():
+        for what, make in _CREATORS.items():
             figures: dict[str, list[float]] = {"usual": [], "large": []}
             for _ in range(1 if report.smoke else _ROUNDS):
                 figures["usual"].append(await _timed_ms(usual, make))
                 figures["large"].append(await _timed_ms(large, make))
             report.figure(
-                f"one more {what}, in {many.words()}",
+                f"one more {what}, in {many.describe()}",
                 "ms",
                 figures["large"],
                 Target(2.0, of="ratio"),
                 peer=figures["usual"],
-                peer_name=few.words(),
+                peer_name=few.describe(),
                 in_turns=True,
             )
 
 
 async def loop_held_up(report: Report, swarms: Swarms) -> None:
     shape = swarms.scaled(LARGE)
-    changes, nowhere = (1, 2) if report.smoke else (_CHANGES, _NOWHERE)
-    told = f"the leader's event loop held up by its own work, {shape.words()}"
-    async with swarms.running(shape) as here:
-        leader = await here.leader()
-        await asyncio.sleep(report.wait_s(REMEMBERED_S))  # what the filling took counts no more
-        await _report_lag(report, leader, f"{told}: while it changes", _change(here, changes))
-        spec = _spec(replicas=nowhere)
-        del spec.networks[:]  # which has fewer addresses
-        spec.reservations.memory_bytes = _NO_NODE_HAS_BYTES
-        await answered(here.ask(leader).CreateService(control.CreateServiceRequest(spec=spec), timeout=60))
+    changes, unschedulable = (1, 2) if report.smoke else (_CHANGES, _UNSCHEDULABLE_TASKS)
+    prefix = f"the leader's event loop held up by its own work, {shape.describe()}"
+    async with swarms.running(shape) as swarm:
+        leader = await swarm.leader()
+        await asyncio.sleep(report.wait_s(REMEMBERED_S))  # let the lag from populating the swarm expire
+        await _report_lag(report, leader, f"{prefix}: while it changes", _change(swarm, changes))
+        spec = _spec(replicas=unschedulable)
+        del spec.networks[:]  # the network has too few addresses
+        spec.reservations.memory_bytes = _EXCESSIVE_MEMORY_BYTES
+        await answered(swarm.stub(leader).CreateService(control.CreateServiceRequest(spec=spec), timeout=60))
         await _report_lag(
-            report, leader, f"{told}: the same with {nowhere} tasks that fit nowhere", _change(here, changes)
+            report,
+            leader,
+            f"{prefix}: the same with {unschedulable} tasks that fit nowhere",
+            _change(swarm, changes),
         )
         await leader.stop(SIGKILL)
-        leader = await here.leader()
+        leader = await swarm.leader()
         await _report_lag(
-            report, leader, f"{told}: while the next one begins", asyncio.sleep(report.wait_s(REMEMBERED_S))
+            report, leader, f"{prefix}: while the next one begins", asyncio.sleep(report.wait_s(REMEMBERED_S))
         )
 
 
-async def _report_lag(report: Report, leader: Measured, case: str, work: Awaitable[None]) -> None:
+async def _report_lag(report: Report, leader: MeteredManager, case: str, work: Awaitable[None]) -> None:
     lags: list[tuple[float, float]] = []
     watching = asyncio.create_task(watch_lag(leader, lags))
     await work
     watching.cancel()
     lags.append(await leader.lag_s())
     busy_ms = [1000 * busy for _, busy in lags]
-    report.figure(case, "ms", busy_ms, Target(_HELD_UP_MS, of="max"))
+    report.figure(case, "ms", busy_ms, Target(_MAX_BUSY_MS, of="max"))
 
 
-async def _change(here: Swarm, changes: int) -> None:
+async def _change(swarm: Swarm, changes: int) -> None:
     for _ in range(changes):
-        for make in _MORE.values():
-            await _timed_ms(here, make)
+        for make in _CREATORS.values():
+            await _timed_ms(swarm, make)
 
 
-async def _timed_ms(here: Swarm, make: Callable[[Swarm], Awaitable[None]]) -> float:
+async def _timed_ms(swarm: Swarm, make: Callable[[Swarm], Awaitable[None]]) -> float:
     started = time.perf_counter()
-    await make(here)
+    await make(swarm)
     return 1000 * (time.perf_counter() - started)
 
 
@@ -97,26 +100,30 @@ def _spec(replicas: int) -> types.ServiceSpec:
     return types.ServiceSpec(name=f"x{next(_numbers)}", image="host", replicas=replicas, networks=["n1"])
 
 
-async def _one_network(here: Swarm) -> None:
+async def _create_network(swarm: Swarm) -> None:
     request = control.CreateNetworkRequest(name=f"x{next(_numbers)}", options={"encrypted": ""})
-    await answered(here.ask(await here.leader()).CreateNetwork(request, timeout=60))
+    await answered(swarm.stub(await swarm.leader()).CreateNetwork(request, timeout=60))
 
 
-async def _one_config(here: Swarm) -> None:
+async def _create_config(swarm: Swarm) -> None:
     request = control.CreateConfigRequest(name=f"x{next(_numbers)}", data=b"x")
-    await answered(here.ask(await here.leader()).CreateConfig(request, timeout=60))
+    await answered(swarm.stub(await swarm.leader()).CreateConfig(request, timeout=60))
 
 
-async def _one_service(here: Swarm) -> None:
-    """Until its task runs."""
-    ask = here.ask(await here.leader())
-    events = ask.Watch(control.WatchRequest(kinds=[control.OBJECT_KIND_TASK]), timeout=60)
+async def _create_service(swarm: Swarm) -> None:
+    """Create a service, and wait until its task is running."""
+    stub = swarm.stub(await swarm.leader())
+    events = stub.Watch(control.WatchRequest(kinds=[control.OBJECT_KIND_TASK]), timeout=60)
     await events.initial_metadata()
-    made = await answered(ask.CreateService(control.CreateServiceRequest(spec=_spec(1)), timeout=60))
+    created = await answered(stub.CreateService(control.CreateServiceRequest(spec=_spec(1)), timeout=60))
     async for event in events:
-        if event.task.service_id == made.id and event.task.state == types.TASK_STATE_RUNNING:
+        if event.task.service_id == created.id and event.task.state == types.TASK_STATE_RUNNING:
             break
     events.cancel()
 
 
-_MORE: Final = {"network": _one_network, "config": _one_config, "service, until its task runs": _one_service}
+_CREATORS: Final = {
+    "network": _create_network,
+    "config": _create_config,
+    "service, until its task runs": _create_service,
+}

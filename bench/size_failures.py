@@ -1,4 +1,4 @@
-"""Managers and workers that die, and what becomes of those that were well."""
+"""Rows of bench/size.py for manager and worker failures, and their effect on healthy workers."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from swarmnet.manager.dispatcher.liveness import FIND_LEADER_S
 
 SILENCE_S: Final = HEARTBEAT_PERIOD_S * HEARTBEATS_MISSED_DOWN
 _READY_S: Final = {200: 3.0, 400: 5.0, 1000: 12.0}
-"""By the number of workers, until all are ready again."""
-GIVEN_UP_S: Final = SILENCE_S + FIND_LEADER_S
-"""From when a manager leads: whoever does not come to it has time to find it first."""
-_WATCHED_S: Final = GIVEN_UP_S + 5.0
-"""After a manager has come to lead: whoever it holds for dead is so by then."""
+"""The target time until all workers are ready again, by number of workers."""
+MARKED_DOWN_S: Final = SILENCE_S + FIND_LEADER_S
+"""The time from an election until the new leader marks silent workers down."""
+_WATCHED_S: Final = MARKED_DOWN_S + 5.0
+"""The observation time after an election, long enough for any worker to be marked down."""
 _TIMEOUT_S: Final = 120.0
 _QUIET_S: Final = 10.0
 _POLL_S: Final = 0.1
@@ -37,14 +37,14 @@ async def leader_dies(report: Report, swarms: Swarms) -> None:
     sizes = list(_READY_S.items())
     for workers, target_s in sizes[:1] if report.smoke else sizes:
         shape = swarms.scaled(Shape(workers, services=workers // 10, replicas=20))
-        async with swarms.running(shape) as here:
-            died, at = await _kill_leader(here)
-            leader = await here.leader()
-            leads, cpu_s = time.monotonic(), leader.cpu_s()
-            ready_s = await _all_ready(here, died)
+        async with swarms.running(shape) as swarm:
+            died, at = await _kill_leader(swarm)
+            leader = await swarm.leader()
+            elected, cpu_s = time.monotonic(), leader.cpu_s()
+            ready_s = await _all_ready(swarm, died)
             cpu_s = leader.cpu_s() - cpu_s
-            await asyncio.sleep(max(0.0, leads + report.wait_s(_WATCHED_S) - time.monotonic()))
-            down, replaced = await _harmed(here, at)
+            await asyncio.sleep(max(0.0, elected + report.wait_s(_WATCHED_S) - time.monotonic()))
+            down, replaced = await _count_losses(swarm, at)
         what = f"the leader of {shape.workers} workers dies"
         if ready_s >= _TIMEOUT_S:
             report.fail(f"{what}: the workers did not become ready again")
@@ -56,78 +56,80 @@ async def leader_dies(report: Report, swarms: Swarms) -> None:
 
 async def leader_and_workers_die(report: Report, swarms: Swarms) -> None:
     shape = swarms.scaled(Shape(240, services=24, replicas=20, images=60))
-    async with swarms.running(shape) as here:
-        for fleet in here.fleets:
+    async with swarms.running(shape) as swarm:
+        for fleet in swarm.fleets:
             await fleet.kill()
-        await _kill_leader(here)
-        await here.leader()
-        leads = time.monotonic()
+        await _kill_leader(swarm)
+        await swarm.leader()
+        elected = time.monotonic()
 
-        async def given_up() -> bool:
-            ask = here.ask(await here.leader())
-            listed = await answered(ask.ListServices(control.ListRequest(), timeout=10))
+        async def no_task_runs() -> bool:
+            stub = swarm.stub(await swarm.leader())
+            listed = await answered(stub.ListServices(control.ListRequest(), timeout=10))
             return not any(each.running for each in listed.services)
 
-        took_s = await _until(given_up, leads, report.wait_s(_TIMEOUT_S))
+        took_s = await _until(no_task_runs, elected, report.wait_s(_TIMEOUT_S))
     what = f"the leader and {shape.workers} workers with {shape.images} images die"
-    _report(report, f"{what}: tasks given up after the deadline", "s", max(took_s - GIVEN_UP_S, 0.0), 5.0)
+    _report(report, f"{what}: tasks given up after the deadline", "s", max(took_s - MARKED_DOWN_S, 0.0), 5.0)
 
 
 async def managers_restart(report: Report, swarms: Swarms) -> None:
     shape = swarms.scaled(Shape(500, networks=1000, services=5000, replicas=6))
-    async with swarms.running(shape) as here:
-        await asyncio.gather(*(each.stop(SIGKILL) for each in here.managers))
+    async with swarms.running(shape) as swarm:
+        await asyncio.gather(*(each.stop(SIGKILL) for each in swarm.managers))
         started, at = time.monotonic(), time.time()
-        await asyncio.gather(*(each.start() for each in here.managers))
-        rested_s = min(await here.rest(report.wait_s(_QUIET_S), _TIMEOUT_S) - started, _TIMEOUT_S)
-        cpu_s = (await here.leader()).cpu_s()
-        down, replaced = await _harmed(here, at)
-    what = f"all managers restart, {shape.words()}"
-    _report(report, f"{what}: until nothing changes", "s", rested_s, 15.0)
+        await asyncio.gather(*(each.start() for each in swarm.managers))
+        settled_s = min(
+            await swarm.wait_until_quiet(report.wait_s(_QUIET_S), _TIMEOUT_S) - started, _TIMEOUT_S
+        )
+        cpu_s = (await swarm.leader()).cpu_s()
+        down, replaced = await _count_losses(swarm, at)
+    what = f"all managers restart, {shape.describe()}"
+    _report(report, f"{what}: until nothing changes", "s", settled_s, 15.0)
     _report(report, f"{what}: workers marked down", "workers", down, 0)
     _report(report, f"{what}: tasks replaced", "tasks", replaced, 0)
     _report(report, f"{what}: processor time of the leader until then", "s", cpu_s, None)
 
 
-async def _kill_leader(here: Swarm) -> tuple[float, float]:
-    """When: monotonic, and by the clock."""
-    leader = await here.leader()
+async def _kill_leader(swarm: Swarm) -> tuple[float, float]:
+    """Kill the leader, and return the monotonic and the wall-clock time."""
+    leader = await swarm.leader()
     await leader.stop(SIGKILL)
     return time.monotonic(), time.time()
 
 
-async def _all_ready(here: Swarm, since: float) -> float:
-    """Seconds until each worker has an assignment of the new leader, and counts as ready there."""
+async def _all_ready(swarm: Swarm, since: float) -> float:
+    """Return the seconds until every worker is ready and has an assignment from the new leader."""
 
     async def ready() -> bool:
-        if (all_here := here.all_here()) is None or all_here < since:
+        if (all_connected_since := swarm.all_connected_since()) is None or all_connected_since < since:
             return False
-        ask = here.ask(await here.leader())
-        nodes = await answered(ask.ListNodes(control.ListNodesRequest(), timeout=10))
+        stub = swarm.stub(await swarm.leader())
+        nodes = await answered(stub.ListNodes(control.ListNodesRequest(), timeout=10))
         workers = [each.node for each in nodes.nodes if each.node.role == types.ROLE_WORKER]
         return all(each.state == types.NODE_STATE_READY for each in workers)
 
     return await _until(ready, since, _TIMEOUT_S)
 
 
-async def _until(holds: Callable[[], Awaitable[bool]], since: float, timeout_s: float) -> float:
-    """Seconds; as long as it is waited for, if it does not come to that."""
+async def _until(condition: Callable[[], Awaitable[bool]], since: float, timeout_s: float) -> float:
+    """Wait for the condition, and return the seconds since `since`, or `timeout_s` on a timeout."""
     try:
-        await eventually(holds, timeout_s, _POLL_S)
+        await eventually(condition, timeout_s, _POLL_S)
     except (AssertionError, grpc.aio.AioRpcError, SwarmnetError):
         return timeout_s
     return time.monotonic() - since
 
 
-async def _harmed(here: Swarm, at: float) -> tuple[int, int]:
-    """How many workers were marked down since then, and how many tasks were given up with them."""
-    ask = here.ask(await here.leader())
+async def _count_losses(swarm: Swarm, at: float) -> tuple[int, int]:
+    """Return the number of workers marked down since `at`, and the number of orphaned tasks."""
+    stub = swarm.stub(await swarm.leader())
     request = control.EventsRequest(since=stamp(at), types=[types.EVENT_TYPE_NODE])
     down: set[str] = set()
-    async for event in ask.Events(request, timeout=60):
+    async for event in stub.Events(request, timeout=60):
         if event.attributes.get("state.new") == "down":
             down.update(each.id for each in event.subjects)
-    tasks = await answered(ask.ListTasks(control.ListTasksRequest(), timeout=60))
+    tasks = await answered(stub.ListTasks(control.ListTasksRequest(), timeout=60))
     return len(down), sum(each.state == types.TASK_STATE_ORPHANED for each in tasks.tasks)
 
 

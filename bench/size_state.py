@@ -1,6 +1,6 @@
-"""A swarm of any size as the sealed file of a backup, without asking managers for each object of it.
+"""Generator of a sealed backup of a swarm of any size, which avoids one API call per object.
 
-All of it is as the managers' loops would have left it, so that a restored swarm has nothing to catch up with
+The state is as the control loops would have left it, so a restored swarm has no pending work
 (tests/unit/repo/test_bench_size.py).
 """
 
@@ -32,44 +32,44 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Applied, Object, State, Transaction
 from swarmnet.core.text.timestamps import duration, seconds, stamp
 from swarmnet.manager.ca.authority import Authority
+from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.cluster.cluster_creation import create_cluster, parse_cluster_options
-from swarmnet.manager.control.cluster import secrets_of
 from swarmnet.manager.network.keymanager import create_scope
 
-FILLING_HEARTBEAT_S: Final = 60.0
-"""Of the restored swarm, until all workers are there: they cannot all come within three of the usual ones."""
-_AT_ONCE: Final = 200
+STARTUP_HEARTBEAT_S: Final = 60.0
+"""The heartbeat period until all workers have connected, which takes more than three default periods."""
+_BATCH_SIZE: Final = 200
 _MEMORY_BYTES: Final = 64 << 30
 _CPUS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """Services are spread over the networks, which are all encrypted, and tasks over the workers."""
+    """The size of a swarm. Services are spread over encrypted networks, and tasks over the workers."""
 
     workers: int
     networks: int = 10
     services: int = 10
     replicas: int = 0
-    """Of each service."""
+    """Replicas per service."""
     images: int = 1
-    """That each worker says it has."""
+    """Images that each worker reports."""
 
     def tenth(self) -> Shape:
-        """A tenth of all that there is of it, but of what each worker and service has."""
+        """Return a shape with a tenth of the workers, networks and services."""
         workers, networks, services = (
             max(each // 10, 1) for each in (self.workers, self.networks, self.services)
         )
         return replace(self, workers=workers, networks=networks, services=services)
 
-    def words(self) -> str:
+    def describe(self) -> str:
         tasks = self.services * self.replicas
         return f"{self.networks} networks, {self.services} services, {tasks} tasks, {self.workers} workers"
 
 
 @dataclass(slots=True)
-class Made:
-    """The state, whose certificates the authority issues."""
+class GeneratedState:
+    """A generated cluster state and its certificate authority."""
 
     state: State
     authority: Authority
@@ -86,44 +86,44 @@ class Made:
 
     def put(self, objects: Iterable[Object]) -> None:
         left = iter(objects)
-        while some := list(islice(left, _AT_ONCE)):
-            self.commit(partial(_put_all, some))
+        while batch := list(islice(left, _BATCH_SIZE)):
+            self.commit(partial(_put_all, batch))
 
     def sealed(self, key: SecretBytes) -> bytes:
-        """The file of a backup."""
+        """Return the contents of a backup file of the state."""
         header = BackupHeader(
             cluster_id=self.cluster_id, index=self.state.index, created_at=stamp(time.time())
         )
         return b"".join(backup.seal(header, self.state.freeze()(), key))
 
 
-def make(shape: Shape) -> Made:
-    """Takes some seconds for 30,000 tasks."""
+def make(shape: Shape) -> GeneratedState:
+    """Generate the state of a swarm. Takes a few seconds for 30,000 tasks."""
     cluster_id = _new_id()
-    made = Made(new_state(), Authority.create(cluster_id, datetime.now(UTC)), cluster_id)
+    generated = GeneratedState(new_state(), Authority.create(cluster_id, datetime.now(UTC)), cluster_id)
     manager = types.Node(meta=types.Meta(id=_new_id()), role=types.ROLE_MANAGER, hostname="gone")
-    wishes = parse_cluster_options(local.InitRequest())
-    made.commit(
+    options = parse_cluster_options(local.InitRequest())
+    generated.commit(
         lambda transaction: create_cluster(
             transaction,
             time.time(),
             cluster_id=cluster_id,
-            authority=made.authority,
-            options=wishes,
+            authority=generated.authority,
+            options=options,
             node=manager,
         )
     )
-    made.put(_worker(number, shape) for number in range(1, shape.workers + 1))
-    made.workers = [each for each in made.state.all(types.Node) if each.role == types.ROLE_WORKER]
+    generated.put(_worker(number, shape) for number in range(1, shape.workers + 1))
+    generated.workers = [each for each in generated.state.all(types.Node) if each.role == types.ROLE_WORKER]
     networks = [_network(number) for number in range(1, shape.networks + 1)]
-    made.put(networks)
-    made.commit(lambda transaction: _settle_cluster(transaction, shape))
-    period_s = seconds(wishes.rotation_period)
+    generated.put(networks)
+    generated.commit(lambda transaction: _settle_cluster(transaction, shape))
+    period_s = seconds(options.rotation_period)
     for network in networks:
         scope_id = network.meta.id
-        made.commit(partial(create_scope, scope_id=scope_id, now=time.time(), period_s=period_s))
-    _serve(made, shape, networks)
-    return made
+        generated.commit(partial(create_scope, scope_id=scope_id, now=time.time(), period_s=period_s))
+    _add_services(generated, shape, networks)
+    return generated
 
 
 def _put_all(objects: Iterable[Object], transaction: Transaction) -> None:
@@ -139,29 +139,29 @@ def _settle_cluster(transaction: Transaction, shape: Shape) -> None:
     cluster = transaction.edit(transaction.cluster())
     cluster.last_node_index = shape.workers + 1
     cluster.last_network_index = shape.networks
-    cluster.heartbeat_period.CopyFrom(duration(FILLING_HEARTBEAT_S))
+    cluster.heartbeat_period.CopyFrom(duration(STARTUP_HEARTBEAT_S))
     transaction.put(cluster)
 
 
 def _worker(number: int, shape: Shape) -> types.Node:
-    """As it describes itself when it comes."""
-    says = hello(number, shape.images)
+    """Return the node object that matches the Hello of worker `number`."""
+    greeting = hello(number, shape.images)
     return types.Node(
         meta=types.Meta(id=_new_id()),
         role=types.ROLE_WORKER,
-        hostname=says.hostname,
+        hostname=greeting.hostname,
         index=number + 1,
         state=types.NODE_STATE_READY,
-        address=says.gossip_address,
-        data_path_address=says.data_path_address,
-        capabilities=says.capabilities,
-        pair_key=says.pair_key,
-        signing_key=says.signing_key,
+        address=greeting.gossip_address,
+        data_path_address=greeting.data_path_address,
+        capabilities=greeting.capabilities,
+        pair_key=greeting.pair_key,
+        signing_key=greeting.signing_key,
     )
 
 
 def hello(number: int, images: int) -> dispatcher.Hello:
-    """The names of its images are as long as those of a registry of one's own."""
+    """Return the Hello of worker `number`, with image names as long as a private registry's."""
     address = f"172.{16 + (number >> 16)}.{number >> 8 & 255}.{number & 255}"
     others = (f"registry.example.com/team/service-{n:03}:1.{n}.0" for n in range(1, images))
     return dispatcher.Hello(
@@ -201,16 +201,16 @@ def _network(number: int) -> types.Network:
 
 
 def _addresses(cidr: str) -> Iterator[str]:
-    """The first one is the gateway's."""
+    """Return a subnet's host addresses, except the first, which is the gateway."""
     network = ip_network(cidr)
     return (f"{each}/{network.prefixlen}" for each in islice(network.hosts(), 1, None))
 
 
-def _serve(made: Made, shape: Shape, networks: list[types.Network]) -> None:
-    """Services, and their tasks, which run."""
-    signing_key = SecretBytes(secrets_of(Transaction(made.state)).endpoint_private_key)
+def _add_services(generated: GeneratedState, shape: Shape, networks: list[types.Network]) -> None:
+    """Add the services and their running tasks."""
+    signing_key = SecretBytes(secrets_of(Transaction(generated.state)).endpoint_private_key)
     free = {each.meta.id: _addresses(each.subnets[0].cidr) for each in networks}
-    nodes = cycle(each.meta.id for each in made.workers)
+    nodes = cycle(each.meta.id for each in generated.workers)
     services, tasks = [], []
     for number in range(1, shape.services + 1):
         network_id = networks[number % len(networks)].meta.id
@@ -221,8 +221,8 @@ def _serve(made: Made, shape: Shape, networks: list[types.Network]) -> None:
         service.virtual_addresses.add(network_id=network_id, address=next(free[network_id]))
         services.append(service)
         tasks += _tasks(service, free[network_id], nodes, signing_key)
-    made.put(services)
-    made.put(tasks)
+    generated.put(services)
+    generated.put(tasks)
 
 
 def _tasks(

@@ -1,14 +1,14 @@
-"""Hundreds of workers without kernels, each with a certificate and a stream of its own.
+"""Hundreds of simulated workers, each with its own certificate and stream, but no kernel.
 
     python -m bench.size_workers FILE
 
-FILE says who they are (size_swarm.py). Each does what it is told the moment that it is told, and says so; if
-its manager dies it looks for the next one, with swarmnet-worker's own code. Ends with its standard input.
-Prints JSON objects, one a line:
+FILE holds their identities (see size_swarm.py). Each worker reports its assignment as applied immediately,
+and fails over between managers with swarmnet-worker's own code. The process exits when standard input closes.
+It prints one JSON object per line:
 
-    here     workers that have an assignment of the manager that their stream leads to
-    at       monotonic seconds of the last change of that
-    beats_s  the longest of their heartbeat periods
+    connected  the number of workers that have an assignment from their current manager
+    at         the monotonic time at which that number last changed
+    beats_s    the longest heartbeat period of any worker
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing import Any, Final
 
 import grpc.aio
 import structlog
-from bench.keys_workers import installed, status, tell
+from bench.keys_workers import installed, print_json, status
 from bench.size_state import hello
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -43,17 +43,17 @@ from swarmnet.host.node.identity import Identity
 from swarmnet.worker.session.addresses import KnownManagers
 from swarmnet.worker.session.stream import Session
 
-_TOLD_EVERY_S: Final = 0.05
+_PRINT_PERIOD_S: Final = 0.05
 
 
 class Worker:
     def __init__(
-        self, number: int, images: int, identity: Identity, managers: KnownManagers, roll: Roll
+        self, number: int, images: int, identity: Identity, managers: KnownManagers, tracker: Tracker
     ) -> None:
-        self.here = False
+        self.connected = False
         self.beats_s = 0.0
         self._identity = identity
-        self._roll = roll
+        self._tracker = tracker
         self._encryption = _Encryption()
         self.session = Session(
             managers,
@@ -65,8 +65,8 @@ class Worker:
         )
 
     def _connect(self, address: str) -> grpc.aio.Channel:
-        """Whenever a stream is over."""
-        self._roll.note(self, here=False)
+        """Open a channel to a manager. The session calls this whenever its stream has ended."""
+        self._tracker.update(self, connected=False)
         return node_channel(self._identity, address)
 
     def _assigned(self, assignment: dispatcher.Assignment) -> None:
@@ -75,7 +75,7 @@ class Worker:
         self.session.report(statuses, report)
         self._encryption.assigned = assignment
         self.beats_s = assignment.heartbeat_period_ms / 1000
-        self._roll.note(self, here=True)
+        self._tracker.update(self, connected=True)
 
     async def _answer(self, question: dispatcher.Question) -> dispatcher.Answer:
         if question.HasField("encryption"):
@@ -86,7 +86,7 @@ class Worker:
 
 
 class _Encryption:
-    """What a kernel would say. It is made once: real workers have a processor each, these share one."""
+    """A worker's fake encryption status. It is cached, because all simulated workers share one CPU."""
 
     def __init__(self) -> None:
         self.assigned = dispatcher.Assignment()
@@ -114,7 +114,7 @@ def _summed(network: encryption.NetworkEncryption) -> encryption.NetworkEncrypti
 
 
 def _networks(assigned: dispatcher.Assignment) -> Iterator[encryption.NetworkEncryption]:
-    """Every tunnel is there, and was used."""
+    """Yield a status for each encrypted network, in which every tunnel exists and has carried traffic."""
     keys = {each.scope: each for each in assigned.keys}
     for assigned_network in assigned.networks:
         network = assigned_network.network
@@ -134,57 +134,58 @@ def _networks(assigned: dispatcher.Assignment) -> Iterator[encryption.NetworkEnc
         yield sent
 
 
-class Roll:
-    """How many have an assignment of the manager that their stream leads to."""
+class Tracker:
+    """A count of the workers that have an assignment from their current manager."""
 
     def __init__(self) -> None:
         self.workers: list[Worker] = []
         self._at = 0.0
         self._changed = asyncio.Event()
 
-    def note(self, worker: Worker, *, here: bool) -> None:
-        if worker.here != here:
-            worker.here = here
+    def update(self, worker: Worker, *, connected: bool) -> None:
+        if worker.connected != connected:
+            worker.connected = connected
             self._at = time.monotonic()
         self._changed.set()
 
-    async def tell(self) -> None:
+    async def print_changes(self) -> None:
         while True:
             await self._changed.wait()
             self._changed.clear()
             beats_s = max(each.beats_s for each in self.workers)
-            tell({"here": sum(each.here for each in self.workers), "at": self._at, "beats_s": beats_s})
-            await asyncio.sleep(_TOLD_EVERY_S)
+            connected = sum(each.connected for each in self.workers)
+            print_json({"connected": connected, "at": self._at, "beats_s": beats_s})
+            await asyncio.sleep(_PRINT_PERIOD_S)
 
 
-async def run(company: Mapping[str, Any]) -> None:
-    roll = Roll()
+async def run(config: Mapping[str, Any]) -> None:
+    tracker = Tracker()
     with tempfile.TemporaryDirectory() as folder:
         managers = KnownManagers(Path(folder), random.Random(0))
-        managers.replace_addresses(company["managers"])
-        for entry in company["workers"]:
+        managers.replace_addresses(config["managers"])
+        for entry in config["workers"]:
             certificate, key = entry["certificate"].encode(), SecretBytes(entry["key"].encode())
-            identity = Identity(certificate, key, company["root"].encode())
-            roll.workers.append(Worker(entry["number"], company["images"], identity, managers, roll))
+            identity = Identity(certificate, key, config["root"].encode())
+            tracker.workers.append(Worker(entry["number"], config["images"], identity, managers, tracker))
         async with asyncio.TaskGroup() as group:
-            group.create_task(roll.tell())
-            for worker in roll.workers:
+            group.create_task(tracker.print_changes())
+            for worker in tracker.workers:
                 group.create_task(worker.session.run())
 
 
-def _end_with_input() -> None:
+def _exit_on_eof() -> None:
     sys.stdin.read()
     os._exit(0)
 
 
 def main() -> None:
-    company = json.loads(Path(sys.argv[1]).read_text())
-    threading.Thread(target=_end_with_input, daemon=True).start()
+    config = json.loads(Path(sys.argv[1]).read_text())
+    threading.Thread(target=_exit_on_eof, daemon=True).start()
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL)
-    )  # stdout is for the roll
+    )  # stdout carries the JSON lines
     with asyncio.Runner(loop_factory=GrpcLoop) as runner:
-        runner.run(run(company))
+        runner.run(run(config))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 // A fleet of memberlist nodes in one process, for bench/gossip.py: LAN defaults, AES-256, one broadcast delegate each.
 //
-// Commands come on standard input and answers go to standard output, one JSON object a line; they are those of
-// bench/gossip_fleet.py. Built against Debian's golang-github-hashicorp-memberlist-dev:
+// Reads commands from standard input and writes replies to standard output, one JSON object per line, in the
+// same protocol as bench/gossip_fleet.py. Built against Debian's golang-github-hashicorp-memberlist-dev:
 //
 //	GO111MODULE=off GOPATH=/usr/share/gocode go build -o out/bench-memberlist ./bench/memberlist
 package main
@@ -24,13 +24,13 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// What the nodes have told since the command began; one for all of them, as they share one process.
+// observed holds the events that all nodes have reported since the fleet started.
 type observed struct {
 	sync.Mutex
 	copies  map[uint64]int // update -> nodes that have it, its origin not counted
 	last    map[uint64]time.Time
-	down    int // "member is gone", by any node
-	heardBy chan struct{}
+	down    int // leave events, summed over all nodes
+	changed chan struct{}
 }
 
 func (o *observed) arrived(update uint64) {
@@ -38,12 +38,12 @@ func (o *observed) arrived(update uint64) {
 	o.copies[update]++
 	o.last[update] = time.Now()
 	o.Unlock()
-	o.tell()
+	o.notify()
 }
 
-func (o *observed) tell() {
+func (o *observed) notify() {
 	select {
-	case o.heardBy <- struct{}{}:
+	case o.changed <- struct{}{}:
 	default:
 	}
 }
@@ -69,7 +69,7 @@ func (n *node) GetBroadcasts(overhead, limit int) [][]byte {
 	return n.queue.GetBroadcasts(overhead, limit)
 }
 
-// An update that is new is passed on, as serf does it.
+// NotifyMsg rebroadcasts an update that is new to this node, as serf does.
 func (n *node) NotifyMsg(message []byte) {
 	id := binary.BigEndian.Uint64(message)
 	n.mu.Lock()
@@ -88,7 +88,7 @@ func (n *node) NotifyLeave(*memberlist.Node) {
 	n.observed.Lock()
 	n.observed.down++
 	n.observed.Unlock()
-	n.observed.tell()
+	n.observed.notify()
 }
 
 func (n *node) publish(id uint64, size int) {
@@ -124,10 +124,10 @@ func (f *fleet) make(index int) (*node, error) {
 	return n, err
 }
 
-// Each node joins by the three that come after it, as the managers of swarmnet give out seeds.
-func (f *fleet) start(size int, atOnce bool, patience time.Duration) (map[string]any, error) {
+// start creates the nodes. Each uses its three successors as seeds, as swarmnet's managers assign them.
+func (f *fleet) start(size int, atOnce bool, timeout time.Duration) (map[string]any, error) {
 	f.nodes = nil
-	f.observed = &observed{copies: map[uint64]int{}, last: map[uint64]time.Time{}, heardBy: make(chan struct{}, 1)}
+	f.observed = &observed{copies: map[uint64]int{}, last: map[uint64]time.Time{}, changed: make(chan struct{}, 1)}
 	for index := 0; index < size; index++ {
 		made, err := f.make(index)
 		if err != nil {
@@ -155,7 +155,7 @@ func (f *fleet) start(size int, atOnce bool, patience time.Duration) (map[string
 	}
 	joining.Wait()
 	for !f.complete() {
-		if time.Since(began) > patience {
+		if time.Since(began) > timeout {
 			return map[string]any{"s": nil, "false_deaths": f.observed.down}, nil
 		}
 		time.Sleep(10 * time.Millisecond)
@@ -178,7 +178,7 @@ func (f *fleet) idle(seconds float64) map[string]any {
 	return before.since()
 }
 
-// One update; the answer comes when the window is over.
+// update publishes one update, and returns its propagation time and cost after the window.
 func (f *fleet) update(size int, window float64) map[string]any {
 	f.updates++
 	id, before := f.updates, spent()
@@ -195,7 +195,7 @@ func (f *fleet) update(size int, window float64) map[string]any {
 	return answer
 }
 
-// Many updates, by random nodes; then some seconds in which the last ones arrive.
+// rate publishes updates from random nodes, then waits graceS for the last ones to arrive.
 func (f *fleet) rate(size int, perS, seconds, graceS float64) map[string]any {
 	before, began := spent(), time.Now()
 	first, count := f.updates+1, int(perS*seconds)
@@ -218,8 +218,8 @@ func (f *fleet) rate(size int, perS, seconds, graceS float64) map[string]any {
 	return answer
 }
 
-// The node falls silent without a word.
-func (f *fleet) kill(patience time.Duration) (map[string]any, error) {
+// kill stops a random node without a leave message, and times until all others declare it dead.
+func (f *fleet) kill(timeout time.Duration) (map[string]any, error) {
 	chosen := mathrand.Intn(len(f.nodes))
 	victim := f.nodes[chosen]
 	f.nodes = append(f.nodes[:chosen], f.nodes[chosen+1:]...)
@@ -230,7 +230,7 @@ func (f *fleet) kill(patience time.Duration) (map[string]any, error) {
 	if err := victim.list.Shutdown(); err != nil {
 		return nil, err
 	}
-	late := time.After(patience)
+	late := time.After(timeout)
 	for {
 		f.observed.Lock()
 		known := f.observed.down >= len(f.nodes)
@@ -239,7 +239,7 @@ func (f *fleet) kill(patience time.Duration) (map[string]any, error) {
 			return map[string]any{"s": time.Since(began).Seconds()}, nil
 		}
 		select {
-		case <-f.observed.heardBy:
+		case <-f.observed.changed:
 		case <-late:
 			return map[string]any{"s": nil}, nil
 		}
@@ -256,7 +256,7 @@ func (f *fleet) stop() map[string]any {
 
 type usage struct{ bytes, datagrams, cpuS float64 }
 
-// What this process has used, and what has gone over the loopback of its network namespace, in which it is alone.
+// spent returns this process's CPU time and the loopback counters of its private network namespace.
 func spent() usage {
 	var used syscall.Rusage
 	syscall.Getrusage(syscall.RUSAGE_SELF, &used)
@@ -287,7 +287,7 @@ type command struct {
 	Do       string
 	Nodes    int
 	AtOnce   bool    `json:"at_once"`
-	Patience float64 `json:"patience_s"`
+	Timeout  float64 `json:"timeout_s"`
 	Seconds  float64
 	Size     int
 	PerS     float64 `json:"per_s"`
@@ -295,10 +295,10 @@ type command struct {
 }
 
 func (f *fleet) do(c command) (map[string]any, error) {
-	patience := time.Duration(c.Patience * float64(time.Second))
+	timeout := time.Duration(c.Timeout * float64(time.Second))
 	switch c.Do {
 	case "start":
-		return f.start(c.Nodes, c.AtOnce, patience)
+		return f.start(c.Nodes, c.AtOnce, timeout)
 	case "idle":
 		return f.idle(c.Seconds), nil
 	case "update":
@@ -306,7 +306,7 @@ func (f *fleet) do(c command) (map[string]any, error) {
 	case "rate":
 		return f.rate(c.Size, c.PerS, c.Seconds, c.GraceS), nil
 	case "kill":
-		return f.kill(patience)
+		return f.kill(timeout)
 	case "stop":
 		return f.stop(), nil
 	}

@@ -18,6 +18,7 @@ FIGURES: Final = {
     "datapath": 19,
     "docker_api": 1,
     "gossip": 25,
+    "idle_connections": 1,
     "keys": 6,
     "kvstore": 12,
     "logs": 6,
@@ -25,9 +26,10 @@ FIGURES: Final = {
     "raft": 14,
     "scale": 7,
     "size": 18,
-    "strangers": 1,
 }
 """The number of figures that each benchmark prints in a smoke run."""
+PUBLIC_NAMES: Final = {"docker_api": "docker-api", "idle_connections": "strangers"}
+"""The `bench` field of the output, where it differs from the module's name."""
 
 
 @pytest.mark.parametrize(
@@ -43,13 +45,13 @@ def test_smoke_run_prints_all_figures_and_judges_none(name: str) -> None:
     assert process.returncode == 0, output
     figures = [json.loads(each) for each in output.splitlines()]
     assert len(figures) == FIGURES[name], output
-    assert {(each["bench"], each["ok"]) for each in figures} == {(name.replace("_", "-"), None)}
+    assert {(each["bench"], each["ok"]) for each in figures} == {(PUBLIC_NAMES.get(name, name), None)}
 
 
 def test_every_benchmark_has_a_smoke_run() -> None:
     """A module in bench/ is a benchmark unless it is named after one, as `raft_load` is after `raft`."""
     modules = {path.stem: path.read_text() for path in (ROOT / "bench").glob("*.py")}
-    del modules["report"], modules["earlier"]
+    del modules["report"], modules["previous_release"]
     parts = tuple(f"{name}_" for name in FIGURES)
     benchmarks = {
         name for name, text in modules.items() if "reporting(" in text or not name.startswith(parts)

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from bench.earlier import prepared
+from bench.previous_release import install_release
 
 from swarmnet.cli.lab.instance import HOSTS, Lab
 
@@ -80,7 +80,7 @@ def _record(release: str, command: str, work: Path) -> None:
 
 
 def main(release: str, command: str = "") -> None:
-    command = command or str(prepared(release))
+    command = command or str(install_release(release))
     if "SWARMNET_LAB" in os.environ:
         with tempfile.TemporaryDirectory() as work:
             _record(release, command, Path(work))

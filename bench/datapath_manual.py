@@ -1,10 +1,10 @@
-"""The tunnel that an operator makes by hand, with `ip` alone: VXLAN between two hosts, and a task on each.
+"""Baseline VXLAN tunnels between two hosts with one task each, configured manually with `ip`.
 
-    bridged     as anybody does it who has several tasks on a host: bridge, VXLAN device, a veth for the task
-    direct      the VXLAN device is the task's own interface; there can be no other task on the host
+    bridged     the usual setup for several tasks per host: a bridge, a VXLAN device, a veth per task
+    direct      the VXLAN device is the task's interface, so the host can have no other task
 
-Encrypted with the cipher, key length, window, extended numbers, port selectors and MTU that ours have. There
-are no checksums but those of ESP, no guards, and nothing that keeps a task from another's address.
+Encryption uses swarmnet's cipher, key length, replay window, extended sequence numbers, port selectors and
+MTU. There are no checksums other than ESP's, no rules against plaintext, and no anti-spoofing.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ _SPIS: Final = (0x1001, 0x1002)
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """A task: the name of its namespace in the lab, and its address."""
+    """A task at one end of a tunnel: its network namespace in the lab, and its address."""
 
     namespace: str
     ip: str
 
 
 def ip_batch(lines: list[str], namespace: Path | None = None) -> None:
-    """One process for all of them."""
+    """Run `ip` commands in one process, optionally inside a network namespace."""
     enter = [f"--net={namespace}"] if namespace else []
     text = "\n".join(lines) + "\n"
     subprocess.run(["nsenter", *enter, "ip", "-batch", "-"], input=text.encode(), check=True)
 
 
 def state_line(source: str, destination: str, spi: int, key: bytes, reqid: int, selector: str = "") -> str:
-    """An SA as ours are."""
+    """Return the `ip` command that adds an SA with swarmnet's parameters."""
     return (
         f"xfrm state add src {source} dst {destination} proto esp spi {spi:#x} reqid {reqid} mode transport "
         f"replay-window {ESP_REPLAY_WINDOW_PACKETS} flag esn "
@@ -50,15 +50,15 @@ def state_line(source: str, destination: str, spi: int, key: bytes, reqid: int, 
 
 
 def make_tunnel(lab: Lab, hosts: tuple[Host, Host], shape: Shape, *, encrypted: bool) -> tuple[End, End]:
-    """Between two bare hosts of the lab."""
+    """Create a tunnel between two lab hosts that have no data path, and return its ends."""
     ends = (End(f"{hosts[0].name}-task", "10.9.0.1"), End(f"{hosts[1].name}-task", "10.9.0.2"))
-    for at, end in enumerate(ends):
+    for index, end in enumerate(ends):
         lab.namespaces.create(end.namespace)
         task = lab.namespaces.path(end.namespace)
-        own, other = hosts[at], hosts[1 - at]
+        own, other = hosts[index], hosts[1 - index]
         lines = [*_vxlan(own, other, encrypted=encrypted)]
         if encrypted:
-            lines = [*_xfrm(own, other, at), *lines]
+            lines = [*_xfrm(own, other, index), *lines]
         name = "vx0" if shape == "direct" else "eth0"
         if shape == "direct":
             lines.append(f"link set vx0 netns {task}")
@@ -81,8 +81,8 @@ def _vxlan(own: Host, other: Host, *, encrypted: bool) -> Iterator[str]:
     )
 
 
-def _xfrm(own: Host, other: Host, at: int) -> Iterator[str]:
-    for source, destination, number in ((own, other, at), (other, own, 1 - at)):
+def _xfrm(own: Host, other: Host, index: int) -> Iterator[str]:
+    for source, destination, number in ((own, other, index), (other, own, 1 - index)):
         key = bytes([number + 1]) * 36
         yield state_line(source.address, destination.address, _SPIS[number], key, 1)
         ends = f"src {source.address} dst {destination.address}"

@@ -1,4 +1,4 @@
-"""Installs an older release under out/upgrade, from its sources and not compiled, which is quicker."""
+"""Installation of a previous release under out/upgrade, from source and uncompiled, which is faster."""
 
 from __future__ import annotations
 
@@ -14,14 +14,17 @@ _SYNC: Final = "sync --frozen --quiet --no-dev --compile-bytecode --python /usr/
 
 
 def commit_of(release: str) -> str:
-    """Return the commit that CHANGELOG.md names for a release number. Anything else is taken for a commit."""
+    """Return the commit that CHANGELOG.md names for a release number, or else the argument itself."""
     heading = rf"^## {re.escape(release)} .*\n+Commit `(\w+)`"
     found = re.search(heading, (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
     return found[1] if found else release
 
 
-def prepared(release: str) -> Path:
-    """Return the `swarmnet` command of a release or commit. The first call takes half a minute."""
+def install_release(release: str) -> Path:
+    """Install a release or commit if necessary, and return its `swarmnet` executable.
+
+    The installation takes half a minute.
+    """
     commit = commit_of(release)
     name = subprocess.check_output(["git", "rev-parse", "--short", commit], cwd=ROOT, text=True).strip()
     folder = ROOT / "out/upgrade" / name

@@ -1,10 +1,10 @@
-"""How long an operator's call takes while strangers hold connections to a manager and say nothing.
+"""Benchmark of an operator's call latency while unauthenticated clients hold idle connections to a manager.
 
-    python -m bench.strangers [--connections 10000] [--runs 30]
+    python -m bench.idle_connections [--connections 10000] [--runs 30]
 
-In a lab: the strangers have 16 addresses on one host, and connect again when the manager closes a connection.
-The operator is on another host, and connects anew for each call. `held` are the connections that are open at
-the end, `made` all that there were.
+Runs in a lab. The idle connections come from 16 addresses on one host, and are reopened when the manager
+closes them. The operator is on another host and opens a new connection for each call. `held` is the number of
+idle connections open at the end, and `made` the total number opened.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ from swarmnet.core.limits import MANAGER_PORT
 ADDRESSES: Final = 16
 TARGET: Final = Target(1.0, of="max")
 ROOT: Final = Path(__file__).parents[1]
-MODULE: Final = ("env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "bench.strangers")
+MODULE: Final = ("env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "bench.idle_connections")
 
 
-class Strangers:
-    """At the manager's port for nodes and operators."""
+class IdleConnections:
+    """A set of connections to the manager's API port that never send anything."""
 
     def __init__(self, manager: str) -> None:
         self._manager = manager
         self._sources = [f"{manager.rpartition('.')[0]}.{200 + each}" for each in range(ADDRESSES)]
         for source in self._sources:
             subprocess.run(["ip", "address", "add", f"{source}/24", "dev", "eth0"], check=True)
-        self._looking = selectors.DefaultSelector()
-        self._looking.register(sys.stdin, selectors.EVENT_READ)
+        self._selector = selectors.DefaultSelector()
+        self._selector.register(sys.stdin, selectors.EVENT_READ)
         self.made = 0
 
     @property
     def held(self) -> int:
-        return len(self._looking.get_map()) - 1
+        return len(self._selector.get_map()) - 1
 
     def fill(self, count: int) -> None:
         while self.held < count:
@@ -60,35 +60,37 @@ class Strangers:
                 made = socket.create_connection(
                     (self._manager, MANAGER_PORT), timeout=1, source_address=(source, 0)
                 )
-                self._looking.register(made, selectors.EVENT_READ)
+                self._selector.register(made, selectors.EVENT_READ)
 
-    def stay(self) -> bool:
-        """Until the manager has closed some. Not if standard input has ended."""
-        for key, _ in self._looking.select():
+    def poll(self) -> bool:
+        """Wait for activity, and drop the connections that the manager closed. Return False once stdin
+        closes.
+        """
+        for key, _ in self._selector.select():
             if not isinstance(key.fileobj, socket.socket):
                 return False
             with suppress(OSError):
                 if key.fileobj.recv(4096):
                     continue  # gRPC's first frame
-            self._looking.unregister(key.fileobj)
+            self._selector.unregister(key.fileobj)
             key.fileobj.close()
         return True
 
 
 def hold(manager: str, count: int) -> None:
-    """Says when all are there, and at the end how many are, and how many there were in all."""
+    """Keep `count` connections open. Print "on" when they are, and the totals when stdin closes."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    strangers = Strangers(manager)
-    strangers.fill(count)
+    idle = IdleConnections(manager)
+    idle.fill(count)
     print("on", flush=True)
-    while strangers.stay():
-        strangers.fill(count)
-    print(json.dumps({"held": strangers.held, "made": strangers.made}))
+    while idle.poll():
+        idle.fill(count)
+    print(json.dumps({"held": idle.held, "made": idle.made}))
 
 
 def call(manager: str, folder: str, runs: int) -> None:
-    """Says how many seconds each took."""
+    """Make `runs` calls, each on a new connection, and print the seconds that each took."""
     identity = Identity.in_folder(Path(folder))
     for _ in range(runs):
         started = time.perf_counter()
@@ -108,13 +110,13 @@ def measure(report: Report, lab: Lab, connections: int, runs: int) -> None:
 
     alone = calls()
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with lab.popen("w1", [*MODULE, "hold", manager, str(connections)], text=True, **pipes) as strangers:
-        assert strangers.stdout is not None
-        assert strangers.stdout.readline() == "on\n"
-        beside = calls()
-        held, _ = strangers.communicate()
+    with lab.popen("w1", [*MODULE, "hold", manager, str(connections)], text=True, **pipes) as idle:
+        assert idle.stdout is not None
+        assert idle.stdout.readline() == "on\n"
+        loaded = calls()
+        held, _ = idle.communicate()
     case = f"an operator's call beside {connections} silent connections"
-    report.figure(case, "s", beside, TARGET, peer=alone, peer_name="without them", extra=json.loads(held))
+    report.figure(case, "s", loaded, TARGET, peer=alone, peer_name="without them", extra=json.loads(held))
 
 
 def main() -> None:
@@ -131,8 +133,8 @@ def main() -> None:
         with reporting("strangers", smoke=options.smoke) as report:
             return measure(report, Lab.load(), options.connections, options.runs)
     lab = [SWARMNET, "lab", "run", "--kernel", "host", "--managers", "1", "--workers", "2", "--"]
-    again = [*MODULE, *sys.argv[1:]]
-    sys.exit(subprocess.run([*lab, *again], check=False).returncode)
+    rerun = [*MODULE, *sys.argv[1:]]
+    sys.exit(subprocess.run([*lab, *rerun], check=False).returncode)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Commands whose answers grow with the swarm."""
+"""Rows of bench/size.py for commands whose responses grow with the swarm."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from bench.keys import Measured, watch_lag
+from bench.keys import MeteredManager, watch_lag
 from bench.report import Report, Target
 from bench.size_state import Shape
 from bench.size_swarm import Swarms
@@ -21,61 +21,60 @@ from bench.size_swarm import Swarms
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 _RUNS: Final = 5
 _TARGET_S: Final = 2.0
-_HELD_UP_MS: Final = 50.0
+_MAX_BUSY_MS: Final = 50.0
 _TIMEOUT_S: Final = 60.0
 
 
 async def encryption(report: Report, swarms: Swarms) -> None:
-    """Each network has one service, with a task on each of its nodes."""
+    """Measure `encryption status` and the dashboard on many networks, each with one service."""
     shape = swarms.scaled(Shape(100, networks=300, services=300, replicas=40))
     what = f"{shape.networks} encrypted networks on {min(shape.replicas, shape.workers)} nodes each"
     runs = 1 if report.smoke else _RUNS
-    async with swarms.running(shape) as here:
-        leader = await here.leader()
-        await _typed(
-            report, leader, "encryption status"
-        )  # the workers' answers are made, and files in memory, from here on
+    async with swarms.running(shape) as swarm:
+        leader = await swarm.leader()
+        # Warm up the workers' cached responses and the page cache.
+        await _time_command(report, leader, "encryption status")
         lags: list[tuple[float, float]] = []
         watching = asyncio.create_task(watch_lag(leader, lags))
-        took = [await _typed(report, leader, "encryption status") for _ in range(runs)]
+        took = [await _time_command(report, leader, "encryption status") for _ in range(runs)]
         report.figure(f"encryption status, {what}", "s", took, _TARGET_S)
-        shown = [await _first_picture(report, leader) for _ in range(runs)]
+        shown = [await _time_dashboard(report, leader) for _ in range(runs)]
         report.figure(f"the dashboard's data, {what}", "s", shown, _TARGET_S)
         watching.cancel()
         lags.append(await leader.lag_s())
         busy_ms = [1000 * busy for _, busy in lags]
         case = "the leader's event loop held up by its own work meanwhile"
-        report.figure(case, "ms", busy_ms, Target(_HELD_UP_MS, of="max"))
+        report.figure(case, "ms", busy_ms, Target(_MAX_BUSY_MS, of="max"))
 
 
-def _environment(manager: Measured) -> dict[str, str]:
+def _environment(manager: MeteredManager) -> dict[str, str]:
     return {**os.environ, "SWARMNET_RUN_DIR": str(manager.folder / "run")}
 
 
-async def _typed(report: Report, manager: Measured, command: str) -> float:
-    """Seconds at a terminal; as long as it is waited for at most, if the command fails."""
+async def _time_command(report: Report, manager: MeteredManager, command: str) -> float:
+    """Return the seconds that a command takes on a terminal, or the timeout if it fails."""
     started = time.monotonic()
-    status = await asyncio.to_thread(_at_terminal, (SWARMNET, *command.split()), _environment(manager))
+    status = await asyncio.to_thread(_run_on_terminal, (SWARMNET, *command.split()), _environment(manager))
     if status:
         report.fail(f"`swarmnet {command}` ended with status {status}")
     return _TIMEOUT_S if status else time.monotonic() - started
 
 
-def _at_terminal(argv: Sequence[str], environment: Mapping[str, str]) -> int:
-    """Its status, once it has said all."""
-    mine, terminal = pty.openpty()
+def _run_on_terminal(argv: Sequence[str], environment: Mapping[str, str]) -> int:
+    """Run a command on a pseudo-terminal, discard its output, and return its exit status."""
+    master, terminal = pty.openpty()
     process = subprocess.Popen(argv, stdout=terminal, env=environment)
     os.close(terminal)
-    with suppress(OSError):  # nobody has the other end any more
-        while os.read(mine, 1 << 16):
+    with suppress(OSError):  # raised when the command closes the terminal
+        while os.read(master, 1 << 16):
             pass
-    os.close(mine)
+    os.close(master)
     return process.wait()
 
 
 @asynccontextmanager
-async def _dashboard(manager: Measured) -> AsyncIterator[tuple[int, str]]:
-    """Its port and token."""
+async def _dashboard(manager: MeteredManager) -> AsyncIterator[tuple[int, str]]:
+    """Start the dashboard, and yield its port and token."""
     process = await asyncio.create_subprocess_exec(
         SWARMNET, "dashboard", "--port", "0", env=_environment(manager), stdout=asyncio.subprocess.PIPE
     )
@@ -88,8 +87,8 @@ async def _dashboard(manager: Measured) -> AsyncIterator[tuple[int, str]]:
         await process.wait()
 
 
-async def _first_picture(report: Report, manager: Measured) -> float:
-    """Seconds from a page's first request until it knows how every tunnel is."""
+async def _time_dashboard(report: Report, manager: MeteredManager) -> float:
+    """Return the seconds from the dashboard's first request until it has the state of every tunnel."""
     async with _dashboard(manager) as (port, token):
         started = time.monotonic()
         reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1 << 28)
