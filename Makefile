@@ -281,7 +281,7 @@ test-docker-tools: setup $(TOOLS)/python $(TOOLS)/docker-13 $(TOOLS)/conda
 	@export DOCKER_CLIENTS=/usr/bin/docker:$(CURDIR)/$(TOOLS)/docker-13:$(CURDIR)/$(TOOLS)/conda/bin/docker
 	export TRAEFIK=$(CURDIR)/$(TOOLS)/conda/bin/traefik
 	$(PYTEST) -m "not kernel" tests/tools tests/e2e/test_docker_client.py $(ARGS)
-	$(RUN_KERNEL) $(PYTEST) -k encrypted tests/{tools/test_beside_tasks,e2e/test_docker_client,engine/test_container_services}.py $(ARGS)
+	$(RUN_KERNEL) $(PYTEST) -k encrypted tests/{tools/test_with_tasks,e2e/test_docker_client,engine/test_container_services}.py $(ARGS)
 
 # --- the product
 # Run from the sources, which needs no compiler, unless the compiled modules are current.

@@ -1,4 +1,4 @@
-"""compose.yaml as people use it: image built, lab started and tried, by an engine of the test's own."""
+"""compose.yaml end to end: build the image, start the lab and use it, on a private Docker engine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.compose, pytest.mark.timeout(1500)]
 
 _PROJECT: Final = Path(__file__).parents[2]
 _NO_BRIDGE: Final = ("--bridge=none", "--iptables=false", "--ip-forward=false")
-"""An engine in the host's own network, which building needs, leaves that as it is."""
+"""Options for the build engine, which needs the host's network and must leave it unchanged."""
 _BASE: Final = """
 debootstrap --variant=minbase --include=ca-certificates bookworm "$1"
 certificates=/etc/ssl/certs/ca-certificates.crt
@@ -32,7 +32,7 @@ services: {m1: {build: {network: host, args: {HATCH_BUILD_NO_HOOKS: "1"}}}}
 
 
 class Compose:
-    """The command line `program`, in the project's folder."""
+    """A runner of a compose executable in the project's directory."""
 
     def __init__(self, program: str, engine: Engine) -> None:
         self._program = program
@@ -69,7 +69,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
 
 @pytest.fixture(scope="module", params=["docker-compose", ".venv/bin/docker-compose-v2"])
 def compose(engine: Engine, request: pytest.FixtureRequest) -> Iterator[Compose]:
-    """Debian 12's, which is 1.29, and one of today."""
+    """Yield Debian 12's docker-compose 1.29, then a current Compose v2."""
     compose = Compose(request.param, engine)
     try:
         yield compose
@@ -78,7 +78,7 @@ def compose(engine: Engine, request: pytest.FixtureRequest) -> Iterator[Compose]
 
 
 def _build(folder: Path) -> None:
-    """The project's image, on a base that gets its packages as this machine does."""
+    """Build the project's image on a base image that uses this machine's package sources."""
     engine = Engine(folder, lambda argv, **options: subprocess.Popen([*argv, *_NO_BRIDGE], **options))
     engine.start()
     try:
@@ -89,13 +89,13 @@ def _build(folder: Path) -> None:
         engine.remove()
 
 
-def test_the_first_service_runs_soon_after_one_command(compose: Compose) -> None:
-    begun = time.monotonic()
+def test_first_service_runs_after_compose_up(compose: Compose) -> None:
+    started = time.monotonic()
     compose("up", "-d")
     assert _nodes_ready(compose) == 6
     compose.swarmnet("network create --driver overlay front")
     compose.swarmnet("service create --name web --replicas 3 --network front host python3 -m http.server 80")
-    print(f"first service after {time.monotonic() - begun:.1f} s")
+    print(f"first service after {time.monotonic() - started:.1f} s")
     tasks = [json.loads(line) for line in compose.swarmnet("service ps web --format json").splitlines()]
     assert {each["Node"] for each in tasks} == {"w1", "w2", "w3"}
     assert all(each["CurrentState"].startswith("Running") for each in tasks)
@@ -105,7 +105,7 @@ def test_the_first_service_runs_soon_after_one_command(compose: Compose) -> None
     eventually(lambda: "Complete" in compose.swarmnet("service ps client"), "a task reaches web by its name")
 
 
-def test_the_lab_comes_back_after_a_restart_of_everything(compose: Compose) -> None:
+def test_lab_recovers_after_compose_restart(compose: Compose) -> None:
     compose("restart")
     eventually(lambda: _nodes_ready(compose) == 6, "all nodes are back")
 
@@ -114,15 +114,17 @@ def _nodes_ready(compose: Compose) -> int:
     return compose.swarmnet("node ls", check=False).count("Ready")
 
 
-def test_what_this_kernel_cannot_encrypt_stays_pending_and_says_why(compose: Compose) -> None:
+def test_encrypted_service_runs_or_reports_missing_esp(compose: Compose) -> None:
     compose.swarmnet("network create --driver overlay --opt encrypted secret")
     compose.swarmnet("service create --detach --name vault --network secret host sleep 600")
-    told = "Running" if _has_esp() else "without ESP"
-    eventually(lambda: told in compose.swarmnet("service ps vault --no-trunc"), f"{told} is told")
+    expected = "Running" if _has_esp() else "without ESP"
+    eventually(
+        lambda: expected in compose.swarmnet("service ps vault --no-trunc"), f"`service ps` shows {expected}"
+    )
 
 
 def _has_esp() -> bool:
-    """Whether this kernel takes an SA."""
+    """Report whether this kernel accepts an ESP SA."""
     address = "src 127.0.0.1 dst 127.0.0.1 proto esp spi 1 mode transport"
     key = ["aead", "rfc4106(gcm(aes))", f"0x{bytes(36).hex()}", "128"]
     add = ["unshare", "--net", "ip", "xfrm", "state", "add", *address.split(), *key]

@@ -1,10 +1,16 @@
-"""Disasters, played through in labs with what an operator types.
+"""Run disaster recovery drills in labs, with the commands that an operator would use.
 
     make drills ARGS="--only lost-majority"
 
-On standard output one JSON object for each: seconds from the first help until the swarm can be changed, and
-until all tasks run and reach each other; tasks that were replaced, changes that were answered and are lost,
-tasks that run twice. The exit status is 1 if a drill did not end well.
+Prints one JSON object per drill:
+
+    writable_s  seconds from the first recovery step until the swarm accepts a change
+    tasks_s     seconds until all tasks run and reach each other
+    replaced    tasks that were replaced
+    lost        acknowledged changes that were lost
+    twice       tasks that run twice
+
+The exit status is 1 if any drill fails.
 """
 
 from __future__ import annotations
@@ -27,12 +33,12 @@ def main() -> None:
     )
     parser.add_argument("--only", choices=DRILLS, action="append", metavar="DRILL", help=", ".join(DRILLS))
     parser.add_argument(
-        "--encrypted", action="store_true", help="On encrypted networks: needs a kernel with ESP."
+        "--encrypted", action="store_true", help="Use encrypted networks. Needs a kernel with ESP."
     )
     parser.add_argument("--logs", type=Path, default=Path("out/drills"))
     arguments = parser.parse_args()
     if arguments.encrypted and not has_esp():
-        parser.error("this kernel has no ESP: `swarmnet lab kernel -- COMMAND` runs it in one that has")
+        parser.error("this kernel has no ESP: run the drills with `swarmnet lab kernel -- COMMAND`")
     network = "encrypted" if arguments.encrypted else "plain"
     failed = False
     for name in arguments.only or DRILLS:

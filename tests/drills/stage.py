@@ -1,8 +1,8 @@
-"""A swarm in a lab for one disaster: what is typed, what happens to its hosts, what became of its tasks.
+"""The lab swarm of one drill: operator commands, host faults, and checks of the outcome.
 
-A drill reads as its operator would tell it: `cut`, `kill`, `on("m1", "status")`. `helped` starts the clock,
-`over` waits until the swarm can be changed and until all tasks run, and looks for what must not be: a change
-that was answered and is gone, a task that runs twice.
+A drill injects faults (`disconnect`, `kill`), calls `start_clock`, and runs recovery commands with `on`.
+`await_recovery` then waits until the swarm accepts changes and all tasks run, and records any acknowledged
+change that was lost and any task that runs twice.
 """
 
 from __future__ import annotations
@@ -22,17 +22,23 @@ from tests.e2e.typed import Result
 from swarmnet.cli.lab import cables
 from swarmnet.cli.lab.instance import Lab
 
-TIMEOUT_S: Final = 600.0  # only a drill that fails waits so long
+TIMEOUT_S: Final = 600.0  # only a failing drill waits this long
 _SLEEP: Final = "sleep 86417"
-"""What tasks do, by which their processes are counted."""
+"""The command of every task. Task processes are counted by it."""
 _READY: Final = {"Ready"}
-_PASSING: Final = ("Ask again", "Try again in a moment", "does not have a leader")
-"""What a command says that has changed nothing, because managers elect a leader."""
+_TRANSIENT: Final = (
+    "Try again.",
+    "Try again in a moment",
+    "Retry, or try another manager",
+    "Retry with a longer timeout",
+    "does not have a leader",
+)
+"""Parts of the errors with which a command may fail during a leader election, having changed nothing."""
 
 
 @dataclass
 class Outcome:
-    """`replaced`: tasks that were given up though their processes lived."""
+    """The result of a drill. `replaced` counts tasks replaced while their processes were alive."""
 
     writable_s: float = 0.0
     tasks_s: float = 0.0
@@ -41,16 +47,16 @@ class Outcome:
     twice: int = 0
 
 
-class Patient(Swarm):
-    """Somebody who asks again when told to."""
+class RetryingSwarm(Swarm):
+    """A swarm whose commands are retried after transient errors."""
 
     def ask(self, command: str) -> str:
-        """What the command prints in the end; it has to succeed."""
+        """Run a command that must eventually succeed, and return its output."""
         result = typed_on(self.lab, self.manager, command)
 
         def settled() -> bool:
             nonlocal result
-            if result.status and any(each in result.err for each in _PASSING):
+            if result.status and any(each in result.err for each in _TRANSIENT):
                 result = typed_on(self.lab, self.manager, command)
                 return False
             return True
@@ -61,7 +67,7 @@ class Patient(Swarm):
 
 
 class Stage:
-    """One service, `web`, on a network with the same options as the drill's others."""
+    """A lab swarm with one service, `web`. All of the drill's networks have the same options."""
 
     def __init__(self, lab: Lab, options: str, tasks: int) -> None:
         self.lab = lab
@@ -71,41 +77,41 @@ class Stage:
         self._options = options
         self._count = tasks
         self._tasks: Mapping[str, str] = {}
-        self._answered: set[str] = set()
+        self._acknowledged: set[str] = set()
         self._in_backup: set[str] = set()
         self._keys: set[tuple[str, str]] = set()
         self._began = time.monotonic()
 
-    # What is typed
+    # Operator commands
 
     def on(self, host: str, command: str) -> str:
-        """What it prints; it has to succeed."""
-        return Patient(self.lab, host).ask(command)
+        """Run a command on a host, retrying transient errors, and return its output."""
+        return RetryingSwarm(self.lab, host).ask(command)
 
-    def said(self, host: str, command: str) -> Result:
+    def attempt(self, host: str, command: str) -> Result:
         return typed_on(self.lab, host, command)
 
-    def change(self, host: str, name: str) -> bool:
-        """Make a network. Once that is answered it has to last."""
-        done = self.said(host, f"network create {self._options}{name}").status == 0
-        self._answered |= {name} if done else set()
+    def create_network(self, host: str, name: str) -> bool:
+        """Try to create a network, and report success. An acknowledged network must survive the drill."""
+        done = self.attempt(host, f"network create {self._options}{name}").status == 0
+        self._acknowledged |= {name} if done else set()
         return done
 
-    def backed_up(self) -> None:
-        """What is changed from now on is lost by a restore, as its operator knows."""
-        self._in_backup = set(self._answered)
+    def record_backup(self) -> None:
+        """Record which changes the backup holds. A restore is expected to lose later ones."""
+        self._in_backup = set(self._acknowledged)
 
-    def restored(self) -> None:
-        self._answered = set(self._in_backup)
+    def record_restore(self) -> None:
+        self._acknowledged = set(self._in_backup)
 
-    # What happens to hosts
+    # Host faults
 
-    def cut(self, *hosts: str) -> None:
-        """They answer nothing any more, not even with a refusal."""
+    def disconnect(self, *hosts: str) -> None:
+        """Disconnect hosts, so that packets to them are dropped silently."""
         for host in hosts:
             cables.disconnect(self.lab, host)
 
-    def mend(self, *hosts: str) -> None:
+    def reconnect(self, *hosts: str) -> None:
         for host in hosts:
             cables.connect(self.lab, host)
 
@@ -123,67 +129,71 @@ class Stage:
         assert ran.returncode == 0, f"{script}: {ran.stderr}"
         return ran.stdout
 
-    # What is looked at
+    # Checks
 
-    def begin(self) -> None:
-        """All tasks run and reach each other."""
-        eventually(lambda: self.change("m1", "net") or self._is_there("network net"), "a network", TIMEOUT_S)
+    def deploy(self) -> None:
+        """Create the network and the service, and wait until all tasks run and reach each other."""
+        eventually(
+            lambda: self.create_network("m1", "net") or self._exists("network net"), "a network", TIMEOUT_S
+        )
         service = f"service create -q --name web --replicas {self._count} --network net host {_SLEEP}"
         eventually(
-            lambda: self.said("m1", service).status == 0 or self._is_there("service web"),
+            lambda: self.attempt("m1", service).status == 0 or self._exists("service web"),
             "a service",
             TIMEOUT_S,
         )
-        self.new_keys("m1")
-        self._await_tasks(Patient(self.lab))
-        self._tasks = self._running(Patient(self.lab))
+        self.record_keys("m1")
+        self._await_tasks(RetryingSwarm(self.lab))
+        self._tasks = self._running(RetryingSwarm(self.lab))
 
-    def _is_there(self, what: str) -> bool:
-        """Made by a command whose answer was lost."""
+    def _exists(self, what: str) -> bool:
+        """Report whether an object exists, as it may after a command whose response was lost."""
         noun, name = what.split()
-        return self.said("m1", f"{noun} inspect {name}").status == 0
+        return self.attempt("m1", f"{noun} inspect {name}").status == 0
 
-    def until(self, host: str, command: str, words: str) -> str:
-        """Repeat the command until it says that."""
-        said = ""
+    def until(self, host: str, command: str, expected: str) -> str:
+        """Repeat a command until its output contains `expected`, and return that output."""
+        output = ""
 
-        def says() -> bool:
-            nonlocal said
-            result = self.said(host, command)
-            said = result.out + result.err
-            return words in said
+        def matches() -> bool:
+            nonlocal output
+            result = self.attempt(host, command)
+            output = result.out + result.err
+            return expected in output
 
-        eventually(says, f"`{command}` on {host} says: {words}", TIMEOUT_S)
-        return said
+        eventually(matches, f"`{command}` on {host} prints: {expected}", TIMEOUT_S)
+        return output
 
-    def new_keys(self, host: str) -> bool:
-        """Whether no key has a number that was seen with another key of its scope."""
-        rows = Patient(self.lab, host).rows("key ls")
+    def record_keys(self, host: str) -> bool:
+        """Record each scope's epoch numbers, and report whether none of them was seen before."""
+        rows = RetryingSwarm(self.lab, host).rows("key ls")
         keys = {(row["Name"], number) for row in rows for number in row["Epochs"].split(",")}
         new = keys.isdisjoint(self._keys)
         self._keys |= keys
         return new
 
-    def helped(self) -> None:
-        """From now on time counts."""
+    def start_clock(self) -> None:
+        """Start measuring the recovery time."""
         self._began = time.monotonic()
 
-    def over(self, host: str) -> None:
-        """Until the swarm is as it should be, as this manager tells."""
-        names = (f"after-{number}" for number in count())  # an answer may be lost, and the change done
-        eventually(lambda: self.change(host, next(names)), f"the swarm can be changed on {host}", TIMEOUT_S)
+    def await_recovery(self, host: str) -> None:
+        """Wait until the manager on `host` reports a working swarm, and record the outcome."""
+        names = (f"after-{number}" for number in count())  # a change may succeed without a response
+        eventually(
+            lambda: self.create_network(host, next(names)), f"the swarm can be changed on {host}", TIMEOUT_S
+        )
         self.outcome.writable_s = round(time.monotonic() - self._began, 1)
-        swarm = Patient(self.lab, host)
+        swarm = RetryingSwarm(self.lab, host)
         self._await_tasks(swarm)
         self.outcome.tasks_s = round(time.monotonic() - self._began, 1)
         self.outcome.replaced = len(self._tasks.keys() - self._running(swarm).keys())
-        self.outcome.lost = sorted(self._answered - {row["Name"] for row in swarm.rows("network ls")})
+        self.outcome.lost = sorted(self._acknowledged - {row["Name"] for row in swarm.rows("network ls")})
         eventually(lambda: self._processes() == self._count, "each task runs once", TIMEOUT_S)
         self.outcome.twice = max(self._processes() - self._count, 0)
 
     def _await_tasks(self, swarm: Swarm) -> None:
         def all_run() -> bool:
-            """Looked at anew each time: a task may be replaced meanwhile."""
+            """List the tasks again each time, because one may have been replaced."""
             workers = {row["Status"] for row in swarm.rows("node ls --filter role=worker")}
             tasks = swarm.running_tasks("web")
             if workers != _READY or len(tasks) != self._count or not self._keys_in_use(swarm):
@@ -193,7 +203,7 @@ class Stage:
         eventually(all_run, "all workers are ready, all tasks run and reach each other", TIMEOUT_S)
 
     def _keys_in_use(self, swarm: Swarm) -> bool:
-        """Whether the kernels send with the newest key: with an older one traffic is about to stop."""
+        """Report whether all kernels send with the newest key. Traffic stops soon with an older one."""
         if not self._encrypted:
             return True
         (newest,) = (row["Epoch"] for row in swarm.rows("key ls") if row["Name"] == "net")
@@ -204,25 +214,27 @@ class Stage:
         return {row["ID"]: row["Node"] for row in swarm.running_tasks("web")}
 
     def _processes(self) -> int:
-        """All tasks' own, of all hosts: a lab has one table of processes."""
+        """Count the task processes of all hosts, which share the lab's PID namespace."""
         wanted = _SLEEP.replace(" ", "\0").encode() + b"\0"
         running = 0
         for cmdline in Path(f"{self.lab.root()}/proc").glob("[0-9]*/cmdline"):
             try:
                 running += cmdline.read_bytes() == wanted
-            except OSError:  # it has just ended
+            except OSError:  # the process has just exited
                 continue
         return running
 
 
 @contextmanager
-def stage(logs: Path, managers: int, workers: int, *, encrypted: bool, more: str = "") -> Iterator[Stage]:
-    """A lab of its own; two tasks for each worker."""
+def stage(
+    logs: Path, managers: int, workers: int, *, encrypted: bool, extra_options: str = ""
+) -> Iterator[Stage]:
+    """Yield a stage in a new lab, with two tasks per worker, or one if there are four or more workers."""
     options = "--driver overlay " + ("--opt encrypted " if encrypted else "")
-    hosts = f"--managers {managers} --workers {workers} {more}".split()
+    hosts = f"--managers {managers} --workers {workers} {extra_options}".split()
     with running(logs, *hosts) as lab:
         made = Stage(lab, options, tasks=2 * workers if workers < 4 else workers)
-        made.begin()
+        made.deploy()
         yield made
 
 

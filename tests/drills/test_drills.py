@@ -1,4 +1,4 @@
-"""Some disasters on plain networks; `make drills` plays all of them, on encrypted ones, too."""
+"""A few drills on plain networks. `make drills` runs all of them, also on encrypted networks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Docker's own client, and `swarmnet docker-api` for it to speak with."""
+"""Helpers that run the docker CLI and a `swarmnet docker-api` gateway for it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 
 @dataclass(frozen=True)
 class Docker:
-    """At the socket `path`. Neither contexts nor variables of who runs the tests reach it."""
+    """The docker CLI on the socket `path` and isolated from the user's contexts and environment."""
 
     path: Path
     program: str = "docker"
@@ -35,7 +35,7 @@ class Docker:
         return own | variables
 
     async def run(self, *arguments: str, given: bytes = b"", **variables: str) -> tuple[int, bytes, str]:
-        """Status, and what it writes."""
+        """Run a command with `given` as its input, and return its exit status, stdout and stderr."""
         process = await asyncio.create_subprocess_exec(
             *self.argv(*arguments),
             stdin=-1,
@@ -50,7 +50,7 @@ class Docker:
         return process.returncode, out, error.decode()
 
     async def ask(self, *arguments: str, given: bytes = b"", **variables: str) -> bytes:
-        """What it prints; it has to succeed."""
+        """Run a command that must succeed, and return its stdout."""
         status, out, error = await self.run(*arguments, given=given, **variables)
         assert status == 0, f"{' '.join(arguments)}: {error}"
         return out
@@ -63,27 +63,30 @@ class Docker:
         return document
 
     async def state(self) -> str:
-        """Of the swarm, in docker's word."""
+        """Return the LocalNodeState that `docker info` reports."""
         return (await self.ask("info", "--format", "{{.Swarm.LocalNodeState}}")).decode().strip()
 
     def at_a_terminal(self, *arguments: str, typed: Mapping[bytes, bytes]) -> bytes:
-        """All that the terminal shows. `typed`: what, by what is to be seen before, in this order."""
-        ours, theirs = pty.openpty()
-        files = {"stdin": theirs, "stdout": theirs, "stderr": theirs}
+        """Run a command on a pseudo-terminal, and return its output.
+
+        Each value of `typed` is sent as input once its key has appeared in the output.
+        """
+        master, slave = pty.openpty()
+        files = {"stdin": slave, "stdout": slave, "stderr": slave}
         with subprocess.Popen(self.argv(*arguments), env=self.environment(), **files) as process:
-            os.close(theirs)
+            os.close(slave)
             shown, left = b"", dict(typed)
-            while piece := _read(ours):
-                shown += piece
+            while chunk := _read(master):
+                shown += chunk
                 for seen in [each for each in left if each in shown]:
-                    os.write(ours, left.pop(seen))
+                    os.write(master, left.pop(seen))
             assert process.wait(TIMEOUT_S) == 0, shown
-        os.close(ours)
+        os.close(master)
         return shown
 
 
 def _read(terminal: int) -> bytes:
-    """Nothing once nobody has its other end."""
+    """Read from a pseudo-terminal. Return no bytes once the other end is closed."""
     try:
         return os.read(terminal, 4096)
     except OSError:
@@ -94,7 +97,7 @@ def _read(terminal: int) -> bytes:
 async def gateway(
     folder: Path, manager: str, name: str, *options: str, run_dir: str = "/nonexistent"
 ) -> AsyncIterator[Docker]:
-    """A client of it, once it can be used. `options` of `swarmnet docker-api`; `run_dir` of its host."""
+    """Start `swarmnet docker-api` with `options` and a host's `run_dir`, and yield its client."""
     path = folder / name
     argv = [
         SWARMNET,

@@ -1,4 +1,4 @@
-"""Docker's SDK and Ansible have an environment of their own, which is made before they are first used."""
+"""The separate virtual environment for docker's SDK and Ansible, which is created on first use."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import pytest
 _ROOT: Final = Path(__file__).parents[2]
 _TOOLS: Final = ".venv/docker-tools"
 
-collect_ignore = [] if "DOCKER_CLIENTS" in os.environ else ["test_beside_tasks.py", "test_traefik.py"]
-"""Traefik and the clients of other releases are those of `make test-docker-tools`."""
+collect_ignore = [] if "DOCKER_CLIENTS" in os.environ else ["test_with_tasks.py", "test_traefik.py"]
+"""Tests that need Traefik or other docker CLI releases, which only `make test-docker-tools` provides."""
 
 
 @pytest.fixture(scope="session")

@@ -27,7 +27,7 @@
         resolve_image: false
     - community.docker.docker_swarm_info: {nodes: true, services: true, tasks: true}
       register: swarm
-      until: swarm is success  # the module takes no task that has not run yet
+      until: swarm is success  # the module fails on a task that has not started yet
       retries: 60
       delay: 1
     - assert: {that: swarm.docker_swarm_active and 'shop' in swarm.services | map(attribute='Name')}

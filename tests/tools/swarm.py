@@ -1,4 +1,4 @@
-"""A swarm for docker's tools, in this process: all of the managers' API, and nobody who starts tasks."""
+"""An in-process swarm for docker's tools, with the full manager API but nothing that starts tasks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from swarmnet.client.client import Client
 from swarmnet.manager.store import Store
 
 CLIENTS: Final = os.environ.get("DOCKER_CLIENTS", "/usr/bin/docker").split(":")
-"""Programs. `make test-docker-tools` has those of several releases."""
+"""The docker CLI executables to test. `make test-docker-tools` provides several releases."""
 
 RULE: Final = {
     "traefik.enable": "true",
@@ -33,7 +33,7 @@ RULE: Final = {
 
 
 def published() -> Iterator[types.Service | types.Task]:
-    """A service that a proxy finds by its labels, with two tasks."""
+    """Yield a service with Traefik labels, and its two running tasks."""
     yield service("shop", 2, ["net-front"], labels=RULE)
     for slot in (5, 6):
         yield types.Task(
@@ -52,7 +52,7 @@ def published() -> Iterator[types.Service | types.Task]:
 async def serve(
     store: Store, folder: Path, program: str = CLIENTS[0], engine: str = ""
 ) -> AsyncIterator[Docker]:
-    """`swarmnet docker-api` on that swarm; `engine`: the socket of one, if there is to be any."""
+    """Serve the Docker API of a swarm, and yield a client. `engine` is an optional Docker engine socket."""
     swarm = DirectClient(make_api(store, FakeManagers({HERE: True, "node-m2": False})))
     path = folder / "docker.sock"
     with unix_socket(str(path)) as listening:

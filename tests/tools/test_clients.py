@@ -1,4 +1,4 @@
-"""What people type, with docker's own client of each release: it ends as on a swarm of docker's."""
+"""Everyday commands behave as on a docker swarm, with each release of the docker CLI."""
 
 from __future__ import annotations
 
@@ -92,12 +92,11 @@ async def test_everyday_commands(program: str, tmp_path: Path) -> None:
     assert [each.name for each in swarm.state.all(types.Network)] == [
         "front",
         "ingress",
-    ]  # nobody used the other
+    ]  # the other network was unused, and was pruned
 
 
 @pytest.mark.parametrize("program", CLIENTS)
-async def test_nothing_changes_but_the_context(program: str, tmp_path: Path) -> None:
-    """What people typed before they had another swarm is what they type then."""
+async def test_commands_work_unchanged_through_a_docker_context(program: str, tmp_path: Path) -> None:
     swarm = make_swarm()
     async with serve(swarm, tmp_path, program) as docker:
         for command in f"""
@@ -115,11 +114,11 @@ async def test_nothing_changes_but_the_context(program: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("program", CLIENTS)
-async def test_refusals_are_told_and_change_nothing(program: str, tmp_path: Path) -> None:
+async def test_refused_commands_explain_why_and_change_nothing(program: str, tmp_path: Path) -> None:
     swarm = make_swarm()
     async with serve(swarm, tmp_path, program) as docker:
         before = swarm.state.index
-        for command, says in (
+        for command, message in (
             ("service create -d --name web host", "already exists"),
             ("service create -d --name a --network nowhere host", "nowhere"),
             ("service create -d --name a --cap-add NET_ADMIN host", "NET_ADMIN"),
@@ -129,11 +128,11 @@ async def test_refusals_are_told_and_change_nothing(program: str, tmp_path: Path
             ("ps", "this needs a Docker engine"),
         ):
             status, _, error = await docker.run(*command.split())
-            assert (status != 0, says in error) == (True, True), (command, error)
+            assert (status != 0, message in error) == (True, True), (command, error)
         assert swarm.state.index == before
 
 
-async def test_a_spec_comes_back_as_it_was_sent(tmp_path: Path) -> None:
+async def test_label_update_leaves_the_task_template_unchanged(tmp_path: Path) -> None:
     async with serve(make_swarm(), tmp_path) as docker:
         await docker.ask("service", "create", "-d", "--name", "shop", "--hostname", "x", "host", "sleep", "9")
         shown = await docker.inspect("service", "inspect", "shop")
@@ -144,9 +143,9 @@ async def test_a_spec_comes_back_as_it_was_sent(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("program", CLIENTS)
-async def test_no_client_has_to_speak_an_older_version_than_its_own(program: str, tmp_path: Path) -> None:
+async def test_no_client_has_to_downgrade_its_api_version(program: str, tmp_path: Path) -> None:
     async with serve(make_swarm(), tmp_path, program) as docker:
-        spoken, own = await docker.words(
+        negotiated, default = await docker.words(
             "version", "--format", "{{.Client.APIVersion}} {{.Client.DefaultAPIVersion}}"
         )
-    assert spoken == own
+    assert negotiated == default

@@ -31,7 +31,7 @@ def commands_of(client: str) -> list[str]:
 
 
 def options_of(client: str, command: str) -> dict[str, str]:
-    """Their letters, by name."""
+    """Return a command's short options, by long name."""
     letters = {name: letter for letter, name in OPTION.findall(help_of(client, command))}
     assert letters.pop(HELP, "") == ""
     return letters
@@ -52,11 +52,11 @@ def test_every_option_of_dockers_help_is_in_the_table(client: str) -> None:
     assert len(commands) > 25
     with ThreadPoolExecutor(4) as threads:
         listed = dict(zip(commands, threads.map(partial(options_of, client), commands), strict=True))
-    asked = {(command, option) for command, options in listed.items() for option in options}
+    offered = {(command, option) for command, options in listed.items() for option in options}
     refused = {command for command, option in rows if not option}
-    assert {(command, option) for command, option in asked - rows.keys() if command not in refused} == set()
+    assert {(command, option) for command, option in offered - rows.keys() if command not in refused} == set()
     for command, options in listed.items():
-        done = {
+        supported = {
             letter for name, letter in options.items() if letter and rows.get((command, name)) == "supported"
         }
-        assert done <= letters(command), command
+        assert supported <= letters(command), command

@@ -1,6 +1,6 @@
-"""Portainer's questions, in its order, and what it reads of the answers.
+"""A replay of Portainer's requests, in its order, which checks the response fields that it reads.
 
-No package registry has Portainer itself: this is what its source says.
+No package registry has Portainer itself, so the requests follow its source code.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ POST /networks/{}/connect
 POST /networks/{}/disconnect
 DELETE /networks/{}
 """
-READ: Final = """
+FIELDS_READ: Final = """
 info: Swarm.ControlAvailable Swarm.NodeID Swarm.Cluster.ID ServerVersion NCPU MemTotal OSType
 info: Plugins.Volume Plugins.Network Plugins.Log
 version: ApiVersion Components
@@ -83,11 +83,11 @@ networks: Id Name Scope Driver Attachable Internal Ingress IPAM.Config IPAM.Driv
 secrets: ID CreatedAt UpdatedAt Version.Index Spec.Name Spec.Labels
 configs: ID CreatedAt UpdatedAt Version.Index Spec.Name Spec.Labels
 """
-"""Where it finds what it shows."""
+"""The response fields that Portainer displays, by resource."""
 LOGIN: Final = b64encode(b'{"username":"me","password":"~~~???","serveraddress":"example.org"}').decode()
-"""In the form with `+` and `/`, where docker's own client has `-` and `_`."""
+"""Registry credentials in standard base64 (`+` and `/`). The docker CLI uses the URL-safe alphabet."""
 assert {"+", "/"} & {*LOGIN}
-ENGINES: Final = {
+ENGINE_RESPONSES: Final = {
     "/_ping": "OK",
     "/info": {"ID": "x", "NCPU": 2, "MemTotal": 1 << 30, "ServerVersion": "28.0", "OSType": "linux"}
     | {"Plugins": {"Volume": ["local"], "Network": ["bridge"], "Log": ["json-file"]}},
@@ -106,14 +106,14 @@ ENGINES: Final = {
 
 @asynccontextmanager
 async def engine(folder: Path) -> AsyncIterator[str]:
-    """The socket of one that knows these answers, and takes whatever is sent to it."""
+    """Yield the socket of a fake engine that serves ENGINE_RESPONSES and accepts any other request."""
 
-    async def say(request: web.Request) -> web.Response:
+    async def respond(request: web.Request) -> web.Response:
         path = request.path.removeprefix("/v1.48")
-        return web.json_response(ENGINES.get(path, {}), headers={"Api-Version": "1.48"})
+        return web.json_response(ENGINE_RESPONSES.get(path, {}), headers={"Api-Version": "1.48"})
 
     application = web.Application()
-    application.router.add_route("*", "/{any:.*}", say)
+    application.router.add_route("*", "/{any:.*}", respond)
     runner = web.AppRunner(application)
     await runner.setup()
     await web.UnixSite(runner, str(folder / "engine.sock")).start()
@@ -127,13 +127,16 @@ async def engine(folder: Path) -> AsyncIterator[str]:
 class Portainer:
     http: ClientSession
     prefix: str = ""
-    asked: set[str] = field(default_factory=set)
+    requested: set[str] = field(default_factory=set)
 
-    async def ask(
+    async def send(
         self, route: str, ref: str = "", body: object = None, auth: str | None = None, **query: str
     ) -> Any:
-        """The answer, in which there has to be what Portainer reads. `auth`: of a registry."""
-        self.asked.add(route)
+        """Send a request, check that the response has the fields that Portainer reads, and return it.
+
+        `auth` is the X-Registry-Auth header.
+        """
+        self.requested.add(route)
         method, path = route.split()
         url = f"http://docker{self.prefix}{path.format(ref)}"
         headers = {} if auth is None else {"X-Registry-Auth": auth}
@@ -141,7 +144,7 @@ class Portainer:
             raw = await answer.read()
             assert answer.status < HTTPStatus.BAD_REQUEST, (route, raw)
             if path == "/_ping":
-                assert "Portainer-Agent" not in answer.headers  # it would ask for what only its agent has
+                assert "Portainer-Agent" not in answer.headers  # or Portainer would use its agent's API
                 return answer.headers["Api-Version"]
             if path.endswith("/logs"):
                 return raw
@@ -154,9 +157,11 @@ class Portainer:
 
 
 def missing(noun: str, found: Any) -> list[str]:
-    """What Portainer reads of such a document, and would not find."""
+    """Return the fields that Portainer reads from a response but that are absent."""
     every = found if isinstance(found, list) else [found]
-    names = [name for line in READ.splitlines() if line.startswith(f"{noun}: ") for name in line.split()[1:]]
+    names = [
+        name for line in FIELDS_READ.splitlines() if line.startswith(f"{noun}: ") for name in line.split()[1:]
+    ]
     return [name for each in every for name in names if value(each, name) is None]
 
 
@@ -166,35 +171,37 @@ def value(document: Any, path: str) -> Any:
     return document
 
 
-async def look(portainer: Portainer) -> None:
-    """What it keeps of each environment, every five minutes, by docker's client for Go."""
-    await portainer.ask("GET /_ping")
-    portainer.prefix = f"/v{await portainer.ask('HEAD /_ping')}"
-    assert (await portainer.ask("GET /info"))["Swarm"]["ControlAvailable"]
-    await portainer.ask("GET /services")
-    await portainer.ask("GET /nodes")
-    assert [each["Id"] for each in await portainer.ask("GET /containers/json", all="1")] == ["c1"]
-    await portainer.ask("GET /images/json")
-    await portainer.ask("GET /volumes")
-    assert {each["Scope"] for each in await portainer.ask("GET /networks")} == {"swarm", "local"}
-    await portainer.ask("GET /version")
+async def take_snapshot(portainer: Portainer) -> None:
+    """Take the environment snapshot that Portainer refreshes every five minutes with docker's Go client."""
+    await portainer.send("GET /_ping")
+    portainer.prefix = f"/v{await portainer.send('HEAD /_ping')}"
+    assert (await portainer.send("GET /info"))["Swarm"]["ControlAvailable"]
+    await portainer.send("GET /services")
+    await portainer.send("GET /nodes")
+    assert [each["Id"] for each in await portainer.send("GET /containers/json", all="1")] == ["c1"]
+    await portainer.send("GET /images/json")
+    await portainer.send("GET /volumes")
+    assert {each["Scope"] for each in await portainer.send("GET /networks")} == {"swarm", "local"}
+    await portainer.send("GET /version")
     portainer.prefix = ""
 
 
-async def make(portainer: Portainer) -> str:
-    """By its forms: a network, a secret, a config, and a service with them. Returns the service's id."""
-    await portainer.ask("GET /plugins")
+async def create_objects(portainer: Portainer) -> str:
+    """Create a network, a secret, a config and a service as Portainer's forms do. Return the service's ID."""
+    await portainer.send("GET /plugins")
     network = {"Name": "mine", "Driver": "overlay", "CheckDuplicate": True, "Internal": False, "Labels": {}}
     network |= {"Attachable": True, "EnableIPv6": False, "IPAM": {"Driver": "default", "Config": []}}
-    on = (await portainer.ask("POST /networks/create", body=network | {"Options": {"encrypted": ""}}))["Id"]
-    assert (await portainer.ask("GET /networks/{}", on))["Options"]["encrypted"] == ""
+    on = (await portainer.send("POST /networks/create", body=network | {"Options": {"encrypted": ""}}))["Id"]
+    assert (await portainer.send("GET /networks/{}", on))["Options"]["encrypted"] == ""
     files = {}
     for noun in ("secrets", "configs"):
-        made = await portainer.ask(f"POST /{noun}/create", body={"Name": "key", "Data": "eA==", "Labels": {}})
-        assert made["ID"] in [each["ID"] for each in await portainer.ask(f"GET /{noun}")]
+        made = await portainer.send(
+            f"POST /{noun}/create", body={"Name": "key", "Data": "eA==", "Labels": {}}
+        )
+        assert made["ID"] in [each["ID"] for each in await portainer.send(f"GET /{noun}")]
         file, kind = {"Name": "key", "UID": "0", "GID": "0", "Mode": 444}, noun.title().removesuffix("s")
         files[noun.title()] = [{f"{kind}ID": made["ID"], f"{kind}Name": "key", "File": file}]
-        await portainer.ask(f"GET /{noun}/{{}}", made["ID"])
+        await portainer.send(f"GET /{noun}/{{}}", made["ID"])
     options = {"Labels": None, "DriverConfig": {"Name": "local", "Options": None}}
     mount = {"Type": "volume", "Source": "data", "Target": "/data", "ReadOnly": False}
     container = {"Image": "host:latest", "Args": ["sleep", "9"], "Env": ["A=b"], "Labels": {}, **files}
@@ -213,66 +220,68 @@ async def make(portainer: Portainer) -> str:
         "Networks": [{"Target": on}],
         "UpdateConfig": {"Parallelism": 1, "Delay": 0, "FailureAction": "pause", "Order": "stop-first"},
     }
-    return str((await portainer.ask("POST /services/create", body=service, auth=LOGIN))["ID"])
+    return str((await portainer.send("POST /services/create", body=service, auth=LOGIN))["ID"])
 
 
-async def change(portainer: Portainer, id_: str) -> None:
-    """By the service's page, which sends back what it read, and its networks in two places."""
-    read = await portainer.ask("GET /services/{}", id_)
+async def update_service(portainer: Portainer, id_: str) -> None:
+    """Update and roll back as the service page does, which sends the networks in two places."""
+    read = await portainer.send("GET /services/{}", id_)
     parts = ("Name", "Labels", "TaskTemplate", "Mode", "EndpointSpec", "UpdateConfig")
-    said = deepcopy({name: read["Spec"][name] for name in parts})
-    said["Mode"]["Replicated"]["Replicas"] = 3
-    said["TaskTemplate"] |= {
+    sent = deepcopy({name: read["Spec"][name] for name in parts})
+    sent["Mode"]["Replicated"]["Replicas"] = 3
+    sent["TaskTemplate"] |= {
         "ForceUpdate": read["Spec"]["TaskTemplate"]["ForceUpdate"] + 1,
         "LogDriver": None,
     }
-    said["Networks"], said["registryId"] = said["TaskTemplate"]["Networks"], 1
-    for shown in (*said["TaskTemplate"]["ContainerSpec"]["Mounts"], *said["EndpointSpec"]["Ports"]):
-        shown["$$hashKey"] = "object:1"  # by AngularJS, to what its page repeats
-    await portainer.ask("POST /services/{}/update", id_, said, version=str(read["Version"]["Index"]))
-    now = await portainer.ask("GET /services/{}", id_)
+    sent["Networks"], sent["registryId"] = sent["TaskTemplate"]["Networks"], 1
+    for shown in (*sent["TaskTemplate"]["ContainerSpec"]["Mounts"], *sent["EndpointSpec"]["Ports"]):
+        shown["$$hashKey"] = "object:1"  # AngularJS adds this to repeated elements
+    await portainer.send("POST /services/{}/update", id_, sent, version=str(read["Version"]["Index"]))
+    now = await portainer.send("GET /services/{}", id_)
     assert now["Spec"]["Mode"] == {"Replicated": {"Replicas": 3}}
     assert now["Spec"]["TaskTemplate"] == read["Spec"]["TaskTemplate"] | {"ForceUpdate": 1}
     back = {"rollback": "previous", "version": str(now["Version"]["Index"])}
-    await portainer.ask("POST /services/{}/update", id_, said, **back)
-    assert (await portainer.ask("GET /services/{}", id_))["Spec"]["Mode"] == {"Replicated": {"Replicas": 1}}
+    await portainer.send("POST /services/{}/update", id_, sent, **back)
+    assert (await portainer.send("GET /services/{}", id_))["Spec"]["Mode"] == {"Replicated": {"Replicas": 1}}
 
 
-async def force(portainer: Portainer, id_: str) -> None:
-    """By its button for new tasks, and by a webhook: all that is read with its defaults goes back."""
-    read = await portainer.ask("GET /services/{}", id_, insertDefaults="true")
-    said = read["Spec"]
-    said["TaskTemplate"]["ForceUpdate"] += 1
-    await portainer.ask("GET /distribution/{}/json", said["TaskTemplate"]["ContainerSpec"]["Image"])
-    await portainer.ask("POST /services/{}/update", id_, said, version=str(read["Version"]["Index"]))
-    now = await portainer.ask("GET /services/{}", id_, insertDefaults="true")
-    assert now["Spec"] == said
+async def force_update(portainer: Portainer, id_: str) -> None:
+    """Force an update as the button and webhooks do, which resend the spec with its defaults inserted."""
+    read = await portainer.send("GET /services/{}", id_, insertDefaults="true")
+    sent = read["Spec"]
+    sent["TaskTemplate"]["ForceUpdate"] += 1
+    await portainer.send("GET /distribution/{}/json", sent["TaskTemplate"]["ContainerSpec"]["Image"])
+    await portainer.send("POST /services/{}/update", id_, sent, version=str(read["Version"]["Index"]))
+    now = await portainer.send("GET /services/{}", id_, insertDefaults="true")
+    assert now["Spec"] == sent
 
 
 async def open_console(portainer: Portainer) -> None:
-    """All but the stream, which is as `docker exec` has it."""
-    await portainer.ask("GET /containers/{}/json", "c1")
+    """Make the console's requests, except for the stream, which is the same as that of `docker exec`."""
+    await portainer.send("GET /containers/{}/json", "c1")
     command = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True, "Tty": True, "Cmd": ["sh"]}
-    made = await portainer.ask("POST /containers/{}/exec", "c1", command | {"id": "c1"})
-    await portainer.ask("POST /exec/{}/resize", made["Id"], h="24", w="80")
+    made = await portainer.send("POST /containers/{}/exec", "c1", command | {"id": "c1"})
+    await portainer.send("POST /exec/{}/resize", made["Id"], h="24", w="80")
 
 
-async def watch(portainer: Portainer) -> None:
-    """By the pages of nodes, tasks, logs and events."""
-    await portainer.ask("GET /swarm")
-    node = next(each for each in await portainer.ask("GET /nodes") if each["Description"]["Hostname"] == "w1")
+async def browse(portainer: Portainer) -> None:
+    """Make the requests of the node, task, log and event pages."""
+    await portainer.send("GET /swarm")
+    node = next(
+        each for each in await portainer.send("GET /nodes") if each["Description"]["Hostname"] == "w1"
+    )
     spec = node["Spec"] | {"Name": "", "Labels": {"zone": "a"}}
     spec |= {"Id": node["ID"], "Version": node["Version"]["Index"]}
-    await portainer.ask("POST /nodes/{}/update", node["ID"], spec, version=str(node["Version"]["Index"]))
-    assert (await portainer.ask("GET /nodes/{}", node["ID"]))["Spec"]["Labels"] == {"zone": "a"}
-    for task in await portainer.ask("GET /tasks", filters='{"service":["shop"]}'):
-        await portainer.ask("GET /tasks/{}", task["ID"])
-        await portainer.ask("GET /tasks/{}/logs", task["ID"], stdout="1", stderr="1", tail="100")
-    await portainer.ask("GET /services/{}/logs", "shop", stdout="1", stderr="1", timestamps="1", tail="100")
-    await portainer.ask("GET /events", since="1", until="2")
+    await portainer.send("POST /nodes/{}/update", node["ID"], spec, version=str(node["Version"]["Index"]))
+    assert (await portainer.send("GET /nodes/{}", node["ID"]))["Spec"]["Labels"] == {"zone": "a"}
+    for task in await portainer.send("GET /tasks", filters='{"service":["shop"]}'):
+        await portainer.send("GET /tasks/{}", task["ID"])
+        await portainer.send("GET /tasks/{}/logs", task["ID"], stdout="1", stderr="1", tail="100")
+    await portainer.send("GET /services/{}/logs", "shop", stdout="1", stderr="1", timestamps="1", tail="100")
+    await portainer.send("GET /events", since="1", until="2")
 
 
-async def test_every_question_of_portainers_has_the_answer_that_it_reads(tmp_path: Path) -> None:
+async def test_every_portainer_request_returns_the_fields_that_it_reads(tmp_path: Path) -> None:
     swarm = make_swarm()
     put(swarm.state, *published())
     async with (
@@ -281,21 +290,21 @@ async def test_every_question_of_portainers_has_the_answer_that_it_reads(tmp_pat
         ClientSession(connector=UnixConnector(str(docker.path))) as http,
     ):
         portainer = Portainer(http)
-        await look(portainer)
-        service = await make(portainer)
+        await take_snapshot(portainer)
+        service = await create_objects(portainer)
         (made,) = swarm.state.named(types.Service, "own")
         kept = swarm.state.get(SecretData, made.spec.registry_auth)
         assert kept is not None
         assert types.RegistryAuth.FromString(kept.data).password == "~~~???"
-        await change(portainer, service)
-        await force(portainer, service)
+        await update_service(portainer, service)
+        await force_update(portainer, service)
         await open_console(portainer)
-        await watch(portainer)
+        await browse(portainer)
         for what in ("connect", "disconnect"):
-            await portainer.ask(f"POST /networks/{{}}/{what}", "bridge", {"Container": "c1"})
-        await portainer.ask("DELETE /services/{}", service)
+            await portainer.send(f"POST /networks/{{}}/{what}", "bridge", {"Container": "c1"})
+        await portainer.send("DELETE /services/{}", service)
         for noun in ("secrets", "configs"):
-            await portainer.ask(f"DELETE /{noun}/{{}}", "key")
-        await portainer.ask("DELETE /networks/{}", "mine")
-        await portainer.ask("DELETE /nodes/{}", "w2", force="1")
-    assert portainer.asked == set(ROUTES.strip().splitlines())
+            await portainer.send(f"DELETE /{noun}/{{}}", "key")
+        await portainer.send("DELETE /networks/{}", "mine")
+        await portainer.send("DELETE /nodes/{}", "w2", force_update="1")
+    assert portainer.requested == set(ROUTES.strip().splitlines())

@@ -1,4 +1,4 @@
-"""Docker's SDK for Python, and Ansible's modules, which bring a client of their own."""
+"""Docker's Python SDK and Ansible's modules, which use their own API clients."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _HERE = Path(__file__).parent
 
 
 async def run(socket: Path, *argv: str | Path, **variables: str) -> str:
-    """What it says; it has to succeed."""
+    """Run a program that must succeed, with DOCKER_HOST set to `socket`, and return its output."""
     folder = socket.parent
     environment = {
         "PATH": "/usr/bin:/bin",
@@ -35,13 +35,13 @@ async def run(socket: Path, *argv: str | Path, **variables: str) -> str:
     return out.decode()
 
 
-async def test_a_program_with_dockers_sdk(tools: Path, tmp_path: Path) -> None:
+async def test_sdk_program_succeeds(tools: Path, tmp_path: Path) -> None:
     async with serve(make_swarm(), tmp_path) as docker:
-        assert await run(docker.path, tools / "bin/python", _HERE / "by_sdk.py", "encrypted") == "done\n"
+        assert await run(docker.path, tools / "bin/python", _HERE / "sdk_program.py", "encrypted") == "done\n"
 
 
 async def play(socket: Path, tools: Path, options: dict[str, str]) -> str:
-    """The playbook, whose network gets these options."""
+    """Run the playbook with `options` as its network's driver options, and return its output."""
     settings = {
         "ANSIBLE_COLLECTIONS_PATH": str(tools),
         "ANSIBLE_LOCALHOST_WARNING": "False",
@@ -53,7 +53,7 @@ async def play(socket: Path, tools: Path, options: dict[str, str]) -> str:
     return await run(socket, *ansible, **settings)
 
 
-async def test_a_playbook_that_changes_nothing_the_second_time(tools: Path, tmp_path: Path) -> None:
+async def test_playbook_is_idempotent(tools: Path, tmp_path: Path) -> None:
     swarm = make_swarm()
     async with serve(swarm, tmp_path) as docker:
         first = await play(docker.path, tools, {"encrypted": ""})
@@ -64,8 +64,8 @@ async def test_a_playbook_that_changes_nothing_the_second_time(tools: Path, tmp_
     assert "changed=0 " in second
 
 
-async def test_what_a_proxy_asks_to_find_tasks_by_the_labels_of_their_service() -> None:
-    """Traefik's questions, every 15 seconds; `make test-docker-tools` has Traefik itself."""
+async def test_proxy_can_find_tasks_by_service_labels() -> None:
+    """Replay the requests that Traefik polls with. `make test-docker-tools` runs Traefik itself."""
     swarm = make_swarm()
     put(swarm.state, *published())
     async with serving(swarm, read_only=True) as docker:

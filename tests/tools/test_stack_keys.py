@@ -1,4 +1,4 @@
-"""The stack files use every key that public ones do."""
+"""The test stack files cover every key that public stack files use."""
 
 from __future__ import annotations
 
@@ -84,32 +84,34 @@ secrets.\w+.file: \.
 secrets.\w+.external: True
 x-\w+
 """
-"""What 29 files of 17 repositories say, and what docker's services can have besides; a line is a path and
-the beginning of a value."""
+"""The keys used by 29 files in 17 repositories, plus the other keys of docker's services.
+
+Each line is a pattern for a path and the start of its value.
+"""
 
 
-def _said(value: object, path: str = "") -> Iterator[str]:
-    """All values, each with its path; entries of a list have the list's."""
+def _flatten(value: object, path: str = "") -> Iterator[str]:
+    """Yield "path: value" for every leaf. List entries have the path of their list."""
     if isinstance(value, dict):
         for name, entry in value.items():
-            yield from _said(entry, f"{path}.{name}".removeprefix("."))
+            yield from _flatten(entry, f"{path}.{name}".removeprefix("."))
     elif isinstance(value, list):
         for entry in value:
-            yield from _said(entry, path)
+            yield from _flatten(entry, path)
     else:
         yield f"{path}: {value}"
 
 
 TEXTS: Final = [(FOLDER / name).read_text() for name in STACKS]
-SAID: Final = [line for text in TEXTS for line in _said(yaml.safe_load(text))]
+LEAVES: Final = [line for text in TEXTS for line in _flatten(yaml.safe_load(text))]
 
 
 @pytest.mark.parametrize("key", KEYS.split("\n")[1:-1])
-def test_a_file_has_it(key: str) -> None:
+def test_some_stack_file_uses_the_key(key: str) -> None:
     pattern = re.compile(key.replace("services.*.", r"services\.\w+\."))
-    assert any(map(pattern.match, SAID))
+    assert any(map(pattern.match, LEAVES))
 
 
 @pytest.mark.parametrize("form", [r"\$\{\w+", r"\$\{\w+:-", r"&\w+", r"<<: \*"])
-def test_a_file_is_written_so(form: str) -> None:
+def test_some_stack_file_uses_the_syntax(form: str) -> None:
     assert any(re.search(form, text) for text in TEXTS)

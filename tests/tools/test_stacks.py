@@ -1,5 +1,7 @@
-"""Eleven stack files, deployed, deployed again, changed, pruned and removed: each time docker's client and
-`swarmnet stack` leave the same in the swarm."""
+"""The docker CLI and `swarmnet stack` produce the same swarm state for eleven stack files.
+
+Each file is deployed, deployed again, changed, pruned and removed.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +35,14 @@ PAIRS: Final = [
     if (file, program) != ("jobs.yml", "/usr/bin/docker")  # 20.10 has no jobs in stacks
 ]
 OBJECTS: Final = (types.Service, types.Network, types.Secret, types.Config)
-_NOT_SAID: Final = ("meta", "index", "vni", "port", "updateStatus", "previousSpec", "runAt")
-"""What the managers add."""
-_CHOSEN: Final = "10.0."
-"""Subnets by the order in which networks were asked for, which docker's client leaves to chance."""
+_MANAGER_FIELDS: Final = ("meta", "index", "vni", "port", "updateStatus", "previousSpec", "runAt")
+"""The fields that the managers set."""
+_ALLOCATED_PREFIX: Final = "10.0."
+"""The prefix of allocated subnets. They depend on creation order, which is random with the docker CLI."""
 
 
 def _swarm() -> Store:
-    """With what some of the files expect to be there, and an engine for their images."""
+    """Return a swarm with the external objects that some files need, and a node with a Docker engine."""
     swarm = make_swarm()
     edit(swarm.state, types.Node, "node-w1", lambda node: node.capabilities.executors.append("docker"))
     api = make_api(swarm, FakeManagers({HERE: True, "node-m2": False}))
@@ -53,17 +55,17 @@ def _swarm() -> Store:
     return swarm
 
 
-def _is(swarm: Store) -> dict[str, Any]:
-    """All that is in it but for the routing mesh, with names for the ids."""
+def _snapshot(swarm: Store) -> dict[str, Any]:
+    """Return all objects except those of the routing mesh, with IDs replaced by names."""
     every = [each for kind in OBJECTS for each in swarm.state.all(kind)]
     names = {each.meta.id: _name(each) for each in every}
     documents: dict[str, Any] = {}
     for message in (each for each in every if names[each.meta.id] != "ingress"):
-        document = {key: value for key, value in MessageToDict(message).items() if key not in _NOT_SAID}
+        document = {key: value for key, value in MessageToDict(message).items() if key not in _MANAGER_FIELDS}
         if isinstance(message, types.Service):
             document["spec"].pop("asGiven", None)
-            document["given"] = _said(json.loads(message.spec.as_given or b"{}"))
-        if isinstance(message, types.Network) and message.subnets[0].cidr.startswith(_CHOSEN):
+            document["given"] = _without_zero_values(json.loads(message.spec.as_given or b"{}"))
+        if isinstance(message, types.Network) and message.subnets[0].cidr.startswith(_ALLOCATED_PREFIX):
             del document["subnets"]
         text = json.dumps(document, sort_keys=True)
         for id_, name in names.items():
@@ -73,20 +75,20 @@ def _is(swarm: Store) -> dict[str, Any]:
 
 
 def _lines(swarm: Store) -> list[str]:
-    """A difference is easier to read so."""
-    return json.dumps(_is(swarm), indent=1, sort_keys=True).splitlines()
+    """Return the snapshot as lines, which give a readable diff."""
+    return json.dumps(_snapshot(swarm), indent=1, sort_keys=True).splitlines()
 
 
 def _name(each: Any) -> str:
     return str(each.spec.name if isinstance(each, types.Service) else each.name)
 
 
-def _said(value: Any) -> Any:
-    """Without what Go's client sends for what is not set."""
+def _without_zero_values(value: Any) -> Any:
+    """Remove the zero values that the Go client sends for unset fields."""
     if isinstance(value, dict):
-        fields = {name: _said(each) for name, each in value.items()}
+        fields = {name: _without_zero_values(each) for name, each in value.items()}
         return {name: each for name, each in fields.items() if each not in (None, "", False, [], {}, 0)}
-    return [_said(each) for each in value] if isinstance(value, list) else value
+    return [_without_zero_values(each) for each in value] if isinstance(value, list) else value
 
 
 @pytest.fixture
@@ -98,7 +100,7 @@ def ours() -> Store:
 def host(
     ours: Store, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    """With `swarmnet` on that swarm."""
+    """Yield a host whose `swarmnet` CLI is connected to the swarm `ours`."""
     api = make_api(ours, FakeManagers({HERE: True, "node-m2": False}))
 
     def answer(name: str, request: Message) -> Message:
@@ -110,13 +112,13 @@ def host(
 
 
 @pytest.mark.parametrize(("file", "program"), PAIRS)
-async def test_both_leave_the_same(
+async def test_docker_and_swarmnet_stack_produce_the_same_state(
     file: str, program: str, ours: Store, host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     theirs = await asyncio.to_thread(_swarm)
     monkeypatch.setenv("EMAIL", "me@example.org")
-    before = _is(theirs)
-    assert before == _is(ours)
+    before = _snapshot(theirs)
+    assert before == _snapshot(ours)
     (tmp_path / "docker").mkdir()
     async with serve(theirs, tmp_path / "docker", program) as docker:
         versions = set()
@@ -127,30 +129,30 @@ async def test_both_leave_the_same(
             result = await asyncio.to_thread(host.swarmnet, "stack", "deploy", "--prune", *options, "st")
             assert result.status == 0, result.err
             assert _lines(theirs) == _lines(ours)
-            assert _ignored(result.err) == _ignored(warned)
+            assert _key_warnings(result.err) == _key_warnings(warned)
             versions.add(json.dumps({name: each["specVersion"] for name, each in _services(ours).items()}))
         assert len(versions) == 2  # the second deployment changed nothing
         assert "Service st_gone" not in _services(ours)
         await docker.ask("stack", "rm", "st")
         assert (await asyncio.to_thread(host.swarmnet, "stack", "rm", "st")).status == 0
-    assert _is(theirs) == _is(ours) == before
+    assert _snapshot(theirs) == _snapshot(ours) == before
 
 
-def _ignored(said: str) -> list[str]:
-    """What is said of the files' keys; clients of some releases talk of themselves, too."""
+def _key_warnings(stderr: str) -> list[str]:
+    """Return the warnings about the files' keys, without other notices that some docker releases print."""
     return re.findall(
         r"Ignoring .*|^\w+: (?:Setting|Exposing) .*|\w+ \w+: \S+ is deprecated in favor of [\w.]+",
-        said,
+        stderr,
         re.MULTILINE,
     )
 
 
 def _services(swarm: Store) -> dict[str, Any]:
-    return {name: each for name, each in _is(swarm).items() if name.startswith("Service st_")}
+    return {name: each for name, each in _snapshot(swarm).items() if name.startswith("Service st_")}
 
 
 async def _deploy(docker: Docker, *arguments: str, **variables: str) -> str:
-    """What it warns of."""
+    """Run `docker stack deploy`, and return its warnings."""
     variables |= {"EMAIL": "me@example.org", "HOME": "/root"}
     status, _, error = await docker.run("stack", "deploy", *arguments, **variables)
     assert status == 0, error

@@ -1,4 +1,4 @@
-"""Traefik finds the services of a swarm by its labels, and sends to their tasks."""
+"""Traefik discovers a swarm's services and their tasks by labels."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ from tests.unit.control_api import make_swarm
 from tests.unit.local_raft import put
 
 
-def _ask(port: int, path: str) -> Any:
+def _get_json(port: int, path: str) -> Any:
     try:
         with urlopen(f"http://127.0.0.1:{port}{path}", timeout=TIMEOUT_S) as answer:
             return json.load(answer)
-    except URLError:  # it begins, or does not know of it yet
+    except URLError:  # Traefik is still starting, or has not found the service yet
         return None
 
 
 async def test_traefik_finds_tasks_by_the_labels_of_their_service(tmp_path: Path) -> None:
     swarm = make_swarm()
     put(swarm.state, *published())
-    own, web = free_port(), free_port()
+    api, web = free_port(), free_port()
     async with serve(swarm, tmp_path) as docker:
         options = (
             f"--providers.swarm.endpoint=unix://{docker.path}",
             "--providers.swarm.exposedByDefault=false",
             "--api.insecure=true",
-            f"--entryPoints.traefik.address=127.0.0.1:{own}",
+            f"--entryPoints.traefik.address=127.0.0.1:{api}",
             f"--entryPoints.web.address=127.0.0.1:{web}",
             "--global.checkNewVersion=false",
             "--global.sendAnonymousUsage=false",
@@ -44,7 +44,9 @@ async def test_traefik_finds_tasks_by_the_labels_of_their_service(tmp_path: Path
         )
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                while not (service := await asyncio.to_thread(_ask, own, "/api/http/services/shop@swarm")):
+                while not (
+                    service := await asyncio.to_thread(_get_json, api, "/api/http/services/shop@swarm")
+                ):
                     assert process.returncode is None
                     await asyncio.sleep(0.1)
         finally:

@@ -1,4 +1,4 @@
-# Data that stays on one node, and a password that no environment shows.
+# A database pinned to one node, with its password in a secret.
 version: "3.9"
 services:
   db:

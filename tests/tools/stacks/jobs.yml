@@ -1,4 +1,4 @@
-# What runs to its end, once or on every node.
+# A replicated job and a global job.
 version: "3.9"
 services:
   migrate: {image: "example/migrate:${STEP:-1}", deploy: {mode: replicated-job, replicas: 2}}

@@ -1,4 +1,4 @@
-# One task on every node, settings as configs, limits.
+# A global service, configs and resource limits.
 version: "3.9"
 x-limits: &limits
   limits: {memory: 128M, cpus: "0.5"}

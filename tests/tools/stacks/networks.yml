@@ -1,4 +1,4 @@
-# Networks with everything that they can have, and names on them.
+# Every network option, and aliases.
 version: "3.9"
 services:
   one:

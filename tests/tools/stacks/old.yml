@@ -1,4 +1,4 @@
-# Written for docker-compose on one host: stacks ignore half of it, with a word.
+# Written for docker-compose on one host: a stack ignores half of the keys, with a warning.
 version: "3.9"
 services:
   web:

@@ -1,4 +1,4 @@
-# A proxy that reads the swarm's API, with its ports on the node itself, and a service behind it.
+# A proxy that reads the swarm's API and publishes host-mode ports, and a service behind it.
 version: "3.9"
 services:
   proxy:

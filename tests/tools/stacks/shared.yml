@@ -1,4 +1,4 @@
-# Objects that others made, and data that is none of the stack's.
+# External networks, volumes, secrets and configs.
 version: "3.9"
 services:
   user:

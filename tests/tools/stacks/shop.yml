@@ -1,4 +1,4 @@
-# Anchors, a file with variables, values from the environment.
+# YAML anchors, an env file and variable interpolation.
 version: "3.9"
 x-common: &common
   image: ${REGISTRY:-registry.example}/shop:${TAG-latest}

@@ -1,4 +1,4 @@
-# Where tasks go, what they write to, and how they end.
+# Placement, logging and restart policies.
 version: "3.9"
 services:
   spread:

@@ -1,4 +1,4 @@
-# Whatever a container can be told.
+# Container options.
 version: "3.9"
 services:
   tools:

@@ -1,4 +1,4 @@
-# A small application of several services, as tutorials have it.
+# A small multi-service application, as in tutorials.
 version: "3.9"
 services:
   cache:

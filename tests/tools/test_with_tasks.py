@@ -1,6 +1,6 @@
-"""Docker's SDK, Ansible's modules and Traefik on a swarm that runs tasks.
+"""Docker's SDK, Ansible's modules and Traefik on a lab swarm that runs real tasks.
 
-`make test-docker-tools` tries them in the ESP kernel, too, where their networks are encrypted.
+`make test-docker-tools` also runs these tests in the ESP kernel, with encrypted networks.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ print(urlopen(request, timeout=5).read().decode())
 """
 
 
-class Place(NamedTuple):
-    """A swarm, and what its encrypted networks are made with; on others nothing is."""
+class Deployment(NamedTuple):
+    """A lab swarm, and the driver options of its networks, which are empty for plain networks."""
 
     swarm: Swarm
     options: dict[str, str]
@@ -46,67 +46,76 @@ class Place(NamedTuple):
 
 
 @pytest.fixture(scope="module", params=["encrypted" if kernel.has_esp() else "plain"])
-def place(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
-    """With the network of published ports."""
+def deployment(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Deployment]:
+    """Yield a lab swarm that has an ingress network."""
     logs = tmp_path_factory.mktemp("logs")
     with running(logs, "--managers", "1", "--workers", "2") as lab:
         swarm, is_encrypted = Swarm(lab), request.param == "encrypted"
         swarm.retire_soon()
         swarm.ask(f"network create --ingress --opt encrypted={str(is_encrypted).lower()} edge")
-        yield Place(swarm, {"encrypted": ""} if is_encrypted else {})
+        yield Deployment(swarm, {"encrypted": ""} if is_encrypted else {})
 
 
-async def test_a_program_waits_for_tasks_and_reads_what_they_say(
-    place: Place, tools: Path, tmp_path: Path
+async def test_sdk_program_waits_for_tasks_and_reads_their_logs(
+    deployment: Deployment, tools: Path, tmp_path: Path
 ) -> None:
-    async with gateway(tmp_path, place.manager, "docker.sock") as docker:
-        program = (tools / "bin/python", Path(__file__).with_name("by_sdk.py"), "run", *place.options)
+    async with gateway(tmp_path, deployment.manager, "docker.sock") as docker:
+        program = (
+            tools / "bin/python",
+            Path(__file__).with_name("sdk_program.py"),
+            "run",
+            *deployment.options,
+        )
         assert await run(docker.path, *program) == "done\n"
 
 
-async def test_a_playbooks_tasks_reach_each_other_and_stay_the_second_time(
-    place: Place, tools: Path, tmp_path: Path
+async def test_playbook_tasks_reach_each_other_and_survive_a_second_run(
+    deployment: Deployment, tools: Path, tmp_path: Path
 ) -> None:
-    swarm = place.swarm
-    async with gateway(tmp_path, place.manager, "docker.sock") as docker:
-        await play(docker.path, tools, place.options)
+    swarm = deployment.swarm
+    async with gateway(tmp_path, deployment.manager, "docker.sock") as docker:
+        await play(docker.path, tools, deployment.options)
         eventually(lambda: len(swarm.running_tasks("shop")) == 2, "both tasks run")
         tasks = swarm.running_tasks("shop")
         eventually(lambda: swarm.reaches(*tasks), "the tasks reach each other")
-        assert "changed=0 " in await play(docker.path, tools, place.options)
+        assert "changed=0 " in await play(docker.path, tools, deployment.options)
         assert {each["ID"] for each in swarm.running_tasks("shop")} == {each["ID"] for each in tasks}
         await docker.ask("service", "rm", "shop")
         await docker.ask("network", "rm", "mine")
 
 
-async def test_a_worker_leaves_and_joins_again_by_dockers_client(place: Place, tmp_path: Path) -> None:
-    own = run_dir(place.swarm.lab, "w2")
+async def test_worker_leaves_and_rejoins_with_the_docker_cli(deployment: Deployment, tmp_path: Path) -> None:
+    worker_run_dir = run_dir(deployment.swarm.lab, "w2")
     async with (
-        gateway(tmp_path, place.manager, "docker.sock") as docker,
-        gateway(tmp_path, f"unix://{own}/manager.sock", "w2.sock", run_dir=own) as there,
+        gateway(tmp_path, deployment.manager, "docker.sock") as docker,
+        gateway(
+            tmp_path, f"unix://{worker_run_dir}/manager.sock", "w2.sock", run_dir=worker_run_dir
+        ) as worker,
     ):
-        assert await there.state() == "active"
-        told = (await docker.ask("swarm", "join-token", "worker")).decode()
-        await there.ask("swarm", "leave")
-        assert await there.state() == "inactive"
-        (join,) = re.findall("docker (swarm join .*)", told)
-        await there.ask(*join.split())
-        assert await there.state() == "active"
+        assert await worker.state() == "active"
+        output = (await docker.ask("swarm", "join-token", "worker")).decode()
+        await worker.ask("swarm", "leave")
+        assert await worker.state() == "inactive"
+        (join,) = re.findall("docker (swarm join .*)", output)
+        await worker.ask(*join.split())
+        assert await worker.state() == "active"
     listed = "node ls --filter name=w2 --format {{.Status}}"
-    eventually(lambda: "Ready" in place.swarm.ask(listed), "it is back")
+    eventually(lambda: "Ready" in deployment.swarm.ask(listed), "w2 is ready again")
 
 
-async def test_traefik_is_a_service_that_sends_to_tasks_on_each_node(place: Place, tmp_path: Path) -> None:
-    """It mounts a socket that is read-only, as stacks mount docker's."""
-    (tmp_path / "stack.yml").write_text(json.dumps(_stack(place.options, tmp_path / "reading.sock")))
+async def test_traefik_service_routes_to_tasks_on_every_node(deployment: Deployment, tmp_path: Path) -> None:
+    """Traefik mounts a read-only gateway socket where stacks usually mount docker's."""
+    (tmp_path / "stack.yml").write_text(json.dumps(_stack(deployment.options, tmp_path / "reading.sock")))
     async with (
-        gateway(tmp_path, place.manager, "docker.sock") as docker,
-        gateway(tmp_path, place.manager, "reading.sock", "--read-only"),
+        gateway(tmp_path, deployment.manager, "docker.sock") as docker,
+        gateway(tmp_path, deployment.manager, "reading.sock", "--read-only"),
     ):
         await docker.ask("stack", "deploy", "-c", "stack.yml", "st")
         answered: set[str] = set()
         eventually(
-            lambda: answered.add(_fetch(place.swarm)) or {"shop-1", "shop-2"} <= answered, "both answer"
+            lambda: answered.add(_fetch(deployment.swarm)) or {"shop-1", "shop-2"} <= answered, "both answer"
         )
         await docker.ask("stack", "rm", "st")
 
@@ -123,7 +132,7 @@ def _stack(options: dict[str, str], socket: Path) -> dict[str, Any]:
             "--global.checkNewVersion=false",
             "--global.sendAnonymousUsage=false",
         ],
-        # A task sees the host's programs, but neither /root nor /tmp, where this one may lie.
+        # Tasks see the host's programs, but not /root or /tmp, where Traefik may be installed.
         "volumes": [f"{socket}:/var/run/docker.sock", f"{os.environ['TRAEFIK']}:/run/traefik:ro"],
         "networks": ["front"],
         "ports": ["8080:80"],
@@ -142,5 +151,5 @@ def _stack(options: dict[str, str], socket: Path) -> dict[str, Any]:
 
 
 def _fetch(swarm: Swarm) -> str:
-    """Who answers at the published port of w1."""
+    """Return the hostname of the task that answers on w1's published port."""
     return swarm.lab.run("w1", ["python3", "-c", _FETCH]).stdout.strip()

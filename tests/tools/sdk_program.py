@@ -1,6 +1,6 @@
-"""A program as people write them with docker's SDK for Python, at DOCKER_HOST; "done" is its last word.
+"""A typical program that uses docker's Python SDK against DOCKER_HOST. Prints "done" on success.
 
-Its arguments are options of the network that it makes; after `run` it waits for tasks, too.
+The arguments are options of the network that it creates. With the argument `run`, it also waits for tasks.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import Callable
 
-import docker  # type: ignore[import-not-found]  # of its own environment
+import docker  # type: ignore[import-not-found]  # in a separate venv
 from docker.errors import APIError  # type: ignore[import-not-found]
 from docker.types import (  # type: ignore[import-not-found]
     EndpointSpec,
@@ -34,7 +34,7 @@ before = {each.name for each in client.services.list()}
 
 
 def await_tasks(count: int) -> None:
-    """Of the service's spec as it is now."""
+    """Wait until exactly `count` tasks of the service's current spec are running."""
     wanted = {"desired-state": "running", "_up-to-date": "true"}
     while [each["Status"]["State"] for each in service.tasks(dict(wanted))] != count * ["running"]:
         time.sleep(0.2)
@@ -57,7 +57,7 @@ service = client.services.create(
     endpoint_spec=EndpointSpec(ports={8080: 80}),
     mode=ServiceMode("replicated", replicas=2),
     mounts=[Mount("/run/data", "data", type="volume")],
-    resources=None if has_tasks else Resources(mem_limit=64 << 20),  # a lab's nodes limit no memory
+    resources=None if has_tasks else Resources(mem_limit=64 << 20),  # lab nodes cannot limit memory
     restart_policy=RestartPolicy(condition="on-failure", max_attempts=3),
     secrets=[SecretReference(secret.id, "key")],
     update_config=UpdateConfig(parallelism=1, order="start-first"),
@@ -79,16 +79,16 @@ if has_tasks:
     await_tasks(3)
 
 
-def refused(ask: Callable[[], object], status: int) -> bool:
+def fails_with(call: Callable[[], object], status: int) -> bool:
     try:
-        ask()
+        call()
     except APIError as error:
         return bool(error.status_code == status)
     return False
 
 
-assert refused(lambda: client.services.create("host", name="shop"), 409)
-assert refused(lambda: client.services.get("nothere"), 404)
+assert fails_with(lambda: client.services.create("host", name="shop"), 409)
+assert fails_with(lambda: client.services.get("nothere"), 404)
 
 for each in (service, every, network, secret, config):
     each.remove()
