@@ -27,13 +27,15 @@ _SLEEP: Final = "sleep 86417"
 """The command of every task. Task processes are counted by it."""
 _READY: Final = {"Ready"}
 _TRANSIENT: Final = (
-    "Try again.",
+    "the connection to the manager is closed",
+    "the manager ended the connection",
+    "the manager did not answer in time",
     "Try again in a moment",
     "Retry, or try another manager",
     "Retry with a longer timeout",
     "does not have a leader",
 )
-"""Parts of the errors with which a command may fail during a leader election, having changed nothing."""
+"""Parts of the errors with which a command may fail during a leader election."""
 
 
 @dataclass
