@@ -1,5 +1,4 @@
-"""Rules for all tests: those marked `kernel` get a kernel with ESP, those marked `sources` run on them, and
-nothing is skipped."""
+"""Hooks for all tests: `kernel` tests need ESP, `sources` tests run uncompiled, and a skip fails the run."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ from swarmnet.core.network.gossip import protocol
 
 _ON_SOURCES = pytest.StashKey[OnSources]()
 
-# The same examples in every run; how fast a machine is at the moment is no property of the code.
+# Use the same examples in every run, and no deadlines: the machine's speed is not under test.
 settings.register_profile(
     "swarmnet", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -28,14 +27,17 @@ settings.load_profile("swarmnet")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """What was compiled of other sources than these is not to be tested."""
+    """Exit if the compiled modules were built from older sources."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in a script's background jobs
-    # How mypyc's generators pass an exception on. Python 3.12 and later warn of it, in whatever was compiled.
-    passed_on = r"ignore:the \(type, exc, tb\) signature of throw:DeprecationWarning"
-    config.addinivalue_line("filterwarnings", passed_on)
+    # mypyc's generators use this form of throw(), which Python 3.12 and later deprecate.
+    throw_warning = r"ignore:the \(type, exc, tb\) signature of throw:DeprecationWarning"
+    config.addinivalue_line("filterwarnings", throw_warning)
     digests = Path(sysconfig.get_path("platlib"), "swarmnet/core/compiled.sha256")
-    if _compiled() and subprocess.run(["sha256sum", "--check", "--status", digests], check=False).returncode:
-        pytest.exit(f"compiled of older sources: `make setup`, or PYTHONPATH={SOURCES} to run these", 1)
+    if (
+        _is_compiled()
+        and subprocess.run(["sha256sum", "--check", "--status", digests], check=False).returncode
+    ):
+        pytest.exit(f"compiled modules are out of date: run `make setup`, or set PYTHONPATH={SOURCES}", 1)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -50,14 +52,14 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-def _compiled() -> bool:
+def _is_compiled() -> bool:
     return Path(protocol.__file__).suffix == ".so"
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """What patches compiled classes has no effect on compiled callers: it runs in a process without any."""
-    if not pyfuncitem.get_closest_marker("sources") or not _compiled():
+    """Run `sources` tests in a process without compiled modules, since compiled callers ignore patches."""
+    if not pyfuncitem.get_closest_marker("sources") or not _is_compiled():
         return None
     session = pyfuncitem.session
     if _ON_SOURCES not in session.stash:
@@ -73,19 +75,19 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
 
 
 @cache
-def _esp() -> bool:
+def _has_esp() -> bool:
     return kernel.has_esp()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("kernel") and not _esp():
-        pytest.fail("this test needs a kernel with ESP: run it by `make test-kernel`", pytrace=False)
+    if item.get_closest_marker("kernel") and not _has_esp():
+        pytest.fail("this test needs a kernel with ESP: run it with `make test-kernel`", pytrace=False)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """A skipped test is a test that did not pass."""
+    """Fail the run if any test was skipped."""
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     if reporter is not None and reporter.stats.get("skipped") and session.exitstatus == pytest.ExitCode.OK:
-        reporter.write_line("tests were skipped, and none may be", red=True)
+        reporter.write_line("skipped tests are not allowed", red=True)
         session.exitstatus = pytest.ExitCode.TESTS_FAILED

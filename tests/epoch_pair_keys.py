@@ -1,4 +1,4 @@
-"""Reads a worker's private pair keys from its run directory, as root on its host can."""
+"""Read a worker's private pair keys from its run directory, as root on its host can."""
 
 from __future__ import annotations
 

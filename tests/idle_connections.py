@@ -1,4 +1,4 @@
-"""Strangers who connect to a port and say nothing."""
+"""Unauthenticated clients that connect to a port and send nothing."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 @asynccontextmanager
 async def idle(address: str, count: int, source: str = "") -> AsyncIterator[list[asyncio.Task[None]]]:
-    """That many connections, from `source`; each task is done when the manager has closed its one."""
+    """Open `count` idle connections from `source`. Yield one task each, done when the server closes it."""
     host, _, port = address.rpartition(":")
     async with AsyncExitStack() as stack:
         closed = []
         for _ in range(count):
-            stranger = stack.enter_context(
+            client = stack.enter_context(
                 socket.create_connection((host, int(port)), source_address=(source, 0))
             )
-            stranger.setblocking(False)
-            closed.append(asyncio.create_task(_end(stranger)))
+            client.setblocking(False)
+            closed.append(asyncio.create_task(_wait_closed(client)))
         try:
             yield closed
         finally:
@@ -28,9 +28,9 @@ async def idle(address: str, count: int, source: str = "") -> AsyncIterator[list
             await asyncio.gather(*closed, return_exceptions=True)
 
 
-async def _end(stranger: socket.socket) -> None:
+async def _wait_closed(client: socket.socket) -> None:
     try:
-        while await asyncio.get_running_loop().sock_recv(stranger, 4096):
-            pass  # gRPC's first frame, before it closes
+        while await asyncio.get_running_loop().sock_recv(client, 4096):
+            pass  # gRPC sends its first frame before it closes
     except ConnectionResetError:
         pass

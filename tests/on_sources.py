@@ -1,5 +1,7 @@
-"""Tests marked `sources`, run in a process of their own in which nothing is compiled: one for all of them, as
-starting it takes longer than most tests."""
+"""Run the tests marked `sources` in a subprocess without compiled modules.
+
+One subprocess serves all of them, because starting it takes longer than most tests.
+"""
 
 from __future__ import annotations
 
@@ -14,31 +16,32 @@ from typing import Final
 import pytest
 
 SOURCES: Final = "core:manager"
-"""A PYTHONPATH with which nothing compiled is used."""
-_ASKED_BY: Final = "SWARMNET_TESTS_ASKED_BY"
-"""The descriptor of a socket: each line that comes is a test to run, and its answer what failed."""
+"""A PYTHONPATH that selects the sources instead of the compiled modules."""
+_REQUEST_FD: Final = "SWARMNET_TESTS_REQUEST_FD"
+"""The variable that holds a socket's descriptor. Each request line is a test ID; each reply its failure text.
+"""
 
 
 class OnSources:
     def __init__(self, session: pytest.Session) -> None:
         files = {str(each.path) for each in session.items if each.get_closest_marker("sources")}
-        ours, theirs = socket.socketpair()
-        with theirs:
-            descriptor = theirs.fileno()
-            self._said = TemporaryFile()  # noqa: SIM115  closed in `end`
+        parent_end, child_end = socket.socketpair()
+        with child_end:
+            descriptor = child_end.fileno()
+            self._output = TemporaryFile()  # noqa: SIM115  closed in `end`
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "sources", *files],
                 cwd=session.config.rootpath,
-                env={**os.environ, "PYTHONPATH": SOURCES, _ASKED_BY: str(descriptor)},
+                env={**os.environ, "PYTHONPATH": SOURCES, _REQUEST_FD: str(descriptor)},
                 pass_fds=[descriptor],
-                stdout=self._said,
-                stderr=self._said,
+                stdout=self._output,
+                stderr=self._output,
             )
-        with ours:
-            self._lines = ours.makefile("rw", encoding="utf-8")
+        with parent_end:
+            self._lines = parent_end.makefile("rw", encoding="utf-8")
 
     def failure(self, test: str) -> str:
-        """What it says when it fails; empty if it passes."""
+        """Run `test` in the subprocess. Return its failure report, or an empty string if it passed."""
         try:
             print(test, file=self._lines, flush=True)
             if answer := self._lines.readline():
@@ -46,23 +49,26 @@ class OnSources:
         except OSError:
             pass
         self._process.wait()
-        self._said.seek(0)
-        return f"the process for tests on the sources has ended:\n{self._said.read().decode()}"
+        self._output.seek(0)
+        return f"the subprocess for `sources` tests exited:\n{self._output.read().decode()}"
 
     def end(self) -> None:
         self._lines.close()
         self._process.wait()
-        self._said.close()
+        self._output.close()
 
 
 def serve(session: pytest.Session) -> bool | None:
-    """Run the tests that somebody asks for; None in a process that nobody asks."""
-    if _ASKED_BY not in os.environ:
+    """Run the tests that the parent process requests. Return None if this is not the subprocess."""
+    if _REQUEST_FD not in os.environ:
         return None
     tests = {each.nodeid: each for each in session.items}
     reports = _Failures()
     session.config.pluginmanager.register(reports)
-    with socket.socket(fileno=int(os.environ.pop(_ASKED_BY))) as asked, asked.makefile("rw") as lines:
+    with (
+        socket.socket(fileno=int(os.environ.pop(_REQUEST_FD))) as connection,
+        connection.makefile("rw") as lines,
+    ):
         while test := lines.readline().rstrip("\n"):
             reports.texts.clear()
             tests[test].config.hook.pytest_runtest_protocol(item=tests[test], nextitem=None)
@@ -71,7 +77,7 @@ def serve(session: pytest.Session) -> bool | None:
 
 
 class _Failures:
-    """Of setting up, running and clearing up."""
+    """A plugin that collects failure reports from setup, call and teardown."""
 
     def __init__(self) -> None:
         self.texts: list[str] = []

@@ -1,4 +1,4 @@
-"""A power cut: of what was written, only what had been synced is there afterwards."""
+"""A simulated power failure, which only data synced with fsync survives."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ import pytest
 
 
 class Power:
-    """Keeps what would survive of the files below a folder, by the rules of fsync(2): a file's content once
-    the file was synced, and its name once its folder was."""
+    """A record of the durable state of a directory tree.
+
+    As in fsync(2), content is durable once the file is synced, and a name once its directory is synced.
+    """
 
     def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self._root = root
@@ -27,14 +29,14 @@ class Power:
             self._contents[path.stat().st_ino] = path.read_bytes()
 
     def cut(self) -> None:
-        """Leave what is durable."""
+        """Simulate a power failure: discard everything that was not synced."""
         names, self._names = self._names, {}
         contents, self._contents = self._contents, {}
         shutil.rmtree(self._root)
         self._restore(self._root, names, contents)
 
     def _restore(self, folder: Path, names: dict[Path, dict[str, int]], contents: dict[int, bytes]) -> None:
-        """What comes back is durable from then on, too, with inodes of its own."""
+        """Recreate the durable files of `folder`, and record them as durable under their new inodes."""
         folder.mkdir()
         for name, inode in names.get(folder, {}).items():
             path = folder / name

@@ -1,5 +1,5 @@
-"""How long tests wait for what must happen."""
+"""The default timeout of tests that wait for an event."""
 
 from typing import Final
 
-TIMEOUT_S: Final = 60.0  # only a failing test waits so long; some machines are ten times as slow as others
+TIMEOUT_S: Final = 60.0  # generous for slow machines; only a failing test waits this long

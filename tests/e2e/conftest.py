@@ -1,4 +1,4 @@
-"""A lab of three managers and three workers for one module after the other, in their kernel."""
+"""A lab of three managers and three workers on the current kernel, shared by several test modules."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from tests.e2e.labs import Swarm, running
 
 
-class _Kept:
-    """It has nothing of users' in it whenever a module gets it. After a failure there is a new one."""
+class _SharedLab:
+    """The shared lab. It is emptied before each module and recreated after a test fails."""
 
     def __init__(self, logs: pytest.TempPathFactory) -> None:
         self._logs = logs
@@ -19,7 +19,7 @@ class _Kept:
         self._failures = 0
 
     def swarm(self, failures: int) -> Swarm:
-        """`failures`: how many tests have failed by now."""
+        """Return an empty swarm. `failures` is the number of tests that have failed so far."""
         if failures > self._failures:
             self.end()
         self._failures = failures
@@ -37,20 +37,22 @@ class _Kept:
 
 
 @pytest.fixture(scope="session")
-def kept(tmp_path_factory: pytest.TempPathFactory) -> Iterator[_Kept]:
-    made = _Kept(tmp_path_factory)
-    yield made
-    made.end()
+def shared_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[_SharedLab]:
+    shared = _SharedLab(tmp_path_factory)
+    yield shared
+    shared.end()
 
 
 @pytest.fixture(scope="module")
-def swarm(kept: _Kept, request: pytest.FixtureRequest) -> Swarm:
-    return kept.swarm(request.session.testsfailed)
+def swarm(shared_lab: _SharedLab, request: pytest.FixtureRequest) -> Swarm:
+    return shared_lab.swarm(request.session.testsfailed)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Files with a test that is given more time come first, as others run beside it (`make test`); those that
-    share the lab come last: it ends with the session."""
+    """Order the test files: those with a longer timeout first, those that use the shared lab last.
+
+    `make test` runs other files in parallel with the slow ones. The shared lab runs until the session ends.
+    """
     longest = {item.path for item in items if item.get_closest_marker("timeout")}
-    sharing = {item.path for item in items if "kept" in getattr(item, "fixturenames", ())}
+    sharing = {item.path for item in items if "shared_lab" in getattr(item, "fixturenames", ())}
     items.sort(key=lambda item: (item.path in sharing, item.path not in longest))

@@ -1,6 +1,7 @@
-"""The dashboard's pictures in docs/images, of made-up swarms: python -m tests.e2e.dashboard_pictures
+"""Generate the dashboard screenshots in docs/images from synthetic swarms.
 
-Needs Debian's optipng: plain areas and letters take less room in a PNG that has no filters.
+Run `python -m tests.e2e.dashboard_screenshots`. It needs Debian's optipng, because flat areas and text
+compress better in a PNG without filters.
 """
 
 from __future__ import annotations
@@ -35,25 +36,25 @@ _SIZE: Final = (1440, 900)
 
 @contextmanager
 def served(of: Snapshot, history: History) -> Iterator[str]:
-    """The address of a dashboard of that swarm, where it is always the same moment."""
+    """Serve a dashboard of the snapshot `of` with a frozen clock, and yield its URL."""
     stream, restarts = Stream(lambda _: None), Restarts()
     restarts.add(of.tasks)
     stream.show(view(of, history.gauges(), restarts, NOW_S))
     with (
-        server.Server(0, SecretBytes(b"token"), stream, _tail) as made,
+        server.Server(0, SecretBytes(b"token"), stream, _tail) as http_server,
         patch.object(server, "now_s", return_value=NOW_S),
     ):
-        threading.Thread(target=made.serve_forever, args=(0.01,), daemon=True).start()
-        yield f"http://127.0.0.1:{made.server_port}/#token"
-        made.shutdown()
+        threading.Thread(target=http_server.serve_forever, args=(0.01,), daemon=True).start()
+        yield f"http://127.0.0.1:{http_server.server_port}/#token"
+        http_server.shutdown()
 
 
 def _tail(task: str) -> Tail:
     return {"lines": [f"{task}: GET /basket/{i} 200" for i in range(30)] + ["<b>no markup</b>"], "why": ""}
 
 
-def lose(swarm: Snapshot, name: str) -> None:
-    """A worker dies."""
+def mark_down(swarm: Snapshot, name: str) -> None:
+    """Mark the worker `name` as down in the snapshot."""
     node = next(each.node for each in swarm.swarm.nodes if each.node.hostname == name)
     node.state, node.message = types.NODE_STATE_DOWN, "heartbeat failure"
     assert swarm.encryption is not None
@@ -71,7 +72,7 @@ def lose(swarm: Snapshot, name: str) -> None:
 
 
 def rotate(swarm: Snapshot, network: str, straggler: str) -> None:
-    """All nodes but one send with the next key."""
+    """Put `network` in mid-rotation: every node except `straggler` sends with the new key."""
     assert swarm.encryption is not None
     key = next(each for each in swarm.swarm.keys if each.name == network)
     key.scope.phase, key.scope.reason = types.ROTATION_PHASE_SWITCH, "scheduled"
@@ -88,8 +89,8 @@ def rotate(swarm: Snapshot, network: str, straggler: str) -> None:
                     encryption.tunnels[-1].epoch += 1
 
 
-def past(swarm: Snapshot) -> History:
-    """Ten minutes with an attack that came to nothing."""
+def sample_history(swarm: Snapshot) -> History:
+    """Return ten minutes of history with a burst of dropped forged packets."""
     history = History()
     forged = 0
     for i in range(MAX_SAMPLES):
@@ -103,18 +104,18 @@ def main() -> None:
     rotate(few, "payments", "w2")
     crash(few, "api", 5, "exit status 1: cannot reach db:5432")
     for name in ("w87", "w212"):
-        lose(many, name)
+        mark_down(many, name)
     _IMAGES.mkdir(exist_ok=True)
     for of, scheme, name in ((few, "dark", "dashboard"), (many, "light", "dashboard-300")):
         with (
             tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile,
-            served(of, past(snapshot(3))) as url,
+            served(of, sample_history(snapshot(3))) as url,
             browser(Path(profile)) as page,
         ):
-            page.look(*_SIZE, scheme)
+            page.set_viewport(*_SIZE, scheme)
             page.open(url)
-            page.once("document.querySelector('.workers .node')")
-            page.picture(_IMAGES / f"{name}.png")
+            page.wait_for("document.querySelector('.workers .node')")
+            page.screenshot(_IMAGES / f"{name}.png")
         subprocess.run(["optipng", "-quiet", "-f0", _IMAGES / f"{name}.png"], check=True)
 
 

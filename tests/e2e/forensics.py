@@ -1,4 +1,4 @@
-"""What is to be found of keys: in a process's memory, on a host's disk, in its kernel, in what was sent."""
+"""Search for keys in a process's memory, on a host's disk, in its kernel and in recorded assignments."""
 
 from __future__ import annotations
 
@@ -24,56 +24,61 @@ from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
 
 PIECE_BYTES: Final = 16
-"""A key is found when this much of it is, from any multiple of it on."""
+"""The size of the aligned pieces of a key. A key counts as found if any one piece is found."""
 _MAPPING: Final = re.compile(r"([0-9a-f]+)-([0-9a-f]+) rw\S+ \S+ \S+ \d+ *(.*)")
 _PAGE_BYTES: Final = 4096
 _WORD_BYTES: Final = 8
 _ZEROS: Final = bytes(_PAGE_BYTES)
 
 Pieces = Mapping[str, tuple[bytes, ...]]
-"""What the key is of -> its pieces."""
+"""The pieces of each key, by a description of the key."""
 
 
 @dataclass(frozen=True)
 class Known:
-    """Every epoch secret that the managers ever sent to anybody, by (scope, epoch); the nodes' own keys, by
-    node."""
+    """All key material of a swarm: epoch secrets by (scope, epoch), and the workers' private pair keys."""
 
     secrets: Mapping[tuple[str, int], bytes]
     nodes: tuple[str, ...]
     pair_keys: Mapping[str, PairKey] = field(default_factory=dict)
     epoch_pair_keys: Mapping[tuple[str, int, str], PairKey] = field(default_factory=dict)
-    """By scope, epoch and node."""
+    """Pair keys by (scope, epoch, node)."""
 
     def pieces(self, scope: str) -> Pieces:
-        """Of all secrets of the scope, and of all keys that any node could make of them."""
+        """Return the pieces of every secret of `scope` and of every key that a node can derive from them."""
         pieces: dict[str, tuple[bytes, ...]] = {}
         for (of, epoch), secret in self.secrets.items():
             if of == scope:
-                pieces[f"secret of epoch {epoch}"] = _cut(secret)
+                pieces[f"secret of epoch {epoch}"] = _split(secret)
                 pieces |= self._derived(EpochSecret(of, epoch, SecretBytes(secret)))
         return pieces
 
     def _derived(self, secret: EpochSecret) -> Iterator[tuple[str, tuple[bytes, ...]]]:
         for sender in self.nodes:
-            yield f"gossip key of {sender}, epoch {secret.epoch}", _cut(gossip_key(secret, sender).reveal())
+            yield f"gossip key of {sender}, epoch {secret.epoch}", _split(gossip_key(secret, sender).reveal())
         for sender, receiver in permutations(self.nodes, 2):
-            way = f"from {sender} to {receiver}, epoch {secret.epoch}"
-            yield f"ESP key without pair secret {way}", _cut(esp_key(secret, sender, receiver).reveal())
+            direction = f"from {sender} to {receiver}, epoch {secret.epoch}"
+            yield (
+                f"ESP key without pair secret {direction}",
+                _split(esp_key(secret, sender, receiver).reveal()),
+            )
             if {sender, receiver} <= self.pair_keys.keys():
                 shared = self.pair_keys[sender].secret_with(self.pair_keys[receiver].public)
-                yield f"ESP key of boot keys {way}", _cut(esp_key(secret, sender, receiver, shared).reveal())
+                yield (
+                    f"ESP key of boot keys {direction}",
+                    _split(esp_key(secret, sender, receiver, shared).reveal()),
+                )
                 gossiped = gossip_pair_key(secret, sender, receiver, shared)
-                yield f"gossip key {way}", _cut(gossiped.reveal())
+                yield f"gossip key {direction}", _split(gossiped.reveal())
             own, other = (
                 self.epoch_pair_keys.get((secret.scope, secret.epoch, n)) for n in (sender, receiver)
             )
             if own is not None and other is not None:
                 key = esp_key(secret, sender, receiver, own.secret_with(other.public))
-                yield f"ESP key {way}", _cut(key.reveal())
+                yield f"ESP key {direction}", _split(key.reveal())
 
 
-def _cut(key: bytes) -> tuple[bytes, ...]:
+def _split(key: bytes) -> tuple[bytes, ...]:
     return tuple(key[at : at + PIECE_BYTES] for at in range(0, len(key) - PIECE_BYTES + 1, PIECE_BYTES))
 
 
@@ -86,7 +91,7 @@ def pair_key(lab: Lab, host: str) -> PairKey:
 def known(
     record: Path, pair_keys: Mapping[str, PairKey], epoch_pair_keys: Mapping[tuple[str, int, str], PairKey]
 ) -> Known:
-    """From the records of all nodes."""
+    """Collect the epoch secrets from the recorded assignments of all nodes."""
     nodes = tuple(sorted(file.name for file in record.iterdir()))
     secrets = {
         (scope.scope, epoch.number): epoch.secret
@@ -99,7 +104,7 @@ def known(
 
 
 def sent(record: Path, node: str) -> list[dispatcher.Assignment]:
-    """All that the node was ever sent."""
+    """Return every assignment that was sent to `node`."""
     raw, assignments, at = (record / node).read_bytes(), [], 0
     while at + 4 <= len(raw):
         (length,) = struct.unpack_from("!I", raw, at)
@@ -109,30 +114,31 @@ def sent(record: Path, node: str) -> list[dispatcher.Assignment]:
 
 
 def found(blocks: Iterable[bytes], pieces: Pieces) -> set[str]:
-    """Which of the keys are in the blocks, be it in part.
+    """Return the descriptions of the keys of which at least one piece occurs in `blocks`.
 
-    Wherever a piece begins, one of a block's words is in it: one pass over these finds what may be there.
+    A piece at any offset contains an aligned word of the block, so one pass over the words finds all
+    candidates.
     """
-    having: dict[int, set[tuple[str, bytes]]] = defaultdict(set)
+    by_word: dict[int, set[tuple[str, bytes]]] = defaultdict(set)
     for name, parts in pieces.items():
         for part in parts:
             for at in range(len(part) - _WORD_BYTES + 1):
-                having[int.from_bytes(part[at : at + _WORD_BYTES], sys.byteorder)].add((name, part))
-    here: set[str] = set()
+                by_word[int.from_bytes(part[at : at + _WORD_BYTES], sys.byteorder)].add((name, part))
+    matches: set[str] = set()
     for block in blocks:
         words = memoryview(block)[: len(block) // _WORD_BYTES * _WORD_BYTES].cast("Q")
-        maybe = {each for word in set(having).intersection(words) for each in having[word]}
-        here |= {name for name, part in maybe if part in block}
-    return here
+        candidates = {each for word in set(by_word).intersection(words) for each in by_word[word]}
+        matches |= {name for name, part in candidates if part in block}
+    return matches
 
 
 def memory(pid: int) -> Iterator[bytes]:
-    """All that the process can write to of its memory, without pages of zeros: what a core holds."""
+    """Yield the writable memory of a process without its zero pages, like a core dump."""
     return (_without_zeros(block) for _, _, block in _mappings(pid))
 
 
 def _mappings(pid: int) -> Iterator[tuple[str, int, bytes]]:
-    """(name, address, content)"""
+    """Yield the name, address and content of each writable mapping of a process."""
     with open(f"/proc/{pid}/mem", "rb", buffering=0) as file:
         for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
             if mapping := _MAPPING.match(line):
@@ -141,7 +147,7 @@ def _mappings(pid: int) -> Iterator[tuple[str, int, bytes]]:
 
 
 def _read(file: FileIO, start: int, end: int) -> bytes:
-    """What the process has given back since it was asked for its mappings reads as zeros."""
+    """Read a range of process memory. Pages that were unmapped in the meantime read as zeros."""
     file.seek(start)
     try:
         block = file.read(end - start)
@@ -149,7 +155,7 @@ def _read(file: FileIO, start: int, end: int) -> bytes:
         if error.errno != errno.EIO:
             raise
     else:
-        assert block, "the process has ended: nothing can be said of its memory"
+        assert block, "cannot read memory: the process has exited"
         if len(block) == end - start:
             return block
     if end - start == _PAGE_BYTES:
@@ -159,7 +165,7 @@ def _read(file: FileIO, start: int, end: int) -> bytes:
 
 
 def places(pid: int, pieces: Pieces) -> list[str]:
-    """Where in its memory the keys are: the first place in each mapping, for who has to find out why."""
+    """Describe the first occurrence of each piece in each memory mapping, to help debug a failure."""
     return [
         f"{key} in {name}, {start:#x} + {block.find(part):#x}"
         for name, start, block in _mappings(pid)
@@ -170,27 +176,27 @@ def places(pid: int, pieces: Pieces) -> list[str]:
 
 
 def _without_zeros(block: bytes) -> bytes:
-    """Stacks and heaps are mostly never written to; no key has a page of zeros in it."""
+    """Remove zero pages. Most of a stack or heap is never written, and no key contains a zero page."""
     pages = (block[at : at + _PAGE_BYTES] for at in range(0, len(block), _PAGE_BYTES))
     return b"".join(page for page in pages if page != _ZEROS)
 
 
 def process_of(lab: Lab, host: str) -> int:
-    """The daemon's number here: the lab counts processes from 1 for itself."""
+    """Return the PID of the host's daemon as seen from outside the lab's PID namespace."""
     inside = (lab.folder / "pids" / host).read_text().strip()
     for process in Path("/proc").glob("[0-9]*"):
         try:
             same = os.stat(process / "ns" / "pid").st_ino == lab.process_namespace
             numbers = re.search(r"^NSpid:\s+(.*)$", (process / "status").read_text(), re.MULTILINE)
         except OSError:
-            continue  # it ended, or is none of ours
+            continue  # the process exited or belongs to another user
         if same and numbers is not None and numbers[1].split()[-1] == inside:
             return int(process.name)
-    raise AssertionError(f"the daemon of {host} does not run")
+    raise AssertionError(f"the daemon of {host} is not running")
 
 
 def disk(lab: Lab, host: str) -> Iterator[bytes]:
-    """Every file of the host's state directory, and its daemon's log."""
+    """Yield the content of every file in the host's state directory, and of its daemon's log."""
     state = Path(f"{lab.root()}/proc/{lab.host(host).pid}/root{STATE_DIR}")
     files = [file for file in state.rglob("*") if file.is_file()]
     assert files, f"{host} has no state"
@@ -199,7 +205,7 @@ def disk(lab: Lab, host: str) -> Iterator[bytes]:
 
 
 def kernel(lab: Lab, host: str) -> bytes:
-    """The keys of the SAs that the host's kernel has, as bytes."""
+    """Return the raw keys of the SAs in the host's kernel."""
     shown = lab.run(host, ["ip", "xfrm", "state"])
     assert shown.returncode == 0, shown.stderr
     return b"\n".join(bytes.fromhex(key) for key in re.findall(r"aead \S+ 0x([0-9a-f]+)", shown.stdout))

@@ -1,4 +1,4 @@
-"""Daemons as real processes on one network namespace of their own, and the command line at their sockets."""
+"""Daemon processes that share one private network namespace, with the CLI connected to their sockets."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.process.taskdir import TaskDirectory
 
-_FIRST_ADDRESS: Final = "addr add 10.9.9.254/24 dev shore"
-"""Of nobody: with the first address of a subnet, the kernel takes all others away."""
+_FIRST_ADDRESS: Final = "addr add 10.9.9.254/24 dev br0"
+"""An unused primary address: deleting a subnet's primary address would also delete the secondary ones."""
 
 
 @dataclass
 class Host:
-    """One daemon, with directories and an address of its own."""
+    """One daemon with its own directories and IP address."""
 
     island: Island
     kind: Kind
@@ -42,7 +42,7 @@ class Host:
     address: str
     process: subprocess.Popen[bytes] | Forked | None = None
     finds_address: bool = False
-    """It is told none, and takes that of the default route."""
+    """If true, the daemon gets no address flags and uses the source address of the default route."""
     _manager: Manager | None = None
 
     @property
@@ -55,11 +55,11 @@ class Host:
 
     @property
     def metrics(self) -> str:
-        """The loopback has addresses enough for all."""
+        """The metrics address, on a loopback IP address unique to this host."""
         return f"127.9.9.{self.address.rpartition('.')[2]}:9477"
 
     def start(self) -> None:
-        """Until it answers."""
+        """Start the daemon and wait until it responds."""
         arguments = [f"--state-dir={self.folder}/state", f"--run-dir={self.run_dir}"]
         arguments += [f"--metrics-addr={self.metrics}", *([] if self.finds_address else self._addresses())]
         if module := self.island.manager if self.kind == "manager" else "swarmnet.worker.main":
@@ -71,7 +71,7 @@ class Host:
         eventually(lambda: self.daemon().call(lambda local: local.GetInfo, local_pb2.GetInfoRequest()))
 
     def _addresses(self) -> list[str]:
-        """Its ports are open at its own address alone: others are on the same network."""
+        """Return flags that bind the daemon to its own address, since all hosts share a network namespace."""
         own = [f"--advertise-addr={self.address}"]
         if self.kind == "worker":
             return [*own, f"--gossip-addr={self.address}:7946"]
@@ -88,34 +88,34 @@ class Host:
             self.process = None
 
     def end_tasks(self) -> None:
-        """A worker's tasks and their network namespaces outlive it."""
+        """Kill a worker's tasks and remove their network namespaces, which both outlive the worker."""
         for task in taskdir.directories(self.folder / "state"):
             if task.is_alive():
                 os.kill(task.status().pid, signal.SIGKILL)
-                eventually(partial(ended, task))
-        left = Namespaces(self.run_dir / "netns")
-        for name in left.names():
-            left.remove(name)
+                eventually(partial(has_ended, task))
+        namespaces = Namespaces(self.run_dir / "netns")
+        for name in namespaces.names():
+            namespaces.remove(name)
 
     def swarmnet(self, *arguments: str) -> Result:
-        """The command line on this host, in this process: a unix socket is reached from any network."""
+        """Run a CLI command for this host in the test process; Unix sockets cross network namespaces."""
         return typed(arguments, run_dir=str(self.run_dir))
 
     def ok(self, *arguments: str) -> str:
-        """What a command that has to succeed printed."""
+        """Run a CLI command, assert that it succeeds, and return its output."""
         result = self.swarmnet(*arguments)
         assert result.status == 0, result.err
         return result.out
 
     def create_network(self, name: str) -> None:
-        """Over the API: the command line takes many times as long."""
+        """Create a network through the API, which is much faster than the CLI."""
         request = control_pb2.CreateNetworkRequest(name=name, driver="overlay", request_id=name)
         if self._manager is None:
             self._manager = Manager([Endpoint(path=str(self.run_dir / "manager.sock"))])
         self._manager.CreateNetwork(request)
 
     def versions(self) -> dict[str, int]:
-        """Every object an operator can change, and when it last did."""
+        """Return the version of every object that an operator can change, by ID."""
         manager = Manager([Endpoint(path=str(self.run_dir / "manager.sock"))])
         networks = manager.ListNetworks(control_pb2.ListRequest()).networks
         services = manager.ListServices(control_pb2.ListRequest()).services
@@ -124,7 +124,7 @@ class Host:
         manager.close()
         versions = {each.meta.id: each.meta.version for each in networks}
         versions |= {view.service.meta.id: view.service.meta.version for view in services}
-        versions |= {view.node.meta.id: 0 for view in nodes}  # nodes change by themselves
+        versions |= {view.node.meta.id: 0 for view in nodes}  # node versions change without an operator
         return versions | {tokens.worker: 0, tokens.manager: 0}
 
 
@@ -147,10 +147,10 @@ class Island:
         subprocess.run(self.inside(["ip", *line.split()]), check=True)
 
     def host(self, kind: Kind) -> Host:
-        """Another host whose daemon answers, outside of any swarm."""
+        """Start a new host that is not in a swarm."""
         number = len(self.hosts) + 1
         address = f"10.9.9.{number}"
-        self.ip(f"addr add {address}/24 dev shore")
+        self.ip(f"addr add {address}/24 dev br0")
         made = Host(self, kind, self.folder / f"h{number}", address)
         made.run_dir.mkdir(parents=True)
         self.hosts.append(made)
@@ -158,7 +158,7 @@ class Island:
         return made
 
     def joined(self, kind: Kind, manager: Host) -> Host:
-        """Another host, in the manager's swarm and ready."""
+        """Start a new host, join it to the manager's swarm, and wait until all nodes are ready."""
         host = self.host(kind)
         host.ok(
             "swarm",
@@ -174,13 +174,13 @@ class Island:
 
 @contextmanager
 def island(folder: Path) -> Iterator[Island]:
-    """An empty one; what was started on it is killed at the end, tasks too."""
+    """Yield an empty network namespace for hosts. Kill their daemons and tasks on exit."""
     holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
     own = os.readlink("/proc/self/ns/net")
     eventually(lambda: os.readlink(f"/proc/{holder.pid}/ns/net") != own)
     made = Island(folder, holder)
     try:
-        for line in ("link set lo up", "link add shore type bridge", "link set shore up", _FIRST_ADDRESS):
+        for line in ("link set lo up", "link add br0 type bridge", "link set br0 up", _FIRST_ADDRESS):
             made.ip(line)
         yield made
     finally:
@@ -191,19 +191,19 @@ def island(folder: Path) -> Iterator[Island]:
         holder.wait()
 
 
-def ended(task: TaskDirectory) -> bool:
+def has_ended(task: TaskDirectory) -> bool:
     return not task.is_alive()
 
 
-def eventually(ask: Callable[[], object], patience_s: float = TIMEOUT_S) -> None:
-    """Ask until the answer is true and without an error of ours."""
-    deadline = time.monotonic() + patience_s
+def eventually(condition: Callable[[], object], timeout_s: float = TIMEOUT_S) -> None:
+    """Poll `condition` until it returns a true value, retrying on SwarmnetError until the timeout."""
+    deadline = time.monotonic() + timeout_s
     for pause_s in pauses():
         try:
-            if ask():
+            if condition():
                 return
         except SwarmnetError:
             if time.monotonic() > deadline:
                 raise
-        assert time.monotonic() < deadline, f"nothing within {patience_s} s"
+        assert time.monotonic() < deadline, f"condition not met within {timeout_s} s"
         time.sleep(pause_s)

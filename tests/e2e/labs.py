@@ -1,4 +1,4 @@
-"""Labs for tests: started as an operator starts them, looked at from outside."""
+"""Labs for tests, started with `swarmnet lab run` and controlled from outside."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from swarmnet.cli.lab.instance import Lab
 from swarmnet.core.limits import BOOTSTRAP_PORT, HEARTBEAT_PERIOD_S
 
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
-_STAY: Final = ("sh", "-c", 'echo "$SWARMNET_LAB"; exec sleep infinity')
+_KEEP_ALIVE: Final = ("sh", "-c", 'echo "$SWARMNET_LAB"; exec sleep infinity')
 _FIND_INIT: Final = r"""
 shim=$(sed -nE 's/.*3:pidl[0-9]+:([0-9]+)e.*/\1/p' /var/lib/swarmnet/worker/tasks/$0/status)
 init=$(cat /proc/$shim/task/$shim/children)
@@ -28,8 +28,8 @@ init=$(cat /proc/$shim/task/$shim/children)
 
 @contextmanager
 def running(logs: Path, *options: str) -> Iterator[Lab]:
-    """A lab in this kernel, from when its swarm is ready; ended by SIGTERM."""
-    argv = [SWARMNET, "lab", "run", "--kernel", "host", "--logs", str(logs), *options, "--", *_STAY]
+    """Start a lab on the current kernel and yield it once its swarm is ready. Send it SIGTERM on exit."""
+    argv = [SWARMNET, "lab", "run", "--kernel", "host", "--logs", str(logs), *options, "--", *_KEEP_ALIVE]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stderr is not None
@@ -42,17 +42,17 @@ def running(logs: Path, *options: str) -> Iterator[Lab]:
 
 
 def run_dir(lab: Lab, host: str) -> str:
-    """The host's /run/swarmnet, seen from here."""
+    """Return the path of the host's /run/swarmnet as seen from outside the lab."""
     return f"{lab.root()}{lab.run_dir(host)}"
 
 
 def typed_on(lab: Lab, host: str, command: str) -> Result:
-    """What `swarmnet` says to the command on a host of the lab."""
+    """Run a `swarmnet` command against a host of the lab and return its result."""
     return typed(tuple(command.split()), run_dir=run_dir(lab, host), context="default")
 
 
 class Swarm:
-    """The command line, typed on a lab's managers."""
+    """A lab's swarm, operated through the CLI on one of its managers."""
 
     def __init__(self, lab: Lab, manager: str = "m1") -> None:
         self.lab = lab
@@ -62,14 +62,14 @@ class Swarm:
         retire_soon(run_dir(self.lab, self.manager))
 
     def clear(self) -> None:
-        """Takes away what users have made; returns when all nodes are ready."""
+        """Remove all services, networks, secrets and configs, and wait until all nodes are ready."""
         for what in ("service", "network", "secret", "config"):
             if ids := self.ask(f"{what} ls -q").split():
                 self.ask(f"{what} rm {' '.join(ids)}")
         self.ask(f"swarm update --dispatcher-heartbeat {HEARTBEAT_PERIOD_S:.0f}s")
         hosts = sorted(host.name for host in self.lab.hosts if host.kind != "bare")
 
-        def is_whole() -> bool:
+        def all_ready() -> bool:
             rows = self.rows("node ls")
             ready = sorted(row["Hostname"] for row in rows if row["Status"] == "Ready")
             for row in rows:
@@ -77,10 +77,10 @@ class Swarm:
                     self.ask(f"node rm {row['ID']}")
             return ready == hosts
 
-        eventually(is_whole, "all nodes are ready")
+        eventually(all_ready, "all nodes are ready")
 
     def ask(self, command: str) -> str:
-        """What the command prints, which has to succeed."""
+        """Run a CLI command, assert that it succeeds, and return its output."""
         result = typed_on(self.lab, self.manager, command)
         assert result.status == 0, result.out + result.err
         return result.out
@@ -96,27 +96,27 @@ class Swarm:
         return self.lab.run(task["Node"], argv, namespace=sandbox_namespace(task))
 
     def as_task(self, task: Mapping[str, str], argv: Sequence[str]) -> subprocess.CompletedProcess[str]:
-        """With the task's own files, names and network."""
+        """Run a command in the task's mount, network and UTS namespaces."""
         script = f'{_FIND_INIT} exec nsenter --target $init --mount --net --uts -- "$@"'
         return self.lab.run(task["Node"], ["sh", "-c", script, task["ID"], *argv])
 
     def join(self, host: str) -> None:
-        """A worker that has left."""
+        """Join the worker on `host` to the swarm again after it left."""
         token, address = self.ask("swarm join-token -q worker").strip(), self.lab.host(self.manager).address
         joined = typed_on(self.lab, host, f"swarm join --token {token} {address}:{BOOTSTRAP_PORT}")
         assert joined.status == 0, joined.err
 
     def kill_task(self, task: Mapping[str, str]) -> None:
-        """As if it had died by itself."""
+        """Kill the task's init process to simulate a crash."""
         self.lab.run(task["Node"], ["sh", "-c", f"{_FIND_INIT} kill -9 $init", task["ID"]])
 
     def addresses_of(self, name: str, task: Mapping[str, str]) -> set[str]:
-        """What the C library finds in the task."""
+        """Resolve `name` inside the task with the C library and return its IPv4 addresses."""
         lines = self.as_task(task, ["getent", "ahostsv4", name]).stdout.splitlines()
         return {line.split()[0] for line in lines}
 
     def attached(self, host: str, network: str) -> bool:
-        """Whether the host has a part of that network."""
+        """Report whether `host` has a network namespace for `network`."""
         (id_,) = (row["ID"] for row in self.rows("network ls") if row["Name"] == network)
         return f"sn-{id_[:12]}" in self.lab.run(host, ["ls", "/run/swarmnet/netns"]).stdout
 
@@ -132,9 +132,9 @@ def sandbox_namespace(task: Mapping[str, str]) -> str:
     return f"/run/swarmnet/netns/t-{task['ID'][:12]}"
 
 
-def eventually(condition: Callable[[], object], what: str, patience_s: float = TIMEOUT_S) -> None:
-    """Asks until it holds; fails with `what` at the deadline."""
-    deadline, pause_s = time.monotonic() + patience_s, pauses()
+def eventually(condition: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S) -> None:
+    """Poll `condition` until it holds. On timeout, fail with the description `what`."""
+    deadline, pause_s = time.monotonic() + timeout_s, pauses()
     while not condition():
-        assert time.monotonic() < deadline, f"not within {patience_s:.0f} s: {what}"
+        assert time.monotonic() < deadline, f"not within {timeout_s:.0f} s: {what}"
         time.sleep(next(pause_s))

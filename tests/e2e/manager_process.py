@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 @dataclass
 class Manager:
-    """`start` waits until it answers; the ports stay the same over restarts."""
+    """A manager process whose ports stay the same across restarts. `start` waits until it responds."""
 
     folder: Path
     port: int = field(default_factory=free_port)
@@ -74,7 +74,7 @@ class Manager:
         await eventually(self.info)
 
     async def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Its exit status."""
+        """Send the signal and return the exit status."""
         assert self.process is not None
         if self.process.returncode is None:
             self.process.send_signal(number)
@@ -107,7 +107,7 @@ class Manager:
             return await answered(stub.GetJoinTokens(control_pb2.GetJoinTokensRequest(), timeout=TIMEOUT_S))
 
     async def operator(self) -> Identity:
-        """A client's certificate, as `swarmnet swarm credentials` gets one."""
+        """Issue a client certificate, as `swarmnet swarm credentials` does."""
         key = new_key()
         request = ca_pb2.RenewCertificateRequest(csr_pem=signing_request(key).decode())
         async with grpc.aio.insecure_channel(self.socket) as channel:
@@ -128,7 +128,7 @@ class Manager:
             await answered(control_pb2_grpc.ControlStub(channel).RemoveNode(request, timeout=TIMEOUT_S))
 
     async def create_network(self, name: str) -> str:
-        """Its id."""
+        """Create a network and return its ID."""
         request = control_pb2.CreateNetworkRequest(name=name, request_id=name)
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = control_pb2_grpc.ControlStub(channel)
@@ -143,38 +143,40 @@ class Manager:
 
 @asynccontextmanager
 async def managers(folder: Path, count: int, *, forked: bool = True) -> AsyncIterator[list[Manager]]:
-    """Started and outside of any swarm; killed at the end."""
-    made = [Manager(folder / f"m{number}", forked=forked) for number in range(1, count + 1)]
-    for manager in made:
+    """Start `count` managers that are not in a swarm, and kill them on exit."""
+    started = [Manager(folder / f"m{number}", forked=forked) for number in range(1, count + 1)]
+    for manager in started:
         manager.folder.mkdir()
     try:
-        await asyncio.gather(*(each.start() for each in made))
-        yield made
+        await asyncio.gather(*(each.start() for each in started))
+        yield started
     finally:
-        for manager in made:
+        for manager in started:
             if manager.process is not None:
                 await manager.stop(signal.SIGKILL)
 
 
 async def answered(call: Awaitable[T]) -> T:
-    """The answer, or our own error out of the trailer."""
+    """Await a gRPC call. If it fails, raise the SwarmnetError encoded in its trailer, if any."""
     try:
         return await call
     except grpc.aio.AioRpcError as error:
         for key, value in error.trailing_metadata() or ():
-            if key == TRAILER and isinstance(value, bytes) and (said := decode(value)) is not None:
-                raise said from None
+            if key == TRAILER and isinstance(value, bytes) and (decoded := decode(value)) is not None:
+                raise decoded from None
         raise
 
 
 async def eventually(ask: Callable[[], Awaitable[T]], within_s: float = TIMEOUT_S, every_s: float = 0.0) -> T:
-    """What `ask` returns, once it returns something true and without an error. Who measures how long that
-    takes asks every so many seconds."""
+    """Poll `ask` until it returns a true value without an error, and return that value.
+
+    A non-zero `every_s` replaces the backoff with a fixed interval, for callers that measure the wait.
+    """
     deadline, pause_s = time.monotonic() + within_s, pauses()
     while True:
         try:
             if (answer := await ask()) or time.monotonic() > deadline:
-                assert answer, f"nothing within {within_s:.0f} s"
+                assert answer, f"condition not met within {within_s:.0f} s"
                 return answer
         except (grpc.aio.AioRpcError, SwarmnetError):
             if time.monotonic() > deadline:

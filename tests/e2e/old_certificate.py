@@ -1,7 +1,7 @@
-"""Tries a node's certificate at a manager: `python -m tests.e2e.old_certificate FOLDER KIND HOST`.
+"""Try a node's certificate on every RPC and the Raft port of a manager.
 
-FOLDER is a copy of a daemon's state directory, KIND manager or worker. Prints a JSON object: what was tried,
-and what came of it.
+Usage: `python -m tests.e2e.old_certificate FOLDER KIND HOST`. FOLDER is a copy of a daemon's state directory,
+and KIND is manager or worker. The output is a JSON object that maps each call to its outcome.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from swarmnet.manager.server.peer_tls import PeerSecurity
 
 _ATTEMPTS: Final = 25
 _NO_CONNECTION: Final = "no connection"
-_LOST: Final = "no reason given"
+_REASON_LOST: Final = "no reason given"
 _WITHOUT_REASON: Final = {grpc.StatusCode.INTERNAL, grpc.StatusCode.UNAVAILABLE}
-"""What gRPC says of a stream that ended before its refusal was read."""
+"""The gRPC status codes of a stream that closed before the client read the error."""
 _BROKEN: Final = "UNAVAILABLE"
-"""What a manager says of such a stream between it and the leading one."""
-_NOWHERE: Final = "10.133.0.99"
+"""The reason a follower returns if that happens on its stream to the leader."""
+_UNUSED_ADDRESS: Final = "10.133.0.99"
 _AS_OPERATOR: Final = ((FORWARDED_NODE, ""), (FORWARDED_ROLE, "swarmnet-client"))
-_ON_NO_PORT: Final = {each.full_name for each in local_pb2.DESCRIPTOR.services_by_name.values()}
+_SOCKET_ONLY_SERVICES: Final = {each.full_name for each in local_pb2.DESCRIPTOR.services_by_name.values()}
 _STANDARD: Final = {
     "/grpc.health.v1.Health/Check": health_pb2.HealthCheckRequest(),
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": (
@@ -57,24 +57,26 @@ def load(state_dir: Path, kind: str) -> Identity:
     return identity
 
 
-async def try_everything(mine: Identity, host: str) -> dict[str, str]:
+async def try_everything(identity: Identity, host: str) -> dict[str, str]:
     """Try Raft and the standard services first: other calls remove a valid certificate's manager and root."""
     answers: dict[str, str] = {}
     for _ in range(_ATTEMPTS):
-        answers["raft"] = await _raft(mine, host)
+        answers["raft"] = await _raft(identity, host)
         if answers["raft"] != _NO_CONNECTION:
             break
-    async with node_channel(mine, f"{host}:{MANAGER_PORT}") as channel:
-        for path, asked in _STANDARD.items():
-            answers[path] = await _call(channel, path, asked, ())
+    async with node_channel(identity, f"{host}:{MANAGER_PORT}") as channel:
+        for path, standard_request in _STANDARD.items():
+            answers[path] = await _call(channel, path, standard_request, ())
         for path, rpc in RPCS.items():
-            if rpc.service in _ON_NO_PORT:
+            if rpc.service in _SOCKET_ONLY_SERVICES:
                 continue
             request = rpc.request()
             if path.endswith("Dispatcher/Session"):
                 request = dispatcher_pb2.WorkerMessage(
                     hello=dispatcher_pb2.Hello(
-                        hostname="x", gossip_address=f"{_NOWHERE}:7946", data_path_address=_NOWHERE
+                        hostname="x",
+                        gossip_address=f"{_UNUSED_ADDRESS}:7946",
+                        data_path_address=_UNUSED_ADDRESS,
                     )
                 )
             answers[path] = await _call(channel, path, request, ())
@@ -83,15 +85,15 @@ async def try_everything(mine: Identity, host: str) -> dict[str, str]:
 
 
 async def _call(channel: grpc.aio.Channel, path: str, request: Any, metadata: Any) -> str:
-    """The reason of the refusal, or the answer.
+    """Make a call and return the error's reason, or a description of the response.
 
-    A server that refuses while the client still sends ends the stream, and gRPC may lose the reason: then it
-    is asked again.
+    Retry if the reason is lost, which can happen when the server rejects a stream while the client is
+    sending.
     """
     for _ in range(_ATTEMPTS):
-        if (told := await _call_once(channel, path, request, metadata)) != _LOST:
-            return told
-    return _LOST
+        if (outcome := await _call_once(channel, path, request, metadata)) != _REASON_LOST:
+            return outcome
+    return _REASON_LOST
 
 
 async def _call_once(channel: grpc.aio.Channel, path: str, request: Any, metadata: Any) -> str:
@@ -101,32 +103,34 @@ async def _call_once(channel: grpc.aio.Channel, path: str, request: Any, metadat
     call = multi(iter([raw]) if streams else raw, metadata=metadata, timeout=TIMEOUT_S)
     try:
         if not streams:
-            return _told(path, await call)
+            return _describe_response(path, await call)
         async for answer in call:
-            return _told(path, answer)
+            return _describe_response(path, answer)
     except grpc.aio.AioRpcError as error:
         for key, value in error.trailing_metadata() or ():
-            if key == TRAILER and isinstance(value, bytes) and (said := decode(value)) is not None:
-                return _LOST if said.reason == _BROKEN else said.reason
-        return _LOST if error.code() in _WITHOUT_REASON else error.code().name
+            if key == TRAILER and isinstance(value, bytes) and (decoded := decode(value)) is not None:
+                return _REASON_LOST if decoded.reason == _BROKEN else decoded.reason
+        return _REASON_LOST if error.code() in _WITHOUT_REASON else error.code().name
     finally:
         call.cancel()
     return "an empty answer"
 
 
-def _told(path: str, answer: bytes) -> str:
+def _describe_response(path: str, answer: bytes) -> str:
     if path.endswith("Dispatcher/Session"):
         message = dispatcher_pb2.ManagerMessage.FromString(answer)
         return str(message.WhichOneof("message"))
     return f"answered {len(answer)} bytes"
 
 
-async def _raft(mine: Identity, host: str) -> str:
-    """Says hello as a member would, and tells what it is told."""
-    context = PeerSecurity(lambda: mine).client()
+async def _raft(identity: Identity, host: str) -> str:
+    """Send a Raft hello as a member would, and describe the response."""
+    context = PeerSecurity(lambda: identity).client()
     context.check_hostname = False
-    node_id = mine.node_id
-    member = raft_pb2.RaftMember(node_id=node_id, address=f"{_NOWHERE}:2377", raft_address=f"{_NOWHERE}:2374")
+    node_id = identity.node_id
+    member = raft_pb2.RaftMember(
+        node_id=node_id, address=f"{_UNUSED_ADDRESS}:2377", raft_address=f"{_UNUSED_ADDRESS}:2374"
+    )
     hello = raft_pb2.RaftHello(member=member).SerializeToString()
     try:
         async with asyncio.timeout(TIMEOUT_S):
@@ -139,7 +143,7 @@ async def _raft(mine: Identity, host: str) -> str:
     except (OSError, asyncio.IncompleteReadError):
         return _NO_CONNECTION
     if welcome.refused:
-        return "refused" if not rest else "refused, and went on"
+        return "refused" if not rest else "refused but kept sending"
     return "welcome"
 
 

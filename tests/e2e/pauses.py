@@ -1,4 +1,4 @@
-"""How often tests look whether what they wait for has happened."""
+"""Backoff intervals for tests that poll."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -8,8 +8,7 @@ _LONGEST_S: Final = 0.3
 
 
 def pauses() -> Iterator[float]:
-    """Seconds between one look and the next: longer and longer, since looking takes CPU time from what the
-    test waits for."""
+    """Yield increasing delays in seconds, so that polling leaves CPU time to the processes under test."""
     pause_s = _FIRST_S
     while True:
         yield pause_s

@@ -1,7 +1,7 @@
-"""One manager's Raft as a process of its own, to be killed. Started by RaftProcess; speaks lines.
+"""One manager's Raft node in a separate process that tests can kill, with a line-based protocol.
 
-stdin: `put WORD BYTES` (as padding after the word), `dump`. stdout: `started`, `leads`, `follows`, `ok WORD`,
-`no WORD REASON`, `lines WORD...`.
+stdin:  `put WORD PADDING_BYTES`, `dump`
+stdout: `started`, `leads`, `follows`, `ok WORD`, `no WORD REASON`, `lines WORD...`
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ LINE_BYTES = 16 * 1024 * 1024
 
 @dataclass
 class RaftProcess:
-    """The test's end of it. `acknowledged` are the words that were promised to be kept."""
+    """The test's handle on a Raft process. `acknowledged` lists the words reported as committed."""
 
     manager: Manager
     started: bool = False
@@ -45,21 +45,24 @@ class RaftProcess:
     _commands: asyncio.WriteTransport | None = None
     _reader: asyncio.Task[None] | None = None
 
-    async def start(self, **how: object) -> None:
-        """`bootstrap=True`, `join=OTHER` (who leads) or nothing: go on. Waits until it takes part."""
-        mine = self.manager
+    async def start(self, **options: object) -> None:
+        """Start the process and wait until its Raft node runs.
+
+        Pass `bootstrap=True` to create a cluster, `join=LEADER` to join one, or neither to resume from disk.
+        """
+        own = self.manager
         config = {
-            "node_id": mine.node_id,
-            "port": mine.port,
-            "raft_port": mine.raft_port,
-            "directory": str(mine.directory),
-            "certificate": mine.credentials.certificate_pem.decode(),
-            "key": mine.credentials.key.reveal().decode(),
-            "root": mine.credentials.root_pem.decode(),
-            "log_entries": mine.tuning.log_entries,
-            "bootstrap": bool(how.get("bootstrap")),
+            "node_id": own.node_id,
+            "port": own.port,
+            "raft_port": own.raft_port,
+            "directory": str(own.directory),
+            "certificate": own.credentials.certificate_pem.decode(),
+            "key": own.credentials.key.reveal().decode(),
+            "root": own.credentials.root_pem.decode(),
+            "log_entries": own.tuning.log_entries,
+            "bootstrap": bool(options.get("bootstrap")),
         }
-        if isinstance(other := how.get("join"), RaftProcess):
+        if isinstance(other := options.get("join"), RaftProcess):
             config["join"] = [other.manager.node_id, other.manager.member.address]
         self.started = self.leads = False
         (stdin, commands), (answers, stdout) = Pipe(duplex=False), Pipe(duplex=False)
@@ -76,7 +79,7 @@ class RaftProcess:
         self._write(f"put {word} {padding_bytes}")
 
     async def dump(self) -> list[str]:
-        """What its state machine has applied."""
+        """Return the words that the state machine has applied."""
         before = len(self.dumps)
         self._write("dump")
         await until(lambda: len(self.dumps) > before)
@@ -87,7 +90,7 @@ class RaftProcess:
         await self.changed.wait()
 
     async def kill(self) -> None:
-        """SIGKILL."""
+        """Kill the process with SIGKILL and wait until it exits."""
         assert self.process is not None
         assert self._reader is not None
         self.process.send_signal(signal.SIGKILL)
@@ -109,7 +112,7 @@ class RaftProcess:
     async def _read(self, lines: asyncio.StreamReader) -> None:
         async for raw in lines:
             if not raw.endswith(b"\n"):
-                return  # killed while it wrote this
+                return  # the process was killed in the middle of a line
             verb, *words = raw.decode().split()
             match verb:
                 case "started":
@@ -126,7 +129,7 @@ class RaftProcess:
             self.changed.set()
 
 
-def say(*words: str) -> None:
+def write_line(*words: str) -> None:
     sys.stdout.write(" ".join(words) + "\n")
     sys.stdout.flush()
 
@@ -134,9 +137,9 @@ def say(*words: str) -> None:
 async def put(manager: Manager, word: str, padding_bytes: int) -> None:
     try:
         await manager.node.propose(word.encode() + bytes(padding_bytes))
-        say("ok", word)
+        write_line("ok", word)
     except SwarmnetError as error:
-        say("no", word, error.reason)
+        write_line("no", word, error.reason)
 
 
 async def run(commands: Connection) -> None:
@@ -145,22 +148,22 @@ async def run(commands: Connection) -> None:
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stdin), commands)
     config = json.loads(await stdin.readline())
     key = SecretBytes(config["key"].encode())
-    mine = Identity(config["certificate"].encode(), key, config["root"].encode())
-    manager = Manager(config["node_id"], mine, Path(config["directory"]), port=config["port"])
+    own = Identity(config["certificate"].encode(), key, config["root"].encode())
+    manager = Manager(config["node_id"], own, Path(config["directory"]), port=config["port"])
     manager.raft_port = config["raft_port"]
     manager.tuning = Tuning(log_entries=config["log_entries"])
-    manager.on_leadership = lambda leads: say("leads" if leads else "follows")
+    manager.on_leadership = lambda leads: write_line("leads" if leads else "follows")
     if "join" in config:
-        leader = Manager(config["join"][0], mine, Path())
+        leader = Manager(config["join"][0], own, Path())
         leader.port = int(config["join"][1].rpartition(":")[2])
         await eventually(lambda: manager.join(leader), grpc.aio.AioRpcError)
     else:
         await manager.start(bootstrap=config["bootstrap"])
-    say("started")
+    write_line("started")
     tasks = set()
     while line := (await stdin.readline()).decode().split():
         if line[0] == "dump":
-            say("lines", *(each.decode() for each in manager.machine.lines))
+            write_line("lines", *(each.decode() for each in manager.machine.lines))
         else:
             task = asyncio.create_task(put(manager, line[1], int(line[2])))
             tasks.add(task)

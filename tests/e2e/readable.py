@@ -1,4 +1,4 @@
-"""All that a client may be told by calls with one answer, to standard output: `FOLDER ADDRESS REF...`."""
+"""Print every unary Control response that a client can get. Arguments: `FOLDER ADDRESS REF...`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def main(folder: str, address: str, *refs: str) -> None:
                 continue
             named = rpc.request is control.GetRequest
             for request in [control.GetRequest(ref=each) for each in refs] if named else [rpc.request()]:
-                if rpc.roles.reader or rpc.reads:  # what changes something is refused by its role
+                if rpc.roles.reader or rpc.reads:  # a read-only client cannot call the others
                     with suppress(SwarmnetError):
                         answer = getattr(swarm, rpc.name)(request, 10)
                         sys.stdout.buffer.write(answer.SerializeToString())

@@ -1,4 +1,4 @@
-"""Every secret of a swarm and its managers, to be searched for where none may be."""
+"""Collect the secrets of a swarm and its managers, so that tests can search for leaks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SHORTEST: Final = 16
 
 
 def state_of(host: Host, folder: Path) -> State:
-    """The whole replicated state, by a backup."""
+    """Return the replicated state, read from a new backup."""
     file, passphrase = folder / f"{host.address}.backup", folder / "passphrase"
     passphrase.write_text(PASSPHRASE)
     file.unlink(missing_ok=True)
@@ -34,14 +34,14 @@ def state_of(host: Host, folder: Path) -> State:
 
 
 def state_in(file: Path) -> State:
-    """What is in a backup that was made with the passphrase above."""
+    """Return the state in a backup that was encrypted with PASSPHRASE."""
     state = new_state()
     state.restore(content_of(file))
     return state
 
 
 def content_of(file: Path) -> bytes:
-    """The same, as it was sealed."""
+    """Return the serialized state in a backup that was encrypted with PASSPHRASE."""
     raw = file.read_bytes()
     key = backup.derive_key(SecretBytes(PASSPHRASE.encode()), backup.read_header(raw).salt)
     return backup.unseal(raw, key).state
@@ -53,7 +53,7 @@ def secrets_of_state(state: State) -> set[bytes]:
 
 
 def identity_of(host: Host, unlock_key: str = "") -> ManagerFiles:
-    """Its files, opened."""
+    """Return the manager's identity files, unlocked with `unlock_key` if given."""
     files = ManagerFiles(host.folder / "state")
     if unlock_key:
         files.lock.unlock(parse_unlock_key(unlock_key))
@@ -61,22 +61,22 @@ def identity_of(host: Host, unlock_key: str = "") -> ManagerFiles:
 
 
 def kek_of(host: Host, unlock_key: str = "") -> SecretBytes:
-    """The one that opens its Raft directory now."""
+    """Return the key-encryption key that currently decrypts the manager's Raft directory."""
     return directory.find_kek(host.folder / "state/raft", identity_of(host, unlock_key).lock.keks())
 
 
 def secrets_of_manager(host: Host, unlock_key: str = "") -> set[bytes]:
-    """Its key-encryption keys, its data keys, its private key: as bytes, and as lines of its file."""
+    """Return the manager's key-encryption keys, data keys and private key (raw and as PEM lines)."""
     files = identity_of(host, unlock_key)
     secrets = {each.reveal() for each in files.lock.keks()}
     keys = keys_in(host.folder / "state/raft", kek_of(host, unlock_key))
     secrets |= {each.secret.reveal() for each in (*keys.old, keys.newest)}
     credentials = files.load()
     assert credentials is not None
-    return secrets | _forms(credentials.key.reveal())
+    return secrets | _private_key_encodings(credentials.key.reveal())
 
 
-def _forms(pem: bytes) -> set[bytes]:
+def _private_key_encodings(pem: bytes) -> set[bytes]:
     key = load_pem_private_key(pem, None)
     number = key.private_numbers().private_value  # type: ignore[union-attr]
     return {
@@ -86,5 +86,5 @@ def _forms(pem: bytes) -> set[bytes]:
 
 
 def from_stdin(text: str) -> io.StringIO:
-    """What a person or a script gives a command that reads a secret."""
+    """Return a replacement for stdin that contains `text` as one line."""
     return io.StringIO(f"{text}\n")

@@ -1,4 +1,4 @@
-"""The tunnels of an encrypted network, as the dashboard shows them while its keys rotate."""
+"""Check the tunnels that the dashboard shows for an encrypted network during a key rotation."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from swarmnet.cli.dashboard.view import View
 from swarmnet.client.client import Client
 
 
-async def see_a_rotation(manager: str, network: str, nodes: int) -> None:
-    """Between so many nodes, with the epoch that their kernels use, before and after."""
+async def check_tunnels_during_rotation(manager: str, network: str, nodes: int) -> None:
+    """Rotate the network's key, and check that the dashboard shows `nodes` nodes at each epoch in turn."""
     views: asyncio.Queue[View] = asyncio.Queue()
 
     async def until(epoch: int) -> None:

@@ -1,4 +1,4 @@
-"""A small disk of its own for a directory, to be filled up: a tmpfs."""
+"""A small tmpfs that tests can fill to simulate a full disk."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class SmallDisk:
         return self.path / "ballast"
 
     def fill(self) -> None:
-        """Leave no room, whoever takes some meanwhile."""
+        """Allocate all free space, retrying if another process writes at the same time."""
         with self._ballast.open("wb") as file:
             while free := os.statvfs(self.path).f_bavail * os.statvfs(self.path).f_frsize:
                 with suppress(OSError):

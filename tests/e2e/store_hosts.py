@@ -1,4 +1,4 @@
-"""A lab of hosts without managers, one of which has a key-value store, and their workers."""
+"""A lab for cluster store mode: one host runs a key-value store, and the others run workers."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ from swarmnet.worker.network.kvstore.stores.address import PORTS, SHORTEST_TTL_S
 STORE: Final = "kv"
 HOSTS: Final = ("h1", "h2", "h3")
 _PING: Final = ("ping", "-c", "3", "-i", "0.2")
-"""Succeeds if one is answered: the first may be there before the other host has heard of its sender."""
-_STAY: Final = ("sh", "-c", 'echo "$SWARMNET_LAB"; exec sleep infinity')
-_TELL: Final = ("sh", "-c", 'echo $$; exec "$@" >&2', "sh")
-"""Whoever runs this learns the number that the lab gives the process."""
+"""Three pings, of which one must succeed: the first may arrive before the peer has learned of the sender."""
+_KEEP_ALIVE: Final = ("sh", "-c", 'echo "$SWARMNET_LAB"; exec sleep infinity')
+_PRINT_PID: Final = ("sh", "-c", 'echo $$; exec "$@" >&2', "sh")
+"""A command prefix that prints the command's PID inside the lab."""
 
 
 class Hosts:
-    """A lab of bare hosts, one of which has a store of that kind."""
+    """A lab of bare hosts, one of which runs a key-value store of the type `kind`."""
 
     def __init__(self, lab: Lab, folder: Path, kind: str, *, tls: bool) -> None:
         self.lab, self.folder, self.kind, self.tls = lab, folder, kind, tls
@@ -46,7 +46,7 @@ class Hosts:
             (folder / "keys").touch(mode=0o600)
             (folder / "keys").write_text(b64encode(os.urandom(32)).decode())
         self.started: dict[str, tuple[str, int, subprocess.Popen[str]]] = {}
-        """Host, number there, and what waits for it here."""
+        """Started processes by name: the host, the PID inside the lab, and the nsenter process outside it."""
         self.data = 0
 
     def start_store(self, *, empty: bool = False) -> None:
@@ -58,14 +58,14 @@ class Hosts:
         self.start(STORE, STORE, [*argv, *(["--unsafe-no-fsync"] if self.kind == "etcd" else [])])
 
     def start_workers(self, *hosts: str, has_store: bool = True) -> None:
-        """Until they answer; with `has_store`, what the store has."""
+        """Start workers and wait until they respond and, if `has_store`, can read from the store."""
         for host in hosts:
             self.start_worker(host)
         for host in hosts:
             eventually(partial(self._answers, host, has_store=has_store), f"{host} answers")
 
     def start_worker(self, host: str, address: str = "", *more: str) -> None:
-        """It says that it is reached at that address; its own by default. `more` options."""
+        """Start a worker that advertises `address` (default: the host's own), with the extra flags `more`."""
         ttl_s = 15 if self.tls else max(4, SHORTEST_TTL_S[self.kind])
         options = {"kv.path": "test", "discovery.ttl": str(ttl_s)}
         if self.tls:
@@ -79,7 +79,7 @@ class Hosts:
         self.start(host, host, [*argv, "--cluster-advertise", address or self.lab.host(host).address, *more])
 
     def ask(self, host: str) -> Manager:
-        """What its `swarmnet` would ask, without a process for each question: they take their time."""
+        """Return an API client for the host's worker, which is much faster than running the CLI."""
         return Manager([self._endpoint(host)])
 
     def daemon(self, host: str) -> Daemon:
@@ -100,8 +100,8 @@ class Hosts:
 
     def start(self, name: str, host: str, argv: list[str], *, within: tuple[str, ...] = ()) -> None:
         with (self.folder / f"{name}.log").open("ab") as log:
-            whole = [*within, *_TELL, *argv]
-            process = self.lab.popen(host, whole, stdout=subprocess.PIPE, stderr=log, text=True)
+            full_argv = [*within, *_PRINT_PID, *argv]
+            process = self.lab.popen(host, full_argv, stdout=subprocess.PIPE, stderr=log, text=True)
         assert process.stdout is not None
         self.started[name] = host, int(process.stdout.readline()), process
 
@@ -111,7 +111,7 @@ class Hosts:
 
     def kill(self, name: str) -> None:
         self.signal(name, signal.SIGKILL)
-        _let_end(self.started.pop(name)[2])
+        _reap(self.started.pop(name)[2])
 
     def run(self, host: str, *command: str) -> subprocess.CompletedProcess[str]:
         return self.lab.run(host, ["swarmnet", *command])
@@ -122,19 +122,19 @@ class Hosts:
         return done.stdout.strip()
 
     def finds(self, host: str, name: str) -> None:
-        """A process on `blue` there reaches that one by its name, once the host has heard of it."""
+        """Wait until a process on `host` can ping `name` on the network `blue`."""
         ping = ("run", "--network", "blue", "--name", "client", "host", *_PING, name)
-        eventually(lambda: self.run(host, *ping).returncode == 0, f"{host} has heard of {name}")
+        eventually(lambda: self.run(host, *ping).returncode == 0, f"{host} reaches {name}")
 
     def process(self, host: str, name: str, network: str) -> tuple[int, str]:
-        """One with a network namespace of its own, connected: its number there, and its address."""
+        """Start a process in a new network namespace, connected to `network`. Return its PID and address."""
         self.start(name, host, ["sleep", "infinity"], within=("unshare", "--net"))
         pid = self.started[name][1]
         request = local_pb2.ConnectRequest(network=network, pid=pid, name=name)
         return pid, self.daemon(host).call_endpoints(lambda stub: stub.Connect, request).address.split("/")[0]
 
     def present(self, host: str, name: str) -> bool:
-        """Whether the host of that container holds its lease, as another one sees it."""
+        """Report whether `host` sees a live lease for the host of the container `name`."""
         (network,) = json.loads(self.ok(host, "network", "inspect", "blue"))
         return any(each["HostPresent"] for each in network["Containers"].values() if each["Name"] == name)
 
@@ -143,18 +143,21 @@ class Hosts:
         return self.lab.run(host, argv, namespace=f"/proc/{pid}/ns/net").returncode == 0
 
 
-def _let_end(waiting: subprocess.Popen[str]) -> None:
-    """Of a program that has ended: what waits for it, nsenter, has stopped if the program ever did."""
+def _reap(waiting: subprocess.Popen[str]) -> None:
+    """Wait for the nsenter of an exited program. Resume it first: nsenter stops whenever its child does."""
     waiting.send_signal(signal.SIGCONT)
     waiting.communicate(timeout=TIMEOUT_S)
 
 
 @contextmanager
 def running(folder: Path, kind: str = "etcd", *, managers: int = 0, tls: bool = False) -> Iterator[Hosts]:
-    """h1 and h2 have workers; h3 is there. With `tls` the store asks for certificates, and keeps keys."""
+    """Yield a lab with a store, workers on h1 and h2, and an idle h3.
+
+    With `tls`, the store requires client certificates and holds the keys of encrypted networks.
+    """
     bare = [part for name in (STORE, *HOSTS) for part in ("--host", name)]
     argv = [SWARMNET, "lab", "run", "--kernel", "host", "--managers", str(managers), "--workers", "0", *bare]
-    with subprocess.Popen([*argv, "--", *_STAY], stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen([*argv, "--", *_KEEP_ALIVE], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         hosts = Hosts(Lab.load(process.stdout.readline().strip()), folder, kind, tls=tls)
         try:
@@ -164,4 +167,4 @@ def running(folder: Path, kind: str = "etcd", *, managers: int = 0, tls: bool = 
         finally:
             process.terminate()
             for _, _, waiting in hosts.started.values():
-                _let_end(waiting)
+                _reap(waiting)

@@ -1,4 +1,4 @@
-"""The command line on a terminal, with somebody who types and reads."""
+"""Run the CLI on a pseudo-terminal, to test interactive commands."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from tests.timeouts import TIMEOUT_S
 
 
 class Terminal:
-    """`swarmnet` with the arguments, for a host's daemons."""
+    """A `swarmnet` process on a pseudo-terminal, connected to the daemons in `run_dir`."""
 
     def __init__(self, run_dir: str, *arguments: str, rows: int, columns: int) -> None:
-        self._end, theirs = pty.openpty()
+        self._master, child_end = pty.openpty()
         self.resize(rows, columns)
         self._seen = b""
         environment = {**os.environ, "SWARMNET_RUN_DIR": run_dir, "SWARMNET_CONTEXT": "default"}
         with_terminal = ("setsid", "--ctty", SWARMNET, *arguments)
         self._process = subprocess.Popen(
-            with_terminal, stdin=theirs, stdout=theirs, stderr=theirs, env=environment
+            with_terminal, stdin=child_end, stdout=child_end, stderr=child_end, env=environment
         )
-        os.close(theirs)
+        os.close(child_end)
 
     def __enter__(self) -> Self:
         return self
@@ -38,28 +38,28 @@ class Terminal:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        os.close(self._end)
+        os.close(self._master)
         self._process.kill()
         self._process.wait()
 
     def resize(self, rows: int, columns: int) -> None:
-        fcntl.ioctl(self._end, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
+        fcntl.ioctl(self._master, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
 
     def type(self, text: str) -> None:
-        os.write(self._end, text.encode())
+        os.write(self._master, text.encode())
 
     def expect(self, text: str) -> None:
-        """Read until it says that; what comes before is passed over."""
+        """Read until `text` appears, and discard the output up to its end."""
         deadline = time.monotonic() + TIMEOUT_S
         while text.encode() not in self._seen:
-            ready, _, _ = select.select([self._end], [], [], max(deadline - time.monotonic(), 0))
+            ready, _, _ = select.select([self._master], [], [], max(deadline - time.monotonic(), 0))
             more = b""
-            with suppress(OSError):  # nobody writes any more
-                more = os.read(self._end, 4096) if ready else b""
+            with suppress(OSError):  # the other end of the terminal is closed
+                more = os.read(self._master, 4096) if ready else b""
             assert more, f"{text!r} is not in {self._seen!r}"
             self._seen += more
         self._seen = self._seen.partition(text.encode())[2]
 
     def status(self) -> int:
-        """Once it has ended."""
+        """Wait for the process to exit and return its status."""
         return self._process.wait(TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""The examples of docs/api.md, as they stand, but for the addresses, at a real manager."""
+"""Run the examples of docs/api.md against a real manager, changing only the addresses."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ ADDRESS = re.compile(r"192\.0\.2\.\d:2377")
 
 @pytest.fixture
 async def manager(tmp_path: Path) -> AsyncIterator[Manager]:
-    async with managers(tmp_path, 1) as (made,):
-        await made.init()
-        yield made
+    async with managers(tmp_path, 1) as (only,):
+        await only.init()
+        yield only
 
 
-def ask(manager: Manager, identity: Identity, command: str) -> None:
-    """What grpcurl does: it learns by reflection what the words mean, and makes the call."""
+def run_grpcurl(manager: Manager, identity: Identity, command: str) -> None:
+    """Emulate a grpcurl command: resolve its method by reflection and make the call."""
     words = shlex.split(command, comments=True)[1:]
     data = words[words.index("-d") + 1] if "-d" in words else "{}"
     by_socket = any(word.startswith("unix://") for word in words)
@@ -56,16 +56,16 @@ def ask(manager: Manager, identity: Identity, command: str) -> None:
                 call(request, timeout=TIMEOUT_S)
 
 
-async def test_grpcurl(manager: Manager) -> None:
+async def test_grpcurl_examples_work(manager: Manager) -> None:
     commands = re.findall(r"^    (grpcurl (?:.*\\\n)?.*)$", TEXT, re.MULTILINE)
     assert len(commands) > 5
     identity = await manager.operator()
     for command in commands:
-        await asyncio.to_thread(ask, manager, identity, command)
+        await asyncio.to_thread(run_grpcurl, manager, identity, command)
 
 
-async def test_python(manager: Manager, tmp_path: Path) -> None:
-    """Each tells of the nodes; one that then goes on tells of a network that is made meanwhile."""
+async def test_python_examples_work(manager: Manager, tmp_path: Path) -> None:
+    """Each example prints the nodes. The watch example also prints a network created while it runs."""
     identity = await manager.operator()
     (tmp_path / "credentials").mkdir()
     for name, pem in {

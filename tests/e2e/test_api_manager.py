@@ -1,4 +1,4 @@
-"""Managers as real processes: in and out of swarms, restarts, and what knocks at their doors."""
+"""Manager processes: joining and leaving, restarts, and bad input on their ports."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def manager(tmp_path: Path) -> AsyncIterator[Manager]:
         yield only
 
 
-async def test_outside_of_a_swarm_it_says_what_to_do(manager: Manager) -> None:
+async def test_manager_outside_swarm_suggests_init(manager: Manager) -> None:
     assert (await manager.info()).state == "inactive"
     with pytest.raises(NotAManager, match=r"This node is not a swarm manager\.") as caught:
         await manager.nodes()
@@ -54,8 +54,8 @@ async def test_outside_of_a_swarm_it_says_what_to_do(manager: Manager) -> None:
         await manager.leave()
 
 
-async def test_a_swarm_outlives_its_manager_process(manager: Manager) -> None:
-    made = await manager.init()
+async def test_swarm_survives_manager_restart(manager: Manager) -> None:
+    created = await manager.init()
     manager.forked = False  # only the program itself shows that the interpreter exits cleanly
     with pytest.raises(FailedPrecondition, match="already part of a swarm"):
         await manager.init()
@@ -66,21 +66,21 @@ async def test_a_swarm_outlives_its_manager_process(manager: Manager) -> None:
     await manager.stop(signal.SIGKILL)
     await manager.start()
     info = await manager.info()
-    assert (info.state, info.node_id, info.cluster_id) == ("active", made.node_id, made.cluster_id)
+    assert (info.state, info.node_id, info.cluster_id) == ("active", created.node_id, created.cluster_id)
     assert await eventually(manager.networks) == {"kept"}
     assert await manager.stop() == 0
 
 
-async def test_a_manager_whose_certificate_expired_makes_itself_a_new_one(manager: Manager) -> None:
-    """As it can: the root's key is in the state that it has. Without a state it says what to do."""
-    made = await manager.init()
+async def test_manager_reissues_its_expired_certificate(manager: Manager) -> None:
+    """The root key is in the manager's Raft state. Without that state, the manager reports an error."""
+    created = await manager.init()
     await manager.create_network("kept")
     await manager.stop()
     files = ManagerFiles(manager.folder / "state")
     for age in (timedelta(days=91), timedelta(days=-1)):
-        root = Authority.create(made.cluster_id, datetime.now(UTC) - age)
+        root = Authority.create(created.cluster_id, datetime.now(UTC) - age)
         key = new_key()
-        subject = Subject(made.node_id, CallerRole.MANAGER, made.cluster_id)
+        subject = Subject(created.node_id, CallerRole.MANAGER, created.cluster_id)
         old = root.issue(signing_request(key), subject, datetime.now(UTC) - age)
         files.save(Identity(old, private_pem(key), root.root_pem))
         await manager.start()
@@ -94,8 +94,8 @@ async def test_a_manager_whose_certificate_expired_makes_itself_a_new_one(manage
     assert "this manager's certificate cannot be used: it expired at" in info.error
 
 
-async def test_a_manager_that_lost_its_certificates_makes_them_anew(manager: Manager) -> None:
-    made = await manager.init()
+async def test_manager_reissues_lost_certificates(manager: Manager) -> None:
+    created = await manager.init()
     await manager.create_network("precious")
     for lost in ("certificates", "certificates/node.key", "certificates/root.pem"):
         await manager.stop()
@@ -103,11 +103,11 @@ async def test_a_manager_that_lost_its_certificates_makes_them_anew(manager: Man
         shutil.rmtree(path) if path.is_dir() else path.unlink()
         await manager.start()
         assert await eventually(manager.networks) == {"precious"}
-        assert (await manager.info()).node_id == made.node_id
+        assert (await manager.info()).node_id == created.node_id
 
 
-async def test_a_state_that_cannot_be_opened_is_not_replaced(manager: Manager) -> None:
-    """Not by the commands that come to mind when `info` knows of no swarm."""
+async def test_init_does_not_replace_unreadable_state(manager: Manager) -> None:
+    """An operator is likely to try `swarm init` when `info` shows no swarm."""
     await manager.init()
     await manager.create_network("precious")
     await manager.stop()
@@ -127,7 +127,7 @@ async def test_a_state_that_cannot_be_opened_is_not_replaced(manager: Manager) -
     assert await eventually(manager.networks) == {"precious"}
 
 
-async def test_a_state_that_cannot_be_opened_goes_when_it_is_asked_for(manager: Manager) -> None:
+async def test_forced_leave_removes_unreadable_state(manager: Manager) -> None:
     first = await manager.init()
     await manager.stop()
     (manager.folder / "state/kek").unlink()
@@ -136,7 +136,7 @@ async def test_a_state_that_cannot_be_opened_goes_when_it_is_asked_for(manager: 
     assert (await manager.init()).cluster_id != first.cluster_id
 
 
-async def test_the_last_manager_leaves_only_by_force_and_takes_all_with_it(manager: Manager) -> None:
+async def test_last_manager_needs_force_to_leave_and_erases_state(manager: Manager) -> None:
     first = await manager.init()
     with pytest.raises(FailedPrecondition, match="erases all current state"):
         await manager.leave()
@@ -154,7 +154,7 @@ BAD_TOKENS: list[tuple[str, type[SwarmnetError], str]] = [
 ]
 
 
-async def test_a_wrong_token_opens_nothing_and_changes_nothing(tmp_path: Path) -> None:
+async def test_join_with_wrong_token_fails_and_changes_nothing(tmp_path: Path) -> None:
     async with managers(tmp_path, 2) as (first, second):
         await first.init()
         tokens = await first.tokens()
@@ -171,7 +171,7 @@ async def test_a_wrong_token_opens_nothing_and_changes_nothing(tmp_path: Path) -
         assert len(await first.nodes()) == 1
 
 
-async def test_three_managers_agree_whoever_is_asked_and_whoever_dies(tmp_path: Path) -> None:
+async def test_three_managers_stay_consistent_when_leader_is_killed(tmp_path: Path) -> None:
     async with managers(tmp_path, 3) as (first, second, third):
         await first.init()
         token = (await first.tokens()).manager
@@ -205,7 +205,7 @@ async def all_reachable(manager: Manager) -> list[control_pb2.NodeView]:
     return views if all(view.manager_status != "Unreachable" for view in views) else []
 
 
-async def test_a_worker_joins_and_may_not_command(manager: Manager) -> None:
+async def test_worker_cannot_call_control_api(manager: Manager) -> None:
     await manager.init()
     token = parse_token((await manager.tokens()).worker)
     request = ca_pb2.IssueCertificateRequest(hostname="w1", role=types.ROLE_WORKER)
@@ -231,7 +231,7 @@ async def test_a_removed_node_gets_no_new_certificate(manager: Manager) -> None:
             await answered(stub.RenewCertificate(renewal))
 
 
-async def test_what_no_node_says_at_the_ports_is_dropped(manager: Manager) -> None:
+async def test_garbage_and_tls_1_2_are_dropped(manager: Manager) -> None:
     await manager.init()
     for port in (manager.port, manager.bootstrap_port):
         for junk in (
@@ -248,19 +248,19 @@ async def test_what_no_node_says_at_the_ports_is_dropped(manager: Manager) -> No
     assert b"Traceback" not in (manager.folder / "log").read_bytes()
 
 
-async def test_many_handshakes_at_once_each_broken_off_do_no_harm(manager: Manager) -> None:
-    """gRPC exchanges server certificates unsafely: it must not be made to at each handshake."""
+async def test_manager_survives_concurrent_aborted_handshakes(manager: Manager) -> None:
+    """gRPC does not swap server certificates safely, so they must not be reloaded on each handshake."""
     await manager.init()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
 
-    async def break_off(port: int) -> None:
+    async def abort_connection(port: int) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
         writer.transport.abort()
 
     for port in (manager.port, manager.bootstrap_port) * 20:
-        await asyncio.gather(*(break_off(port) for _ in range(20)))
+        await asyncio.gather(*(abort_connection(port) for _ in range(20)))
     assert len(await manager.nodes()) == 1
 
 
@@ -274,7 +274,7 @@ def handshake(port: int, version: ssl.TLSVersion) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "expected"),
     [
         (
             ["--state-dir=/dev/null/state"],
@@ -286,24 +286,24 @@ def handshake(port: int, version: ssl.TLSVersion) -> None:
         (["--listen-addr=127.0.0.1:99999"], "invalid address '127.0.0.1:99999'"),
     ],
 )
-async def test_a_wrong_flag_is_one_line_and_the_way_out(
-    arguments: list[str], says: str, tmp_path: Path
+async def test_invalid_flag_prints_one_error_line_and_hint(
+    arguments: list[str], expected: str, tmp_path: Path
 ) -> None:
     status, error = await run_manager([*Manager(tmp_path).arguments(), *arguments])
     lines = error.splitlines()
     assert status == 1
-    assert lines[0] == f"swarmnet-manager: {says}"
+    assert lines[0] == f"swarmnet-manager: {expected}"
     assert len(lines) == 2
 
 
-async def test_one_manager_for_each_state_directory(manager: Manager) -> None:
+async def test_second_manager_cannot_use_same_state_directory(manager: Manager) -> None:
     status, error = await run_manager(manager.arguments())
     assert status == 1
     assert "another swarmnet-manager uses the state directory" in error
 
 
 async def run_manager(arguments: list[str]) -> tuple[int | None, str]:
-    """Exit status and stderr of one that does not come up."""
+    """Run a manager that fails to start, and return its exit status and standard error."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "swarmnet.manager.main", *arguments, stderr=asyncio.subprocess.PIPE
     )

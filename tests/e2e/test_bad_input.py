@@ -1,4 +1,4 @@
-"""Whatever is asked wrongly of a real swarm is named, with the way out; status 1, and nothing changed."""
+"""Invalid commands against a real swarm exit with status 1, explain the error and change nothing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from swarmnet.core.ids import to_base36
 
 @dataclass
 class Swarm:
-    """A manager, a worker, and a worker's host that is in no swarm; a network and a service that uses it."""
+    """A manager, a worker, a host outside the swarm, and a network in use by a service."""
 
     island: Island
     manager: Host
@@ -27,7 +27,7 @@ class Swarm:
     token: str
 
     def tokens(self) -> dict[str, str]:
-        """What the lines below stand for."""
+        """Return the values of the placeholders in JOINING."""
         prefix, digest, secret = self.token.rsplit("-", 2)
         return {
             "TOKEN": self.token,
@@ -40,17 +40,17 @@ class Swarm:
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    with island(tmp_path_factory.mktemp("bad")) as place:
-        manager = place.host("manager")
+    with island(tmp_path_factory.mktemp("bad")) as site:
+        manager = site.host("manager")
         manager.ok("swarm", "init")
-        worker, outsider = place.joined("worker", manager), place.host("worker")
+        worker, outsider = site.joined("worker", manager), site.host("worker")
         manager.ok("network", "create", "--subnet", "10.50.0.0/24", "taken")
         manager.ok("network", "create", "--opt", "encrypted", "secret-net")
         manager.ok(
             "service", "create", "-d", "--name", "user", "--replicas", "0", "--network", "taken", "host"
         )
         token = manager.ok("swarm", "join-token", "-q", "worker").strip()
-        yield Swarm(place, manager, worker, outsider, token)
+        yield Swarm(site, manager, worker, outsider, token)
 
 
 ATTACH = (
@@ -100,72 +100,74 @@ JOINING = [
 ]
 
 
-def _is_refused(swarm: Swarm, host: Host, line: str, says: str) -> None:
+def _assert_refused(swarm: Swarm, host: Host, line: str, expected: str) -> None:
     before = swarm.manager.versions()
     result = host.swarmnet(*line.split())
     assert result.status == 1
     assert result.err.startswith("Error: ")
-    assert says in result.err
+    assert expected in result.err
     assert "Traceback" not in result.err
     assert swarm.manager.versions() == before
 
 
-@pytest.mark.parametrize(("line", "says"), AT_THE_MANAGER)
-def test_what_a_manager_refuses(swarm: Swarm, line: str, says: str) -> None:
-    _is_refused(swarm, swarm.manager, line, says)
+@pytest.mark.parametrize(("line", "expected"), AT_THE_MANAGER)
+def test_manager_rejects_invalid_command(swarm: Swarm, line: str, expected: str) -> None:
+    _assert_refused(swarm, swarm.manager, line, expected)
 
 
-@pytest.mark.parametrize(("line", "says"), JOINING)
-def test_what_a_joining_host_is_told(swarm: Swarm, line: str, says: str) -> None:
+@pytest.mark.parametrize(("line", "expected"), JOINING)
+def test_invalid_join_fails(swarm: Swarm, line: str, expected: str) -> None:
     tokens = swarm.tokens()
-    _is_refused(swarm, swarm.outsider, line.format(**tokens), says)
+    _assert_refused(swarm, swarm.outsider, line.format(**tokens), expected)
     info = swarm.outsider.swarmnet("swarm", "leave")
     assert info.status == 1  # still in no swarm
 
 
 @pytest.mark.parametrize("line", ["network ls", "service create -d host", "node ls", "key rotate"])
-def test_cluster_commands_on_a_worker(swarm: Swarm, line: str) -> None:
-    _is_refused(swarm, swarm.worker, line, "This node is not a swarm manager. Worker nodes can't be used to")
+def test_cluster_commands_fail_on_worker(swarm: Swarm, line: str) -> None:
+    _assert_refused(
+        swarm, swarm.worker, line, "This node is not a swarm manager. Worker nodes can't be used to"
+    )
 
 
-def test_attaching_on_a_worker(swarm: Swarm) -> None:
-    _is_refused(swarm, swarm.worker, "run --network taken host", ATTACH)
+def test_run_on_swarm_network_fails_on_worker(swarm: Swarm) -> None:
+    _assert_refused(swarm, swarm.worker, "run --network taken host", ATTACH)
 
 
 def test_a_worker_that_is_in_a_swarm_does_not_join_another(swarm: Swarm) -> None:
     line = "swarm join --token {TOKEN} {AT}".format(**swarm.tokens())
-    _is_refused(swarm, swarm.worker, line, "This node is already part of a swarm.")
+    _assert_refused(swarm, swarm.worker, line, "This node is already part of a swarm.")
 
 
-def test_a_rotated_token_is_worth_nothing(swarm: Swarm) -> None:
+def test_join_fails_with_rotated_token(swarm: Swarm) -> None:
     old = swarm.token
     swarm.token = swarm.manager.ok("swarm", "join-token", "--rotate", "-q", "worker").strip()
     line = f"swarm join --token {old} {swarm.manager.bootstrap}"
-    _is_refused(swarm, swarm.outsider, line, "A valid join token is necessary to join this cluster")
+    _assert_refused(swarm, swarm.outsider, line, "A valid join token is necessary to join this cluster")
 
 
-def test_an_encrypted_network_where_no_node_has_esp(swarm: Swarm) -> None:
-    """The task stays pending, and `service ps` says why. With ESP in the kernel, it does not."""
+def test_task_on_encrypted_network_is_pending_without_esp(swarm: Swarm) -> None:
+    """Without ESP the task stays pending and `service ps` gives the reason. With ESP it runs."""
     swarm.manager.ok(
         "service", "create", "-d", "--name", "sealed", "--network", "secret-net", "host", "sleep", "9"
     )
     wanted = "Running" if has_esp() else "Pending"
 
-    def told() -> bool:
+    def has_expected_state() -> bool:
         line = swarm.manager.ok(
             "service", "ps", "--no-trunc", "--format", "{{.CurrentState}} {{.Error}}", "sealed"
         )
         return line.startswith(wanted) and (has_esp() or "ESP" in line)
 
-    eventually(told)
+    eventually(has_expected_state)
     swarm.manager.ok("service", "rm", "sealed")
 
 
-def test_without_a_majority(tmp_path: Path) -> None:
-    with island(tmp_path) as place:
-        first = place.host("manager")
+def test_write_fails_without_quorum(tmp_path: Path) -> None:
+    with island(tmp_path) as site:
+        first = site.host("manager")
         first.ok("swarm", "init")
-        second = place.joined("manager", first)
+        second = site.joined("manager", first)
         second.kill()
         result = first.swarmnet("network", "create", "my-net")
     assert (result.status, result.out) == (1, "")
@@ -175,7 +177,7 @@ def test_without_a_majority(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("daemon", ["manager", "worker"])
-def test_a_state_directory_that_cannot_be_written(tmp_path: Path, daemon: str) -> None:
+def test_daemon_fails_with_unwritable_state_directory(tmp_path: Path, daemon: str) -> None:
     (tmp_path / "file").touch()
     folder = tmp_path / "file" / "state"  # root may write anywhere but below a file
     command = [sys.executable, "-m", f"swarmnet.{daemon}.main", f"--state-dir={folder}"]
@@ -187,7 +189,7 @@ def test_a_state_directory_that_cannot_be_written(tmp_path: Path, daemon: str) -
     assert "Traceback" not in run.stderr
 
 
-def test_the_command_itself_ends_with_status_1(tmp_path: Path) -> None:
+def test_cli_process_exits_with_status_1_on_error(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "swarmnet.cli", "network", "ls"]
     environment = {**os.environ, "SWARMNET_HOST": f"unix://{tmp_path}/nobody.sock"}
     run = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)

@@ -1,4 +1,4 @@
-"""A worker's host gets another address while it runs, as by DHCP."""
+"""A running worker whose host changes its IP address, as with DHCP."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.e2e.labs import Swarm, eventually, running, typed_on
 _CHANGE = "ip address flush dev eth0 scope global; ip address add 10.133.0.77/24 dev eth0"
 
 
-def test_its_tasks_are_reached_at_the_new_address_and_no_task_is_given_up(tmp_path: Path) -> None:
+def test_tasks_keep_running_and_are_reachable_after_address_change(tmp_path: Path) -> None:
     with running(tmp_path / "logs", "--managers", "1", "--workers", "2") as lab:
         swarm = Swarm(lab)
         swarm.retire_soon()

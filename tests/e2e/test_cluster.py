@@ -1,4 +1,4 @@
-"""Three managers, three workers, a plain network: the main job on any kernel, and what it outlives."""
+"""Three managers, three workers and an unencrypted network: core features and failures, on any kernel."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SERVE = "host python3 -m http.server 80"
 
 @pytest.fixture(scope="module")
 def web(swarm: Swarm) -> Swarm:
-    """With a network `net` and a service `web` of three that all reach each other."""
+    """The shared swarm with a network `net` and a service `web` of three connected tasks."""
     swarm.ask("network create --driver overlay net")
     swarm.ask(f"service create -q --name web --replicas 3 --network net {SERVE}")
     tasks = swarm.running_tasks("web")
@@ -28,7 +28,7 @@ def web(swarm: Swarm) -> Swarm:
 
 
 def pinger(swarm: Swarm, rate_per_s: int) -> Pinger:
-    """From the first task of web to the second."""
+    """Return a Pinger from the first task of `web` to the second."""
     first, second = swarm.running_tasks("web")[:2]
     host = swarm.lab.host(first["Node"])
     namespace = swarm.lab.network_namespace(host, sandbox_namespace(first))
@@ -53,15 +53,15 @@ def test_a_task_scaled_up_is_reached_from_another_host(web: Swarm) -> None:
     eventually(lambda: web.reaches(other, newest), "the new task answers")
 
 
-def test_the_nodes_tell_how_they_are_and_whom_they_reach(web: Swarm) -> None:
-    assert web.ask("status --wait --wait-duration 30s").count("\n") == 6  # no line with a fix
+def test_status_members_connectivity_and_metrics_report_healthy_swarm(web: Swarm) -> None:
+    assert web.ask("status --wait --wait-duration 30s").count("\n") == 6  # no line suggests a fix
     workers = {row["Node"]: row for row in web.rows("members") if row["Role"] == "worker"}
     assert {(row["Status"], row["SeenBy"]) for row in workers.values()} == {("alive", "3/3")}
-    ways = [json.loads(line) for line in web.ask("connectivity test --format json net").splitlines()]
-    assert {(way["From"], way["To"]) for way in ways} == set(permutations(workers, 2))
-    assert {way["Verdict"] for way in ways} == {"ok"}
-    whole = web.ask("connectivity test --format {{.Name}},{{.Address}},{{.Tasks}} --port 80 --service web")
-    assert whole.splitlines() == ["ok,ok,ok"] * 3
+    paths = [json.loads(line) for line in web.ask("connectivity test --format json net").splitlines()]
+    assert {(path["From"], path["To"]) for path in paths} == set(permutations(workers, 2))
+    assert {path["Verdict"] for path in paths} == {"ok"}
+    report = web.ask("connectivity test --format {{.Name}},{{.Address}},{{.Tasks}} --port 80 --service web")
+    assert report.splitlines() == ["ok,ok,ok"] * 3
     read = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:9478/{}').read().decode())"
     assert web.lab.run("w1", ["python3", "-c", read.format("readyz")]).stdout == "ok\n\n"
     assert 'swarmnet_gossip_members{state="alive"} 3.0' in (
@@ -90,7 +90,7 @@ def test_a_command_joins_an_attachable_network_for_as_long_as_it_runs(web: Swarm
     pinged = run("open", "ping", "-c", "1", "-W", "5", address(server))
     assert (pinged.returncode, "1 received" in pinged.stdout) == (0, True), pinged.stderr
     assert run("open", "sh", "-c", "exit 3").returncode == 3
-    asked = [
+    options = [
         "--user",
         "10001",
         "--mount",
@@ -102,7 +102,7 @@ def test_a_command_joins_an_attachable_network_for_as_long_as_it_runs(web: Swarm
         "host",
     ]
     script = "touch /run/cache/file && echo $(id -u) $A"
-    assert web.lab.run(here, ["swarmnet", "run", *asked, "sh", "-c", script]).stdout == "10001 1\n"
+    assert web.lab.run(here, ["swarmnet", "run", *options, "sh", "-c", script]).stdout == "10001 1\n"
     refused = run("net", "true")
     assert (refused.returncode, "This network can only be used by a swarm service" in refused.stderr) == (
         1,
@@ -111,9 +111,9 @@ def test_a_command_joins_an_attachable_network_for_as_long_as_it_runs(web: Swarm
     eventually(lambda: not web.attached(here, "open"), "the node has left the network")
     listener = "echo $$ >/run/swarmnet/listener; exec swarmnet run --network open host sleep infinity"
     with web.lab.popen(here, ["sh", "-c", listener]):
-        eventually(lambda: web.attached(here, "open"), "it runs")
+        eventually(lambda: web.attached(here, "open"), "the command runs")
         web.lab.run(here, ["sh", "-c", "kill $(cat /run/swarmnet/listener)"])
-    eventually(lambda: not web.attached(here, "open"), "the command has ended with who started it")
+    eventually(lambda: not web.attached(here, "open"), "the command exits with the CLI")
     assert '"Attachable": true' in web.ask("network inspect open")
 
 
@@ -124,10 +124,10 @@ while address in {each[4][0] for each in socket.getaddrinfo(name, 80)} and time.
     time.sleep(0.01)
 print(time.monotonic())
 """
-"""Looks a name up until it has lost an address, and tells when: the clock is the same in all processes."""
+"""A script that resolves a name until an address disappears, then prints the system-wide monotonic time."""
 
 
-def test_names_follow_the_tasks_also_while_no_manager_is_up(web: Swarm) -> None:
+def test_dns_drops_dead_task_while_all_managers_are_down(web: Swarm) -> None:
     tasks = web.running_tasks("web")
     client, others = tasks[0], {address(each) for each in tasks[1:]}
     assert web.addresses_of("tasks.web", client) == others | {address(client)}
@@ -142,15 +142,15 @@ def test_names_follow_the_tasks_also_while_no_manager_is_up(web: Swarm) -> None:
     web.kill_task(gone)
     watch = ["python3", "-c", _UNTIL_GONE, "tasks.web", address(gone)]
     took_s = float(web.as_task(client, watch).stdout) - killed
-    print(f"the name has left the task after {took_s:.3f} s")
+    print(f"DNS dropped the task after {took_s:.3f} s")
     assert web.addresses_of("tasks.web", client) == others - {address(gone)} | {address(client)}
     for manager in ("m1", "m2", "m3"):
         web.lab.start_daemon(web.lab.host(manager))
-    eventually(lambda: _answers(web, "m1") and _replaced(web, gone, len(tasks)), "all are back")
+    eventually(lambda: _responds(web, "m1") and _replaced(web, gone, len(tasks)), "all are back")
 
 
 def _replaced(swarm: Swarm, gone: Mapping[str, str], replicas: int) -> bool:
-    """Whether another task runs in its place, and answers."""
+    """Report whether the task `gone` has been replaced and all tasks reach each other."""
     tasks = swarm.running_tasks("web")
     if len(tasks) != replicas or gone["ID"] in {each["ID"] for each in tasks}:
         return False
@@ -158,7 +158,7 @@ def _replaced(swarm: Swarm, gone: Mapping[str, str], replicas: int) -> bool:
 
 
 def test_every_worker_answers_on_a_published_port(web: Swarm) -> None:
-    """On a plain network of the mesh, as this kernel may have no ESP."""
+    """The ingress network is unencrypted, because this kernel may lack ESP."""
     web.ask("network create --ingress --opt encrypted=false edge")
     ports = "-p 8080:80 -p published=8081,target=80,mode=host"
     web.ask(f"service create -q --name shop {ports} {SERVE}")
@@ -171,8 +171,8 @@ def test_every_worker_answers_on_a_published_port(web: Swarm) -> None:
         assert _serves(web, worker, 8081) == (worker == task["Node"])
         by_ipv6 = ["python3", "-c", "import urllib.request as u; u.urlopen('http://[::1]:8080', timeout=60)"]
         assert web.lab.run(worker, by_ipv6).returncode == 0
-    whole = web.ask("connectivity test --format {{.Tasks}},{{.Published}} --service shop")
-    assert whole.splitlines() == ["ok,ok"] * 3
+    report = web.ask("connectivity test --format {{.Tasks}},{{.Published}} --service shop")
+    assert report.splitlines() == ["ok,ok"] * 3
     web.ask("service rm shop ingress")
 
 
@@ -184,26 +184,26 @@ def _serves(swarm: Swarm, host: str, port: int) -> bool:
 
 
 def test_traffic_flows_while_a_worker_is_killed_and_started_again(web: Swarm) -> None:
-    web.ask("swarm update --dispatcher-heartbeat 30s")  # the worker comes back before it is given up
+    web.ask("swarm update --dispatcher-heartbeat 30s")  # the worker restarts before it is marked down
     before = web.running_tasks("web")
     host = web.lab.host(before[0]["Node"])
     with pinger(web, 100) as pings:
         web.lab.kill_daemon(host.name)
         web.lab.start_daemon(host)
-        eventually(lambda: _answers(web, host.name), "the worker is back")
+        eventually(lambda: _responds(web, host.name), "the worker is back")
     assert pings.sent > 0
     assert pings.lost == 0
     assert [task["ID"] for task in web.running_tasks("web")] == [task["ID"] for task in before]
 
 
-def test_rotation_loses_no_ping_on_a_plain_network_either(web: Swarm) -> None:
+def test_key_rotation_loses_no_ping_on_unencrypted_network(web: Swarm) -> None:
     with pinger(web, 200) as pings:
         web.ask("key rotate")
     assert pings.sent > 0
     assert pings.lost == 0
 
 
-def test_the_swarm_goes_on_without_its_leader(web: Swarm) -> None:
+def test_swarm_survives_loss_of_leader(web: Swarm) -> None:
     nodes = web.rows("node ls")
     leader = next(row["Hostname"] for row in nodes if row["ManagerStatus"] == "Leader")
     survivor = Swarm(web.lab, next(name for name in ("m1", "m2", "m3") if name != leader))
@@ -222,8 +222,8 @@ def test_the_swarm_goes_on_without_its_leader(web: Swarm) -> None:
     )
 
 
-def test_a_worker_that_leaves_takes_all_of_its_kernel_state_out(web: Swarm) -> None:
-    survivor = next(name for name in ("m1", "m2", "m3") if _answers(web, name))
+def test_leaving_worker_removes_its_kernel_state(web: Swarm) -> None:
+    survivor = next(name for name in ("m1", "m2", "m3") if _responds(web, name))
     swarm = Swarm(web.lab, survivor)
     left = typed_on(web.lab, "w3", "swarm leave")
     assert left.status == 0, left.err
@@ -235,5 +235,5 @@ def test_a_worker_that_leaves_takes_all_of_its_kernel_state_out(web: Swarm) -> N
     swarm.join("w3")
 
 
-def _answers(swarm: Swarm, host: str) -> bool:
+def _responds(swarm: Swarm, host: str) -> bool:
     return typed_on(swarm.lab, host, "info --quiet").status == 0

@@ -1,4 +1,4 @@
-"""Hosts without managers that share their networks through a real etcd, as their operators see it."""
+"""Hosts without managers that share networks through a real etcd, tested through the CLI."""
 
 from __future__ import annotations
 
@@ -23,14 +23,12 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
 
 @pytest.fixture(scope="module")
 def web(hosts: Hosts) -> tuple[int, str]:
-    """A process on h1, on the network `blue`."""
+    """The PID and address of a process on h1 that is connected to the network `blue`."""
     hosts.ok("h1", "network", "create", "--driver", "overlay", "--label", "team=a", "blue")
     return hosts.process("h1", "web", "blue")
 
 
-def test_unmanaged_processes_of_two_hosts_meet_on_a_network_of_the_store(
-    hosts: Hosts, web: tuple[int, str]
-) -> None:
+def test_processes_on_two_hosts_communicate_over_store_network(hosts: Hosts, web: tuple[int, str]) -> None:
     assert hosts.ok("h2", "network", "ls", "--format", "{{.Name}} {{.Scope}}") == "blue global"
     hosts.finds("h2", "web")
     (network,) = json.loads(hosts.ok("h2", "network", "inspect", "blue"))
@@ -41,15 +39,13 @@ def test_unmanaged_processes_of_two_hosts_meet_on_a_network_of_the_store(
     assert f"network blue id {network['Id']} has active endpoints" in refused.stderr
 
 
-def test_what_has_no_network_namespace_of_its_own_is_not_connected(
-    hosts: Hosts, web: tuple[int, str]
-) -> None:
+def test_attach_fails_for_process_in_host_network_namespace(hosts: Hosts, web: tuple[int, str]) -> None:
     refused = hosts.run("h2", "attach", str(hosts.started["h2"][1]), "--network", "blue")
     assert refused.returncode == 1
     assert "network namespace" in refused.stderr
 
 
-def test_a_container_that_has_a_bridge_gets_one_more_interface_and_keeps_its_way_out(
+def test_attach_adds_interface_and_keeps_default_route_of_bridged_container(
     hosts: Hosts, web: tuple[int, str]
 ) -> None:
     bridged = (
@@ -68,7 +64,7 @@ def test_a_container_that_has_a_bridge_gets_one_more_interface_and_keeps_its_way
     eventually(lambda: len(routes()) == 2, "the container has its bridge")
     before = routes()
     address = hosts.ok("h2", "attach", str(pid), "--network", "blue", "--name", "bridged")
-    eventually(lambda: hosts.reaches("h2", pid, web[1]), "it is on the network")
+    eventually(lambda: hosts.reaches("h2", pid, web[1]), "the container reaches web")
     (more,) = routes() - before
     assert before < routes()
     assert "dev eth1" in more
@@ -81,14 +77,14 @@ def test_a_container_that_has_a_bridge_gets_one_more_interface_and_keeps_its_way
     assert routes() == before
 
 
-def test_a_host_that_claims_anothers_address_is_told_so(hosts: Hosts, web: tuple[int, str]) -> None:
+def test_duplicate_advertise_address_is_reported(hosts: Hosts, web: tuple[int, str]) -> None:
     hosts.start_worker("h3", hosts.lab.host("h1").address)
-    clash = f"host h1 has the address {hosts.lab.host('h1').address} already"
-    eventually(lambda: clash in hosts.run("h3", "info").stdout, "the clash is seen")
+    conflict = f"host h1 has the address {hosts.lab.host('h1').address} already"
+    eventually(lambda: conflict in hosts.run("h3", "info").stdout, "the clash is seen")
     refused = hosts.run("h3", "run", "--network", "blue", "host", "true")
     hosts.kill("h3")
     assert refused.returncode == 1
-    assert clash in refused.stderr
+    assert conflict in refused.stderr
 
 
 def test_swarm_mode_and_a_cluster_store_exclude_each_other(hosts: Hosts) -> None:
@@ -102,31 +98,31 @@ def test_swarm_mode_and_a_cluster_store_exclude_each_other(hosts: Hosts) -> None
     assert EXCLUSIVE in hosts.lab.run("m1", argv).stderr
 
 
-def test_a_network_migrates_into_a_swarm_with_the_commands_for_what_is_on_it(
+def test_migrate_copies_network_to_swarm_and_prints_service_commands(
     hosts: Hosts, web: tuple[int, str]
 ) -> None:
-    assert hosts.run("h1", *MANAGER, "network", "inspect", "blue").returncode == 1  # neither sees the other's
-    said = hosts.ok("h1", *MANAGER, "network", "migrate", "blue").splitlines()
-    assert said[1:] == ["swarmnet service create --name web --network blue IMAGE COMMAND..."]
-    (there,), (here,) = (
+    assert hosts.run("h1", *MANAGER, "network", "inspect", "blue").returncode == 1  # not in the swarm yet
+    output = hosts.ok("h1", *MANAGER, "network", "migrate", "blue").splitlines()
+    assert output[1:] == ["swarmnet service create --name web --network blue IMAGE COMMAND..."]
+    (in_swarm,), (in_store,) = (
         json.loads(hosts.ok("h1", *to, "network", "inspect", "blue")) for to in (MANAGER, ())
     )
-    assert (there["Scope"], here["Scope"]) == ("swarm", "global")
-    assert all(there[each] == here[each] for each in ("Name", "IPAM", "Options", "Labels", "Internal"))
+    assert (in_swarm["Scope"], in_store["Scope"]) == ("swarm", "global")
+    assert all(in_swarm[each] == in_store[each] for each in ("Name", "IPAM", "Options", "Labels", "Internal"))
     again = hosts.run("h1", *MANAGER, "network", "migrate", "blue")
     assert "network with name blue already exists" in again.stderr
 
 
-def test_faults_of_the_store_leave_traffic_alone_and_nothing_is_given_out_twice(
+def test_store_failures_lose_no_packet_and_allocate_no_address_twice(
     hosts: Hosts, web: tuple[int, str]
 ) -> None:
     pid, address = hosts.process("h2", "client", "blue")
-    eventually(lambda: hosts.reaches("h2", pid, web[1]), "h1 has heard of it")
+    eventually(lambda: hosts.reaches("h2", pid, web[1]), "the client reaches web")
     pings = hosts.folder / "pings"
     argv = ["nsenter", f"--net=/proc/{pid}/ns/net", "sh", "-c", f"exec ping -i 0.1 {web[1]} >{pings}"]
     hosts.start("pings", "h2", argv)
 
-    for name in (STORE, "h1", "h2"):  # away, and each worker is killed when it has just heard of the client
+    for name in (STORE, "h1", "h2"):  # the workers die just after learning of the client
         hosts.kill(name)
     hosts.start_workers("h1", "h2", has_store=False)
     refused = hosts.run("h1", "network", "create", "red")
@@ -137,16 +133,14 @@ def test_faults_of_the_store_leave_traffic_alone_and_nothing_is_given_out_twice(
         return "blue" in hosts.run(host, "network", "ls").stdout
 
     hosts.start_store(empty=True)
-    eventually(
-        lambda: all(map(knows_blue, ("h1", "h2"))), "the store is filled again, and both have found it"
-    )
+    eventually(lambda: all(map(knows_blue, ("h1", "h2"))), "the store is repopulated and both hosts see it")
     hosts.ok("h1", "network", "create", "red")
     hosts.start_workers("h3")
     _, new = hosts.process("h3", "late", "blue")
     assert new not in (web[1], address)
 
     hosts.signal("h2", signal.SIGSTOP)  # for longer than its lease
-    eventually(lambda: not hosts.present("h1", "client"), "the paused host's lease is over")
+    eventually(lambda: not hosts.present("h1", "client"), "the paused host's lease expires")
     hosts.signal("h2", signal.SIGCONT)
     eventually(lambda: hosts.present("h1", "client"), "the paused host is back")
     assert hosts.reaches("h2", pid, new)

@@ -1,4 +1,4 @@
-"""An encrypted network of a cluster store, in a kernel with ESP: what is on the wire, and a rotation."""
+"""An encrypted network in cluster store mode: ESP on the wire, and key rotation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
 
 @pytest.mark.kernel
 @pytest.mark.timeout(400)
-def test_an_encrypted_network_without_managers_is_esp_on_the_wire_and_rotates_without_loss(
+def test_encrypted_store_network_sends_only_esp_and_rotates_without_loss(
     hosts: Hosts,
 ) -> None:
     managers = hosts.ask("h1")

@@ -1,4 +1,4 @@
-"""Hosts without managers that share their networks through a real ZooKeeper, or a stand-in for Consul."""
+"""Hosts without managers that share networks through a real ZooKeeper or a fake Consul."""
 
 from __future__ import annotations
 
@@ -10,9 +10,7 @@ from tests.e2e.store_hosts import STORE, running
 
 
 @pytest.mark.parametrize("kind", ["zk", "consul"])
-def test_unmanaged_processes_of_two_hosts_meet_and_a_store_that_lost_everything_is_filled_again(
-    tmp_path: Path, kind: str
-) -> None:
+def test_hosts_communicate_and_repopulate_emptied_store(tmp_path: Path, kind: str) -> None:
     with running(tmp_path, kind) as hosts:
         hosts.ok("h1", "network", "create", "blue")
         pid, web = hosts.process("h1", "web", "blue")
@@ -21,7 +19,7 @@ def test_unmanaged_processes_of_two_hosts_meet_and_a_store_that_lost_everything_
         hosts.kill(STORE)
         assert "cannot reach the cluster store at" in hosts.run("h1", "network", "create", "red").stderr
         hosts.start_store(empty=True)
-        eventually(lambda: "blue" in hosts.run("h2", "network", "ls").stdout, "the store is filled again")
+        eventually(lambda: "blue" in hosts.run("h2", "network", "ls").stdout, "the store is repopulated")
         _, new = hosts.process("h2", "late", "blue")
         assert new != web
-        eventually(lambda: hosts.reaches("h1", pid, new), "both hosts know of both")
+        eventually(lambda: hosts.reaches("h1", pid, new), "web reaches the new process")

@@ -1,5 +1,7 @@
-"""State directories of managers that were copied or put back, with real daemons: nothing agreed on is lost,
-and of two hosts with one identity one counts."""
+"""Managers whose state directory was copied or restored from an old copy.
+
+No committed write is lost, and only one of two hosts with the same identity takes part in Raft.
+"""
 
 from __future__ import annotations
 
@@ -8,19 +10,19 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.island import Host, Island, eventually
-from tests.e2e.test_operate_managers import founded, shore
+from tests.e2e.test_operate_managers import site, start_swarm
 
 from swarmnet.api.v1 import local_pb2
 
-__all__ = ["shore"]
+__all__ = ["site"]
 
 
-def trouble(host: Host) -> str:
+def daemon_error(host: Host) -> str:
     return host.daemon().call(lambda local: local.GetInfo, local_pb2.GetInfoRequest()).error
 
 
 def copy(state: Path, to: Path) -> None:
-    """A file that is being written may go meanwhile."""
+    """Copy a state directory, skipping temporary files, which may disappear during the copy."""
     shutil.rmtree(to, ignore_errors=True)
     shutil.copytree(state, to, ignore=shutil.ignore_patterns("*.new"))
 
@@ -34,8 +36,8 @@ def created(host: Host, name: str) -> bool:
     return True
 
 
-def test_a_directory_from_a_backup_loses_nothing_that_was_agreed_on(shore: Island, tmp_path: Path) -> None:
-    first, second, third = founded(shore, 3)
+def test_manager_restored_from_old_directory_loses_no_committed_write(site: Island, tmp_path: Path) -> None:
+    first, second, third = start_swarm(site, 3)
     third.kill()
     second.kill()
     copy(second.folder / "state", tmp_path / "backup")
@@ -46,38 +48,38 @@ def test_a_directory_from_a_backup_loses_nothing_that_was_agreed_on(shore: Islan
     first.kill()
     second.start()
     third.start()
-    eventually(lambda: first.address in trouble(second))
+    eventually(lambda: first.address in daemon_error(second))
     assert second.swarmnet("network", "create", "--driver", "overlay", "without-it").status == 1
     first.start()
     eventually(lambda: "agreed" in networks(second))
-    assert not trouble(second)
+    assert not daemon_error(second)
     third.create_network("later")
     assert {"agreed", "later"} <= networks(first)
 
 
-@pytest.mark.parametrize("goes", ["copy", "original"])
-def test_a_copy_beside_its_original_does_not_count(shore: Island, goes: str) -> None:
-    first, second, third = founded(shore, 3)
-    shore.ip("addr add 10.9.9.99/24 dev shore")
-    copied = Host(shore, "manager", shore.folder / "copied", "10.9.9.99")
+@pytest.mark.parametrize("removed", ["copy", "original"])
+def test_duplicate_manager_is_excluded_while_original_runs(site: Island, removed: str) -> None:
+    first, second, third = start_swarm(site, 3)
+    site.ip("addr add 10.9.9.99/24 dev br0")
+    copied = Host(site, "manager", site.folder / "copied", "10.9.9.99")
     copied.run_dir.mkdir(parents=True)
     copy(third.folder / "state", copied.folder / "state")
-    shore.hosts.append(copied)
+    site.hosts.append(copied)
     copied.start()
-    eventually(lambda: f"another host, at {third.address}" in trouble(copied))
+    eventually(lambda: f"another host, at {third.address}" in daemon_error(copied))
     assert copied.swarmnet("swarm", "init", "--force-new-cluster").status == 1
     eventually(lambda: f"has a duplicate at {copied.address}" in third.swarmnet("status").out)
     eventually(lambda: "duplicate" in first.ok("events", "--since", "10m", "--until", "0s"))
     first.create_network("meanwhile")
     assert "meanwhile" in networks(third)
-    if goes == "copy":
+    if removed == "copy":
         copied.ok("swarm", "leave", "--force")
-        second.kill()  # with the original there is still a majority
+        second.kill()  # the original still completes a quorum
         eventually(lambda: created(first, "with-the-original"))
-        assert not trouble(third)
+        assert not daemon_error(third)
     else:
         third.kill()
-        eventually(lambda: not trouble(copied))
+        eventually(lambda: not daemon_error(copied))
         second.kill()
         eventually(lambda: created(first, "with-the-copy"))
         assert "with-the-copy" in networks(copied)

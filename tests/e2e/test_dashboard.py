@@ -1,4 +1,4 @@
-"""The dashboard as people use it: a real browser, a real swarm, and every byte that passes between them."""
+"""The dashboard in a real browser against a real swarm, with all traffic to the browser recorded."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from tests.unit.dashboard_swarm import snapshot
 
 from swarmnet.cli.dashboard.gauges import History
 
-WORD = "correct-horse-battery"
-"""In an environment, an argument, a secret and a config, of which a dashboard tells nothing."""
+SECRET_VALUE = "correct-horse-battery"
+"""A value placed in a variable, an argument, a secret and a config. The dashboard must never send it."""
 LINE = "<b>ready</b>"
 EPOCH = "document.querySelector('tr[data-scope=gossip] .epoch')?.textContent"
 
-CUT = """[...document.querySelectorAll('.workers .node b')].filter(name =>
+ILLEGIBLE_NAMES = """[...document.querySelectorAll('.workers .node b')].filter(name =>
   name.scrollWidth > name.clientWidth || parseFloat(getComputedStyle(name).fontSize) < 12
 ).map(name => name.textContent)"""
 
@@ -44,8 +44,8 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
         yield made
 
 
-class Wire(ThreadingTCPServer):
-    """Between browser and dashboard; keeps all that the browser is sent."""
+class RecordingProxy(ThreadingTCPServer):
+    """A TCP proxy that records everything the dashboard sends to the browser."""
 
     daemon_threads = True
 
@@ -56,26 +56,26 @@ class Wire(ThreadingTCPServer):
 
 
 class _Connection(BaseRequestHandler):
-    server: Wire
+    server: RecordingProxy
 
     def handle(self) -> None:
         with socket.create_connection(("127.0.0.1", self.server.port)) as upstream:
-            asking = threading.Thread(target=self._ask, args=(upstream,), daemon=True)
-            asking.start()
-            with suppress(OSError):  # a browser leaves when it likes
+            forwarder = threading.Thread(target=self._forward_requests, args=(upstream,), daemon=True)
+            forwarder.start()
+            with suppress(OSError):  # the browser may disconnect at any time
                 while piece := upstream.recv(1 << 16):
                     self.server.sent.append(piece)
                     self.request.sendall(piece)
 
-    def _ask(self, upstream: socket.socket) -> None:
+    def _forward_requests(self, upstream: socket.socket) -> None:
         with suppress(OSError):
             while piece := self.request.recv(1 << 16):
                 upstream.sendall(piece)
 
 
 @contextmanager
-def dashboard(swarm: Swarm) -> Iterator[tuple[Wire, str]]:
-    """`swarmnet dashboard` on m1, and the address it prints, by way of the wire."""
+def dashboard(swarm: Swarm) -> Iterator[tuple[RecordingProxy, str]]:
+    """Run `swarmnet dashboard` on m1 behind a recording proxy. Yield the proxy and the URL through it."""
     environment = os.environ | {"SWARMNET_RUN_DIR": run_dir(swarm.lab, "m1"), "SWARMNET_CONTEXT": "default"}
     argv = [SWARMNET, "dashboard", "--port", "0"]
     with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE, text=True) as process:
@@ -83,10 +83,10 @@ def dashboard(swarm: Swarm) -> Iterator[tuple[Wire, str]]:
         try:
             url = urlsplit(process.stdout.readline().strip())
             assert url.port
-            with Wire(url.port) as wire:
-                threading.Thread(target=wire.serve_forever, daemon=True).start()
-                yield wire, f"http://127.0.0.1:{wire.server_address[1]}/#{url.fragment}"
-                wire.shutdown()
+            with RecordingProxy(url.port) as proxy:
+                threading.Thread(target=proxy.serve_forever, daemon=True).start()
+                yield proxy, f"http://127.0.0.1:{proxy.server_address[1]}/#{url.fragment}"
+                proxy.shutdown()
             process.send_signal(signal.SIGINT)
             assert process.wait(TIMEOUT_S) == 130
         finally:
@@ -94,59 +94,61 @@ def dashboard(swarm: Swarm) -> Iterator[tuple[Wire, str]]:
 
 
 def test_a_rotation_and_a_lost_node_are_seen_live_and_no_secret_is_sent(swarm: Swarm, tmp_path: Path) -> None:
-    word = tmp_path / "word"
-    word.write_text(WORD)
+    secret_file = tmp_path / "word"
+    secret_file.write_text(SECRET_VALUE)
     swarm.ask("network create --driver overlay net")
-    swarm.ask(f"secret create password {word}")
-    swarm.ask(f"config create site {word}")
+    swarm.ask(f"secret create password {secret_file}")
+    swarm.ask(f"config create site {secret_file}")
     script = f"echo '{LINE}'; exec sleep infinity"
-    task = ("--env", f"KEY={WORD}", "host", "env", f"ARGUMENT={WORD}", "sh", "-c", script)
+    task = ("--env", f"KEY={SECRET_VALUE}", "host", "env", f"ARGUMENT={SECRET_VALUE}", "sh", "-c", script)
     create = "service create -q --name web --mode global --network net"
     assert typed((*create.split(), *task), run_dir=run_dir(swarm.lab, "m1"), context="default").status == 0
-    with dashboard(swarm) as (wire, url), browser(tmp_path / "profile") as page:
+    with dashboard(swarm) as (proxy, url), browser(tmp_path / "profile") as page:
         page.open(url)
-        page.once("document.querySelector('[data-node=w2].ready')")
-        see_a_service(page)
-        see_a_rotation(swarm, page)
-        see_a_lost_node(swarm, page)
-        assert page.complaints == []
-    told = b"".join(wire.sent)
-    assert b"w2" in told
-    leaks = [secret for secret in secrets(swarm, tmp_path) if any(form in told for form in forms(secret))]
+        page.wait_for("document.querySelector('[data-node=w2].ready')")
+        check_service_is_shown(page)
+        check_rotation_is_shown(swarm, page)
+        check_down_node_is_shown(swarm, page)
+        assert page.errors == []
+    received = b"".join(proxy.sent)
+    assert b"w2" in received
+    leaks = [
+        secret for secret in secrets(swarm, tmp_path) if any(form in received for form in encodings(secret))
+    ]
     assert leaks == []
 
 
-def see_a_service(page: Page) -> None:
-    """The only one that is called so, with what a task of it wrote; and how busy its node is."""
-    page.once("document.querySelector('[data-service=web] .replicas')?.textContent === '2/2'")
+def check_service_is_shown(page: Page) -> None:
+    """Search for the service, open a task's log, and check a node's resource usage."""
+    page.wait_for("document.querySelector('[data-service=web] .replicas')?.textContent === '2/2'")
     page.press("/")
     page.call("Input.insertText", text="WEB")
-    page.once("document.querySelector('.details')?.ariaLabel === 'web'")
-    page.ask("document.querySelector('.details .tasks button').click()")
-    page.once(f"document.querySelector('.log pre')?.textContent === '{LINE}'")
+    page.wait_for("document.querySelector('.details')?.ariaLabel === 'web'")
+    page.evaluate("document.querySelector('.details .tasks button').click()")
+    page.wait_for(f"document.querySelector('.log pre')?.textContent === '{LINE}'")
     page.press("Escape")
-    page.once("!document.querySelector('.details')")
-    page.ask("document.querySelector('[data-node=w1]').click()")
-    page.once("document.querySelector('.use')?.textContent.match(/CPU.*%.*Memory.*of.*Disk.*of/)")
+    page.wait_for("!document.querySelector('.details')")
+    page.evaluate("document.querySelector('[data-node=w1]').click()")
+    page.wait_for("document.querySelector('.use')?.textContent.match(/CPU.*%.*Memory.*of.*Disk.*of/)")
     page.press("Escape")
 
 
-def see_a_rotation(swarm: Swarm, page: Page) -> None:
-    """Kept waiting by a worker that is frozen, whose name is shown."""
+def check_rotation_is_shown(swarm: Swarm, page: Page) -> None:
+    """Check that a rotation blocked by a stopped worker shows that worker's name."""
     swarm.lab.kill_daemon("w2", signal.SIGSTOP)
     swarm.ask("key rotate --detach --network gossip")
-    page.once(
+    page.wait_for(
         "document.querySelector('[data-scope=gossip][data-phase=prepare] .stragglers')?.textContent === 'w2'"
     )
     swarm.lab.kill_daemon("w2", signal.SIGCONT)
-    assert page.once(EPOCH) == "2"
+    assert page.wait_for(EPOCH) == "2"
 
 
-def see_a_lost_node(swarm: Swarm, page: Page) -> None:
+def check_down_node_is_shown(swarm: Swarm, page: Page) -> None:
     swarm.ask("swarm update --dispatcher-heartbeat 1s")
     swarm.lab.kill_daemon("w2")
-    page.once("document.querySelector('[data-node=w2].down')")
-    red, green, blue = page.ask(
+    page.wait_for("document.querySelector('[data-node=w2].down')")
+    red, green, blue = page.evaluate(
         "getComputedStyle(document.querySelector('[data-node=w2]')).color.match(/[0-9.]+/g).map(Number)"
     )
     assert red > 2 * max(green, blue)
@@ -166,42 +168,42 @@ def test_a_browser_on_this_machine_reaches_the_dashboard_of_a_lab(swarm: Swarm) 
             process.terminate()
 
 
-def test_300_nodes_are_legible_and_gone_through_by_keyboard(tmp_path: Path) -> None:
+def test_300_nodes_are_legible_and_navigable_by_keyboard(tmp_path: Path) -> None:
     with served(snapshot(300), History()) as url, browser(tmp_path) as page:
-        page.look(1440, 900, "dark")
+        page.set_viewport(1440, 900, "dark")
         page.open(url)
-        page.once("document.querySelectorAll('.workers .node').length === 300")
-        assert page.ask(CUT) == []
-        page.ask("document.querySelector('[data-node=w1]').focus()")
+        page.wait_for("document.querySelectorAll('.workers .node').length === 300")
+        assert page.evaluate(ILLEGIBLE_NAMES) == []
+        page.evaluate("document.querySelector('[data-node=w1]').focus()")
         for key in ("ArrowRight", "ArrowDown", "ArrowRight", "ArrowUp", "Enter"):
             page.press(key)
-        assert page.once("document.querySelector('.details')?.ariaLabel") == "w3"
+        assert page.wait_for("document.querySelector('.details')?.ariaLabel") == "w3"
         page.press("Escape")
-        page.once("!document.querySelector('.details')")
+        page.wait_for("!document.querySelector('.details')")
         page.press("/")
         page.call("Input.insertText", text="w300")
-        page.once("document.querySelectorAll('.workers .node:not(.dim)').length === 1")
-        assert page.once("document.querySelector('.details')?.ariaLabel") == "w300"
+        page.wait_for("document.querySelectorAll('.workers .node:not(.dim)').length === 1")
+        assert page.wait_for("document.querySelector('.details')?.ariaLabel") == "w300"
         page.press("Escape")
         page.call("Input.insertText", text="w3")
         page.press("Enter")
-        assert page.once("document.querySelector('.details')?.ariaLabel") == "w3"
+        assert page.wait_for("document.querySelector('.details')?.ariaLabel") == "w3"
         page.press("Escape")
         page.call("Input.insertText", text="nobody")
-        page.once("document.querySelector('.search output').textContent === 'no match'")
-        assert page.complaints == []
+        page.wait_for("document.querySelector('.search output').textContent === 'no match'")
+        assert page.errors == []
 
 
 def secrets(swarm: Swarm, folder: Path) -> set[bytes]:
-    """The swarm's own, those of its operator, and those of its tasks."""
+    """Return the swarm's secrets, its join tokens, and the secret value given to tasks."""
     backup, passphrase = folder / "backup", folder / "passphrase"
     passphrase.write_text(PASSPHRASE)
     swarm.ask(f"swarm backup {backup} --passphrase-file {passphrase}")
     tokens = [swarm.ask(f"swarm join-token -q {role}").strip().encode() for role in ("worker", "manager")]
-    return secrets_of_state(state_in(backup)) | {*tokens, WORD.encode()}
+    return secrets_of_state(state_in(backup)) | {*tokens, SECRET_VALUE.encode()}
 
 
-def forms(secret: bytes) -> set[bytes]:
+def encodings(secret: bytes) -> set[bytes]:
     return {
         secret,
         secret.hex().encode(),

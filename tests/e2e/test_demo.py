@@ -1,4 +1,4 @@
-"""The demo: the main job, whole, with encryption."""
+"""`swarmnet demo` from start to finish, with encryption."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.e2e.labs import SWARMNET
 
 @pytest.mark.kernel
 @pytest.mark.timeout(400)
-def test_the_demo_does_what_it_promises(tmp_path: Path) -> None:
+def test_demo_encrypts_rotates_without_loss_and_drops_injected_packets(tmp_path: Path) -> None:
     argv = [SWARMNET, "demo", "--kernel", "host", "--logs", str(tmp_path)]
     ran = subprocess.run(argv, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout[-3000:] + ran.stderr

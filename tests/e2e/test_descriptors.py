@@ -1,4 +1,4 @@
-"""A manager whose ports strangers fill with silent connections."""
+"""A manager whose ports are flooded with idle, unauthenticated connections."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ DESCRIPTORS = 300
 
 
 async def rotate_token(manager: Manager) -> None:
-    """It takes a secret out of the state, so a new data key is made."""
+    """Rotate the worker join token. Removing the old secret makes the manager write a new data key."""
     request = control_pb2.RotateJoinTokenRequest(role=Role.ROLE_WORKER)
     async with grpc.aio.insecure_channel(manager.socket) as channel:
         await answered(control_pb2_grpc.ControlStub(channel).RotateJoinToken(request, timeout=TIMEOUT_S))
 
 
-async def test_a_manager_leads_on_when_strangers_want_all_descriptors(tmp_path: Path) -> None:
+async def test_idle_connections_do_not_exhaust_file_descriptors(tmp_path: Path) -> None:
     async with managers(tmp_path, 1) as (manager,):
         assert manager.process is not None
         resource.prlimit(manager.process.pid, resource.RLIMIT_NOFILE, (DESCRIPTORS // 3, DESCRIPTORS))

@@ -1,4 +1,4 @@
-"""Docker's own client on a swarm, through gateways that know nothing of each other, and with tasks."""
+"""The docker CLI against a swarm through independent gateways, with and without running tasks."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ secrets: {{key: {{file: ./key}}}}
 _LISTS = ("services", "tasks", "networks", "secrets", "configs", "nodes", "swarm")
 
 
-async def whole(docker: Docker) -> dict[str, Any]:
-    """Whatever it tells of the swarm, by the noun."""
+async def list_all(docker: Docker) -> dict[str, Any]:
+    """Return every swarm object that the gateway lists, by resource type."""
     async with ClientSession(connector=UnixConnector(str(docker.path))) as session:
-        answers = {noun: await session.get(f"http://docker/{noun}") for noun in _LISTS}
-        return {noun: await answer.json() for noun, answer in answers.items()}
+        answers = {resource: await session.get(f"http://docker/{resource}") for resource in _LISTS}
+        return {resource: await answer.json() for resource, answer in answers.items()}
 
 
-async def test_gateways_of_two_hosts_answer_the_same_and_after_a_restart(tmp_path: Path) -> None:
+async def test_gateways_on_two_hosts_agree_even_after_restart(tmp_path: Path) -> None:
     stack = tmp_path / "stack.yml"
     (tmp_path / "key").write_text("s3cret")
     async with managers(tmp_path, 2) as (manager, another):
@@ -58,14 +58,17 @@ async def test_gateways_of_two_hosts_answer_the_same_and_after_a_restart(tmp_pat
             shown = await other.inspect("service", "inspect", "st_web")
             assert shown["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"] == ["A=2"]
             assert shown["Spec"]["TaskTemplate"]["Networks"][0]["Aliases"] == ["web"]
-            told = await whole(one)
-            assert await whole(other) == told
+            before = await list_all(one)
+            assert await list_all(other) == before
 
             await manager.stop()
             await manager.start()
             async with gateway(tmp_path, host, "c") as later:
-                now = await whole(later)
-            assert [noun for noun in told if now[noun] != told[noun]] in ([], ["nodes"])  # who leads
+                now = await list_all(later)
+            assert [resource for resource in before if now[resource] != before[resource]] in (
+                [],
+                ["nodes"],
+            )  # new leader
 
             await other.ask("stack", "rm", "st")
             assert await one.words("service", "ls", "--format", "{{.Name}}") == ["db"]
@@ -73,11 +76,11 @@ async def test_gateways_of_two_hosts_answer_the_same_and_after_a_restart(tmp_pat
             assert await one.ask("secret", "ls", "-q") == b""
 
 
-async def test_a_swarm_is_made_joined_locked_and_left_by_dockers_client(tmp_path: Path) -> None:
+async def test_docker_cli_inits_joins_unlocks_and_leaves_swarm(tmp_path: Path) -> None:
     async with (
         managers(tmp_path, 2) as (manager, another),
-        beside(manager) as one,
-        beside(another) as other,
+        gateway_on(manager) as one,
+        gateway_on(another) as other,
     ):
         assert await one.state() == "inactive"
         await one.ask("swarm", "init", "--autolock", "--advertise-addr", "127.0.0.1")
@@ -106,8 +109,8 @@ async def test_a_swarm_is_made_joined_locked_and_left_by_dockers_client(tmp_path
         assert await one.state() == "inactive"
 
 
-def beside(manager: Manager) -> AbstractAsyncContextManager[Docker]:
-    """A gateway on the host of that manager."""
+def gateway_on(manager: Manager) -> AbstractAsyncContextManager[Docker]:
+    """Run a gateway on the manager's host."""
     host = manager.socket.replace("unix:", "unix://")
     return gateway(manager.folder, host, "docker.sock", run_dir=f"{manager.folder}/run")
 
@@ -118,8 +121,8 @@ def beside(manager: Manager) -> AbstractAsyncContextManager[Docker]:
     ["", pytest.param("--opt encrypted", marks=[pytest.mark.kernel, pytest.mark.tools])],
     ids=["plain", "encrypted"],
 )
-async def test_clients_wait_for_tasks_that_reach_each_other(tmp_path: Path, option: str) -> None:
-    soon = ("--update-monitor", "1s", "--stop-grace-period", "0s")
+async def test_docker_cli_waits_for_services_and_jobs_to_converge(tmp_path: Path, option: str) -> None:
+    fast = ("--update-monitor", "1s", "--stop-grace-period", "0s")
     with running(tmp_path / "logs", "--managers", "1", "--workers", "2") as lab:
         swarm = Swarm(lab)
         swarm.retire_soon()
@@ -129,7 +132,7 @@ async def test_clients_wait_for_tasks_that_reach_each_other(tmp_path: Path, opti
                 docker = replace(client, program=program)
                 await docker.ask("network", "create", "--driver", "overlay", *option.split(), "net")
                 command = ("sh", "-c", "echo begun; exec sleep 900")
-                create = ("service", "create", "--name", "web", "--replicas", "2", "--network", "net", *soon)
+                create = ("service", "create", "--name", "web", "--replicas", "2", "--network", "net", *fast)
                 assert b"converged" in await docker.ask(*create, "host", *command)
                 tasks = swarm.running_tasks("web")
                 assert {each["Node"] for each in tasks} == {"w1", "w2"}

@@ -1,4 +1,4 @@
-"""What an epoch's retirement takes out of the state is soon in no file of any manager, whoever opens it."""
+"""The secret of a retired epoch soon disappears from every manager's files, even when they are decrypted."""
 
 from __future__ import annotations
 
@@ -17,34 +17,32 @@ from swarmnet.core.store.secrecy import secrets_in
 
 
 @pytest.fixture
-def shore(tmp_path: Path) -> Iterator[Island]:
+def site(tmp_path: Path) -> Iterator[Island]:
     with island(tmp_path) as made:
         yield made
 
 
 def epoch_secrets(host: Host, folder: Path) -> set[bytes]:
-    """Of every scope, by a backup made now."""
+    """Return the epoch secrets of all scopes, read from a new backup."""
     scopes = state_of(host, folder).all(store.ScopeSecrets)
     return {secret for scope in scopes for secret in secrets_in(scope)}
 
 
 def readable(host: Host, secrets: set[bytes]) -> set[bytes]:
-    """Which of these stand in this manager's files, opened with every key that is on its disk."""
+    """Return the `secrets` that occur in the manager's Raft files, decrypted with the keys on its disk."""
     directory = host.folder / "state/raft"
     try:
         text = opened(files_of(directory), keys_in(directory, kek_of(host)))
-    except FileNotFoundError:  # the manager is at work: look again
+    except FileNotFoundError:  # the manager replaced a file; the caller retries
         return secrets
     return {each for each in secrets if each in text}
 
 
-def test_a_retired_epoch_can_be_read_in_no_managers_files_and_no_later_backup(
-    shore: Island, tmp_path: Path
-) -> None:
-    first = shore.host("manager")
+def test_retired_epoch_is_erased_from_all_managers_and_later_backups(site: Island, tmp_path: Path) -> None:
+    first = site.host("manager")
     first.ok("swarm", "init")
     retire_soon(str(first.run_dir))
-    managers = [first, *(shore.joined("manager", first) for _ in range(2))]
+    managers = [first, *(site.joined("manager", first) for _ in range(2))]
     first.ok("network", "create", "--driver", "overlay", "--opt", "encrypted", "front")
     old = epoch_secrets(first, tmp_path)
     assert len(old) == 2
@@ -58,14 +56,14 @@ def test_a_retired_epoch_can_be_read_in_no_managers_files_and_no_later_backup(
     new = epoch_secrets(first, tmp_path)
     assert len(new) == 2
     for manager in managers[:2]:
-        eventually(partial(forgot, manager, old))
+        eventually(partial(has_erased, manager, old))
         assert readable(manager, new) == new
     assert readable(lagging, old) == old, "a manager that is down keeps what it has"
     lagging.start()
-    eventually(partial(forgot, lagging, old))
+    eventually(partial(has_erased, lagging, old))
     assert readable(lagging, new) == new
     assert first.ok("network", "ls", "-q") == lagging.ok("network", "ls", "-q") != ""
 
 
-def forgot(host: Host, secrets: set[bytes]) -> bool:
+def has_erased(host: Host, secrets: set[bytes]) -> bool:
     return not readable(host, secrets)

@@ -1,4 +1,4 @@
-"""Events of real managers: complete over a leader's death, and refusals at any manager among them."""
+"""Events from real managers: none is lost with the leader, and refusals at any manager are recorded."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def events_at(manager: Manager, **fields: object) -> AsyncIterator[types.E
             yield event
 
 
-async def kept(manager: Manager) -> list[types.Event]:
+async def stored_events(manager: Manager) -> list[types.Event]:
     return [each async for each in events_at(manager)]
 
 
@@ -35,12 +35,12 @@ async def offer_wrong_token(manager: Manager, digest: str) -> None:
     options = (("grpc.ssl_target_name_override", "swarmnet-manager"),)
     channel = grpc.aio.secure_channel(manager.bootstrap, grpc.ssl_channel_credentials(root), options)
     async with channel:
-        request = ca_pb2.IssueCertificateRequest(token=WRONG.format(digest), hostname="stranger")
+        request = ca_pb2.IssueCertificateRequest(token=WRONG.format(digest), hostname="unknown")
         try:
             await answered(ca_pb2_grpc.BootstrapStub(channel).IssueCertificate(request, timeout=TIMEOUT_S))
         except BadToken:
             return
-    raise AssertionError("it was let in")
+    raise AssertionError("the wrong token was accepted")
 
 
 async def attach(manager: Manager, network: str) -> None:
@@ -50,10 +50,10 @@ async def attach(manager: Manager, network: str) -> None:
             await answered(control_pb2_grpc.ControlStub(channel).AttachNetwork(request, timeout=TIMEOUT_S))
         except SwarmScoped:
             return
-    raise AssertionError("it was let in")
+    raise AssertionError("the attachment was accepted")
 
 
-async def test_nothing_is_lost_with_a_leader_and_refusals_anywhere_are_told(tmp_path: Path) -> None:
+async def test_events_survive_leader_loss_and_include_refusals_at_followers(tmp_path: Path) -> None:
     async with managers(tmp_path, 3) as (first, second, third):
         await first.init()
         token = (await first.tokens()).manager
@@ -61,37 +61,37 @@ async def test_nothing_is_lost_with_a_leader_and_refusals_anywhere_are_told(tmp_
             await manager.join(token, first.bootstrap)
         network_id = await eventually(lambda: first.create_network("net"))
         for _ in range(3):
-            await offer_wrong_token(second, parse_token(token).digest)  # a follower: it asks the leader
+            await offer_wrong_token(second, parse_token(token).digest)  # a follower forwards to the leader
         await attach(third, "net")
 
         async def refusals() -> dict[str, types.Event]:
-            events = [each for each in await kept(third) if each.action == "refuse"]
+            events = [each for each in await stored_events(third) if each.action == "refuse"]
             return {each.attributes["code"]: each for each in events} if len(events) == 2 else {}
 
-        told = await eventually(refusals)
-        assert told["BAD_TOKEN"].count == 3
-        assert [each.id for each in told["SWARM_SCOPED"].subjects] == [network_id]
-        before = await kept(third)
+        by_code = await eventually(refusals)
+        assert by_code["BAD_TOKEN"].count == 3
+        assert [each.id for each in by_code["SWARM_SCOPED"].subjects] == [network_id]
+        before = await stored_events(third)
         assert [(e.action, e.subjects[0].id) for e in before if e.action == "create" and e.type == 1] == [
             ("create", "gossip"),
             ("create", network_id),
         ]
         await first.stop(signal.SIGKILL)
 
-        async def again() -> list[types.Event]:
+        async def write_and_list() -> list[types.Event]:
             await third.create_network("late")
-            return await kept(second)
+            return await stored_events(second)
 
-        after = await eventually(again)
+        after = await eventually(write_and_list)
         assert after[: len(before)] == before
         assert [e.subjects[0].name for e in after[len(before) :] if e.action == "create"] == ["late", "late"]
 
 
-async def test_a_stream_that_broke_goes_on_where_it_was(tmp_path: Path) -> None:
+async def test_event_stream_resumes_after_manager_restart(tmp_path: Path) -> None:
     async with managers(tmp_path, 1) as (manager,):
         await manager.init()
         seen: list[types.Event] = []
-        heard = asyncio.Event()
+        received = asyncio.Event()
 
         async def follow() -> None:
             while True:
@@ -99,7 +99,7 @@ async def test_a_stream_that_broke_goes_on_where_it_was(tmp_path: Path) -> None:
                     after = seen[-1].meta.id if seen else ""
                     async for event in events_at(manager, after=after, follow=True):
                         seen.append(event)
-                        heard.set()
+                        received.set()
                 except (grpc.aio.AioRpcError, SwarmnetError):
                     await asyncio.sleep(0.05)
 
@@ -108,11 +108,11 @@ async def test_a_stream_that_broke_goes_on_where_it_was(tmp_path: Path) -> None:
             await eventually(lambda n=number: manager.create_network(f"n{n}"))  # type: ignore[misc]
             await manager.stop(signal.SIGKILL)
             await manager.start()
-        everything = await eventually(lambda: kept(manager))
+        everything = await eventually(lambda: stored_events(manager))
         async with asyncio.timeout(TIMEOUT_S):
             while len(seen) < len(everything):
-                heard.clear()
-                await heard.wait()
+                received.clear()
+                await received.wait()
         following.cancel()
         await asyncio.gather(following, return_exceptions=True)
         assert seen == everything

@@ -1,4 +1,4 @@
-"""The manager on a worker's host says that it is there, to whatever manager leads."""
+"""A manager reports the worker on its own host to the leader."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from swarmnet.host.node.identity import Identity
 
 
 class WorkerDaemon(local_pb2_grpc.LocalServicer):
-    """What a worker's says of itself."""
+    """A fake worker daemon that serves only GetInfo."""
 
     def __init__(self, identity: Identity) -> None:
         self._info = local_pb2.LocalInfo(
@@ -29,13 +29,13 @@ class WorkerDaemon(local_pb2_grpc.LocalServicer):
         return self._info
 
 
-async def named(manager: Manager) -> dict[str, str]:
-    """The manager on the host of a worker, by the worker's hostname."""
+async def host_managers(manager: Manager) -> dict[str, str]:
+    """Return the ID of the manager on each worker's host, by the worker's hostname."""
     nodes = [view.node for view in await manager.nodes()]
     return {each.hostname: each.host_manager_id for each in nodes if each.host_manager_id}
 
 
-async def test_the_manager_names_its_hosts_worker_and_no_worker_itself(tmp_path: Path) -> None:
+async def test_only_manager_can_report_worker_on_its_host(tmp_path: Path) -> None:
     async with managers(tmp_path, 2) as (leader, follower):
         await leader.init()
         tokens = await leader.tokens()
@@ -48,13 +48,13 @@ async def test_the_manager_names_its_hosts_worker_and_no_worker_itself(tmp_path:
                 claim = control_pb2.ReportHostWorkerRequest(worker_id=worker.node_id)
                 with pytest.raises(PermissionDenied):
                     await answered(control_pb2_grpc.ControlStub(channel).ReportHostWorker(claim))
-        assert await named(leader) == {}
+        assert await host_managers(leader) == {}
 
         server = grpc.aio.server()
         local_pb2_grpc.add_LocalServicer_to_server(WorkerDaemon(worker), server)
         server.add_insecure_port(f"unix:{follower.folder}/run/worker.sock")
         await server.start()
         try:
-            assert await eventually(lambda: named(leader)) == {"w1": follower_id}
+            assert await eventually(lambda: host_managers(leader)) == {"w1": follower_id}
         finally:
             await server.stop(None)

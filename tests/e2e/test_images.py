@@ -1,4 +1,4 @@
-"""An image on its way from an archive to every node, and a service that runs on it at once."""
+"""Load an image from an archive onto every node and run a service from it."""
 
 from __future__ import annotations
 
@@ -15,26 +15,24 @@ from tests.unit.image_layouts import file, packed
 from swarmnet.worker.orchestrator.images.oci import this_architecture
 
 
-def _saved(name: str) -> bytes:
-    """As `docker save NAME | gzip` writes an image that has little but `sleep`, and more than one portion."""
+def _image_archive(name: str) -> bytes:
+    """Return a `docker save NAME | gzip` archive of an image with `sleep`, larger than one upload chunk."""
     libraries = subprocess.run(["ldd", "/bin/sleep"], capture_output=True, text=True, check=True).stdout
     needed = ["/bin/sleep", *re.findall(r"(/\S+)", libraries)]
     files = [file(each.lstrip("/"), Path(each).read_bytes(), 0o755) for each in needed]
     layer = packed([*files, file("large", secrets.token_bytes(3 << 20))])
     config = {"architecture": this_architecture(), "config": {"Cmd": ["/bin/sleep", "9876544"]}}
     manifest = [{"Config": "c.json", "RepoTags": [name], "Layers": ["a/layer.tar"]}]
-    described = [
+    metadata = [
         file("c.json", json.dumps(config).encode()),
         file("manifest.json", json.dumps(manifest).encode()),
     ]
-    return gzip.compress(packed([file("a/layer.tar", layer), *described]), 1)
+    return gzip.compress(packed([file("a/layer.tar", layer), *metadata]), 1)
 
 
-def test_an_image_loaded_onto_all_nodes_runs_there_and_goes_when_it_is_not_used(
-    swarm: Swarm, tmp_path: Path
-) -> None:
+def test_image_is_loaded_on_all_nodes_run_and_removed(swarm: Swarm, tmp_path: Path) -> None:
     archive = tmp_path / "app.tar.gz"
-    archive.write_bytes(_saved("registry.example/app:latest"))
+    archive.write_bytes(_image_archive("registry.example/app:latest"))
     loaded = swarm.ask(f"image load --all {archive}")
     assert loaded == "Loaded image: registry.example/app:latest on w1, w2, w3\n"
     swarm.ask("service create -q --name app --replicas 6 registry.example/app")  # waits until all run

@@ -1,4 +1,4 @@
-"""Labs: what they give back, what they leave behind (nothing), and what they refuse."""
+"""`swarmnet lab`: exit status, networking, cleanup and invalid arguments."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ def lab_run(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[str]
 
 
 @pytest.mark.parametrize(("script", "status"), [("exit 0", 0), ("exit 7", 7), ("kill -9 $$", 128 + 9)])
-def test_gives_back_the_commands_exit_status(tmp_path: Path, script: str, status: int) -> None:
+def test_lab_run_returns_exit_status_of_command(tmp_path: Path, script: str, status: int) -> None:
     assert lab_run(tmp_path, *BARE, "--", "sh", "-c", script).returncode == status
 
 
-def test_hosts_know_and_reach_each_other_by_name(tmp_path: Path) -> None:
+def test_hosts_reach_each_other_by_name(tmp_path: Path) -> None:
     script = "swarmnet lab exec alice -- hostname && swarmnet lab exec alice -- ping -c 1 bob"
     ran = lab_run(tmp_path, *BARE, "--", "sh", "-c", script)
     assert ran.returncode == 0, ran.stderr
@@ -44,7 +44,7 @@ def test_every_host_has_directories_of_its_own(tmp_path: Path) -> None:
     assert lab_run(tmp_path, *BARE, "--", "sh", "-c", script).stdout == ""
 
 
-def test_a_swarm_leaves_one_log_for_each_daemon_and_nothing_else_twice_in_a_row(tmp_path: Path) -> None:
+def test_repeated_lab_leaves_only_one_log_per_daemon(tmp_path: Path) -> None:
     logs = tmp_path / "logs"
     for _ in range(2):
         options = ("--managers", "1", "--workers", "1", "--logs", str(logs))
@@ -55,7 +55,7 @@ def test_a_swarm_leaves_one_log_for_each_daemon_and_nothing_else_twice_in_a_row(
     assert [each.name for each in tmp_path.iterdir()] == ["logs"]
 
 
-def test_a_killed_lab_takes_all_its_processes_along_and_the_next_start_is_clean(tmp_path: Path) -> None:
+def test_killed_lab_leaves_no_process_and_next_run_cleans_up(tmp_path: Path) -> None:
     env = os.environ | {"TMPDIR": str(tmp_path)}
     argv = [
         SWARMNET,
@@ -80,7 +80,7 @@ def test_a_killed_lab_takes_all_its_processes_along_and_the_next_start_is_clean(
     assert list(tmp_path.glob("swarmnet-lab-*")) == []
 
 
-def test_a_failed_command_leaves_the_logs_and_says_where(tmp_path: Path) -> None:
+def test_failed_command_keeps_logs_and_prints_their_path(tmp_path: Path) -> None:
     ran = lab_run(tmp_path, "--managers", "1", "--workers", "0", "--", "false")
     assert ran.returncode == 1
     folder = Path(ran.stderr.splitlines()[-1].removeprefix("logs: "))
@@ -97,7 +97,7 @@ def test_runs_commands_in_a_host_from_outside(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected"),
     [
         (("lab", "exec", "alice", "--", "true"), "not inside a lab"),
         (("lab", "run", "--host", "m1", "--", "true"), "invalid or duplicate host name 'm1'"),
@@ -105,12 +105,12 @@ def test_runs_commands_in_a_host_from_outside(tmp_path: Path) -> None:
         (("lab", "run", "--managers", "99", "--", "true"), "at most 10 managers"),
     ],
 )
-def test_refuses_what_it_cannot_do(arguments: tuple[str, ...], said: str) -> None:
+def test_invalid_arguments_are_rejected(arguments: tuple[str, ...], expected: str) -> None:
     kernel = ("--kernel", "host") if arguments[1] == "run" else ()
     argv = [SWARMNET, *arguments[:2], *kernel, *arguments[2:]]
     ran = subprocess.run(argv, capture_output=True, text=True, check=False)
     assert ran.returncode == 1
-    assert said in ran.stderr
+    assert expected in ran.stderr
     assert "Traceback" not in ran.stderr
 
 

@@ -1,4 +1,4 @@
-"""What operators do to managers, with the real command line: status, hand over, back up, recover."""
+"""Operating managers through the CLI: Raft status, leadership transfer, backup and recovery."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ from swarmnet.core.errors import SwarmnetError
 
 
 @pytest.fixture
-def shore(tmp_path: Path) -> Iterator[Island]:
+def site(tmp_path: Path) -> Iterator[Island]:
     with island(tmp_path) as made:
         yield made
 
 
-def founded(shore: Island, managers: int) -> list[Host]:
-    """The first one leads."""
-    first = shore.host("manager")
+def start_swarm(site: Island, managers: int) -> list[Host]:
+    """Start a swarm with `managers` managers and return them, the leader first."""
+    first = site.host("manager")
     first.ok("swarm", "init")
     retire_soon(str(first.run_dir))
-    return [first, *(shore.joined("manager", first) for _ in range(managers - 1))]
+    return [first, *(site.joined("manager", first) for _ in range(managers - 1))]
 
 
 def status(host: Host) -> dict[str, Any]:
@@ -54,8 +54,8 @@ def row(shown: dict[str, Any], host: Host) -> dict[str, Any]:
     return row
 
 
-def test_status_tells_of_every_manager_whoever_is_asked(shore: Island) -> None:
-    first, second, third = founded(shore, 3)
+def test_raft_status_lists_all_managers_on_leader_and_follower(site: Island) -> None:
+    first, second, third = start_swarm(site, 3)
     for name in ("a", "b", "c"):
         first.ok("network", "create", "--driver", "overlay", name)
     eventually(lambda: all(each["Lag"] == 0 for each in status(second)["Managers"]))
@@ -77,8 +77,8 @@ def test_status_tells_of_every_manager_whoever_is_asked(shore: Island) -> None:
     assert re.search(r"^ID +HOSTNAME +ADDRESS +STATUS +MATCH +LAG +LAST HEARD$", table, re.MULTILINE)
 
 
-def test_leadership_goes_where_the_operator_wants_it(shore: Island) -> None:
-    first, second, third = founded(shore, 3)
+def test_transfer_leader_moves_leadership(site: Island) -> None:
+    first, second, third = start_swarm(site, 3)
     wanted = status(third)["Self"]
     assert second.ok("raft", "transfer-leader", wanted) == f"Leader: {wanted}\n"
     eventually(lambda: leads(third) and not leads(first))
@@ -92,14 +92,14 @@ def test_leadership_goes_where_the_operator_wants_it(shore: Island) -> None:
     assert "no such node: nobody" in first.swarmnet("raft", "transfer-leader", "nobody").err
 
 
-def test_the_only_manager_has_nobody_to_hand_over_to(shore: Island) -> None:
-    (only,) = founded(shore, 1)
+def test_transfer_leader_fails_with_single_manager(site: Island) -> None:
+    (only,) = start_swarm(site, 1)
     refused = only.swarmnet("raft", "transfer-leader")
     assert (refused.status, "no other manager can be reached" in refused.err) == (1, True)
 
 
 class Writer:
-    """Creates networks at one manager, one after the other, and notes when each was accepted."""
+    """A thread that creates networks on one manager in a loop and records when each write succeeded."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -127,8 +127,8 @@ class Writer:
                 self.errors.append(str(error))
 
 
-def test_a_leader_that_is_stopped_hands_over_while_writes_go_on(shore: Island) -> None:
-    managers = founded(shore, 3)
+def test_stopped_leader_transfers_leadership_without_failed_writes(site: Island) -> None:
+    managers = start_swarm(site, 3)
     leader, second, _ = managers
     with Writer(second) as writer:
         eventually(lambda: len(writer.accepted) > 20)
@@ -140,11 +140,11 @@ def test_a_leader_that_is_stopped_hands_over_while_writes_go_on(shore: Island) -
     assert writer.errors == []
     logs = "".join((each.folder / "log").read_text() for each in managers)
     assert "leadership transfer timed out" not in logs
-    assert "standing for election" not in logs, "the others found out by themselves"
+    assert "standing for election" not in logs, "the followers timed out instead"
 
 
 def fetch(host: Host, path: str) -> tuple[int, str]:
-    """Status and body of the manager's metrics port."""
+    """Fetch `path` from the manager's metrics port and return the HTTP status and body."""
     code = "import sys, urllib.request as r, urllib.error as e\n"
     code += "try: a = r.urlopen(sys.argv[1], timeout=60)\n"
     code += "except e.HTTPError as error: a = error\n"
@@ -163,13 +163,13 @@ def samples(host: Host) -> dict[str, float]:
     return {f"{s.name}{s.labels or ''}": s.value for family in families for s in family.samples}
 
 
-def test_metrics_tell_of_raft_on_the_loopback(shore: Island) -> None:
-    first = shore.host("manager")
+def test_metrics_and_health_endpoints_report_raft_state(site: Island) -> None:
+    first = site.host("manager")
     assert fetch(first, "/livez") == (200, "ok\n")
     assert fetch(first, "/readyz") == (503, "this manager is not part of a swarm\n")
     assert fetch(first, "/other")[0] == 404
     first.ok("swarm", "init")
-    second = shore.joined("manager", first)
+    second = site.joined("manager", first)
     for number in range(20):
         first.create_network(f"n{number}")
     assert fetch(second, "/readyz") == (200, "ok\n")
@@ -192,12 +192,12 @@ def test_metrics_tell_of_raft_on_the_loopback(shore: Island) -> None:
     assert samples(first)[f"swarmnet_raft_peer_reachable{{'node': '{second_id}'}}"] == 0
 
 
-def test_a_metrics_port_in_use_is_a_clear_error(shore: Island) -> None:
-    first = shore.host("manager")
-    folder = shore.folder / "other"
+def test_a_metrics_port_in_use_is_a_clear_error(site: Island) -> None:
+    first = site.host("manager")
+    folder = site.folder / "other"
     options = [f"--state-dir={folder}/state", f"--run-dir={folder}/run", f"--metrics-addr={first.metrics}"]
     command = [sys.executable, "-m", "swarmnet.manager.main", "--advertise-addr=10.9.9.1", *options]
-    ended = subprocess.run(shore.inside(command), capture_output=True, text=True, check=False)
+    ended = subprocess.run(site.inside(command), capture_output=True, text=True, check=False)
     assert ended.returncode == 1
     assert f"cannot listen at {first.metrics} for metrics: Address already in use" in ended.stderr
 
@@ -206,7 +206,7 @@ def logged(host: Host, what: str) -> bool:
     return what in (host.folder / "log").read_text()
 
 
-def names(host: Host) -> list[str]:
+def network_names(host: Host) -> list[str]:
     return sorted(host.ok("network", "ls", "--format", "{{.Name}}").split())
 
 
@@ -215,9 +215,9 @@ def epochs(host: Host) -> dict[str, int]:
     return {name: int(epoch) for name, epoch in (line.split() for line in listed)}
 
 
-def test_a_manager_of_a_lost_majority_goes_on_alone(shore: Island) -> None:
-    first, second, third = founded(shore, 3)
-    worker = shore.joined("worker", first)
+def test_force_new_cluster_recovers_from_lost_quorum(site: Island) -> None:
+    first, second, third = start_swarm(site, 3)
+    worker = site.joined("worker", first)
     first.ok("network", "create", "--driver", "overlay", "--opt", "encrypted", "kept")
     first.ok("service", "create", "-q", "--detach", "--name", "web", "host", "sleep", "600")
     eventually(lambda: "Running" in first.ok("service", "ps", "web"))
@@ -230,11 +230,11 @@ def test_a_manager_of_a_lost_majority_goes_on_alone(shore: Island) -> None:
     second.kill()
     eventually(lambda: not status(third)["Leader"]["ID"])
     assert third.swarmnet("network", "ls").status == 1
-    said = third.ok("swarm", "init", "--force-new-cluster")
-    assert "is now its only manager" in said
-    assert re.search(r"Uncommitted entries that now take effect: \d+\.", said)
+    output = third.ok("swarm", "init", "--force-new-cluster")
+    assert "is now its only manager" in output
+    assert re.search(r"Uncommitted entries that now take effect: \d+\.", output)
     assert third.ok("info").split("ClusterID:")[1].split()[0] == cluster_id
-    assert names(third) == ["kept"]
+    assert network_names(third) == ["kept"]
     assert [each["ID"] for each in status(third)["Managers"]] == [status(third)["Self"]]
     assert {name for name, after in epochs(third).items() if after >= keys[name] + (1 << 20)} == {*keys}
 
@@ -248,20 +248,20 @@ def test_a_manager_of_a_lost_majority_goes_on_alone(shore: Island) -> None:
     second.start()
     for manager in (first, second):
         eventually(partial(logged, manager, "refused by another manager"))
-    joined = shore.joined("manager", third)
+    joined = site.joined("manager", third)
     joined.ok("network", "create", "--driver", "overlay", "with-two")
-    assert names(third) == ["kept", "with-two"]
+    assert network_names(third) == ["kept", "with-two"]
     assert status(third)["Leader"]["ID"] in {status(third)["Self"], status(joined)["Self"]}
 
     third.kill()
     third.start()
-    eventually(lambda: names(third) == ["kept", "with-two"])
-    worker.ok("swarm", "leave")  # its tasks outlive it otherwise
+    eventually(lambda: network_names(third) == ["kept", "with-two"])
+    worker.ok("swarm", "leave")  # or its tasks would keep running
 
 
-def test_a_live_swarm_is_backed_up_and_restored(shore: Island, tmp_path: Path) -> None:
-    first, second, third = founded(shore, 3)
-    worker = shore.joined("worker", first)
+def test_a_live_swarm_is_backed_up_and_restored(site: Island, tmp_path: Path) -> None:
+    first, second, third = start_swarm(site, 3)
+    worker = site.joined("worker", first)
     first.ok("network", "create", "--driver", "overlay", "--opt", "encrypted", "kept")
     first.ok("service", "create", "-q", "--detach", "--name", "web", "host", "sleep", "600")
     eventually(lambda: "Running" in first.ok("service", "ps", "web"))
@@ -271,8 +271,8 @@ def test_a_live_swarm_is_backed_up_and_restored(shore: Island, tmp_path: Path) -
         first.ok("swarm", "join-token", "-q", "worker"),
     )
     file = str(tmp_path / "swarm.backup")
-    said = second.ok("swarm", "backup", file)
-    recovery_key = re.search(r"^    (SWMREC-1-\w{50})$", said, re.MULTILINE)
+    output = second.ok("swarm", "backup", file)
+    recovery_key = re.search(r"^    (SWMREC-1-\w{50})$", output, re.MULTILINE)
     assert recovery_key is not None
     assert Path(file).stat().st_mode & 0o777 == 0o600
     exists = first.swarmnet("swarm", "backup", file)
@@ -286,19 +286,19 @@ def test_a_live_swarm_is_backed_up_and_restored(shore: Island, tmp_path: Path) -
 
     for manager in (first, second, third):
         manager.kill()
-    fresh = Host(shore, "manager", shore.folder / "again", first.address)
+    fresh = Host(site, "manager", site.folder / "again", first.address)
     fresh.run_dir.mkdir(parents=True)
-    shore.hosts.append(fresh)
+    site.hosts.append(fresh)
     fresh.start()
     wrong = fresh.swarmnet("swarm", "restore", file, "--passphrase-file", str(tmp_path / "wrong"))
     assert (wrong.status, "not the passphrase or recovery key" in wrong.err) == (1, True)
     assert "Swarm: inactive" in " ".join(fresh.ok("info").split())
-    said = fresh.ok("swarm", "restore", file, "--passphrase-file", str(tmp_path / "key"))
-    assert f"Swarm {cluster_id} restored" in said
+    output = fresh.ok("swarm", "restore", file, "--passphrase-file", str(tmp_path / "key"))
+    assert f"Swarm {cluster_id} restored" in output
 
-    assert names(fresh) == ["kept"]
+    assert network_names(fresh) == ["kept"]
     assert fresh.ok("swarm", "join-token", "-q", "worker") != token
-    assert "Workers awaiting confirmation" in said
+    assert "Workers awaiting confirmation" in output
     eventually(lambda: "restored from a backup" in worker.swarmnet("info").err + worker.ok("info"))
     assert {*fresh.ok("node", "ls", "--format", "{{.Status}}").split()} == {"Ready", "Unknown"}
     waiting = fresh.ok("node", "ls", "--filter", "role=worker", "-q").strip()
@@ -309,19 +309,19 @@ def test_a_live_swarm_is_backed_up_and_restored(shore: Island, tmp_path: Path) -
     assert {name for name, after in epochs(fresh).items() if after >= keys[name] + (1 << 20)} == {*keys}
     fresh.ok("key", "rotate")
     assert "Swarm: active" in " ".join(worker.ok("info").split())
-    shore.joined("manager", fresh)
-    shore.joined("worker", fresh)
+    site.joined("manager", fresh)
+    site.joined("worker", fresh)
 
     fresh.kill()
     fresh.start()
-    eventually(lambda: names(fresh) == ["kept"])
-    worker.ok("swarm", "leave")  # its tasks outlive it otherwise
+    eventually(lambda: network_names(fresh) == ["kept"])
+    worker.ok("swarm", "leave")  # or its tasks would keep running
 
 
-def test_a_dump_for_support_has_no_secret_of_the_swarm(shore: Island, tmp_path: Path) -> None:
-    manager = shore.host("manager")
+def test_debug_dump_contains_no_secret(site: Island, tmp_path: Path) -> None:
+    manager = site.host("manager")
     manager.ok("swarm", "init", "--autolock")
-    worker = shore.joined("worker", manager)
+    worker = site.joined("worker", manager)
     for name in ("password", "page"):
         (tmp_path / name).write_text(f"what is in {name}")
     manager.ok("secret", "create", "password", str(tmp_path / "password"))
@@ -343,7 +343,7 @@ def test_a_dump_for_support_has_no_secret_of_the_swarm(shore: Island, tmp_path: 
         (host.folder / "dump").mkdir()
         subprocess.run(["tar", "-xzf", "dump.tar.gz", "-C", "dump"], cwd=host.folder, check=True)
         assert words_in(host.folder / "dump", known) == []
-    told = manager.folder / "dump/swarmnet-debug"
-    assert "TOKEN=[redacted]" in (told / "swarm/services.json").read_text()
-    assert "manager started" in (told / "host/manager.log").read_text()
-    assert words_in(told, {b"[redacted]"}) != []  # the search finds what is there
+    dump = manager.folder / "dump/swarmnet-debug"
+    assert "TOKEN=[redacted]" in (dump / "swarm/services.json").read_text()
+    assert "manager started" in (dump / "host/manager.log").read_text()
+    assert words_in(dump, {b"[redacted]"}) != []  # positive control for the search

@@ -1,6 +1,6 @@
-"""Workers on hosts as they are: beside Docker, Kubernetes, firewalls that deny, strongSwan and Tailscale.
+"""Workers on hosts that also run Docker, Kubernetes, a default-deny firewall, strongSwan or Tailscale.
 
-Each worker has another of them, so every way between two kinds of hosts is taken.
+Each worker has a different host profile, so the tests cover traffic between every pair of profiles.
 """
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ from tests.e2e.labs import Swarm, address, eventually, running
 from swarmnet.cli.lab.profiles import PROFILES
 
 _FETCH: Final = """
-fetched() { said=$(timeout 20 busybox wget -q -O /dev/null "$@" 2>&1); }
-fetched "$@" || for url; do fetched "$url" || echo "$url $said"; done
+fetched() { error=$(timeout 20 busybox wget -q -O /dev/null "$@" 2>&1); }
+fetched "$@" || for url; do fetched "$url" || echo "$url $error"; done
 """
-"""All at once by one process, which in the ESP kernel takes long to start; after a failure one by one."""
+"""Fetch all URLs in one process, as processes start slowly in the ESP kernel. On failure, retry each alone.
+"""
 
 
 @contextmanager
-def swarm_beside(profiles: Sequence[str], logs: Path) -> Iterator[Swarm]:
-    """One worker on a host of each."""
+def swarm_with_profiles(profiles: Sequence[str], logs: Path) -> Iterator[Swarm]:
+    """Yield a swarm with one worker for each host profile."""
     likes = [part for number, each in enumerate(profiles, 1) for part in ("--like", f"w{number}={each}")]
     sizes = ["--managers", "1", "--workers", str(len(profiles)), "--host", "client"]
     with running(logs, *sizes, *likes) as lab:
@@ -36,35 +37,35 @@ def swarm_beside(profiles: Sequence[str], logs: Path) -> Iterator[Swarm]:
         yield Swarm(lab)
 
 
-def test_plain_networks_work_beside_others(tmp_path: Path) -> None:
-    """At once, and when each worker has looked again at what is its own in the kernel."""
-    with swarm_beside(tuple(PROFILES), tmp_path) as swarm:
+def test_unencrypted_networks_coexist_with_other_programs(tmp_path: Path) -> None:
+    """Traffic flows both immediately and after each worker's periodic check of its kernel state."""
+    with swarm_with_profiles(tuple(PROFILES), tmp_path) as swarm:
         _serve(swarm, encrypted=False)
-        _wait_for_all_ways(swarm)
-        looked_again = datetime.now(UTC) + timedelta(seconds=35)
-        assert swarm.ask(f"events --filter event=repair --until {looked_again:%Y-%m-%dT%H:%M:%SZ}") == ""
+        _wait_for_all_paths(swarm)
+        after_check = datetime.now(UTC) + timedelta(seconds=35)
+        assert swarm.ask(f"events --filter event=repair --until {after_check:%Y-%m-%dT%H:%M:%SZ}") == ""
         assert _failures(swarm) == []
 
 
 @pytest.mark.kernel
 @pytest.mark.timeout(600)
-def test_encrypted_networks_work_beside_others(tmp_path: Path) -> None:
-    """A worker looks again once policies are flushed: it puts them back, and finds all else in place."""
-    with swarm_beside(tuple(PROFILES), tmp_path) as swarm:
+def test_encrypted_networks_coexist_with_other_programs(tmp_path: Path) -> None:
+    """After an XFRM policy flush, each worker reinstalls its policies and needs no other repair."""
+    with swarm_with_profiles(tuple(PROFILES), tmp_path) as swarm:
         _serve(swarm, encrypted=True)
-        _wait_for_all_ways(swarm)
+        _wait_for_all_paths(swarm)
         workers = [host.name for host in swarm.lab.of_kind("worker")]
         for worker in workers:
             assert swarm.lab.run(worker, ["ip", "xfrm", "policy", "flush"]).returncode == 0
         assert _failures(swarm) == []
-        eventually(lambda: len(_repairs(swarm)) >= 2 * len(workers), "each has mended both networks")
+        eventually(lambda: len(_repairs(swarm)) >= 2 * len(workers), "workers repair both networks")
         repairs = _repairs(swarm)
         assert len(repairs) == 2 * len(workers), repairs
         assert [each for each in repairs if not re.fullmatch(r"policy reinstalled: \d+", each)] == []
 
 
 def _repairs(swarm: Swarm) -> list[str]:
-    """What workers have mended since the lab began."""
+    """Return the reason of each repair event since the lab started."""
     events = swarm.ask("events --since 1h --until 0s --filter event=repair --format json").splitlines()
     return [json.loads(each)["Actor"]["Attributes"]["reason"] for each in events]
 
@@ -78,7 +79,7 @@ def _serve(swarm: Swarm, *, encrypted: bool) -> None:
     swarm.ask(f"service create -q --name web --mode global --network net {ports} {serve}")
 
 
-def _wait_for_all_ways(swarm: Swarm) -> None:
+def _wait_for_all_paths(swarm: Swarm) -> None:
     failures: list[str] = []
 
     def none_fails() -> bool:
@@ -86,28 +87,28 @@ def _wait_for_all_ways(swarm: Swarm) -> None:
         return not failures
 
     with suppress(AssertionError):
-        eventually(none_fails, "all ways work")
+        eventually(none_fails, "all paths work")
     assert failures == []
 
 
 def _failures(swarm: Swarm) -> list[str]:
-    """Of all ways that there are, those that do not work."""
+    """Try every path to and from the service, and return those that fail."""
     tasks = swarm.running_tasks("web")
     own = {host.name: f"http://{host.address}" for host in swarm.lab.of_kind("worker")}
     assert {task["Node"] for task in tasks} == set(own)
     published = [f"{url}:{port}/" for url in own.values() for port in (8080, 8081)]
     outside = f"http://{swarm.lab.host('client').address}:9000/"
-    failures = _not_fetched(swarm.lab.run, "client", published)
+    failures = _failed_fetches(swarm.lab.run, "client", published)
     for task in tasks:
         here = task["Node"]
-        failures += _not_fetched(swarm.lab.run, here, ["http://127.0.0.1:8080/", f"{own[here]}:8080/"])
-        ways = [f"http://{address(each)}/" for each in tasks if each is not task]
-        ways += ["http://web/", "http://tasks.web/", outside, f"{own[here]}:8080/", f"{own[here]}:8081/"]
-        failures += _not_fetched(swarm.as_task, task, ways)
+        failures += _failed_fetches(swarm.lab.run, here, ["http://127.0.0.1:8080/", f"{own[here]}:8080/"])
+        urls = [f"http://{address(each)}/" for each in tasks if each is not task]
+        urls += ["http://web/", "http://tasks.web/", outside, f"{own[here]}:8080/", f"{own[here]}:8081/"]
+        failures += _failed_fetches(swarm.as_task, task, urls)
     return failures
 
 
-def _not_fetched(run: Callable[..., CompletedProcess[str]], where: Any, urls: Sequence[str]) -> list[str]:
+def _failed_fetches(run: Callable[..., CompletedProcess[str]], where: Any, urls: Sequence[str]) -> list[str]:
     name = where if isinstance(where, str) else where["Name"]
     done = run(where, ["sh", "-c", _FETCH, "sh", *urls])
     assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""Programs at work over one stream while managers come and go."""
+"""Clients that pipeline calls over one stream while managers stop and restart."""
 
 from __future__ import annotations
 
@@ -21,27 +21,26 @@ WRITERS = 32
 
 @asynccontextmanager
 async def swarm_of_three(folder: Path) -> AsyncIterator[list[Manager]]:
-    """The leader first."""
-    async with managers(folder, 3) as made:
-        first, *others = made
+    """Yield the three managers of a new swarm, the leader first."""
+    async with managers(folder, 3) as members:
+        first, *others = members
         await first.init()
         token = (await first.tokens()).manager
         for manager in others:
             await manager.join(token, first.bootstrap)
 
-        async def whole() -> bool:
-            statuses = [sorted(view.manager_status for view in await each.nodes()) for each in made]
+        async def all_reachable() -> bool:
+            statuses = [sorted(view.manager_status for view in await each.nodes()) for each in members]
             return statuses == [["Leader", "Reachable", "Reachable"]] * 3
 
-        await eventually(whole)
+        await eventually(all_reachable)
         (leader,) = [view.node.address for view in await first.nodes() if view.manager_status == "Leader"]
-        yield sorted(made, key=lambda each: each.address != leader)
+        yield sorted(members, key=lambda each: each.address != leader)
 
 
 @dataclass
 class Chain:
-    """Each write is made on the version that the one before it gave: if that one was lost, or made twice, it
-    conflicts."""
+    """A sequence of updates, each based on the previous version, so that a lost or repeated one conflicts."""
 
     swarm: Client
     name: str
@@ -65,15 +64,15 @@ class Chain:
 
 
 @pytest.mark.parametrize("at", ["the leader", "a follower"])
-async def test_no_write_is_lost_or_made_twice_when_the_leader_is_killed(tmp_path: Path, at: str) -> None:
-    async with swarm_of_three(tmp_path) as made:
-        leader = made[0]
-        addresses = [each.address for each in (made if at == "the leader" else reversed(made))]
+async def test_no_write_is_lost_or_repeated_when_leader_is_killed(tmp_path: Path, at: str) -> None:
+    async with swarm_of_three(tmp_path) as members:
+        leader = members[0]
+        addresses = [each.address for each in (members if at == "the leader" else reversed(members))]
         async with Client(addresses, await leader.operator(), timeout_s=TIMEOUT_S) as swarm:
             chains = [Chain(swarm, f"chain-{number}") for number in range(WRITERS)]
             await asyncio.gather(*(each.begin() for each in chains))
-            enough = asyncio.Event()
-            work = asyncio.gather(*(each.write(enough) for each in chains))
+            done_writing = asyncio.Event()
+            work = asyncio.gather(*(each.write(done_writing) for each in chains))
 
             async def grown_by(count: int, since: list[int]) -> bool:
                 if work.done():
@@ -84,32 +83,31 @@ async def test_no_write_is_lost_or_made_twice_when_the_leader_is_killed(tmp_path
             await leader.stop(signal.SIGKILL)
             since = [each.written for each in chains]
             await eventually(lambda: grown_by(5, since))
-            enough.set()
+            done_writing.set()
             await work
             for chain in chains:
                 config = await swarm.GetConfig(control.GetRequest(ref=chain.name))
                 assert (config.labels["value"], config.meta.version) == (f"{chain.written}", chain.version)
 
 
-async def test_a_manager_that_is_stopped_sends_its_programs_on(tmp_path: Path) -> None:
-    """No call fails, reads and writes, while each manager in turn is stopped and started again."""
-    async with swarm_of_three(tmp_path) as made:
-        addresses = [each.address for each in made]
-        async with Client(addresses, await made[0].operator(), timeout_s=TIMEOUT_S) as swarm:
+async def test_no_call_fails_during_rolling_restart_of_managers(tmp_path: Path) -> None:
+    async with swarm_of_three(tmp_path) as members:
+        addresses = [each.address for each in members]
+        async with Client(addresses, await members[0].operator(), timeout_s=TIMEOUT_S) as swarm:
             chain = Chain(swarm, "chain")
             await chain.begin()
-            enough = asyncio.Event()
-            writing = asyncio.create_task(chain.write(enough))
-            for manager in made:
+            done_writing = asyncio.Event()
+            writing = asyncio.create_task(chain.write(done_writing))
+            for manager in members:
                 before = chain.written
                 assert await manager.stop() == 0
                 await manager.start()
-                await eventually(lambda before=before: _more(chain, before))  # type: ignore[misc]
-            enough.set()
+                await eventually(lambda before=before: _has_advanced(chain, before))  # type: ignore[misc]
+            done_writing.set()
             await writing
             config = await swarm.GetConfig(control.GetRequest(ref="chain"))
             assert config.labels["value"] == f"{chain.written}"
 
 
-async def _more(chain: Chain, before: int) -> bool:
+async def _has_advanced(chain: Chain, before: int) -> bool:
     return chain.written > before + 5

@@ -1,4 +1,4 @@
-"""Three managers as processes that are killed with SIGKILL: nothing that was acknowledged is ever lost."""
+"""Three Raft processes that are killed with SIGKILL never lose an acknowledged write."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KILLS = 3
 
 
 class Swarm:
-    """Three processes, and a client that writes numbered words to whoever leads."""
+    """Three Raft processes, and a client that writes numbered words to the leader."""
 
     def __init__(self, processes: list[RaftProcess], padding_bytes: int) -> None:
         self.processes = processes
@@ -40,7 +40,7 @@ class Swarm:
         return [word for each in self.processes for word in each.acknowledged]
 
     async def write(self) -> None:
-        """Keep some words in flight; a word that was refused, or whose manager died, is not tried again."""
+        """Keep IN_FLIGHT writes pending. A write is not retried if it is refused or its manager dies."""
         while self.running:
             leader = await self.leader()
             base = len(leader.acknowledged) + len(leader.refused)
@@ -50,12 +50,12 @@ class Swarm:
                 await leader.next_change()
 
     async def acknowledge_more(self, words: int) -> None:
-        """Wait until so many more words were promised to be kept."""
+        """Wait until `words` more writes are acknowledged."""
         wanted = len(self.acknowledged) + words
         await until(lambda: len(self.acknowledged) >= wanted)
 
     async def check_nothing_lost(self) -> None:
-        """All managers end up with the same words in the same order, each once, with all acknowledged."""
+        """Assert that all managers converge on one log that has every acknowledged word exactly once."""
         self.running = False
         acknowledged = set(self.acknowledged)
         deadline = time.monotonic() + TIMEOUT_S
@@ -73,17 +73,17 @@ class Swarm:
 async def swarm(folder: Path, log_entries: int, padding_bytes: int = 0) -> AsyncIterator[Swarm]:
     cluster = Cluster(Authority.create(CLUSTER, datetime.now(UTC)), folder, Tuning(log_entries=log_entries))
     processes = [RaftProcess(cluster.new()) for _ in range(3)]
-    made = Swarm(processes, padding_bytes)
+    group = Swarm(processes, padding_bytes)
     try:
         await processes[0].start(bootstrap=True)
-        leader = await made.leader()
+        leader = await group.leader()
         for process in processes[1:]:
             await process.start(join=leader)
-        made.processes[0].put("first")
-        await until(lambda: bool(made.acknowledged))
-        writer = asyncio.create_task(made.write())
-        yield made
-        made.running = False
+        group.processes[0].put("first")
+        await until(lambda: bool(group.acknowledged))
+        writer = asyncio.create_task(group.write())
+        yield group
+        group.running = False
         writer.cancel()
         await asyncio.wait([writer])
     finally:
@@ -92,36 +92,36 @@ async def swarm(folder: Path, log_entries: int, padding_bytes: int = 0) -> Async
 
 
 async def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
-    async with swarm(tmp_path, log_entries=4096) as made:
+    async with swarm(tmp_path, log_entries=4096) as group:
         for _ in range(KILLS):
-            await made.acknowledge_more(200)
-            leader = await made.leader()
+            await group.acknowledge_more(200)
+            leader = await group.leader()
             await leader.kill()
-            await made.acknowledge_more(1)
+            await group.acknowledge_more(1)
             await leader.start()
-        await made.acknowledge_more(200)
-        await made.check_nothing_lost()
+        await group.acknowledge_more(200)
+        await group.check_nothing_lost()
 
 
-async def test_killed_together_while_the_log_is_cut_they_lose_nothing(tmp_path: Path) -> None:
-    async with swarm(tmp_path, log_entries=50) as made:
+async def test_killing_all_managers_during_log_compaction_loses_nothing(tmp_path: Path) -> None:
+    async with swarm(tmp_path, log_entries=50) as group:
         for _ in range(2):
-            await made.acknowledge_more(300)
-            await asyncio.gather(*(each.kill() for each in made.processes))
-            await asyncio.gather(*(each.start() for each in made.processes))
-        await made.acknowledge_more(100)
-        await made.check_nothing_lost()
+            await group.acknowledge_more(300)
+            await asyncio.gather(*(each.kill() for each in group.processes))
+            await asyncio.gather(*(each.start() for each in group.processes))
+        await group.acknowledge_more(100)
+        await group.check_nothing_lost()
 
 
 async def test_a_lagging_manager_catches_up_by_snapshot_while_the_leader_is_killed(tmp_path: Path) -> None:
-    async with swarm(tmp_path, log_entries=100) as made:
-        leader = await made.leader()
-        lagging = next(each for each in made.processes if each is not leader)
+    async with swarm(tmp_path, log_entries=100) as group:
+        leader = await group.leader()
+        lagging = next(each for each in group.processes if each is not leader)
         await lagging.kill()
-        await made.acknowledge_more(500)
+        await group.acknowledge_more(500)
         await lagging.start()
         await leader.kill()
-        await made.acknowledge_more(100)
+        await group.acknowledge_more(100)
         await leader.start()
-        await made.check_nothing_lost()
-        assert max(each.memory_mib() for each in made.processes) < 100
+        await group.check_nothing_lost()
+        assert max(each.memory_mib() for each in group.processes) < 100

@@ -1,5 +1,7 @@
-"""Three managers as processes on small disks that run full: writes stop with a reason, nothing is lost, and
-all goes on when there is room, without a restart."""
+"""Three Raft processes whose disks fill up.
+
+Writes fail with a clear reason, nothing is lost, and writes resume without a restart once there is space.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +19,17 @@ SEGMENT_WORDS = 8 * 2**20 // WORD_BYTES
 FULL = "RESOURCE_EXHAUSTED"
 
 
-async def refused(made: Swarm) -> RaftProcess:
-    """Whoever led and refused a word for want of room; another one may lead a moment later."""
+async def refused(group: Swarm) -> RaftProcess:
+    """Wait until a leader refuses a write for lack of disk space, and return it. It may no longer lead."""
     while True:
-        for process in made.processes:
+        for process in group.processes:
             if FULL in process.reasons:
                 return process
-        await (await made.leader()).next_change()
+        await (await group.leader()).next_change()
 
 
-async def caught_up(follower: RaftProcess, leader: RaftProcess) -> None:
-    """Wait until it has all that the leader has now."""
+async def wait_caught_up(follower: RaftProcess, leader: RaftProcess) -> None:
+    """Wait until the follower has applied everything that the leader has now."""
     wanted = len(await leader.dump())
 
     async def check() -> None:
@@ -37,67 +39,67 @@ async def caught_up(follower: RaftProcess, leader: RaftProcess) -> None:
     await eventually(check, TimeoutError)
 
 
-async def test_full_disks_stop_writes_lose_nothing_and_everything_goes_on_after(tmp_path: Path) -> None:
+async def test_full_disks_pause_writes_without_data_loss(tmp_path: Path) -> None:
     with ExitStack() as stack:
         disks = {
             name: stack.enter_context(small_disk(tmp_path / name, DISK_MIB))
             for name in map(name_of, (1, 2, 3))
         }
-        async with swarm(tmp_path, log_entries=1_000_000, padding_bytes=WORD_BYTES) as made:
-            await one_follower_is_full(made, disks)
-            await the_leader_is_full(made, disks)
-            await both_followers_are_full(made, disks)
-            await all_are_full(made, disks)
-            assert all(each.process and each.process.returncode is None for each in made.processes)
-            await made.check_nothing_lost()
+        async with swarm(tmp_path, log_entries=1_000_000, padding_bytes=WORD_BYTES) as group:
+            await check_full_follower(group, disks)
+            await check_full_leader(group, disks)
+            await check_both_followers_full(group, disks)
+            await check_all_full(group, disks)
+            assert all(each.process and each.process.returncode is None for each in group.processes)
+            await group.check_nothing_lost()
 
 
-async def one_follower_is_full(made: Swarm, disks: dict[str, SmallDisk]) -> None:
-    leader = await made.leader()
-    follower = next(each for each in made.processes if each is not leader)
+async def check_full_follower(group: Swarm, disks: dict[str, SmallDisk]) -> None:
+    leader = await group.leader()
+    follower = next(each for each in group.processes if each is not leader)
     disk = disks[follower.manager.node_id]
     disk.fill()
-    await made.acknowledge_more(2 * SEGMENT_WORDS)
+    await group.acknowledge_more(2 * SEGMENT_WORDS)
     assert len(await follower.dump()) < SEGMENT_WORDS
     assert not follower.leads
     disk.free()
-    await caught_up(follower, leader)
+    await wait_caught_up(follower, leader)
 
 
-async def the_leader_is_full(made: Swarm, disks: dict[str, SmallDisk]) -> None:
-    for process in made.processes:
+async def check_full_leader(group: Swarm, disks: dict[str, SmallDisk]) -> None:
+    for process in group.processes:
         process.reasons.clear()
-    leader = await made.leader()
+    leader = await group.leader()
     disk = disks[leader.manager.node_id]
     disk.fill()
-    assert await refused(made) is leader
+    assert await refused(group) is leader
     while leader.leads:
         await leader.next_change()
-    await made.acknowledge_more(SEGMENT_WORDS)
+    await group.acknowledge_more(SEGMENT_WORDS)
     disk.free()
-    await caught_up(leader, await made.leader())
+    await wait_caught_up(leader, await group.leader())
 
 
-async def both_followers_are_full(made: Swarm, disks: dict[str, SmallDisk]) -> None:
-    for process in made.processes:
+async def check_both_followers_full(group: Swarm, disks: dict[str, SmallDisk]) -> None:
+    for process in group.processes:
         process.reasons.clear()
-    leader = await made.leader()
+    leader = await group.leader()
     others = [disk for node_id, disk in disks.items() if node_id != leader.manager.node_id]
     for disk in others:
         disk.fill()
-    assert await refused(made) is leader
+    assert await refused(group) is leader
     assert leader.leads
     for disk in others:
         disk.free()
-    await made.acknowledge_more(100)
+    await group.acknowledge_more(100)
 
 
-async def all_are_full(made: Swarm, disks: dict[str, SmallDisk]) -> None:
-    for process in made.processes:
+async def check_all_full(group: Swarm, disks: dict[str, SmallDisk]) -> None:
+    for process in group.processes:
         process.reasons.clear()
     for disk in disks.values():
         disk.fill()
-    await refused(made)
+    await refused(group)
     for disk in disks.values():
         disk.free()
-    await made.acknowledge_more(100)
+    await group.acknowledge_more(100)

@@ -1,6 +1,6 @@
-"""A swarm whose managers are lost goes on under one of them, and from a backup; its tasks never stop.
+"""A swarm recovers from lost managers, with --force-new-cluster and from a backup, while its tasks run.
 
-`make drills` plays that on encrypted networks, too.
+`make drills` runs the same scenario on encrypted networks.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from swarmnet.cli.lab.demo.pinger import Pinger
 STATE = "/var/lib/swarmnet/manager"
 
 
-def test_a_service_outlives_its_managers(tmp_path: Path) -> None:
+def test_service_survives_loss_of_all_managers(tmp_path: Path) -> None:
     backup, passphrase = tmp_path / "swarm.backup", tmp_path / "passphrase"
     passphrase.write_text("correct horse battery staple\n")
     with running(tmp_path / "logs", "--managers", "3", "--workers", "2") as lab:
@@ -30,23 +30,23 @@ def test_a_service_outlives_its_managers(tmp_path: Path) -> None:
 
         lab.kill_daemon("m1")
         lab.kill_daemon("m2")
-        eventually(lambda: "none: 1 of 3" in last.ask("raft status"), "the majority is seen to be lost")
+        eventually(lambda: "none: 1 of 3" in last.ask("raft status"), "m3 reports the lost quorum")
         assert "is now its only manager" in last.ask("swarm init --force-new-cluster")
-        check_goes_on(last, tasks)
+        check_recovered(last, tasks)
 
         lab.kill_daemon("m3")
-        emptied = lab.run("m3", ["rm", "-r", STATE])  # workers know no other manager's address any more
+        emptied = lab.run("m3", ["rm", "-r", STATE])  # the workers know only m3's address by now
         assert emptied.returncode == 0, emptied.stderr
         lab.start_daemon(lab.host("m3"))
         eventually(lambda: typed_on(lab, "m3", "info -q").status == 0, "m3 runs")
         assert "restored as of" in last.ask(
             f"swarm restore {backup} --keep-workers --passphrase-file {passphrase}"
         )
-        check_goes_on(last, tasks)
+        check_recovered(last, tasks)
 
 
-def check_goes_on(swarm: Swarm, before: list[Mapping[str, str]]) -> None:
-    """The same tasks run, reach each other, and keys rotate without losing a packet."""
+def check_recovered(swarm: Swarm, before: list[Mapping[str, str]]) -> None:
+    """Check that the same tasks still run and reach each other, and that a key rotation loses no packet."""
     workers = "node ls --filter role=worker"
     eventually(
         lambda: [row["Status"] for row in swarm.rows(workers)] == ["Ready"] * 2, "the workers are back"
@@ -63,7 +63,7 @@ def check_goes_on(swarm: Swarm, before: list[Mapping[str, str]]) -> None:
 
 
 def uses_the_new_keys(swarm: Swarm) -> bool:
-    """An encrypted network carries nothing from when one end has them until both do."""
+    """Report whether both ends send with the newest key. Traffic stops while only one end has it."""
     if not json.loads(swarm.ask("network inspect net"))[0].get("Encrypted"):
         return True
     (newest,) = (row["Epoch"] for row in swarm.rows("key ls") if row["Name"] == "net")

@@ -1,4 +1,4 @@
-"""Listed keys with real managers: a replaced key opens no port, and no honest manager is locked out."""
+"""Key revocation with real managers: a replaced key is rejected, and no legitimate manager is locked out."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from pathlib import Path
 from tests.e2e.island import Host, Island, eventually
 from tests.e2e.test_certificates import ALLOWED, REFUSED, ROOT
 from tests.e2e.test_copied_managers import copy, created, networks
-from tests.e2e.test_operate_managers import founded, shore, status
+from tests.e2e.test_operate_managers import site, start_swarm, status
 from tests.timeouts import TIMEOUT_S
 
-__all__ = ["shore"]
+__all__ = ["site"]
 
 
 def certificate(host: Host) -> bytes:
@@ -22,7 +22,7 @@ def certificate(host: Host) -> bytes:
 
 
 def accepted_at(host: Host, state_dir: Path) -> dict[str, str]:
-    """Return the answers that the manager's identity in that directory gets, without the refusals."""
+    """Try the manager identity in `state_dir` on `host`, and return the responses that are not rejections."""
     command = [sys.executable, "-m", "tests.e2e.old_certificate", str(state_dir), "manager", host.address]
     tried = subprocess.run(
         host.island.inside(command), cwd=ROOT, capture_output=True, timeout=TIMEOUT_S, check=True
@@ -35,10 +35,8 @@ def accepted_at(host: Host, state_dir: Path) -> dict[str, str]:
     }
 
 
-def test_replaced_keys_open_no_port_and_a_manager_that_missed_them_catches_up(
-    shore: Island, tmp_path: Path
-) -> None:
-    first, second, third = founded(shore, 3)
+def test_replaced_key_is_rejected_and_lagging_manager_catches_up(site: Island, tmp_path: Path) -> None:
+    first, second, third = start_swarm(site, 3)
     eventually(lambda: all(each["Lag"] == 0 for each in status(first)["Managers"]))
     third.kill()
     copy(second.folder / "state", tmp_path / "copy")

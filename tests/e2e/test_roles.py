@@ -1,4 +1,4 @@
-"""Nodes that change their role, with both daemons on every host, also when these are killed on the way."""
+"""Promotion and demotion with both daemons on every host, including daemons killed halfway through."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.e2e.labs import Swarm, eventually, running, typed_on
 
 from swarmnet.cli.lab.instance import Kind, Lab
 
-KILL, STOP, GO_ON = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
+KILL, STOP, CONT = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
 
 
 def sized(*, managers: int, workers: int) -> pytest.MarkDecorator:
@@ -29,15 +29,15 @@ def swarm(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReque
 
 @pytest.fixture
 def swarm_of_two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    """Two managers, a worker; no host has both daemons."""
+    """A swarm of two managers and a worker, with one daemon on each host."""
     with running(tmp_path_factory.mktemp("logs"), "--managers", "2", "--workers", "1") as lab:
         yield Swarm(lab)
 
 
 def nodes(swarm: Swarm) -> Mapping[str, Mapping[str, str]]:
-    """By hostname. Empty while the manager that is asked has no answer."""
-    asked = typed_on(swarm.lab, swarm.manager, "node ls --format json")
-    rows = map(json.loads, asked.out.splitlines()) if asked.status == 0 else ()
+    """Return the rows of `node ls` by hostname, or nothing if the command fails."""
+    result = typed_on(swarm.lab, swarm.manager, "node ls --format json")
+    rows = map(json.loads, result.out.splitlines()) if result.status == 0 else ()
     return {row["Hostname"]: row for row in rows}
 
 
@@ -58,10 +58,10 @@ def inspected(swarm: Swarm, host: str) -> Any:
     return json.loads(swarm.ask(f"node inspect {host}"))[0]
 
 
-def local(lab: Lab, host: str, kind: Kind) -> str:
-    """What the daemon says of itself: the words after `Swarm:`."""
-    said = (line.partition(":") for line in typed_on(lab, host, f"info --{kind}").out.splitlines())
-    return next((value.strip() for name, _, value in said if name == "Swarm"), "")
+def daemon_state(lab: Lab, host: str, kind: Kind) -> str:
+    """Return the daemon's swarm state: the value of `Swarm:` in `swarmnet info`."""
+    fields = (line.partition(":") for line in typed_on(lab, host, f"info --{kind}").out.splitlines())
+    return next((value.strip() for name, _, value in fields if name == "Swarm"), "")
 
 
 def refusal(swarm: Swarm, command: str) -> str:
@@ -81,12 +81,12 @@ def test_workers_become_managers_and_managers_workers(swarm: Swarm) -> None:
     swarm.ask("service create -q --name web --replicas 4 --network net host sleep infinity")
     ids = {name: row["ID"] for name, row in nodes(swarm).items()}
     for host in ("w1", "w2"):
-        said = swarm.ask(f"node promote {host}")
-        assert said == f"Node {host} promoted to a manager in the swarm.\n"
+        output = swarm.ask(f"node promote {host}")
+        assert output == f"Node {host} promoted to a manager in the swarm.\n"
         eventually(lambda: is_manager(swarm, host), f"{host} is a manager")  # noqa: B023
-        eventually(lambda: local(swarm.lab, host, "worker") == "inactive", "its worker is done")  # noqa: B023
+        eventually(lambda: daemon_state(swarm.lab, host, "worker") == "inactive", "worker is idle")  # noqa: B023
         left = ["ls", "/run/swarmnet/netns"]
-        eventually(lambda: not swarm.lab.run(host, left).stdout, "nothing is left")  # noqa: B023
+        eventually(lambda: not swarm.lab.run(host, left).stdout, "no netns is left")  # noqa: B023
     assert swarm.ask("node promote w1") == f"Node {ids['w1']} is already a manager.\n"
     for task in swarm.rows("service ps web"):
         assert not (task["Node"] in {"w1", "w2"} and task["CurrentState"].startswith("Running")), task
@@ -94,18 +94,18 @@ def test_workers_become_managers_and_managers_workers(swarm: Swarm) -> None:
     follower = next(name for name in ("m2", "m3") if name != leader(swarm))
     assert swarm.ask(f"node demote {follower}") == f"Manager {follower} demoted in the swarm.\n"
     eventually(lambda: is_worker(swarm, follower), "the follower is a worker")
-    eventually(lambda: local(swarm.lab, follower, "manager") == "inactive", "its manager is done")
+    eventually(lambda: daemon_state(swarm.lab, follower, "manager") == "inactive", "its manager is inactive")
     eventually(lambda: len(swarm.running_tasks("web")) == 4, "the tasks run on the new worker")
     assert swarm.ask(f"node demote {follower}") == f"Node {ids[follower]} is already a worker.\n"
 
-    elsewhere, last = Swarm(swarm.lab, "w1"), leader(swarm)
-    elsewhere.ask(f"node update --role worker {last}")
-    eventually(lambda: is_worker(elsewhere, last), "the leader is a worker")
-    assert {name: row["ID"] for name, row in nodes(elsewhere).items()} == ids
-    assert len(elsewhere.running_tasks("web")) == 4
+    other, last = Swarm(swarm.lab, "w1"), leader(swarm)
+    other.ask(f"node update --role worker {last}")
+    eventually(lambda: is_worker(other, last), "the leader is a worker")
+    assert {name: row["ID"] for name, row in nodes(other).items()} == ids
+    assert len(other.running_tasks("web")) == 4
 
 
-def test_what_is_refused_and_why(swarm_of_two: Swarm) -> None:
+def test_impossible_role_changes_are_refused_with_reason(swarm_of_two: Swarm) -> None:
     swarm = swarm_of_two
     assert refusal(swarm, "node promote w1") == (
         "Error: node w1 cannot become a manager: no swarmnet-manager runs on its host\n"
@@ -117,7 +117,7 @@ def test_what_is_refused_and_why(swarm_of_two: Swarm) -> None:
         "Error: node w1 is not ready and cannot become a manager: it left the swarm\n"
     )
     swarm.ask("node demote m2")
-    eventually(lambda: nodes(swarm)["m2"]["Status"] == "Down", "m2 is a worker, with no worker's daemon")
+    eventually(lambda: nodes(swarm)["m2"]["Status"] == "Down", "m2 is a worker, without a worker daemon")
     assert inspected(swarm, "m2")["Status"]["Message"] == (
         "demoted: no swarmnet-worker has taken over on its host yet. "
         "Start it there, or remove the node with `swarmnet node rm`"
@@ -126,14 +126,14 @@ def test_what_is_refused_and_why(swarm_of_two: Swarm) -> None:
         "Error: attempting to demote the last manager of the swarm\n"
         "Promote another node first: `swarmnet node promote NODE`.\n"
     )
-    eventually(lambda: local(swarm.lab, "m2", "manager") == "demoted", "m2 waits for a worker")
+    eventually(lambda: daemon_state(swarm.lab, "m2", "manager") == "demoted", "m2 waits for a worker")
     swarm.ask("node rm m2")
-    eventually(lambda: local(swarm.lab, "m2", "manager") == "inactive", "m2 gives up")
+    eventually(lambda: daemon_state(swarm.lab, "m2", "manager") == "inactive", "m2's manager is inactive")
     assert sorted(nodes(swarm)) == ["m1", "w1"]
 
 
 @sized(managers=3, workers=0)
-def test_the_last_majority_is_protected(swarm: Swarm) -> None:
+def test_demotion_that_would_lose_quorum_is_refused(swarm: Swarm) -> None:
     swarm.lab.kill_daemon("m3")
     eventually(lambda: nodes(swarm)["m3"]["ManagerStatus"] == "Unreachable", "m3 is gone")
     assert refusal(swarm, "node demote m2") == (
@@ -144,88 +144,90 @@ def test_the_last_majority_is_protected(swarm: Swarm) -> None:
     swarm.ask("node demote m3")
     eventually(lambda: nodes(swarm)["m3"]["Role"] == "worker", "the lost manager no longer counts")
     swarm.lab.start_daemon(swarm.lab.host("m3"))
-    eventually(lambda: is_worker(swarm, "m3"), "it learns what it is when it comes back")
+    eventually(lambda: is_worker(swarm, "m3"), "m3 returns as a worker")
 
 
 @sized(managers=3, workers=1)
-def test_a_promotion_goes_on_after_a_kill_of_any_daemon(swarm: Swarm) -> None:
-    """The host's port is closed, so that it stops at the last step, with the certificate in hand."""
+def test_promotion_resumes_after_any_daemon_is_killed(swarm: Swarm) -> None:
+    """Blocking the manager port holds the promotion at its last step, after the certificate is issued."""
     lab = swarm.lab
-    close = "iptables -{} INPUT -p tcp --dport 2377 -j DROP"
-    lab.run("w1", close.format("A").split())
+    block_port = "iptables -{} INPUT -p tcp --dport 2377 -j DROP"
+    lab.run("w1", block_port.format("A").split())
     swarm.ask("node promote w1")
-    eventually(lambda: local(lab, "w1", "manager") == "pending", "the manager has the identity")
+    eventually(lambda: daemon_state(lab, "w1", "manager") == "pending", "the manager has the identity")
     restart(lab, "w1", "manager")
     restart(lab, "w1", "worker")
     first = leader(swarm)
     lab.kill_daemon(first)
-    elsewhere = Swarm(lab, next(name for name in ("m1", "m2", "m3") if name != first))
-    eventually(lambda: is_worker(elsewhere, "w1"), "until then it is a worker")
-    lab.run("w1", close.format("D").split())
-    eventually(lambda: is_manager(elsewhere, "w1"), "w1 is a manager")
-    eventually(lambda: local(lab, "w1", "worker") == "inactive", "and no worker")
+    other = Swarm(lab, next(name for name in ("m1", "m2", "m3") if name != first))
+    eventually(lambda: is_worker(other, "w1"), "w1 is still a worker")
+    lab.run("w1", block_port.format("D").split())
+    eventually(lambda: is_manager(other, "w1"), "w1 is a manager")
+    eventually(lambda: daemon_state(lab, "w1", "worker") == "inactive", "w1's worker is inactive")
     lab.start_daemon(lab.host(first))
-    eventually(lambda: is_manager(elsewhere, first), "the killed leader is back")
+    eventually(lambda: is_manager(other, first), "the killed leader is back")
 
 
 @sized(managers=1, workers=1)
-def test_a_promotion_is_taken_back(swarm: Swarm) -> None:
+def test_pending_promotion_can_be_cancelled(swarm: Swarm) -> None:
     lab = swarm.lab
     lab.kill_daemon("w1", STOP, "manager")
     swarm.ask("node promote w1")
     assert inspected(swarm, "w1")["Spec"]["Role"] == "manager"
     swarm.ask("node demote w1")
-    lab.kill_daemon("w1", GO_ON, "manager")
+    lab.kill_daemon("w1", CONT, "manager")
     assert inspected(swarm, "w1")["Spec"]["Role"] == "worker"
     swarm.ask("service create -q --name web --mode global host sleep infinity")
     assert [task["Node"] for task in swarm.running_tasks("web")] == ["w1"]
 
 
 @sized(managers=3, workers=0)
-def test_a_demotion_goes_on_after_a_kill_of_any_daemon(swarm: Swarm) -> None:
+def test_demotion_resumes_after_any_daemon_is_killed(swarm: Swarm) -> None:
     lab, first = swarm.lab, leader(swarm)
     demoted = next(name for name in ("m1", "m2", "m3") if name != first)
-    elsewhere = Swarm(lab, next(name for name in ("m1", "m2", "m3") if name not in {first, demoted}))
+    other = Swarm(lab, next(name for name in ("m1", "m2", "m3") if name not in {first, demoted}))
     lab.kill_daemon(demoted, KILL, "worker")
-    elsewhere.ask(f"node demote {demoted}")
+    other.ask(f"node demote {demoted}")
     restart(lab, first, "manager")
-    eventually(lambda: local(lab, demoted, "manager") == "demoted", "it waits for its worker")
-    eventually(lambda: nodes(elsewhere).get(demoted, {}).get("Status") == "Down", "it is down meanwhile")
+    eventually(lambda: daemon_state(lab, demoted, "manager") == "demoted", "the manager waits for a worker")
+    eventually(lambda: nodes(other).get(demoted, {}).get("Status") == "Down", "the node is down")
     restart(lab, demoted, "manager")
-    eventually(lambda: local(lab, demoted, "manager") == "demoted", "it waits again")
+    eventually(
+        lambda: daemon_state(lab, demoted, "manager") == "demoted", "the restarted manager still waits"
+    )
     lab.start_daemon(lab.host(demoted), "worker")
-    eventually(lambda: is_worker(elsewhere, demoted), "the worker has taken over")
-    eventually(lambda: local(lab, demoted, "manager") == "inactive", "the manager is done")
+    eventually(lambda: is_worker(other, demoted), "the worker has taken over")
+    eventually(lambda: daemon_state(lab, demoted, "manager") == "inactive", "the manager is inactive")
 
 
 @sized(managers=2, workers=1)
-def test_a_new_manager_is_locked_as_the_others_and_a_worker_never_is(swarm: Swarm) -> None:
+def test_autolock_applies_to_promoted_node_but_not_to_demoted_one(swarm: Swarm) -> None:
     lab = swarm.lab
     key = next(line.strip() for line in swarm.ask("swarm update --autolock").splitlines() if "SWMKEY" in line)
     swarm.ask("node promote w1")
-    eventually(lambda: nodes(swarm).get("w1", {}).get("Lock") == "current", "w1 is a manager, and locks")
+    eventually(lambda: nodes(swarm).get("w1", {}).get("Lock") == "current", "w1 has the unlock key")
     restart(lab, "w1", "manager")
-    eventually(lambda: local(lab, "w1", "manager") == "locked", "w1 is locked")
+    eventually(lambda: daemon_state(lab, "w1", "manager") == "locked", "w1 is locked")
     unlock = f"echo {key} | swarmnet swarm unlock"
     eventually(lambda: lab.run("w1", ["sh", "-c", unlock]).returncode == 0, "w1 is unlocked")
     eventually(lambda: is_manager(swarm, "w1"), "w1 takes part again")
 
     lab.kill_daemon("w1", KILL, "worker")
     swarm.ask("node demote w1")
-    eventually(lambda: local(lab, "w1", "manager") == "demoted", "it waits for its worker")
+    eventually(lambda: daemon_state(lab, "w1", "manager") == "demoted", "the manager waits for a worker")
     restart(lab, "w1", "manager")
-    eventually(lambda: local(lab, "w1", "manager") == "demoted", "it needs no unlock key for that")
+    eventually(lambda: daemon_state(lab, "w1", "manager") == "demoted", "the manager restarts unlocked")
     lab.start_daemon(lab.host("w1"), "worker")
     eventually(lambda: is_worker(swarm, "w1"), "the worker has taken over")
 
 
 @sized(managers=1, workers=1)
-def test_a_worker_that_missed_its_promotion_is_told(swarm: Swarm) -> None:
+def test_worker_that_was_down_during_promotion_becomes_inactive(swarm: Swarm) -> None:
     lab = swarm.lab
     swarm.ask("node promote w1")
-    eventually(lambda: local(lab, "w1", "manager") != "inactive", "the manager has the identity")
+    eventually(lambda: daemon_state(lab, "w1", "manager") != "inactive", "the manager has the identity")
     lab.kill_daemon("w1")
-    eventually(lambda: is_manager(swarm, "w1"), "it needs its worker no more")
+    eventually(lambda: is_manager(swarm, "w1"), "w1 is promoted without its worker")
     lab.start_daemon(lab.host("w1"))
-    eventually(lambda: local(lab, "w1", "worker") == "inactive", "the worker is none any more")
+    eventually(lambda: daemon_state(lab, "w1", "worker") == "inactive", "the worker is inactive")
     assert is_manager(swarm, "w1")

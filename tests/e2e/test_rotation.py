@@ -1,4 +1,4 @@
-"""Rotations while workers are away: they are named, nobody waits for ever, and they come back unaided."""
+"""Key rotation with unresponsive workers: they are reported, fenced at the deadline, and rejoin later."""
 
 from __future__ import annotations
 
@@ -26,47 +26,47 @@ def ready(swarm: Swarm) -> set[str]:
     return {row["Hostname"] for row in swarm.rows("node ls --filter role=worker") if row["Status"] == "Ready"}
 
 
-def spread(swarm: Swarm, service: str) -> list[str]:
-    """Where its tasks run."""
+def task_nodes(swarm: Swarm, service: str) -> list[str]:
+    """Return the sorted hostnames of the service's running tasks."""
     return sorted(task["Node"] for task in swarm.running_tasks(service))
 
 
-def given_up(swarm: Swarm) -> set[str]:
+def fenced_nodes(swarm: Swarm) -> set[str]:
     return {row["Hostname"] for row in swarm.rows("node ls") if row["Fenced"] == "true"}
 
 
-def fenced(swarm: Swarm, node: str) -> list[str]:
-    """What the events tell of it."""
+def fence_events(swarm: Swarm, node: str) -> list[str]:
+    """Return the fence events of `node` on the network `net`."""
     filters = f"--filter type=key --filter event=fence --filter network=net --filter node={node}"
     return swarm.ask(f"events --since 1h --until 0s {filters}").splitlines()
 
 
 @pytest.mark.timeout(300)
-def test_workers_that_keep_a_rotation_waiting_are_fenced_and_come_back_by_themselves(swarm: Swarm) -> None:
-    """One is frozen, and holds old keys when it goes on; the other one's process is gone meanwhile."""
+def test_workers_that_block_rotation_are_fenced_and_rejoin_automatically(swarm: Swarm) -> None:
+    """One worker is stopped and resumes with old keys. The other is killed and restarted."""
     swarm.ask("swarm update --key-rotation-deadline 10s")
-    Operator(swarm.lab).update(heartbeat_period=30)  # so that neither is taken for dead before the deadline
+    Operator(swarm.lab).update(heartbeat_period=30)  # so that neither is marked down before the deadline
     swarm.ask("network create --driver overlay net")
     swarm.ask("service create -q --name web --mode global --network net host sleep infinity")
     swarm.ask("service create -q --name db --replicas 3 --network net host sleep infinity")
-    assert spread(swarm, "db") == ["w1", "w2", "w3"]
+    assert task_nodes(swarm, "db") == ["w1", "w2", "w3"]
     swarm.lab.kill_daemon("w2", signal.SIGSTOP)
     swarm.lab.kill_daemon("w3", signal.SIGKILL)
     swarm.ask("key rotate --detach --network net")
     eventually(lambda: key(swarm, "net")["WaitingFor"] == "w2,w3", "the stragglers are named")
-    assert (ready(swarm), fenced(swarm, "w2")) == ({"w1", "w2", "w3"}, [])
-    eventually(lambda: given_up(swarm) == {"w2", "w3"}, "they are fenced")
+    assert (ready(swarm), fence_events(swarm, "w2")) == ({"w1", "w2", "w3"}, [])
+    eventually(lambda: fenced_nodes(swarm) == {"w2", "w3"}, "they are fenced")
     eventually(lambda: int(key(swarm, "net")["Epoch"]) > 2, "there is a key that they never had")
     for away in ("w2", "w3"):
-        assert "no acknowledgement of the key rotation of net within 10 s" in fenced(swarm, away)[0]
-    eventually(lambda: spread(swarm, "db") == ["w1", "w1", "w1"], "their tasks run elsewhere")
-    swarm.ask("key rotate --network net")  # which they miss, too
+        assert "no acknowledgement of the key rotation of net within 10 s" in fence_events(swarm, away)[0]
+    eventually(lambda: task_nodes(swarm, "db") == ["w1", "w1", "w1"], "their tasks run elsewhere")
+    swarm.ask("key rotate --network net")  # both workers miss this rotation too
     swarm.lab.kill_daemon("w2", signal.SIGCONT)
     swarm.lab.start_daemon(swarm.lab.host("w3"))
     eventually(lambda: ready(swarm) == {"w1", "w2", "w3"}, "both are back")
-    eventually(lambda: spread(swarm, "web") == ["w1", "w2", "w3"], "both have tasks again")
+    eventually(lambda: task_nodes(swarm, "web") == ["w1", "w2", "w3"], "both have tasks again")
     eventually(lambda: key(swarm, "net")["Nodes"] == "3", "both hold the key")
-    swarm.ask("key rotate")  # which needs all of them
+    swarm.ask("key rotate")  # needs every worker to acknowledge
     tasks = {task["Node"]: task for task in swarm.running_tasks("web")}
     for away in ("w2", "w3"):
         eventually(lambda: swarm.reaches(tasks["w1"], tasks[away]), "its task is reached")  # noqa: B023

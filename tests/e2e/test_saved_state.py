@@ -1,4 +1,4 @@
-"""A worker whose machine goes on from an earlier moment: no key is used further."""
+"""A worker whose machine is restored from a snapshot must not reuse its keys."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ done
 ln -s pts/ptmx /run/devices/ptmx && ln -s /proc/self/fd /run/devices/fd
 mount --rbind /run/devices /dev
 """
-"""A /dev of the host's own: its VM clock is no other's."""
+"""A script that gives the host a private /dev, so that other hosts do not see its VM clock."""
 
 
 @pytest.fixture(scope="module")
@@ -29,14 +29,14 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
         yield Swarm(lab)
 
 
-def load(swarm: Swarm, generation: int) -> None:
-    """What the hypervisor shows on w1 then."""
+def set_vm_generation(swarm: Swarm, generation: int) -> None:
+    """Write a VM generation counter to w1's /dev/vmclock0, as a hypervisor would."""
     page = struct.pack("<4sI16xQ72xQ", b"VCLK", 112, 1 << 8, generation)
     octets = "".join(f"\\{byte:03o}" for byte in page)
-    typed(swarm, f"printf '{octets}' > /dev/vmclock0")
+    run_on_w1(swarm, f"printf '{octets}' > /dev/vmclock0")
 
 
-def typed(swarm: Swarm, script: str) -> str:
+def run_on_w1(swarm: Swarm, script: str) -> str:
     result = swarm.lab.run("w1", ["sh", "-ec", script])
     assert result.returncode == 0, result.stderr
     return result.stdout
@@ -48,40 +48,40 @@ def epoch(swarm: Swarm) -> int:
 
 @pytest.fixture(scope="module")
 def tasks(swarm: Swarm) -> tuple[dict[str, str], dict[str, str]]:
-    """One on each worker, on an encrypted network."""
-    swarm.ask("swarm update --dispatcher-heartbeat 30s")  # w1 comes back before it is given up
+    """Two tasks on an encrypted network, one on each worker."""
+    swarm.ask("swarm update --dispatcher-heartbeat 30s")  # w1 restarts before it is marked down
     swarm.ask("network create --driver overlay --opt encrypted net")
     swarm.ask("service create -q --name web --mode global --network net host sleep infinity")
     first, second = sorted(swarm.running_tasks("web"), key=lambda task: task["Node"])
-    eventually(lambda: swarm.reaches(first, second), "they talk")
+    eventually(lambda: swarm.reaches(first, second), "the tasks reach each other")
     return first, second
 
 
 @pytest.mark.timeout(300)
 def test_a_host_that_boots_needs_no_new_epoch(swarm: Swarm, tasks: tuple[dict[str, str], ...]) -> None:
-    """Its disk may have been put back. It makes keys of its own, with which all numbers are free."""
+    """The disk may be a restored snapshot, but a new boot key gives new ESP keys, so no nonce is reused."""
     before = epoch(swarm)
     swarm.lab.kill_daemon("w1")
     file = "/run/swarmnet/pair.key"
-    typed(swarm, f"ip xfrm state flush; truncate -s 32 {file}; head -c 16 /dev/zero >> {file}")
+    run_on_w1(swarm, f"ip xfrm state flush; truncate -s 32 {file}; head -c 16 /dev/zero >> {file}")
     swarm.lab.start_daemon(swarm.lab.host("w1"))
-    eventually(lambda: swarm.reaches(*tasks), "they talk again")
+    eventually(lambda: swarm.reaches(*tasks), "the tasks reach each other again")
     assert epoch(swarm) == before
 
 
 @pytest.mark.timeout(300)
-def test_its_networks_are_rekeyed_without_a_word_of_the_managers(
+def test_networks_are_rekeyed_when_vm_generation_changes(
     swarm: Swarm, tasks: tuple[dict[str, str], ...]
 ) -> None:
     swarm.lab.kill_daemon("w1")
-    typed(swarm, _OWN_DEVICES)
-    load(swarm, 1)
+    run_on_w1(swarm, _OWN_DEVICES)
+    set_vm_generation(swarm, 1)
     log = swarm.lab.logs / "w1.log"
     sessions = log.read_text().count("session established")
     swarm.lab.start_daemon(swarm.lab.host("w1"))
     eventually(lambda: log.read_text().count("session established") > sessions, "w1 is back")
     before = epoch(swarm)
-    load(swarm, 2)
+    set_vm_generation(swarm, 2)
     eventually(lambda: epoch(swarm) > before, "there is a new key")
-    eventually(lambda: swarm.reaches(*tasks), "they talk again")
+    eventually(lambda: swarm.reaches(*tasks), "the tasks reach each other again")
     assert log.read_text().count("restored from a saved state") == 1

@@ -1,4 +1,4 @@
-"""What a service can say of its tasks, said by commands and found in the tasks."""
+"""Service options set through the CLI take effect in the tasks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from tests.e2e.labs import Swarm
 
 
 def shell(*lines: str) -> str:
-    """A command of a task that does this, and then waits. `swarm.ask` splits words at spaces."""
+    """Return a command that runs `lines` and then sleeps. It uses ${IFS}, as commands are split at spaces."""
     return "sh -c " + ";".join((*lines, "exec sleep infinity")).replace(" ", "${IFS}")
 
 
@@ -15,21 +15,21 @@ def test_templates_are_filled_in_for_each_task(swarm: Swarm) -> None:
     secret = "printf horse | swarmnet secret create password -"
     config = "swarmnet config create --template-driver golang url -"
     template = """printf '{{secret "password"}}@{{env "DB"}}'"""
-    made = swarm.lab.run(swarm.manager, ["sh", "-c", f"{secret}; {template} | {config}"])
-    assert made.returncode == 0, made.stderr
-    says = shell("cat /run/url", "echo -$(cat /proc/sys/kernel/hostname)-$(ls -d /run/own*)")
+    result = swarm.lab.run(swarm.manager, ["sh", "-c", f"{secret}; {template} | {config}"])
+    assert result.returncode == 0, result.stderr
+    command = shell("cat /run/url", "echo -$(cat /proc/sys/kernel/hostname)-$(ls -d /run/own*)")
     swarm.ask(
         "service create -q --name filled --replicas 2 --env DB=db-{{.Task.Slot}} --hostname h{{.Task.Slot}} "
         "--secret password --config source=url,target=/run/url "
-        f"--mount type=tmpfs,target=/run/own-{{{{.Service.Name}}}} host {says}"
+        f"--mount type=tmpfs,target=/run/own-{{{{.Service.Name}}}} host {command}"
     )
-    said = sorted(swarm.ask("service logs --raw filled").split())
-    assert said == [f"horse@db-{slot}-h{slot}-/run/own-filled" for slot in (1, 2)]
+    output = sorted(swarm.ask("service logs --raw filled").split())
+    assert output == [f"horse@db-{slot}-h{slot}-/run/own-filled" for slot in (1, 2)]
     swarm.ask("service rm filled")
 
 
-def test_a_job_is_over_when_all_have_completed(swarm: Swarm) -> None:
-    """The second task fails at first, and is made up for."""
+def test_job_completes_when_all_tasks_have_completed(swarm: Swarm) -> None:
+    """The second task fails once and is retried."""
     tries = shell(
         "echo $SLOT", "test $SLOT != 2 || test -e /run/data/tried && exit", "touch /run/data/tried", "exit 1"
     )
@@ -53,8 +53,8 @@ def test_a_job_is_over_when_all_have_completed(swarm: Swarm) -> None:
     swarm.ask("service rm job")
 
 
-def test_a_task_in_a_lab_has_its_limits(swarm: Swarm) -> None:
-    """Each host of a lab has a part of the machine's control groups."""
+def test_resource_limits_apply_in_lab(swarm: Swarm) -> None:
+    """Each lab host has its own subtree of the machine's cgroups."""
     swarm.ask(
         "service create -q --name limited --constraint node.hostname==w1 "
         "--limit-memory 64m --limit-cpu 0.5 --limit-pids 50 host sleep infinity"

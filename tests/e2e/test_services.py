@@ -1,4 +1,4 @@
-"""Services as operators use them, while daemons die: updates, rollbacks, logs and secrets."""
+"""Service updates, rollbacks, logs, secrets and exec, while daemons are killed."""
 
 from __future__ import annotations
 
@@ -25,55 +25,55 @@ def update_state(swarm: Swarm, service: str) -> str:
     return str(inspected(swarm, service).get("UpdateStatus", {}).get("State", ""))
 
 
-def says(swarm: Swarm, service: str) -> Counter[str]:
-    """What the running tasks said last."""
+def last_log_lines(swarm: Swarm, service: str) -> Counter[str]:
+    """Count the last log lines of the service's running tasks."""
     running = {task["ID"][:12] for task in swarm.running_tasks(service)}
     lines = (line.split("| ") for line in swarm.ask(f"service logs --tail 1 {service}").splitlines())
     return Counter(text for label, text in lines if label.split("@")[0].rsplit(".", 1)[-1] in running)
 
 
-def test_an_update_goes_on_while_a_worker_dies_and_nothing_runs_twice_when_it_is_back(swarm: Swarm) -> None:
+def test_update_survives_worker_failure_and_replaced_tasks_stop_on_its_return(swarm: Swarm) -> None:
     lab = swarm.lab
     swarm.ask("swarm update --dispatcher-heartbeat 1s")
     slowly = "--update-delay 500ms --update-monitor 0s --rollback-delay 1h --rollback-monitor 0s"
     swarm.ask(f"service create -q -d --name web --replicas 6 --env X=1 {slowly} host sh -c "
               "echo${IFS}$X;exec${IFS}sleep${IFS}9876543")  # fmt: skip
-    eventually(lambda: says(swarm, "web") == {"1": 6}, "all run")
+    eventually(lambda: last_log_lines(swarm, "web") == {"1": 6}, "all run")
     swarm.ask("service update -q -d --env-add X=2 web")
-    eventually(lambda: says(swarm, "web")["2"], "the update has begun")
+    eventually(lambda: last_log_lines(swarm, "web")["2"], "the update has begun")
     lab.kill_daemon("w2")
-    eventually(lambda: update_state(swarm, "web") == "completed", "the update is over")
-    assert says(swarm, "web") == {"2": 6}
+    eventually(lambda: update_state(swarm, "web") == "completed", "the update completes")
+    assert last_log_lines(swarm, "web") == {"2": 6}
     assert {task["Node"] for task in swarm.running_tasks("web")} == {"w1", "w3"}
-    assert _sleepers(swarm, ["w2"]) > 0  # its tasks outlive their worker, and are given up
+    assert _count_tasks(swarm, ["w2"]) > 0  # the replaced tasks outlive their worker
     lab.start_daemon(lab.host("w2"))
-    eventually(lambda: _sleepers(swarm, ["w2"]) == 0, "what was replaced has ended")
-    assert _sleepers(swarm, ["w1", "w3"]) == 6
+    eventually(lambda: _count_tasks(swarm, ["w2"]) == 0, "the replaced tasks stop")
+    assert _count_tasks(swarm, ["w1", "w3"]) == 6
 
 
-def _sleepers(swarm: Swarm, hosts: Iterable[str]) -> int:
-    """Tasks of web that really run on hosts."""
+def _count_tasks(swarm: Swarm, hosts: Iterable[str]) -> int:
+    """Count the task network namespaces on `hosts`."""
     counted = (swarm.lab.run(host, ["ls", "/run/swarmnet/netns"]).stdout.split() for host in hosts)
     return sum(name.startswith("t-") for names in counted for name in names)
 
 
-def test_a_rollback_outlives_the_leader(swarm: Swarm) -> None:
-    """Of the service of the test before, which waits an hour between one task and the next."""
+def test_rollback_survives_loss_of_leader(swarm: Swarm) -> None:
+    """Uses the previous test's service, whose rollback delay is one hour."""
     swarm.ask("service rollback -q -d web")
-    eventually(lambda: says(swarm, "web") == {"1": 1, "2": 5}, "the rollback has begun")
+    eventually(lambda: last_log_lines(swarm, "web") == {"1": 1, "2": 5}, "the rollback has begun")
     leader = next(row["Hostname"] for row in swarm.rows("node ls") if row["ManagerStatus"] == "Leader")
     survivor = Swarm(swarm.lab, next(name for name in ("m1", "m2", "m3") if name != leader))
     swarm.lab.kill_daemon(leader)
     assert update_state(survivor, "web") == "rollback_started"
     survivor.ask("service update -q -d --rollback-delay 0s web")
-    eventually(lambda: update_state(survivor, "web") == "rollback_completed", "the rollback is over")
-    assert says(survivor, "web") == {"1": 6}
+    eventually(lambda: update_state(survivor, "web") == "rollback_completed", "the rollback completes")
+    assert last_log_lines(survivor, "web") == {"1": 6}
     survivor.ask("service rm web")
     swarm.lab.start_daemon(swarm.lab.host(leader))
     eventually(lambda: "Unreachable" not in survivor.ask("node ls"), "the killed leader is back")
 
 
-def test_a_secret_is_in_its_task_and_leaves_the_worker_with_it(swarm: Swarm) -> None:
+def test_secret_reaches_task_and_is_erased_from_worker_afterwards(swarm: Swarm) -> None:
     check_secret(swarm, ["m1", "m2", "m3", "w2"])
 
 
@@ -96,10 +96,10 @@ def check_secret(swarm: Swarm, others: Iterable[str]) -> None:
     assert value not in swarm.ask("secret inspect password") + swarm.ask("service inspect db")
     swarm.ask("service rm db")
     swarm.ask("secret rm password")
-    eventually(lambda: not in_memory(), "it has left the memory of w1")
+    eventually(lambda: not in_memory(), "the secret is erased from w1's memory")
 
 
-def test_a_command_in_a_task_has_a_terminal_through_any_manager(swarm: Swarm) -> None:
+def test_exec_with_terminal_works_through_follower(swarm: Swarm) -> None:
     swarm.ask("service create -q --name talk --constraint node.hostname==w2 host sleep infinity")
     leader = next(row["Hostname"] for row in swarm.rows("node ls") if row["ManagerStatus"] == "Leader")
     follower = next(name for name in ("m1", "m2", "m3") if name != leader)
@@ -113,7 +113,7 @@ def test_a_command_in_a_task_has_a_terminal_through_any_manager(swarm: Swarm) ->
         terminal.expect("here /usr\r\n/dev/pts/0\r\n30 100\r\n")
         terminal.resize(41, 120)
         terminal.type("until stty size | grep 41; do :; done\n")
-        terminal.expect("41 120\r\n$ ")  # what is typed before the prompt has it in front of its answer
+        terminal.expect("41 120\r\n$ ")  # input sent before the prompt would mix it into the output
         terminal.type("sh -c 'echo begun; exec sleep 1000'\n")
         terminal.expect("\nbegun\r\n")
         terminal.type("\x03")
@@ -122,8 +122,8 @@ def test_a_command_in_a_task_has_a_terminal_through_any_manager(swarm: Swarm) ->
         assert terminal.status() == 3
 
 
-def test_a_command_in_a_task_has_the_pipes_of_who_runs_it(swarm: Swarm) -> None:
-    """In the task of the test before."""
+def test_exec_forwards_standard_streams_and_exit_status(swarm: Swarm) -> None:
+    """Uses the previous test's task."""
     assert swarm.ask("exec talk.1 cat") == ""
     assert len(swarm.ask("exec talk.1 head -c 5000000 /dev/zero")) == 5_000_000
     environment = {**os.environ, "SWARMNET_RUN_DIR": run_dir(swarm.lab, "m1"), "SWARMNET_CONTEXT": "default"}
@@ -132,10 +132,10 @@ def test_a_command_in_a_task_has_the_pipes_of_who_runs_it(swarm: Swarm) -> None:
     done = subprocess.run(command, input=given, capture_output=True, env=environment, check=False)
     assert (done.returncode, done.stdout == given, done.stderr) == (4, True, b"done\n")
     command = [SWARMNET, "exec", "talk.1", "sh", "-c", "echo begun; sleep 1000"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment) as left:
-        assert left.stdout is not None
-        assert left.stdout.readline() == b"begun\n"
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment) as client:
+        assert client.stdout is not None
+        assert client.stdout.readline() == b"begun\n"
         swarm.lab.kill_daemon("w2")
-        assert b"lost the connection to the task's node" in left.communicate()[1]
-        assert left.returncode == 1
+        assert b"lost the connection to the task's node" in client.communicate()[1]
+        assert client.returncode == 1
     swarm.lab.start_daemon(swarm.lab.host("w2"))

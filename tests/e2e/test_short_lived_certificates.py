@@ -1,4 +1,4 @@
-"""Certificates that last for seconds: real daemons renew them again and again, or come back too late."""
+"""Certificates that last seconds: daemons renew them repeatedly, or restart after they have expired."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.e2e.test_certificates import RECONNECTS
 
 SHORTEST_LIFE_S: Final = 20
 STARTS: Final = 10
-"""Of a daemon, which a certificate has to outlast: a slow machine needs long to renew one, too."""
+"""The minimum certificate lifetime in daemon start-up times, since a slow machine also renews slowly."""
 RENEWALS: Final = 2
 
 
 @pytest.fixture
-def shore(tmp_path: Path) -> Iterator[Island]:
+def site(tmp_path: Path) -> Iterator[Island]:
     with island(tmp_path) as made:
         made.manager = "tests.e2e.short_lived"
         try:
@@ -31,15 +31,15 @@ def shore(tmp_path: Path) -> Iterator[Island]:
         finally:
             for host in made.hosts:
                 if host.kind == "worker":
-                    host.swarmnet("swarm", "leave")  # its tasks would live on
+                    host.swarmnet("swarm", "leave")  # or its tasks would keep running
 
 
-def said(host: Host, since: int = 0) -> list[str]:
+def log_lines(host: Host, since: int = 0) -> list[str]:
     return (host.folder / "log").read_bytes()[since:].decode().splitlines()
 
 
 def renewals(host: Host) -> int:
-    return sum('event="certificate renewed"' in line for line in said(host))
+    return sum('event="certificate renewed"' in line for line in log_lines(host))
 
 
 def tasks(manager: Host) -> set[str]:
@@ -47,49 +47,49 @@ def tasks(manager: Host) -> set[str]:
     return {line.split()[0] for line in listed.splitlines() if " Running" in line}
 
 
-def sleepers() -> set[str]:
-    """Process id and start time of every task."""
+def task_processes() -> set[str]:
+    """Return the PID and start time of every task."""
     listing = ["ps", "-C", "sleep", "-o", "pid=,lstart=,args="]
     process = subprocess.run(listing, check=True, capture_output=True, text=True)
     return {line for line in process.stdout.splitlines() if line.endswith("sleep 7654321")}
 
 
 @pytest.mark.timeout(900)
-def test_they_are_renewed_in_time_and_no_stream_breaks(shore: Island) -> None:
+def test_certificates_are_renewed_in_time_without_breaking_streams(site: Island) -> None:
     began_s = time.monotonic()
-    first = shore.host("manager")
+    first = site.host("manager")
     lifetime_s = max(SHORTEST_LIFE_S, round(STARTS * (time.monotonic() - began_s)))
     first.ok("swarm", "init", "--cert-expiry", f"{lifetime_s}s")
-    managers = [first, shore.joined("manager", first), shore.joined("manager", first)]
-    worker = shore.joined("worker", managers[1])
+    managers = [first, site.joined("manager", first), site.joined("manager", first)]
+    worker = site.joined("worker", managers[1])
     first.ok("service", "create", "-q", "--name", "web", "--replicas", "2", "host", "sleep", "7654321")
-    running, processes = tasks(first), sleepers()
+    running, processes = tasks(first), task_processes()
     assert len(running) == 2
     assert len(processes) == 2
     daemons = [*managers, worker]
-    began = {host.address: len((host.folder / "log").read_bytes()) for host in daemons}
+    offset = {host.address: len((host.folder / "log").read_bytes()) for host in daemons}
     presented: set[int] = set()
 
     def renewed_often() -> bool:
-        if renewals(first) > len(presented):  # each look takes a process
+        if renewals(first) > len(presented):  # each check starts a process
             presented.add(_serial(first))
         return min(len(presented), *map(renewals, daemons)) >= RENEWALS
 
-    eventually(renewed_often, patience_s=5 * lifetime_s)
+    eventually(renewed_often, timeout_s=5 * lifetime_s)
     for host in daemons:
-        lines = said(host, began[host.address])
+        lines = log_lines(host, offset[host.address])
         broken = [line for line in lines if any(f'event="{each}"' in line for each in RECONNECTS)]
         assert broken == [], host.address
         assert not [line for line in lines if "cannot renew or report" in line]
-    assert (tasks(first), sleepers()) == (running, processes)
+    assert (tasks(first), task_processes()) == (running, processes)
     listed = json.loads(first.ok("node", "inspect", *first.ok("node", "ls", "-q").split()))
     assert [each["Status"]["State"] for each in listed] == ["ready"] * 4
 
-    _come_back_too_late(worker, managers[2])
+    _check_restart_after_expiry(worker, managers[2])
 
 
 def _serial(manager: Host) -> int:
-    """Of what the manager shows at its port of the API."""
+    """Return the serial number of the certificate that the manager presents on its bootstrap port."""
     script = f"import ssl; print(ssl.get_server_certificate(({manager.address!r}, 2378)))"
     shown = subprocess.run(
         manager.island.inside([sys.executable, "-c", script]), capture_output=True, text=True, check=True
@@ -97,9 +97,9 @@ def _serial(manager: Host) -> int:
     return x509.load_pem_x509_certificate(shown.stdout.encode()).serial_number
 
 
-def _come_back_too_late(worker: Host, manager: Host) -> None:
-    """A worker has to join again; a manager makes itself a certificate, as it has the root's key."""
-    began = len((manager.folder / "log").read_bytes())
+def _check_restart_after_expiry(worker: Host, manager: Host) -> None:
+    """Check that after expiry a worker must rejoin, while a manager reissues its own certificate."""
+    offset = len((manager.folder / "log").read_bytes())
     for host in (worker, manager):
         host.kill()
     for host in (worker, manager):
@@ -108,11 +108,11 @@ def _come_back_too_late(worker: Host, manager: Host) -> None:
     eventually(lambda: "this node's certificate expired at 20" in worker.ok("info"))
     assert "`swarmnet swarm leave` here and join again" in worker.ok("info")
     worker.ok("swarm", "leave")
-    assert sleepers() == set()
+    assert task_processes() == set()
     manager.island.hosts[0].ok("service", "rm", "web")
     token = manager.island.hosts[0].ok("swarm", "join-token", "-q", "worker").strip()
     worker.ok("swarm", "join", "--token", token, manager.island.hosts[0].bootstrap)
-    assert any("certificate reissued from the local state" in line for line in said(manager, began))
+    assert any("certificate reissued from the local state" in line for line in log_lines(manager, offset))
     eventually(
         lambda: manager.ok("node", "ls", "--format", "{{.ManagerStatus}}").split().count("Reachable") == 2
     )

@@ -1,7 +1,7 @@
-"""What docs/security.md says that each stolen thing gives away, held against a real swarm's.
+"""Check the table in docs/security.md that lists what each stolen item reveals.
 
-Each row of its table is one thing, with the name of its scene here. A cell is what of the swarm's secrets is
-found in that thing, opened with all that is in it.
+Each row has an entry in STOLEN_ITEMS that takes the item from a real swarm and decrypts it with any keys it
+contains. Each cell states which of the swarm's secrets are then found.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import pytest
 from tests.e2e import forensics
 from tests.e2e.island import Host, Island, eventually, island
 from tests.e2e.secrets_of import PASSPHRASE, content_of, kek_of, state_of
-from tests.e2e.test_autolock import locks, turned, unlock_key_in
+from tests.e2e.test_autolock import has_rotated_kek, locks, unlock_key_in
 from tests.unit.raft_opened import files_of, keys_in, opened
 from tests.unit.searched import files_under
 
@@ -51,7 +51,7 @@ Blocks = Iterable[bytes]
 
 
 def rows() -> dict[str, tuple[str, ...]]:
-    """Of the page's table, by what is stolen."""
+    """Return the cells of each table row, by stolen item."""
     lines = [
         [cell.strip() for cell in line.strip("| \n").split("|")] for line in PAGE.read_text().splitlines()
     ]
@@ -62,7 +62,7 @@ def rows() -> dict[str, tuple[str, ...]]:
 
 @dataclass(frozen=True)
 class Secrets:
-    """Of a swarm with a task on the network `front` and none on `back`. Any piece of one counts."""
+    """The secrets of a swarm with a task on network `front` and none on `back`. Any piece is a leak."""
 
     gossip: bytes
     networks: Mapping[str, bytes]
@@ -70,10 +70,10 @@ class Secrets:
     own: Mapping[str, bytes]
     pair_key: bytes
     paired: bool
-    """Whether the keys of ESP and of gossip are made of that, too."""
+    """True if ESP and gossip keys also depend on the pair key."""
 
-    def told_by(self, stolen: Blocks) -> tuple[str, ...]:
-        """The cells of its row."""
+    def revealed_by(self, stolen: Blocks) -> tuple[str, ...]:
+        """Return the table cells for the secrets found in `stolen`."""
         all_ = {
             self.gossip,
             *self.networks.values(),
@@ -81,17 +81,17 @@ class Secrets:
             *self.own.values(),
             self.pair_key,
         }
-        there: set[bytes] = set()
+        leaked: set[bytes] = set()
         for block in stolen:
-            there |= {each for each in all_ - there if _is_in(each, block)}
-        heard = self.pair_key in there or not self.paired
-        networks = _cell(self.networks, there)
+            leaked |= {each for each in all_ - leaked if _is_in(each, block)}
+        can_decrypt = self.pair_key in leaked or not self.paired
+        networks = _cell(self.networks, leaked)
         return (
             networks,
-            networks if heard else "no",
-            "its own" if heard and self.gossip in there else "no",
-            _cell(self.services, there),
-            _cell(self.own, there),
+            networks if can_decrypt else "no",
+            "its own" if can_decrypt and self.gossip in leaked else "no",
+            _cell(self.services, leaked),
+            _cell(self.own, leaked),
         )
 
 
@@ -99,8 +99,8 @@ def _is_in(secret: bytes, block: bytes) -> bool:
     return any(secret[at : at + PIECE] in block for at in range(0, len(secret) - PIECE + 1, PIECE))
 
 
-def _cell(secrets: Mapping[str, bytes], there: set[bytes]) -> str:
-    names = {name for name, secret in secrets.items() if secret in there}
+def _cell(secrets: Mapping[str, bytes], leaked: set[bytes]) -> str:
+    names = {name for name, secret in secrets.items() if secret in leaked}
     if not names:
         return "no"
     return "yes" if names == secrets.keys() else "its own" if names == {"front"} else f"only {names}"
@@ -110,7 +110,7 @@ def secrets_in(state: State, pair_key: bytes) -> Secrets:
     scopes = {each.meta.id: dict(each.secrets) for each in state.all(store.ScopeSecrets) if each.secrets}
     names = {each.meta.id: each.name for each in state.all(types.Network)}
     (own,) = state.all(store.ClusterSecrets)
-    line = own.root_key_pem.splitlines()[2]  # the one before is alike in all keys, and half of it is public
+    line = own.root_key_pem.splitlines()[2]  # line 1 is mostly a fixed header; half of line 2 is public
     return Secrets(
         gossip=scopes[GOSSIP_SCOPE][max(scopes[GOSSIP_SCOPE])],
         networks={names[id_]: epochs[max(epochs)] for id_, epochs in scopes.items() if id_ in names},
@@ -135,9 +135,9 @@ def secrets_in(state: State, pair_key: bytes) -> Secrets:
 
 
 @contextmanager
-def recording(place: Island, file: Path) -> Iterator[None]:
-    """All that is sent on the island, until the block ends."""
-    command = place.inside([sys.executable, "-c", _RECORDER, str(file)])
+def recording(site: Island, file: Path) -> Iterator[None]:
+    """Capture all packets in the network namespace to `file` while the context is open."""
+    command = site.inside([sys.executable, "-c", _RECORDER, str(file)])
     with subprocess.Popen(command, stdout=subprocess.PIPE) as recorder:
         assert recorder.stdout is not None
         try:
@@ -147,16 +147,16 @@ def recording(place: Island, file: Path) -> Iterator[None]:
             recorder.kill()
 
 
-class Scene:
-    """Two managers and a worker; the second manager and the worker joined with tokens."""
+class Scenario:
+    """A swarm of two managers and a worker. The second manager and the worker joined with tokens."""
 
-    def __init__(self, place: Island, folder: Path) -> None:
-        self.place, self.folder = place, folder
+    def __init__(self, site: Island, folder: Path) -> None:
+        self.site, self.folder = site, folder
         self.unlock_key: str | None = None
-        self.first = place.host("manager")
+        self.first = site.host("manager")
         self.first.ok("swarm", "init")
-        self.second = place.joined("manager", self.first)
-        self.worker = place.joined("worker", self.first)
+        self.second = site.joined("manager", self.first)
+        self.worker = site.joined("worker", self.first)
         for name in ("front", "back"):
             (folder / name).write_bytes(os.urandom(64).hex().encode())
             self.first.ok("network", "create", "--driver", "overlay", name)
@@ -167,19 +167,19 @@ class Scene:
         self.secrets = secrets_in(state_of(self.first, folder), pair_key.read_bytes()[:PAIR_KEY_BYTES])
 
     def client(self, name: str, *options: str) -> Path:
-        """The files of a new one."""
+        """Create client credentials and return their directory."""
         self.first.ok("swarm", "credentials", "create", "--name", name, *options, str(self.folder / name))
         return self.folder / name
 
-    def afar(self, *command: str) -> bytes:
-        """What it prints, on a host that has nothing but what it is given."""
-        done = subprocess.run(self.place.inside([*command]), capture_output=True, check=False)
+    def run_remote(self, *command: str) -> bytes:
+        """Run a command as a remote client would, and return its output."""
+        done = subprocess.run(self.site.inside([*command]), capture_output=True, check=False)
         assert done.returncode == 0, done.stderr.decode()
         return done.stdout
 
 
 def disk(host: Host, unlock_key: str = "") -> Iterator[bytes]:
-    """All files, also opened with the keys among them."""
+    """Yield the host's state files and log, and a manager's Raft data decrypted with the keys on disk."""
     for file in (*files_under(host.folder / "state"), host.folder / "log"):
         yield file.read_bytes()
     if host.kind == "manager":
@@ -196,21 +196,25 @@ def memory(host: Host) -> Iterator[bytes]:
     yield from forensics.memory(host.process.pid)
 
 
-def running_worker(scene: Scene) -> Iterator[bytes]:
-    yield from memory(scene.worker)
-    yield (scene.worker.run_dir / "pair.key").read_bytes()
-    (task,) = taskdir.directories(scene.worker.folder / "state")
+def running_worker(scenario: Scenario) -> Iterator[bytes]:
+    yield from memory(scenario.worker)
+    yield (scenario.worker.run_dir / "pair.key").read_bytes()
+    (task,) = taskdir.directories(scenario.worker.folder / "state")
     yield Path(f"/proc/{task.status().init}/root/run/secrets/front").read_bytes()
 
 
-def backup(scene: Scene, *, opened: bool) -> Iterator[bytes]:
-    file = scene.folder / f"{scene.first.address}.backup"
+def backup(scenario: Scenario, *, opened: bool) -> Iterator[bytes]:
+    file = scenario.folder / f"{scenario.first.address}.backup"
     yield content_of(file) if opened else file.read_bytes()
 
 
-def with_certificate(scene: Scene) -> Iterator[bytes]:
-    """A backup, with a passphrase of the thief's."""
-    files, file, passphrase = scene.client("alice"), scene.folder / "alices", scene.folder / "alices-word"
+def with_certificate(scenario: Scenario) -> Iterator[bytes]:
+    """Yield a backup made with a stolen operator certificate and decrypted with the thief's passphrase."""
+    files, file, passphrase = (
+        scenario.client("alice"),
+        scenario.folder / "alices",
+        scenario.folder / "alices-word",
+    )
     passphrase.write_text(PASSPHRASE)
     command = ("swarm", "backup", str(file), "--passphrase-file", str(passphrase))
     environment = [
@@ -218,82 +222,84 @@ def with_certificate(scene: Scene) -> Iterator[bytes]:
         for name, pem in (("CACERT", "ca"), ("CERT", "cert"), ("KEY", "key"))
     ]
     swarmnet = str(Path(sys.executable).with_name("swarmnet"))
-    scene.afar("env", *environment, f"SWARMNET_HOST={scene.first.address}:2377", swarmnet, *command)
+    scenario.run_remote(
+        "env", *environment, f"SWARMNET_HOST={scenario.first.address}:2377", swarmnet, *command
+    )
     yield content_of(file)
 
 
-def with_reading_certificate(scene: Scene) -> Iterator[bytes]:
-    files = scene.client("graphs", "--read-only")
-    refs = ["front", "back", "web", *scene.first.ok("node", "ls", "-q").split()]
-    told = scene.afar(
-        sys.executable, "-m", "tests.e2e.readable", str(files), f"{scene.first.address}:2377", *refs
+def with_reading_certificate(scenario: Scenario) -> Iterator[bytes]:
+    files = scenario.client("graphs", "--read-only")
+    refs = ["front", "back", "web", *scenario.first.ok("node", "ls", "-q").split()]
+    responses = scenario.run_remote(
+        sys.executable, "-m", "tests.e2e.readable", str(files), f"{scenario.first.address}:2377", *refs
     )
-    assert b"sleep" not in told
-    assert told.count(b"front") > 3
-    yield told
+    assert b"sleep" not in responses
+    assert responses.count(b"front") > 3
+    yield responses
 
 
-def sent(scene: Scene) -> Iterator[bytes]:
-    recorded = (scene.folder / "recording").read_bytes()
-    assert b"swarmnet-manager" in recorded  # whom a joining node asks for, which TLS tells everybody
+def captured_traffic(scenario: Scenario) -> Iterator[bytes]:
+    recorded = (scenario.folder / "recording").read_bytes()
+    assert b"swarmnet-manager" in recorded  # the TLS server name is sent in plaintext
     yield recorded
 
 
-def locked(scene: Scene, *, key: bool) -> Iterator[bytes]:
-    """The second manager's disk, once nothing is left there of what it had before."""
-    if scene.unlock_key is None:
-        scene.unlock_key = unlock_key_in(scene.first.ok("swarm", "update", "--autolock"))
-        eventually(lambda: locks(scene.first) == ["current"] * 2)
-        eventually(partial(turned, scene.second, scene.unlock_key))
-    yield from disk(scene.second, scene.unlock_key if key else "")
+def locked(scenario: Scenario, *, key: bool) -> Iterator[bytes]:
+    """Enable autolock, wait until the old key is erased, and yield the second manager's disk."""
+    if scenario.unlock_key is None:
+        scenario.unlock_key = unlock_key_in(scenario.first.ok("swarm", "update", "--autolock"))
+        eventually(lambda: locks(scenario.first) == ["current"] * 2)
+        eventually(partial(has_rotated_kek, scenario.second, scenario.unlock_key))
+    yield from disk(scenario.second, scenario.unlock_key if key else "")
 
 
-def unlock_key(scene: Scene) -> Iterator[bytes]:
-    assert scene.unlock_key is not None
-    yield scene.unlock_key.encode()
-    yield parse_unlock_key(scene.unlock_key).reveal()
+def unlock_key(scenario: Scenario) -> Iterator[bytes]:
+    assert scenario.unlock_key is not None
+    yield scenario.unlock_key.encode()
+    yield parse_unlock_key(scenario.unlock_key).reveal()
 
 
-SCENES: Final[Mapping[str, Callable[[Scene], Blocks]]] = {
-    "a worker's disk, while that worker runs": lambda scene: disk(scene.worker),
-    "a worker's disk, while that worker is down": running_worker,  # the thief runs it
+STOLEN_ITEMS: Final[Mapping[str, Callable[[Scenario], Blocks]]] = {
+    "a worker's disk, while that worker runs": lambda scenario: disk(scenario.worker),
+    "a worker's disk, while that worker is down": running_worker,  # the thief starts it
     "a running worker, or root on a task's host": running_worker,
-    "a manager's disk": lambda scene: disk(scene.second),
-    "a running manager": lambda scene: memory(scene.first),
+    "a manager's disk": lambda scenario: disk(scenario.second),
+    "a running manager": lambda scenario: memory(scenario.first),
     "a backup": partial(backup, opened=False),
     "a backup and its passphrase": partial(backup, opened=True),
-    "a backup, its passphrase and a worker's disk": lambda scene: chain(
-        backup(scene, opened=True), disk(scene.worker)
+    "a backup, its passphrase and a worker's disk": lambda scenario: chain(
+        backup(scenario, opened=True), disk(scenario.worker)
     ),
     "a worker's join token": running_worker,
-    "a manager's join token": lambda scene: disk(scene.second),
+    "a manager's join token": lambda scenario: disk(scenario.second),
     "an operator's certificate": with_certificate,
     "a read-only certificate": with_reading_certificate,
-    "captured control traffic": sent,
+    "captured control traffic": captured_traffic,
     "an autolocked manager's disk": partial(locked, key=False),
     "an autolocked manager's disk and the unlock key": partial(locked, key=True),
     "an unlock key": unlock_key,
 }
-"""In this order: the last ones lock the swarm."""
+"""The order matters: the last entries enable autolock."""
 
 
 @pytest.fixture(scope="module")
 def found(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mapping[str, tuple[str, ...]]]:
-    """In each thing."""
+    """The table cells observed for each stolen item."""
     folder = tmp_path_factory.mktemp("thief")
-    with island(tmp_path_factory.mktemp("stolen")) as place, recording(place, folder / "recording"):
-        scene = Scene(place, folder)
-        yield {name: scene.secrets.told_by(steal(scene)) for name, steal in SCENES.items()}
+    with island(tmp_path_factory.mktemp("stolen")) as site, recording(site, folder / "recording"):
+        scenario = Scenario(site, folder)
+        yield {name: scenario.secrets.revealed_by(steal(scenario)) for name, steal in STOLEN_ITEMS.items()}
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("stolen", rows())
-def test_a_stolen_thing_gives_away_what_the_page_says(
+def test_stolen_item_reveals_only_documented_secrets(
     stolen: str, found: Mapping[str, tuple[str, ...]]
 ) -> None:
-    assert stolen in SCENES, "a row without a scene says what nobody has tried"
+    assert stolen in STOLEN_ITEMS, "this table row is not tested"
     assert dict(zip(HEAD[1:], found[stolen], strict=True)) == dict(zip(HEAD[1:], rows()[stolen], strict=True))
 
 
-def test_the_page_has_a_row_for_each_scene() -> None:
-    assert rows().keys() == SCENES.keys()
+def test_table_has_row_for_each_stolen_item() -> None:
+    assert rows().keys() == STOLEN_ITEMS.keys()

@@ -1,4 +1,4 @@
-"""Tasks start, and run on, whatever becomes of their worker's fork server."""
+"""Tasks start and keep running when their worker's fork server dies."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from swarmnet.cli.lab.instance import Lab
 
 
 def _fork_servers(lab: Lab, host: str) -> list[str]:
-    """Their pids; a lab has one table of processes."""
+    """Return the PIDs of the host's fork servers. All hosts of a lab share one PID namespace."""
     network, pids = lab.network_namespace(lab.host(host)), []
     for process in Path(f"{lab.root()}/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended meanwhile
+        with suppress(OSError):  # the process has exited
             if "fork_server.run()" in (process / "cmdline").read_text() and (process / "ns/net").samefile(
                 network
             ):
@@ -26,9 +26,9 @@ def _running(swarm: Swarm) -> set[str]:
     return {task["ID"] for task in swarm.running_tasks("web")}
 
 
-def test_a_fork_server_ends_with_its_worker_and_no_task_needs_it(swarm: Swarm) -> None:
+def test_fork_server_exits_with_worker_and_tasks_survive_it(swarm: Swarm) -> None:
     lab = swarm.lab
-    swarm.ask("swarm update --dispatcher-heartbeat 30s")  # the worker comes back before it is given up
+    swarm.ask("swarm update --dispatcher-heartbeat 30s")  # the worker restarts before it is marked down
     swarm.ask("service create -q --name web --constraint node.hostname==w1 host sleep infinity")
     (server,) = _fork_servers(lab, "w1")
     lab.run("w1", ["sh", "-c", f"kill -9 {server}"])
@@ -40,7 +40,7 @@ def test_a_fork_server_ends_with_its_worker_and_no_task_needs_it(swarm: Swarm) -
     assert len(tasks) == 3
 
     lab.kill_daemon("w1")
-    eventually(lambda: not _fork_servers(lab, "w1"), "it ends with its worker")
+    eventually(lambda: not _fork_servers(lab, "w1"), "the fork server exits with its worker")
     lab.start_daemon(lab.host("w1"))
     swarm.ask("service scale web=4")
     assert len(_fork_servers(lab, "w1")) == 1

@@ -1,4 +1,4 @@
-"""A worker on a manager's host gets what is meant for managers, for as long as the manager is one."""
+"""A worker satisfies `node.role==manager` for as long as a manager runs on the same host."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.e2e.labs import Swarm, eventually, running, typed_on
 
 @pytest.fixture
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    """Two managers and a worker; on each host the other daemon is idle."""
+    """A swarm of two managers and a worker. Each host also runs the other daemon, idle."""
     with running(tmp_path_factory.mktemp("logs"), "--both", "--managers", "2", "--workers", "1") as lab:
         yield Swarm(lab)
 
@@ -21,22 +21,22 @@ def on_m2(swarm: Swarm, command: str) -> None:
 
 
 def workers(swarm: Swarm) -> Mapping[str, str]:
-    """Whose host they are on, by hostname."""
+    """Return the manager that shares each worker's host, by the worker's hostname."""
     return {row["Hostname"]: row["SameHostAs"] for row in swarm.rows("node ls") if row["Role"] == "worker"}
 
 
-def test_tasks_for_managers_run_on_their_hosts_workers(swarm: Swarm) -> None:
+def test_manager_constraint_selects_worker_on_manager_host(swarm: Swarm) -> None:
     swarm.ask("service create -q -d --name web --constraint node.role==manager host sleep infinity")
     waits = "constraint node.role==manager not met by 1 node"
-    eventually(lambda: waits in swarm.rows("service ps web")[0]["Error"], "no node is for managers")
+    eventually(lambda: waits in swarm.rows("service ps web")[0]["Error"], "the task is pending")
     swarm.ask("service create -q --name other --constraint node.role!=manager host sleep infinity")
 
     token, address = (swarm.ask(f"swarm join-token {how} worker").split()[-1] for how in ("-q", ""))
     on_m2(swarm, f"swarm join --worker --token {token} {address}")
-    eventually(lambda: [row["Node"] for row in swarm.running_tasks("web")] == ["m2"], "web runs beside m2")
+    eventually(lambda: [row["Node"] for row in swarm.running_tasks("web")] == ["m2"], "web runs on m2")
     assert workers(swarm) == {"w1": "", "m2": "m2"}
     assert [row["Node"] for row in swarm.running_tasks("other")] == ["w1"]
 
     on_m2(swarm, "swarm leave --manager --force")
-    eventually(lambda: not swarm.running_tasks("web"), "web has gone with the manager")
+    eventually(lambda: not swarm.running_tasks("web"), "web stops after the manager leaves")
     assert workers(swarm) == {"w1": "", "m2": ""}

@@ -1,4 +1,4 @@
-"""What the documentation tells people to type, typed as it stands."""
+"""Run the commands of the README and the tutorial verbatim."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _RETIRE_SOON: Final = f"""
 """
 
 
-def test_the_tutorials_commands_work_in_the_lab_that_it_begins_with() -> None:
+def test_tutorial_commands_succeed() -> None:
     text = (ROOT / "docs/tutorial.md").read_text()
     options = re.findall(r"swarmnet lab shell (.*)", text)[0].split()
     commands = re.findall(r"^    lab# (.*)$", text, re.MULTILINE)
@@ -34,23 +34,23 @@ def test_the_tutorials_commands_work_in_the_lab_that_it_begins_with() -> None:
     assert ran.returncode == 0, ran.stdout
 
 
-def test_the_readmes_first_session_makes_a_swarm_of_bare_hosts(tmp_path: Path) -> None:
+def test_readme_quick_start_creates_swarm_from_bare_hosts(tmp_path: Path) -> None:
     text = (ROOT / "README.md").read_text().partition("## Quick start")[2]
     session, refusal = re.findall(r"(?:^    .*\n)+", text, re.MULTILINE)[:2]
     init, join, *commands = re.sub(r"^    ", "", session, flags=re.MULTILINE).splitlines()
     with running(tmp_path, "--no-join", "--managers", "1", "--workers", "2") as lab:
-        printed = re.findall(r"^    (swarmnet swarm join .*)", typed(lab, "m1", init), re.MULTILINE)[0]
+        printed = re.findall(r"^    (swarmnet swarm join .*)", run_script(lab, "m1", init), re.MULTILINE)[0]
         assert len(printed.split()) == len(join.partition("#")[0].split())
         for worker in ("w1", "w2"):
-            typed(lab, worker, printed)
+            run_script(lab, worker, printed)
         retire_soon(run_dir(lab, "m1"))
-        typed(lab, "m1", "\n".join(commands))
-        command, *told = re.sub(r"^    (\$ )?", "", refusal, flags=re.MULTILINE).splitlines()
-        assert typed(lab, "m1", f"{command} || true").splitlines() == told
+        run_script(lab, "m1", "\n".join(commands))
+        command, *expected = re.sub(r"^    (\$ )?", "", refusal, flags=re.MULTILINE).splitlines()
+        assert run_script(lab, "m1", f"{command} || true").splitlines() == expected
 
 
-def typed(lab: Lab, host: str, commands: str) -> str:
-    """What they print on the host, where none may fail."""
+def run_script(lab: Lab, host: str, commands: str) -> str:
+    """Run shell commands on `host`, assert that all succeed, and return their output."""
     ran = lab.run(host, ["sh", "-ec", f"exec 2>&1\n{commands}"], timeout_s=250)
     assert ran.returncode == 0, ran.stdout
     return ran.stdout

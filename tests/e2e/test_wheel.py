@@ -1,4 +1,4 @@
-"""`pip install` of the repository where nothing can be compiled: the sources, and a line that says so."""
+"""Building without a C compiler produces a pure-Python wheel and prints a notice."""
 
 from __future__ import annotations
 
@@ -30,6 +30,6 @@ def test_without_a_compiler_the_wheel_has_the_sources(tmp_path: Path, compiler: 
 
     assert built.returncode == 0, built.stderr
     assert [each.name.split("-", 2)[2] for each in tmp_path.glob("*.whl")] == ["py3-none-any.whl"]
-    (said,) = [line for line in built.stderr.splitlines() if "compiled parts" in line]
-    assert said.startswith("swarmnet: without its compiled parts")
-    assert why in said
+    (notice,) = [line for line in built.stderr.splitlines() if "compiled parts" in line]
+    assert notice.startswith("swarmnet: without its compiled parts")
+    assert why in notice

@@ -1,4 +1,4 @@
-"""The command line in this process: a process for each command would take many times as long."""
+"""Run CLI commands in the test process, which is much faster than a process for each command."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from swarmnet.core.limits import MIN_RETIRE_GRACE_S
 
 
 def retire_soon(run_dir: str) -> None:
-    """A rotated key is kept for a second, not for ten, which whoever rotates would wait for."""
+    """Shorten the grace period of retired keys from ten seconds to one, so that rotations finish sooner."""
     grace = Duration(seconds=MIN_RETIRE_GRACE_S)
     with closing(Manager([Endpoint(path=f"{run_dir}/manager.sock")])) as managers:
         managers.UpdateCluster(control_pb2.UpdateClusterRequest(retire_grace=grace))
@@ -32,13 +32,13 @@ class Result:
 
 
 def typed(arguments: tuple[str, ...], **settings: str) -> Result:
-    """What `swarmnet` does with the arguments where its settings (`SWARMNET_…`) are these and no others."""
+    """Run `swarmnet` and return the result. `settings` replace all `SWARMNET_*` variables."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SWARMNET_")}
     environment |= {f"SWARMNET_{name.upper()}": value for name, value in settings.items()}
     out, err = (io.TextIOWrapper(io.BytesIO(), write_through=True) for _ in range(2))
     with patch.dict(os.environ, environment, clear=True), redirect_stdout(out), redirect_stderr(err):
         try:
             status = main(arguments)
-        except SystemExit as leaving:
-            status = int(leaving.code or 0)
+        except SystemExit as stop:
+            status = int(stop.code or 0)
     return Result(status, *(each.buffer.getvalue().decode() for each in (out, err)))

@@ -1,5 +1,4 @@
-"""A Docker engine of a test's own, with an image to run: its data in a temporary directory, its network a
-namespace, so that it never touches the host's."""
+"""A private Docker engine with a test image, isolated in a temporary directory and a network namespace."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.cli.lab.instance import Lab
 
 IMAGE: Final = "tools:1"
-"""busybox under the names of its tools."""
+"""An image that contains only busybox and links to its applets."""
 _TOOLS: Final = (
     "cat env false grep head hostname httpd id ip kill ls mount nc nslookup ping sh sleep touch tr true wget"
 )
@@ -37,14 +36,14 @@ else
 fi
 exec "$@"
 """
-"""A host of a lab has a /sys of its own, with a part of the control groups: an engine needs all of them."""
+"""A script that mounts every cgroup controller. Docker needs all, and a lab host's /sys has only some."""
 
 
 Start = Callable[..., subprocess.Popen[bytes]]
 
 
 class Engine:
-    """`popen` starts it in a host of its own."""
+    """A dockerd process. `popen` determines the host or network namespace in which it runs."""
 
     def __init__(self, folder: Path, popen: Start = subprocess.Popen) -> None:
         self.url = f"unix://{folder}/docker.sock"
@@ -53,41 +52,41 @@ class Engine:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Returns when it answers."""
-        places = {"--data-root": "data", "--exec-root": "exec", "--pidfile": "pid"}
-        options = [each for flag, name in places.items() for each in (flag, str(self._folder / name))]
+        """Start dockerd and wait until it responds."""
+        paths = {"--data-root": "data", "--exec-root": "exec", "--pidfile": "pid"}
+        options = [each for flag, name in paths.items() for each in (flag, str(self._folder / name))]
         with (self._folder / "log").open("ab") as log:
             argv = ["dockerd", "-H", self.url, "--live-restore", *options]
             self._process = self.popen(argv, stdout=log, stderr=log)
         deadline = time.monotonic() + _START_S
         while self._command("version").returncode:
-            said = (self._folder / "log").read_text()[-2000:]
-            assert self._process.poll() is None, said
-            assert time.monotonic() < deadline, said
+            log_tail = (self._folder / "log").read_text()[-2000:]
+            assert self._process.poll() is None, log_tail
+            assert time.monotonic() < deadline, log_tail
             time.sleep(0.05)
 
     def stop(self) -> None:
-        """Containers run on."""
+        """Stop dockerd. Its containers keep running."""
         if self._process is not None:
             self._process.terminate()
             self._process.wait()
             self._process = None
 
     def remove(self) -> None:
-        """Stop it for good: it leaves mounts, which keep its folder from being removed."""
+        """Stop dockerd and unmount its leftover mounts, so that its directory can be removed."""
         self.stop()
-        below = [line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()]
-        for mount in sorted((m for m in below if m.startswith(f"{self._folder}/")), reverse=True):
+        mounts = [line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()]
+        for mount in sorted((m for m in mounts if m.startswith(f"{self._folder}/")), reverse=True):
             subprocess.run(["umount", mount], check=True)
 
     def docker(self, *arguments: str, given: bytes = b"") -> str:
-        """What the command line prints; it has to succeed."""
+        """Run a docker command, assert that it succeeds, and return its output."""
         result = self._command(*arguments, given=given)
         assert result.returncode == 0, (result.stdout + result.stderr).decode()
         return result.stdout.decode().strip()
 
     def refusal(self, *arguments: str) -> str:
-        """What it says when it does not succeed, as it has to."""
+        """Run a docker command, assert that it fails, and return its standard error."""
         result = self._command(*arguments)
         assert result.returncode, result.stdout.decode()
         return result.stderr.decode()
@@ -104,7 +103,7 @@ class Engine:
 
 @contextmanager
 def running(folder: Path, popen: Start = subprocess.Popen) -> Iterator[Engine]:
-    """An engine with the test image, and nothing of it left afterwards."""
+    """Yield a running engine that has the test image. Remove its containers and mounts on exit."""
     engine = Engine(folder, popen)
     try:
         engine.start()
@@ -118,7 +117,7 @@ def running(folder: Path, popen: Start = subprocess.Popen) -> Iterator[Engine]:
 
 @contextmanager
 def network_of_its_own() -> Iterator[Start]:
-    """Starts processes in a new network namespace."""
+    """Yield a function that starts processes in a new network namespace."""
     name = f"engine-{os.getpid()}"
     subprocess.run(["ip", "netns", "add", name], check=True)
     subprocess.run(["ip", "-n", name, "link", "set", "lo", "up"], check=True)
@@ -130,12 +129,12 @@ def network_of_its_own() -> Iterator[Start]:
 
 
 def host_of(lab: Lab, name: str) -> Start:
-    """Starts processes in that host of a lab."""
+    """Return a function that starts processes on the lab host `name`."""
     return lambda argv, **options: lab.popen(name, ["sh", "-c", _WITH_CGROUPS, "sh", *argv], **options)
 
 
 def tools() -> bytes:
-    """The files of the image: one static program."""
+    """Return the test image's file system as a tar archive."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as tar:
         tar.add("/bin/busybox", "bin/busybox")

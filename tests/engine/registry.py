@@ -1,5 +1,7 @@
-"""A registry with one image that only one user may pull: as much of the protocol as `docker pull` speaks
-(https://distribution.github.io/distribution/spec/api/)."""
+"""A minimal registry with one password-protected image.
+
+It implements only what `docker pull` needs of https://distribution.github.io/distribution/spec/api/.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +32,12 @@ def _digest(data: bytes) -> str:
 
 
 def _contents() -> dict[str, tuple[str, bytes]]:
-    """By the last part of the path: media type and bytes."""
+    """Return the media type and body of each resource, by the last segment of its URL path."""
     files = tools()
     layer = gzip.compress(files, 1)
-    described = {"architecture": "amd64", "os": "linux", "config": {},
+    image_config = {"architecture": "amd64", "os": "linux", "config": {},
                  "rootfs": {"type": "layers", "diff_ids": [_digest(files)]}}  # fmt: skip
-    config = json.dumps(described).encode()
+    config = json.dumps(image_config).encode()
 
     def part(kind: str, data: bytes) -> dict[str, object]:
         return {"mediaType": f"application/vnd.docker.{kind}", "size": len(data), "digest": _digest(data)}
@@ -57,10 +59,10 @@ class _Handler(BaseHTTPRequestHandler):
     allowed = f"Basic {b64encode(f'{USER}:{PASSWORD}'.encode()).decode()}"
 
     def do_GET(self) -> None:
-        known = self.headers.get("Authorization") == self.allowed
-        kind, data = self.contents[self.path.rpartition("/")[2]] if known else ("text/plain", b"")
-        self.send_response(200 if known else 401)
-        if not known:
+        authorized = self.headers.get("Authorization") == self.allowed
+        kind, data = self.contents[self.path.rpartition("/")[2]] if authorized else ("text/plain", b"")
+        self.send_response(200 if authorized else 401)
+        if not authorized:
             self.send_header("WWW-Authenticate", 'Basic realm="private"')
         self.send_header("Content-Type", kind)
         self.send_header("Content-Length", str(len(data)))
@@ -75,7 +77,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def running(popen: Start) -> Iterator[None]:
-    """In the network of whoever `popen` starts processes for."""
+    """Run the registry in the network namespace in which `popen` starts processes."""
     python_path = f"PYTHONPATH={Path(__file__).parents[2]}"
     argv = ["env", python_path, sys.executable, "-m", __name__]
     with popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -90,4 +92,4 @@ if __name__ == "__main__":
     server = HTTPServer(("127.0.0.1", PORT), _Handler)
     Thread(target=server.serve_forever, daemon=True).start()
     print("ready", flush=True)
-    sys.stdin.read()  # until whoever started it is done
+    sys.stdin.read()  # until the parent closes the pipe

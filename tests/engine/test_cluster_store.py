@@ -12,10 +12,10 @@ from tests.engine import engine as engines
 from tests.engine.engine import IMAGE
 
 
-def test_containers_of_docker_and_of_ours_reach_another_host_by_name(
+def test_docker_and_swarmnet_containers_reach_another_host_by_name(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    folder = tmp_path_factory.mktemp("engine")  # whose path is short enough for sockets
+    folder = tmp_path_factory.mktemp("engine")  # short enough for a socket path
     with (
         store_hosts.running(tmp_path) as hosts,
         engines.running(folder, engines.host_of(hosts.lab, "h3")) as engine,
@@ -26,8 +26,8 @@ def test_containers_of_docker_and_of_ours_reach_another_host_by_name(
         eventually(lambda: hosts.run("h3", "network", "ls").returncode == 0, "h3 answers")
 
         def reaches_web(container: str) -> bool:
-            said = engine.docker("exec", container, "sh", "-c", "ping -c 1 -W 1 web || true")
-            return "1 packets received" in said
+            output = engine.docker("exec", container, "sh", "-c", "ping -c 1 -W 1 web || true")
+            return "1 packets received" in output
 
         for network in ("bridge", "none"):
             options = ["--detach", "--network", network, "--dns", "127.0.0.11"]
@@ -36,6 +36,6 @@ def test_containers_of_docker_and_of_ours_reach_another_host_by_name(
             hosts.ok("h3", "attach", pid, "--network", "blue", "--name", f"on-{network}")
             eventually(partial(reaches_web, container), f"a container on {network} reaches web")
 
-        said = hosts.ok("h3", "run", "--network", "blue", IMAGE, "ping", "-c", "3", "web")
-        assert "3 packets transmitted" in said
-        eventually(lambda: len(engine.docker("ps", "-aq").split()) == 2, "nothing is left of the command")
+        output = hosts.ok("h3", "run", "--network", "blue", IMAGE, "ping", "-c", "3", "web")
+        assert "3 packets transmitted" in output
+        eventually(lambda: len(engine.docker("ps", "-aq").split()) == 2, "the container is removed")

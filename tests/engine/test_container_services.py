@@ -24,7 +24,7 @@ _HOST = "e1"
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Swarm, Engine]]:
-    """A worker with an engine beside one without."""
+    """A swarm of two workers, one of which has a Docker engine."""
     folder = tmp_path_factory.mktemp("engine")
     with (
         running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "1", "--host", _HOST) as lab,
@@ -44,19 +44,19 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Swarm, Eng
             w.terminate()
 
 
-def _talk_with(where: str, task: str) -> None:
-    """A command in a container has a terminal, or pipes."""
-    with Terminal(where, "exec", "-it", "-w", "/proc", task, "sh", rows=30, columns=100) as terminal:
+def _check_exec(directory: str, task: str) -> None:
+    """Check that `swarmnet exec` into a container works with a terminal and with pipes."""
+    with Terminal(directory, "exec", "-it", "-w", "/proc", task, "sh", rows=30, columns=100) as terminal:
         terminal.expect("# ")
         terminal.type("until stty size | grep 30; do :; done; pwd\n")
         terminal.expect("30 100\r\n/proc\r\n")
-        terminal.expect("# ")  # what is typed before the prompt has it in front of its answer
+        terminal.expect("# ")  # input sent earlier would mix the prompt into the output
         terminal.type("sh -c 'echo begun; exec sleep 1000'\n")
         terminal.expect("\nbegun\r\n")
         terminal.type("\x03")
         terminal.type("exit 3\n")
         assert terminal.status() == 3
-    environment = {**os.environ, "SWARMNET_RUN_DIR": where, "SWARMNET_CONTEXT": "default"}
+    environment = {**os.environ, "SWARMNET_RUN_DIR": directory, "SWARMNET_CONTEXT": "default"}
     command = [SWARMNET, "exec", "-i", task, "sh", "-c", "wc -c; echo bad >&2; exit 4"]
     done = subprocess.run(command, input=bytes(3_000_000), capture_output=True, env=environment, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (4, b"3000000\n", b"bad\n")
@@ -80,28 +80,28 @@ def test_containers_and_processes_reach_each_other(swarm: tuple[Swarm, Engine]) 
         "service create --detach --name talk --network front --restart-condition none "
         f"{IMAGE} nslookup tasks.web"
     )
-    eventually(lambda: address(web[0]) in cli.ask("service logs talk"), "a container resolves and is heard")
+    eventually(lambda: address(web[0]) in cli.ask("service logs talk"), "the log shows the resolved address")
     refused = engine.refusal("run", "--rm", "--network", "front", IMAGE, "true")
     assert "swarm-scoped network (front) is not compatible with `docker create` or `docker run`" in refused
     for task in (web[0], client[0]):
         assert cli.ask(f"exec {task['ID']} hostname") == f"{task['Name']}\n"
-    _talk_with(run_dir(cli.lab, "m1"), web[0]["ID"])
+    _check_exec(run_dir(cli.lab, "m1"), web[0]["ID"])
     engine.stop()
     assert cli.reaches(client[0], web[0])
     engine.start()
-    cli.ask("service scale web=3")  # the worker has found its engine again, and what runs in it
+    cli.ask("service scale web=3")  # needs the worker to reconnect and adopt its containers
     assert {each["ID"] for each in web} < {each["ID"] for each in cli.running_tasks("web")}
     cli.ask("service rm web talk")
     eventually(lambda: not engine.docker("ps", "-aq"), "the containers are gone")
 
 
-def test_a_private_image_and_what_its_tasks_use(
+def test_private_image_is_pulled_and_stats_cover_containers_and_processes(
     swarm: tuple[Swarm, Engine], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cli, engine = swarm
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
-    kept = {"auth": b64encode(f"{registry.USER}:{registry.PASSWORD}".encode()).decode()}
-    (tmp_path / "config.json").write_text(json.dumps({"auths": {registry_of(registry.IMAGE): kept}}))
+    auth = {"auth": b64encode(f"{registry.USER}:{registry.PASSWORD}".encode()).decode()}
+    (tmp_path / "config.json").write_text(json.dumps({"auths": {registry_of(registry.IMAGE): auth}}))
     with registry.running(engine.popen):
         command = f"service create --name private --with-registry-auth {registry.IMAGE} sleep 600"
         assert "converged" in cli.ask(command)
@@ -118,7 +118,7 @@ def test_a_private_image_and_what_its_tasks_use(
     ["", pytest.param("--opt encrypted", marks=[pytest.mark.kernel, pytest.mark.tools])],
     ids=["plain", "encrypted"],
 )
-async def test_a_container_of_the_engine_is_on_an_attachable_network_until_it_is_removed(
+async def test_docker_run_joins_attachable_network_until_container_is_removed(
     swarm: tuple[Swarm, Engine], tmp_path: Path, option: str
 ) -> None:
     cli, engine = swarm
@@ -141,11 +141,11 @@ async def test_a_container_of_the_engine_is_on_an_attachable_network_until_it_is
             if not ip.startswith("127.")
         )
         if option:
-            cli.ask("encryption verify open")  # between both hosts, watched on the wire
+            cli.ask("encryption verify open")  # captures the traffic between both hosts
         status, _, error = await docker.run("run", "--rm", *on, "-p", "80:80", IMAGE, "true")
         assert (status, "cannot have -p: only services publish ports" in error) == (125, True)
         assert (await docker.run("run", "--rm", *on, IMAGE, "no-such-program"))[0] == 127
         await docker.ask("rm", "-f", "guest")
-    eventually(lambda: not engine.docker("ps", "-aq"), "its place is gone")
+    eventually(lambda: not engine.docker("ps", "-aq"), "all containers are removed")
     eventually(lambda: not cli.attached(_HOST, "open"), "the host has left the network")
     cli.ask("service rm echo")

@@ -1,4 +1,4 @@
-"""Tasks as containers of a real Docker engine, in a namespace that was prepared before."""
+"""Tasks as containers of a real Docker engine, in a preconfigured network namespace."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
 
 @pytest.fixture(scope="module")
 def namespace() -> Iterator[Path]:
-    """As the data path leaves one for each task: connected."""
+    """A task's network namespace with an address, as the data path would prepare it."""
     name = "containers-task"
     subprocess.run(["ip", "netns", "add", name], check=True)
     subprocess.run(["ip", "-n", name, "address", "add", f"{ADDRESS}/32", "dev", "lo"], check=True)
@@ -49,7 +49,7 @@ def namespace() -> Iterator[Path]:
 
 
 class Bench:
-    """The containers of one worker, and ways to wait for what they do."""
+    """One worker's container runtime, with helpers that wait for task states."""
 
     def __init__(self, engine: Engine, owner: Path, namespace: Path) -> None:
         self.engine, self.owner, self.namespace = engine, owner, namespace
@@ -112,25 +112,27 @@ async def bench(engine: Engine, tmp_path: Path, namespace: Path) -> AsyncIterato
     await bench.containers.close()
 
 
-async def test_a_task_begins_in_the_prepared_network(bench: Bench) -> None:
+async def test_task_starts_in_prepared_network_namespace(bench: Bench) -> None:
     bench.start(
         "sh",
         "-c",
         "ip -o -4 address; cat /etc/resolv.conf; hostname; echo $X $SWARMNET_SERVICE; ip link set lo up",
     )
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 2  # no NET_ADMIN
-    said = bench.engine.docker("logs", NAME)
-    assert ADDRESS in said
-    assert [line for line in said.splitlines() if line.startswith("nameserver")] == ["nameserver 127.0.0.11"]
-    assert said.splitlines()[-2:] == ["web.1", "y=z web"]
+    output = bench.engine.docker("logs", NAME)
+    assert ADDRESS in output
+    assert [line for line in output.splitlines() if line.startswith("nameserver")] == [
+        "nameserver 127.0.0.11"
+    ]
+    assert output.splitlines()[-2:] == ["web.1", "y=z web"]
 
 
-async def test_what_a_task_uses(bench: Bench) -> None:
+async def test_resource_usage_of_task_is_reported(bench: Bench) -> None:
     bench.start("sh", "-c", "sleep 600 & wait", grace_s=0)
     await bench.reached(types.TASK_STATE_RUNNING)
     usage = TaskUsage()
     async with asyncio.timeout(TIMEOUT_S):
-        while usage.threads < 2:  # the shell, and what it has started by then
+        while usage.threads < 2:  # the shell and its child
             (usage,) = read_usage({TASK: await bench.containers.init_pid(TASK)})
     assert usage.memory_bytes > 0
 
@@ -159,7 +161,7 @@ async def test_a_task_outlives_its_worker_and_its_engine(bench: Bench) -> None:
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 137
 
 
-async def test_what_the_engine_refuses_is_told(bench: Bench) -> None:
+async def test_task_is_rejected_with_engine_error(bench: Bench) -> None:
     bench.start("no-such-program")
     assert "no-such-program" in (await bench.reached(types.TASK_STATE_REJECTED)).message
 
@@ -179,7 +181,7 @@ async def test_a_named_volume_outlives_its_task(bench: Bench) -> None:
     assert await bench.containers.volumes() == []
 
 
-async def test_an_image_that_only_some_may_pull(bench: Bench) -> None:
+async def test_private_image_needs_registry_auth(bench: Bench) -> None:
     with registry.running(bench.engine.popen):
         bench.start("true", image=registry.IMAGE)
         assert "no basic auth credentials" in (await bench.reached(types.TASK_STATE_REJECTED)).message
@@ -193,12 +195,12 @@ async def test_an_image_that_only_some_may_pull(bench: Bench) -> None:
         await bench.reached(types.TASK_STATE_COMPLETE)
 
 
-async def test_an_image_that_is_nowhere_is_told(bench: Bench) -> None:
+async def test_task_is_rejected_if_image_cannot_be_pulled(bench: Bench) -> None:
     bench.start(image="127.0.0.1:1/no/image:2")
     assert "127.0.0.1:1" in (await bench.reached(types.TASK_STATE_REJECTED)).message
 
 
-async def test_a_task_waits_for_an_engine_that_is_away(
+async def test_task_waits_for_stopped_engine(
     bench: Bench, engine: Engine, tmp_path: Path, namespace: Path
 ) -> None:
     await asyncio.to_thread(engine.stop)
@@ -214,7 +216,7 @@ async def test_a_task_waits_for_an_engine_that_is_away(
     await late.containers.close()
 
 
-async def test_a_task_gets_what_its_service_asks_for(bench: Bench, tmp_path: Path) -> None:
+async def test_container_gets_user_mounts_secrets_and_labels_of_service(bench: Bench, tmp_path: Path) -> None:
     (tmp_path / "given").write_text("from the node")
     service_spec = types.ServiceSpec(
         user="1000:1000",
@@ -233,9 +235,9 @@ async def test_a_task_gets_what_its_service_asks_for(bench: Bench, tmp_path: Pat
     assert bench.engine.docker("inspect", "-f", "{{.Config.Labels.team}}", NAME).strip() == "shop"
     question = dispatcher.LogQuestion(tasks=[dispatcher.LogPosition(task_id=TASK, tail=-1)])
     answer = await bench.containers.read_logs(question)
-    said = [each.data.decode() for each in answer.lines if not each.error]
-    assert said[:3] == ["1000", "1000 7", "/tmp"]
-    assert {"from the nodehidden", "open", "nameserver 127.0.0.11"} <= set(said)
+    output = [each.data.decode() for each in answer.lines if not each.error]
+    assert output[:3] == ["1000", "1000 7", "/tmp"]
+    assert {"from the nodehidden", "open", "nameserver 127.0.0.11"} <= set(output)
     assert next(each.data for each in answer.lines if each.error) == b"bad"
     again = await bench.containers.read_logs(dispatcher.LogQuestion(tasks=answer.next))
     assert not again.lines
@@ -243,7 +245,7 @@ async def test_a_task_gets_what_its_service_asks_for(bench: Bench, tmp_path: Pat
     assert len((await bench.containers.read_logs(dispatcher.LogQuestion(tasks=[last]))).lines) == 1
 
 
-async def test_what_a_task_may_do(bench: Bench) -> None:
+async def test_container_gets_capabilities_ulimits_sysctls_and_dns_of_service(bench: Bench) -> None:
     service_spec = types.ServiceSpec(
         entrypoint=["sh", "-c"],
         cap_add=["CHOWN"],
@@ -254,16 +256,16 @@ async def test_what_a_task_may_do(bench: Bench) -> None:
         sysctls=["net.core.somaxconn=77"],
         dns=types.DnsConfig(search=["example.com"], options=["ndots:3"]),
     )
-    look = "grep CapBnd /proc/self/status; ulimit -n; cat /proc/sys/net/core/somaxconn /etc/resolv.conf"
-    bench.start(f"{look}; touch /x", service_spec=service_spec)
+    script = "grep CapBnd /proc/self/status; ulimit -n; cat /proc/sys/net/core/somaxconn /etc/resolv.conf"
+    bench.start(f"{script}; touch /x", service_spec=service_spec)
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 1
     question = dispatcher.LogQuestion(tasks=[dispatcher.LogPosition(task_id=TASK, tail=-1)])
-    said = [each.data.decode() for each in (await bench.containers.read_logs(question)).lines]
-    assert {f"CapBnd:\t{1:016x}", "100", "77", "search example.com", "options ndots:3"} <= set(said), said
-    assert any("Read-only file system" in each for each in said)
+    output = [each.data.decode() for each in (await bench.containers.read_logs(question)).lines]
+    assert {f"CapBnd:\t{1:016x}", "100", "77", "search example.com", "options ndots:3"} <= set(output), output
+    assert any("Read-only file system" in each for each in output)
 
 
-async def test_a_task_gains_no_rights_and_sees_nothing_of_swarmnet_in_what_is_bound(
+async def test_task_cannot_gain_privileges_or_see_swarmnet_files_in_bind_mount(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "all/swarmnet/manager").mkdir(parents=True)
@@ -275,18 +277,18 @@ async def test_a_task_gains_no_rights_and_sees_nothing_of_swarmnet_in_what_is_bo
     script = "grep NoNewPrivs /proc/self/status; ls -R /all"
     bench.start("sh", "-c", script, service_spec=types.ServiceSpec(mounts=[mount]))
     await bench.reached(types.TASK_STATE_COMPLETE)
-    said = bench.engine.docker("logs", NAME).split()
-    assert said == ["NoNewPrivs:", "1", "/all:", "other", "swarmnet", "/all/other:", "/all/swarmnet:"]
+    output = bench.engine.docker("logs", NAME).split()
+    assert output == ["NoNewPrivs:", "1", "/all:", "other", "swarmnet", "/all/other:", "/all/swarmnet:"]
 
 
-async def test_a_command_inside_of_a_task(bench: Bench) -> None:
+async def test_exec_returns_output_and_exit_code(bench: Bench) -> None:
     bench.start("sleep", "60", grace_s=0)
     await bench.reached(types.TASK_STATE_RUNNING)
     done = await bench.containers.execute(TASK, ["sh", "-c", "hostname; echo bad >&2; exit 3"])
     assert (done.out, done.err, done.exit_code) == (b"web.1\n", b"bad\n", 3)
 
 
-async def test_a_healthy_task_runs_before_its_engine_looks(bench: Bench) -> None:
+async def test_healthy_task_is_running_before_first_engine_health_check(bench: Bench) -> None:
     check = types.HealthCheck(test=["CMD-SHELL", "test -e /up"])
     check.interval.FromSeconds(3600)
     script = "sleep 1; touch /up; sleep 600"
@@ -294,7 +296,7 @@ async def test_a_healthy_task_runs_before_its_engine_looks(bench: Bench) -> None
     await bench.reached(types.TASK_STATE_RUNNING)
 
 
-async def test_an_unhealthy_task_is_given_up(bench: Bench) -> None:
+async def test_unhealthy_task_fails(bench: Bench) -> None:
     check = types.HealthCheck(test=["CMD-SHELL", "echo not well; exit 1"], retries=1)
     check.interval.FromMilliseconds(200)
     bench.start("sleep", "600", grace_s=0, service_spec=types.ServiceSpec(health=check))

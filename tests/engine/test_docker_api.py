@@ -1,4 +1,4 @@
-"""Docker's own client at the gateway, with a real engine behind it: containers are as they are without it."""
+"""The docker CLI against the gateway with a real engine behind it: container commands pass through."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.timeouts import TIMEOUT_S
 from tests.tools.client import Docker, gateway
 
 _LARGE: Final = os.urandom(1 << 20)
-"""More than any buffer on the way."""
+"""A payload larger than any buffer between the client and the engine."""
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +36,9 @@ async def client(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> As
             yield client
 
 
-async def test_containers_and_images_are_the_engines(client: Docker, engine: Engine, tmp_path: Path) -> None:
+async def test_container_and_image_commands_pass_through_to_engine(
+    client: Docker, engine: Engine, tmp_path: Path
+) -> None:
     (tmp_path / "image").mkdir()
     (tmp_path / "image/Dockerfile").write_text(f"FROM {IMAGE}\nCOPY given /given\nRUN cat /given > /made\n")
     (tmp_path / "image/given").write_bytes(_LARGE)
@@ -64,7 +66,7 @@ async def test_containers_and_images_are_the_engines(client: Docker, engine: Eng
     await client.ask("rm", "-f", "box")
 
 
-async def test_a_terminal_and_a_container_that_is_attached_to(client: Docker) -> None:
+async def test_run_and_attach_work_on_terminal(client: Docker) -> None:
     shell = ("sh", "-c", 'test -t 0; echo "status $?"; read line; echo "<$line>"; read end')
     run = ("run", "--rm", "-it", IMAGE, *shell)
     typed = {b"status 0": b"first\n", b"<first>": b"\n"}
@@ -76,21 +78,21 @@ async def test_a_terminal_and_a_container_that_is_attached_to(client: Docker) ->
     await client.ask("rm", "box")
 
 
-async def test_a_console_as_dashboards_open_it(client: Docker) -> None:
-    """Without a version in the path, and with a connection that becomes the terminal."""
+async def test_exec_works_over_upgraded_connection(client: Docker) -> None:
+    """Connect as web dashboards do: no API version in the path, and an HTTP upgrade to a raw stream."""
     await client.ask("run", "-d", "--name", "box", IMAGE, "sleep", "600")
     command = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True, "Tty": True, "Cmd": ["sh"]}
     async with ClientSession(connector=UnixConnector(str(client.path))) as http:
         async with http.post("http://docker/containers/box/exec", json=command) as answer:
-            made = (await answer.json())["Id"]
+            exec_id = (await answer.json())["Id"]
         reader, writer = await asyncio.open_unix_connection(str(client.path))
         body = b'{"Tty":true,"Detach":false}\n'
-        head = f"POST /exec/{made}/start HTTP/1.1\r\nHost: docker\r\nContent-Length: {len(body)}\r\n"
+        head = f"POST /exec/{exec_id}/start HTTP/1.1\r\nHost: docker\r\nContent-Length: {len(body)}\r\n"
         stream = "Content-Type: application/json\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
         writer.write((head + stream).encode() + body)
         async with asyncio.timeout(TIMEOUT_S):
             assert b" 101 " in await reader.readuntil(b"\r\n\r\n")
-            async with http.post(f"http://docker/exec/{made}/resize?h=40&w=100") as answer:
+            async with http.post(f"http://docker/exec/{exec_id}/resize?h=40&w=100") as answer:
                 assert answer.status == HTTPStatus.OK
             writer.write(b"echo $((6 * 7))\nexit\n")
             assert b"\r\n42\r\n" in await reader.read()
@@ -98,7 +100,7 @@ async def test_a_console_as_dashboards_open_it(client: Docker) -> None:
     await client.ask("rm", "-f", "box")
 
 
-async def test_networks_of_both_and_containers_on_those_of_the_engine_alone(client: Docker) -> None:
+async def test_both_kinds_of_network_are_listed_but_run_needs_engine_network(client: Docker) -> None:
     await client.ask("network", "create", "--driver", "overlay", "--opt", "encrypted", "swarms")
     await client.ask("network", "create", "engines")
     names = set((await client.ask("network", "ls", "--format", "{{.Name}}/{{.Driver}}")).split())

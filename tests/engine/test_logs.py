@@ -1,4 +1,4 @@
-"""Logs as a real engine keeps them."""
+"""Task logs read from a real Docker engine."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Reader:
         self._next = dispatcher.LogPosition(task_id=TASK, tail=-1)
 
     async def read(self) -> list[types.LogLine]:
-        """What is new, until the engine has no more."""
+        """Return all lines logged since the last read."""
         lines: list[types.LogLine] = []
         while True:
             answer = await self._containers.read_logs(dispatcher.LogQuestion(tasks=[self._next]))
@@ -29,7 +29,7 @@ class Reader:
                 return lines
 
     async def until(self, *texts: bytes) -> list[bytes]:
-        """Until there is a line of each."""
+        """Read until each of `texts` has appeared as a line, and return all lines read."""
         lines: list[bytes] = []
         async with asyncio.timeout(TIMEOUT_S):
             while not {*texts} <= {*lines}:
@@ -37,13 +37,13 @@ class Reader:
         return lines
 
 
-async def test_lines_of_any_content_and_size(bench: Bench) -> None:
+async def test_binary_and_long_lines_are_read(bench: Bench) -> None:
     long = "head -c 40000 /dev/zero | tr '\\0' x; echo"
     bench.start("sh", "-c", rf"printf '10%%\r20%%\n\377\f\342\200\250.\n'; {long}; printf last")
     await bench.reached(types.TASK_STATE_COMPLETE)
     lines = await Reader(bench).read()
-    no_text = "\ufffd"  # the engine keeps JSON
-    assert [each.data.decode() for each in lines[:2]] == ["10%\r20%", f"{no_text}\f\u2028."]
+    replacement = "\ufffd"  # the engine stores logs as JSON
+    assert [each.data.decode() for each in lines[:2]] == ["10%\r20%", f"{replacement}\f\u2028."]
     assert [each.continued for each in lines] == [False, False, True, True, False, True]
     assert b"".join(each.data for each in lines[2:5]) == b"x" * 40_000
     assert lines[5].data == b"last"
@@ -54,8 +54,8 @@ async def test_a_log_is_followed_to_its_end(bench: Bench) -> None:
     bench.start("sh", "-c", f"{script}; while :; do sleep 0.1; done")
     await bench.reached(types.TASK_STATE_RUNNING)
     reader, other = Reader(bench), Reader(bench)
-    begun = await reader.until(b"1", b"2")
-    assert sorted(begun) == [b"1", b"2"]  # an engine mixes the two streams as it likes
+    first_lines = await reader.until(b"1", b"2")
+    assert sorted(first_lines) == [b"1", b"2"]  # stdout and stderr interleave in any order
     assert await reader.read() == []
     bench.engine.docker("exec", NAME, "touch", "/go")
     assert await reader.until(b"3") == [b"3"]
@@ -66,9 +66,9 @@ async def test_a_log_is_followed_to_its_end(bench: Bench) -> None:
     assert sorted(each.data for each in await other.read()) == [b"1", b"2", b"3", b"4"]
 
 
-async def test_a_terminal_and_what_else_only_containers_have(bench: Bench) -> None:
+async def test_container_gets_tty_oom_score_log_driver_and_volume_options(bench: Bench) -> None:
     options = {"type": "tmpfs", "device": "tmpfs", "o": "size=64k"}
-    asked = types.ServiceSpec(
+    service_spec = types.ServiceSpec(
         tty=True,
         oom_score_adj=321,
         log_driver=types.LogDriver(name="json-file", options={"max-size": "1m"}),
@@ -76,7 +76,10 @@ async def test_a_terminal_and_what_else_only_containers_have(bench: Bench) -> No
     )
     mounted = "grep -c '/data tmpfs.*size=64k' /proc/mounts"
     bench.start(
-        "sh", "-c", f"test -t 1 && echo terminal; cat /proc/self/oom_score_adj; {mounted}", asked=asked
+        "sh",
+        "-c",
+        f"test -t 1 && echo terminal; cat /proc/self/oom_score_adj; {mounted}",
+        service_spec=service_spec,
     )
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert [each.data for each in await Reader(bench).read()] == [b"terminal", b"321", b"1"]

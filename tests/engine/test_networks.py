@@ -1,4 +1,4 @@
-"""Containers that are started by hand, on an engine that knows the swarm's networks."""
+"""Containers started with `docker run` on an engine that lists the swarm's networks."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_docker_run_is_refused_on_a_swarm_network(
         networks.show(frozenset({"back"}))
         await _until(engine, {"back"})
         assert "back" in await asyncio.to_thread(engine.docker, "network", "prune", "--force")
-        await _until(engine, {"back"})  # the swarm has it, and shows it again
+        await _until(engine, {"back"})  # the driver recreates a pruned swarm network
     finally:
         job.cancel()
         await asyncio.wait((job,))

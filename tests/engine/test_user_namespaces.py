@@ -1,4 +1,4 @@
-"""An engine that maps the users of its containers: they cannot join a network that a worker has made."""
+"""An engine with userns-remap, whose containers cannot join a network namespace created by a worker."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ exec "$@" --userns-remap=daemon
 
 @pytest.fixture(scope="module")
 def engine(tmp_path_factory: pytest.TempPathFactory, namespace: Path) -> Iterator[Engine]:
-    """Started after the network namespace, which it would not see otherwise: its mounts are its own."""
+    """An engine with userns-remap. It has private mounts, so it must start after `namespace` is created."""
     folder = tmp_path_factory.mktemp("engine")
     for directory in (folder, *folder.parents[:2]):
         directory.chmod(directory.stat().st_mode | 0o111)
@@ -50,7 +50,7 @@ async def bench(engine: Engine, tmp_path: Path, namespace: Path) -> AsyncIterato
     await bench.containers.close()
 
 
-async def test_a_task_is_refused_with_the_reason(bench: Bench) -> None:
+async def test_task_is_rejected_under_userns_remap(bench: Bench) -> None:
     bench.start("sleep", "600")
     message = (await bench.reached(types.TASK_STATE_REJECTED)).message
     assert "maps the users of containers (userns-remap)" in message

@@ -1,6 +1,6 @@
-"""On PYTHONPATH of a lab: its managers write down all that they send to each worker, before it is sealed.
+"""Record every assignment that a lab's managers send, before encryption. Enabled through PYTHONPATH.
 
-One file per node in $SWARMNET_TEST_RECORD: the bytes of Assignments, each after its length (u32).
+$SWARMNET_TEST_RECORD holds one file per node: serialized Assignments, each prefixed by its length (u32).
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ if any(argument.endswith("swarmnet-manager") for argument in sys.orig_argv):
     from swarmnet.manager.dispatcher.assignment import NodeAssignment
     from swarmnet.manager.dispatcher.session import WorkerSession, message_of
 
-    _number = WorkerSession._next_assignment
+    _original = WorkerSession._next_assignment
 
     def _recorded(session: WorkerSession, assignment: NodeAssignment) -> dispatcher_pb2.ManagerMessage:
         raw = message_of(assignment).assignment.SerializeToString()
         with open(os.path.join(os.environ["SWARMNET_TEST_RECORD"], session.node_id), "ab") as file:
             file.write(struct.pack("!I", len(raw)) + raw)
-        return _number(session, assignment)
+        return _original(session, assignment)
 
     WorkerSession._next_assignment = _recorded  # type: ignore[method-assign,assignment]
