@@ -115,7 +115,7 @@ async def test_managers_query_the_nodes_of_running_tasks() -> None:
         assert {each.memory_limit_bytes for each in answer.tasks} == {5}
         return [(each.name, each.error, each.threads) for each in answer.tasks]
 
-    everything = [("web.1", "", 2), ("web.2", "silent", 0), ("web.3", "it does not run any more", 0)]
+    everything = [("web.1", "", 2), ("web.2", "silent", 0), ("web.3", "the task is no longer running", 0)]
     assert await usage() == await usage("web") == everything
     assert await usage("web.1") == everything[:1]
     with pytest.raises(NotFound, match=r"no such running task or service: web\.4"):
