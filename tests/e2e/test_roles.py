@@ -139,7 +139,7 @@ def test_demotion_that_would_lose_quorum_is_refused(swarm: Swarm) -> None:
     assert refusal(swarm, "node demote m2") == (
         "Error: demoting m2 would leave 1 of 2 managers reachable, and a swarm of 2 needs 2 to agree\n"
         "Bring the other managers back first. "
-        "Those that are lost for good: `swarmnet node rm --force NODE`.\n"
+        "Remove permanently lost ones with `swarmnet node rm --force NODE`.\n"
     )
     swarm.ask("node demote m3")
     eventually(lambda: nodes(swarm)["m3"]["Role"] == "worker", "the lost manager no longer counts")
