@@ -28,7 +28,7 @@ from urllib.error import HTTPError
 
 import grpc.aio
 from bench.report import Report, Target, new_parser, parse, reporting
-from tests.e2e.manager_process import Manager, answered, eventually
+from tests.e2e.manager_process import Manager, await_rpc, eventually
 from tests.ports import free_port
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
@@ -145,7 +145,7 @@ async def populate(manager: MeteredManager, fleet: Fleet, plan: Plan) -> None:
     async with grpc.aio.insecure_channel(manager.socket) as channel:
         control = control_pb2_grpc.ControlStub(channel)
         for number in range(plan.scopes):
-            await answered(
+            await await_rpc(
                 control.CreateNetwork(
                     control_pb2.CreateNetworkRequest(name=f"n{number}", options={"encrypted": ""}), timeout=30
                 )
@@ -153,7 +153,7 @@ async def populate(manager: MeteredManager, fleet: Fleet, plan: Plan) -> None:
         for first in range(0, plan.scopes, NETWORKS_PER_SERVICE):
             names = [f"n{n}" for n in range(first, min(first + NETWORKS_PER_SERVICE, plan.scopes))]
             spec = types.ServiceSpec(name=f"s{first}", image="host", replicas=plan.holders, networks=names)
-            await answered(control.CreateService(control_pb2.CreateServiceRequest(spec=spec), timeout=30))
+            await await_rpc(control.CreateService(control_pb2.CreateServiceRequest(spec=spec), timeout=30))
     await fleet.until(lambda status: status.get("keys") == plan.scopes * plan.holders + plan.workers)
 
 
@@ -183,7 +183,7 @@ async def rotate_all(manager: MeteredManager) -> float:
         events = control.Watch(control_pb2.WatchRequest(kinds=[control_pb2.OBJECT_KIND_KEY_SCOPE]))
         await events.initial_metadata()
         started = time.monotonic()
-        response = await answered(control.RotateKeys(control_pb2.RotateKeysRequest(), timeout=60))
+        response = await await_rpc(control.RotateKeys(control_pb2.RotateKeysRequest(), timeout=60))
         waiting = set(response.scopes)
         async for event in events:
             if event.key_scope.phase == RETIRE:
@@ -235,7 +235,7 @@ async def measure_fanout(manager: MeteredManager, fleet: Fleet, plan: Plan, samp
             await wait_until_stable(manager)
             before = fleet.status["gossip"]
             cpu_s, started = manager.cpu_s(), time.monotonic()
-            await answered(control.RotateKeys(control_pb2.RotateKeysRequest(ref="gossip"), timeout=60))
+            await await_rpc(control.RotateKeys(control_pb2.RotateKeysRequest(ref="gossip"), timeout=60))
             await fleet.until(lambda status, before=before: status["gossip"] > before)  # type: ignore[misc]
             samples.fanouts_cpu_s.append(manager.cpu_s() - cpu_s)
             samples.fanouts_s.append(fleet.status["at"] - started)

@@ -21,7 +21,7 @@ from typing import Final
 import grpc.aio
 from bench.keys import ROOT, MeteredManager, cluster, watch_lag
 from bench.report import Report, Target, new_parser, parse, reporting
-from tests.e2e.manager_process import answered
+from tests.e2e.manager_process import await_rpc
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
@@ -60,17 +60,17 @@ class Operator:
                 name=name, image="host", command=["x"], replicas=plan.replicas, networks=[name]
             )
             async with gate:
-                await answered(
+                await await_rpc(
                     self._control.CreateNetwork(control_pb2.CreateNetworkRequest(name=name), timeout=60)
                 )
-                await answered(
+                await await_rpc(
                     self._control.CreateService(control_pb2.CreateServiceRequest(spec=spec), timeout=60)
                 )
 
         await asyncio.gather(*(create_one(number) for number in range(plan.services)))
 
     async def running(self) -> int:
-        answer = await answered(self._control.ListServices(control_pb2.ListRequest(), timeout=60))
+        answer = await await_rpc(self._control.ListServices(control_pb2.ListRequest(), timeout=60))
         return sum(each.running for each in answer.services)
 
     async def until_running(self, tasks: int) -> None:
@@ -80,7 +80,7 @@ class Operator:
 
     async def drain(self) -> tuple[int, float]:
         """Drain the busiest node. Return its task count and the seconds until their replacements run."""
-        listed = await answered(self._control.ListTasks(control_pb2.ListTasksRequest(), timeout=60))
+        listed = await await_rpc(self._control.ListTasks(control_pb2.ListTasksRequest(), timeout=60))
         per_node = Counter(each.node_id for each in listed.tasks if each.state == types.TASK_STATE_RUNNING)
         node, count = per_node.most_common(1)[0]
         known = {each.meta.id for each in listed.tasks}
@@ -89,7 +89,7 @@ class Operator:
         await events.initial_metadata()
         started = time.monotonic()
         update = control_pb2.UpdateNodeRequest(ref=node, availability=types.AVAILABILITY_DRAIN)
-        await answered(self._control.UpdateNode(update, timeout=60))
+        await await_rpc(self._control.UpdateNode(update, timeout=60))
         replacements: set[str] = set()
         async with asyncio.timeout(_TIMEOUT_S):
             async for event in events:

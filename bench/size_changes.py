@@ -13,7 +13,7 @@ from bench.keys import MeteredManager, watch_lag
 from bench.report import Report, Target
 from bench.size_state import Shape
 from bench.size_swarm import Swarm, Swarms
-from tests.e2e.manager_process import answered
+from tests.e2e.manager_process import await_rpc
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -60,7 +60,7 @@ async def loop_held_up(report: Report, swarms: Swarms) -> None:
         spec = _spec(replicas=unschedulable)
         del spec.networks[:]  # the network has too few addresses
         spec.reservations.memory_bytes = _EXCESSIVE_MEMORY_BYTES
-        await answered(swarm.stub(leader).CreateService(control.CreateServiceRequest(spec=spec), timeout=60))
+        await await_rpc(swarm.stub(leader).CreateService(control.CreateServiceRequest(spec=spec), timeout=60))
         await _report_lag(
             report,
             leader,
@@ -102,12 +102,12 @@ def _spec(replicas: int) -> types.ServiceSpec:
 
 async def _create_network(swarm: Swarm) -> None:
     request = control.CreateNetworkRequest(name=f"x{next(_numbers)}", options={"encrypted": ""})
-    await answered(swarm.stub(await swarm.leader()).CreateNetwork(request, timeout=60))
+    await await_rpc(swarm.stub(await swarm.leader()).CreateNetwork(request, timeout=60))
 
 
 async def _create_config(swarm: Swarm) -> None:
     request = control.CreateConfigRequest(name=f"x{next(_numbers)}", data=b"x")
-    await answered(swarm.stub(await swarm.leader()).CreateConfig(request, timeout=60))
+    await await_rpc(swarm.stub(await swarm.leader()).CreateConfig(request, timeout=60))
 
 
 async def _create_service(swarm: Swarm) -> None:
@@ -115,7 +115,7 @@ async def _create_service(swarm: Swarm) -> None:
     stub = swarm.stub(await swarm.leader())
     events = stub.Watch(control.WatchRequest(kinds=[control.OBJECT_KIND_TASK]), timeout=60)
     await events.initial_metadata()
-    created = await answered(stub.CreateService(control.CreateServiceRequest(spec=_spec(1)), timeout=60))
+    created = await await_rpc(stub.CreateService(control.CreateServiceRequest(spec=_spec(1)), timeout=60))
     async for event in events:
         if event.task.service_id == created.id and event.task.state == types.TASK_STATE_RUNNING:
             break

@@ -12,7 +12,7 @@ import grpc.aio
 from bench.report import Report, Target
 from bench.size_state import Shape
 from bench.size_swarm import Swarm, Swarms
-from tests.e2e.manager_process import answered, eventually
+from tests.e2e.manager_process import await_rpc, eventually
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -65,7 +65,7 @@ async def leader_and_workers_die(report: Report, swarms: Swarms) -> None:
 
         async def no_task_runs() -> bool:
             stub = swarm.stub(await swarm.leader())
-            listed = await answered(stub.ListServices(control.ListRequest(), timeout=10))
+            listed = await await_rpc(stub.ListServices(control.ListRequest(), timeout=10))
             return not any(each.running for each in listed.services)
 
         took_s = await _until(no_task_runs, elected, report.wait_s(_TIMEOUT_S))
@@ -105,7 +105,7 @@ async def _all_ready(swarm: Swarm, since: float) -> float:
         if (all_connected_since := swarm.all_connected_since()) is None or all_connected_since < since:
             return False
         stub = swarm.stub(await swarm.leader())
-        nodes = await answered(stub.ListNodes(control.ListNodesRequest(), timeout=10))
+        nodes = await await_rpc(stub.ListNodes(control.ListNodesRequest(), timeout=10))
         workers = [each.node for each in nodes.nodes if each.node.role == types.ROLE_WORKER]
         return all(each.state == types.NODE_STATE_READY for each in workers)
 
@@ -129,7 +129,7 @@ async def _count_losses(swarm: Swarm, at: float) -> tuple[int, int]:
     async for event in stub.Events(request, timeout=60):
         if event.attributes.get("state.new") == "down":
             down.update(each.id for each in event.subjects)
-    tasks = await answered(stub.ListTasks(control.ListTasksRequest(), timeout=60))
+    tasks = await await_rpc(stub.ListTasks(control.ListTasksRequest(), timeout=60))
     return len(down), sum(each.state == types.TASK_STATE_ORPHANED for each in tasks.tasks)
 
 

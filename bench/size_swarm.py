@@ -20,7 +20,7 @@ import grpc.aio
 from bench.keys import ROOT, MeteredManager
 from bench.report import Report
 from bench.size_state import GeneratedState, Shape, make
-from tests.e2e.manager_process import answered, eventually
+from tests.e2e.manager_process import await_rpc, eventually
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_ANSWER_BYTES
@@ -194,7 +194,7 @@ async def _swarm(folder: Path, shape: Shape, quiet_s: float) -> AsyncIterator[Sw
 async def _set_heartbeat(swarm: Swarm, period_s: float) -> None:
     """Set the heartbeat period, and wait until all workers use it."""
     request = control_pb2.UpdateClusterRequest(heartbeat_period=duration(period_s))
-    await answered(swarm.stub(await swarm.leader()).UpdateCluster(request, timeout=60))
+    await await_rpc(swarm.stub(await swarm.leader()).UpdateCluster(request, timeout=60))
     await eventually(lambda: _true(all(each.beats_s == period_s for each in swarm.fleets)), TIMEOUT_S, 0.1)
 
 
@@ -212,7 +212,7 @@ async def _restore(manager: MeteredManager, generated: GeneratedState) -> None:
             yield local_pb2.RestoreRequest(data=file[at : at + _CHUNK_BYTES])
 
     async with grpc.aio.insecure_channel(manager.socket) as channel:
-        await answered(local_pb2_grpc.LocalStub(channel).Restore(requests(), timeout=TIMEOUT_S))
+        await await_rpc(local_pb2_grpc.LocalStub(channel).Restore(requests(), timeout=TIMEOUT_S))
 
 
 async def _start_workers(

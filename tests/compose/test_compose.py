@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 from tests.e2e.labs import eventually
-from tests.engine.engine import Engine, network_of_its_own
+from tests.engine.engine import Engine, private_network
 
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(1500)]
 
@@ -58,7 +58,7 @@ class Compose:
 def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     folder = tmp_path_factory.mktemp("compose")
     _build(folder)
-    with network_of_its_own() as popen:
+    with private_network() as popen:
         engine = Engine(folder, popen)
         engine.start()
         try:

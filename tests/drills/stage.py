@@ -16,8 +16,8 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from tests.e2e.labs import Swarm, eventually, running, typed_on
-from tests.e2e.typed import Result
+from tests.e2e.cli import Result
+from tests.e2e.labs import Swarm, eventually, run_cli_on, running
 
 from swarmnet.cli.lab import cables
 from swarmnet.cli.lab.instance import Lab
@@ -54,12 +54,12 @@ class RetryingSwarm(Swarm):
 
     def ask(self, command: str) -> str:
         """Run a command that must eventually succeed, and return its output."""
-        result = typed_on(self.lab, self.manager, command)
+        result = run_cli_on(self.lab, self.manager, command)
 
         def settled() -> bool:
             nonlocal result
             if result.status and any(each in result.err for each in _TRANSIENT):
-                result = typed_on(self.lab, self.manager, command)
+                result = run_cli_on(self.lab, self.manager, command)
                 return False
             return True
 
@@ -91,7 +91,7 @@ class Stage:
         return RetryingSwarm(self.lab, host).ask(command)
 
     def attempt(self, host: str, command: str) -> Result:
-        return typed_on(self.lab, host, command)
+        return run_cli_on(self.lab, host, command)
 
     def create_network(self, host: str, name: str) -> bool:
         """Try to create a network, and report success. An acknowledged network must survive the drill."""

@@ -26,7 +26,7 @@ class _SharedLab:
         if self._swarm is None:
             lab = self._running.enter_context(running(self._logs.mktemp("logs"), "--host", "attacker"))
             self._swarm = Swarm(lab)
-            self._swarm.retire_soon()
+            self._swarm.shorten_retire_grace()
         else:
             self._swarm.clear()
         return self._swarm

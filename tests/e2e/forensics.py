@@ -35,7 +35,7 @@ Pieces = Mapping[str, tuple[bytes, ...]]
 
 
 @dataclass(frozen=True)
-class Known:
+class KeyMaterial:
     """All key material of a swarm: epoch secrets by (scope, epoch), and the workers' private pair keys."""
 
     secrets: Mapping[tuple[str, int], bytes]
@@ -88,9 +88,9 @@ def pair_key(lab: Lab, host: str) -> PairKey:
     return PairKey(SecretBytes(file.read_bytes()[:PAIR_KEY_BYTES]))
 
 
-def known(
+def collect_keys(
     record: Path, pair_keys: Mapping[str, PairKey], epoch_pair_keys: Mapping[tuple[str, int, str], PairKey]
-) -> Known:
+) -> KeyMaterial:
     """Collect the epoch secrets from the recorded assignments of all nodes."""
     nodes = tuple(sorted(file.name for file in record.iterdir()))
     secrets = {
@@ -100,7 +100,7 @@ def known(
         for scope in assignment.keys
         for epoch in scope.epochs
     }
-    return Known(secrets, nodes, pair_keys, epoch_pair_keys)
+    return KeyMaterial(secrets, nodes, pair_keys, epoch_pair_keys)
 
 
 def sent(record: Path, node: str) -> list[dispatcher.Assignment]:
@@ -164,7 +164,7 @@ def _read(file: FileIO, start: int, end: int) -> bytes:
     return _read(file, start, middle) + _read(file, middle, end)
 
 
-def places(pid: int, pieces: Pieces) -> list[str]:
+def locate_keys(pid: int, pieces: Pieces) -> list[str]:
     """Describe the first occurrence of each piece in each memory mapping, to help debug a failure."""
     return [
         f"{key} in {name}, {start:#x} + {block.find(part):#x}"
@@ -181,7 +181,7 @@ def _without_zeros(block: bytes) -> bytes:
     return b"".join(page for page in pages if page != _ZEROS)
 
 
-def process_of(lab: Lab, host: str) -> int:
+def daemon_pid(lab: Lab, host: str) -> int:
     """Return the PID of the host's daemon as seen from outside the lab's PID namespace."""
     inside = (lab.folder / "pids" / host).read_text().strip()
     for process in Path("/proc").glob("[0-9]*"):

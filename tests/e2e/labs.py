@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from tests.e2e.cli import Result, run_cli, shorten_retire_grace
 from tests.e2e.pauses import pauses
-from tests.e2e.typed import Result, retire_soon, typed
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.instance import Lab
@@ -46,9 +46,9 @@ def run_dir(lab: Lab, host: str) -> str:
     return f"{lab.root()}{lab.run_dir(host)}"
 
 
-def typed_on(lab: Lab, host: str, command: str) -> Result:
+def run_cli_on(lab: Lab, host: str, command: str) -> Result:
     """Run a `swarmnet` command against a host of the lab and return its result."""
-    return typed(tuple(command.split()), run_dir=run_dir(lab, host), context="default")
+    return run_cli(tuple(command.split()), run_dir=run_dir(lab, host), context="default")
 
 
 class Swarm:
@@ -58,8 +58,8 @@ class Swarm:
         self.lab = lab
         self.manager = manager
 
-    def retire_soon(self) -> None:
-        retire_soon(run_dir(self.lab, self.manager))
+    def shorten_retire_grace(self) -> None:
+        shorten_retire_grace(run_dir(self.lab, self.manager))
 
     def clear(self) -> None:
         """Remove all services, networks, secrets and configs, and wait until all nodes are ready."""
@@ -81,7 +81,7 @@ class Swarm:
 
     def ask(self, command: str) -> str:
         """Run a CLI command, assert that it succeeds, and return its output."""
-        result = typed_on(self.lab, self.manager, command)
+        result = run_cli_on(self.lab, self.manager, command)
         assert result.status == 0, result.out + result.err
         return result.out
 
@@ -103,7 +103,7 @@ class Swarm:
     def join(self, host: str) -> None:
         """Join the worker on `host` to the swarm again after it left."""
         token, address = self.ask("swarm join-token -q worker").strip(), self.lab.host(self.manager).address
-        joined = typed_on(self.lab, host, f"swarm join --token {token} {address}:{BOOTSTRAP_PORT}")
+        joined = run_cli_on(self.lab, host, f"swarm join --token {token} {address}:{BOOTSTRAP_PORT}")
         assert joined.status == 0, joined.err
 
     def kill_task(self, task: Mapping[str, str]) -> None:

@@ -89,22 +89,22 @@ class Manager:
     async def init(self) -> local_pb2.InitResponse:
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = local_pb2_grpc.LocalStub(channel)
-            return await answered(stub.Init(local_pb2.InitRequest(), timeout=TIMEOUT_S))
+            return await await_rpc(stub.Init(local_pb2.InitRequest(), timeout=TIMEOUT_S))
 
     async def join(self, token: str, *addresses: str) -> local_pb2.JoinResponse:
         request = local_pb2.JoinRequest(token=token, addresses=addresses)
         async with grpc.aio.insecure_channel(self.socket) as channel:
-            return await answered(local_pb2_grpc.LocalStub(channel).Join(request, timeout=TIMEOUT_S))
+            return await await_rpc(local_pb2_grpc.LocalStub(channel).Join(request, timeout=TIMEOUT_S))
 
     async def leave(self, *, force: bool = False) -> None:
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = local_pb2_grpc.LocalStub(channel)
-            await answered(stub.Leave(local_pb2.LeaveRequest(force=force), timeout=TIMEOUT_S))
+            await await_rpc(stub.Leave(local_pb2.LeaveRequest(force=force), timeout=TIMEOUT_S))
 
     async def tokens(self) -> control_pb2.GetJoinTokensResponse:
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = control_pb2_grpc.ControlStub(channel)
-            return await answered(stub.GetJoinTokens(control_pb2.GetJoinTokensRequest(), timeout=TIMEOUT_S))
+            return await await_rpc(stub.GetJoinTokens(control_pb2.GetJoinTokensRequest(), timeout=TIMEOUT_S))
 
     async def operator(self) -> Identity:
         """Issue a client certificate, as `swarmnet swarm credentials` does."""
@@ -112,32 +112,32 @@ class Manager:
         request = ca_pb2.RenewCertificateRequest(csr_pem=signing_request(key).decode())
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = ca_pb2_grpc.CertificateAuthorityStub(channel)
-            answer = await answered(stub.IssueClientCertificate(request, timeout=TIMEOUT_S))
+            answer = await await_rpc(stub.IssueClientCertificate(request, timeout=TIMEOUT_S))
         root, certificate = answer.root_certificate_pem.encode(), answer.certificate_pem.encode()
         return Identity(root, certificate, private_pem(key))
 
     async def nodes(self) -> list[control_pb2.NodeView]:
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = control_pb2_grpc.ControlStub(channel)
-            listed = await answered(stub.ListNodes(control_pb2.ListNodesRequest(), timeout=TIMEOUT_S))
+            listed = await await_rpc(stub.ListNodes(control_pb2.ListNodesRequest(), timeout=TIMEOUT_S))
             return list(listed.nodes)
 
     async def remove_node(self, node_id: str) -> None:
         request = control_pb2.RemoveNodeRequest(ref=node_id, force=True)
         async with grpc.aio.insecure_channel(self.socket) as channel:
-            await answered(control_pb2_grpc.ControlStub(channel).RemoveNode(request, timeout=TIMEOUT_S))
+            await await_rpc(control_pb2_grpc.ControlStub(channel).RemoveNode(request, timeout=TIMEOUT_S))
 
     async def create_network(self, name: str) -> str:
         """Create a network and return its ID."""
         request = control_pb2.CreateNetworkRequest(name=name, request_id=name)
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = control_pb2_grpc.ControlStub(channel)
-            return (await answered(stub.CreateNetwork(request, timeout=TIMEOUT_S))).id
+            return (await await_rpc(stub.CreateNetwork(request, timeout=TIMEOUT_S))).id
 
     async def networks(self) -> set[str]:
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = control_pb2_grpc.ControlStub(channel)
-            listed = await answered(stub.ListNetworks(control_pb2.ListRequest(), timeout=TIMEOUT_S))
+            listed = await await_rpc(stub.ListNetworks(control_pb2.ListRequest(), timeout=TIMEOUT_S))
         return {each.name for each in listed.networks}
 
 
@@ -156,7 +156,7 @@ async def managers(folder: Path, count: int, *, forked: bool = True) -> AsyncIte
                 await manager.stop(signal.SIGKILL)
 
 
-async def answered(call: Awaitable[T]) -> T:
+async def await_rpc(call: Awaitable[T]) -> T:
     """Await a gRPC call. If it fails, raise the SwarmnetError encoded in its trailer, if any."""
     try:
         return await call

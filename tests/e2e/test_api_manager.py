@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from tests.e2e.manager_process import Manager, answered, eventually, managers
+from tests.e2e.manager_process import Manager, await_rpc, eventually, managers
 from tests.ports import free_port
 from tests.timeouts import TIMEOUT_S
 
@@ -213,7 +213,7 @@ async def test_worker_cannot_call_control_api(manager: Manager) -> None:
     async with node_channel(enrolment.identity, manager.address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)
         with pytest.raises(PermissionDenied):
-            await answered(stub.ListNodes(control_pb2.ListNodesRequest()))
+            await await_rpc(stub.ListNodes(control_pb2.ListNodesRequest()))
 
 
 async def test_a_removed_node_gets_no_new_certificate(manager: Manager) -> None:
@@ -224,11 +224,11 @@ async def test_a_removed_node_gets_no_new_certificate(manager: Manager) -> None:
     renewal = ca_pb2.RenewCertificateRequest(csr_pem=signing_request(new_key()).decode())
     async with node_channel(enrolment.identity, manager.address) as channel:
         stub = ca_pb2_grpc.CertificateAuthorityStub(channel)
-        answer = await answered(stub.RenewCertificate(renewal))
+        answer = await await_rpc(stub.RenewCertificate(renewal))
         assert (answer.node_id, answer.role) == (enrolment.identity.node_id, types.ROLE_WORKER)
         await manager.remove_node(answer.node_id)
         with pytest.raises(Unauthenticated, match="no longer part of this swarm"):
-            await answered(stub.RenewCertificate(renewal))
+            await await_rpc(stub.RenewCertificate(renewal))
 
 
 async def test_garbage_and_tls_1_2_are_dropped(manager: Manager) -> None:

@@ -9,15 +9,15 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from tests.e2e.island import Host, Island, eventually, island
-from tests.e2e.secrets_of import (
+from tests.e2e.cli import Result
+from tests.e2e.sites import Host, Site, eventually, new_site
+from tests.e2e.swarm_secrets import (
     from_stdin,
     identity_of,
     secrets_of_manager,
     secrets_of_state,
     state_of,
 )
-from tests.e2e.typed import Result
 from tests.unit.searched import words_in
 
 from swarmnet.core.errors import SwarmLocked
@@ -29,8 +29,8 @@ LOCKED = (
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Island]:
-    with island(tmp_path) as made:
+def site(tmp_path: Path) -> Iterator[Site]:
+    with new_site(tmp_path) as made:
         yield made
 
 
@@ -63,7 +63,7 @@ def network_names(host: Host) -> list[str]:
 
 
 def test_locked_manager_has_no_plaintext_secret_and_refuses_commands_until_unlocked(
-    site: Island, tmp_path: Path
+    site: Site, tmp_path: Path
 ) -> None:
     first = site.host("manager")
     key = unlock_key_in(first.ok("swarm", "init", "--autolock"))
@@ -106,9 +106,7 @@ def test_locked_manager_has_no_plaintext_secret_and_refuses_commands_until_unloc
     assert key.encode() not in log
 
 
-def test_without_autolock_only_key_encryption_key_is_on_disk_in_plaintext(
-    site: Island, tmp_path: Path
-) -> None:
+def test_without_autolock_only_key_encryption_key_is_on_disk_in_plaintext(site: Site, tmp_path: Path) -> None:
     """This also shows that the search can find a secret."""
     only = site.host("manager")
     only.ok("swarm", "init")
@@ -123,7 +121,7 @@ def test_without_autolock_only_key_encryption_key_is_on_disk_in_plaintext(
     assert (refused.status, "no unlock key is set" in refused.err) == (1, True)
 
 
-def test_autolock_is_enabled_rotated_and_disabled(site: Island) -> None:
+def test_autolock_is_enabled_rotated_and_disabled(site: Site) -> None:
     first = site.host("manager")
     first.ok("swarm", "init")
     second, third = (site.joined("manager", first) for _ in range(2))
@@ -167,7 +165,7 @@ def kek(host: Host) -> bytes:
     return identity_of(host).lock.keks()[-1].reveal()
 
 
-def test_locked_manager_can_leave_and_locked_swarm_can_be_recovered(site: Island, tmp_path: Path) -> None:
+def test_locked_manager_can_leave_and_locked_swarm_can_be_recovered(site: Site, tmp_path: Path) -> None:
     first = site.host("manager")
     key = unlock_key_in(first.ok("swarm", "init", "--autolock"))
     second = site.joined("manager", first)

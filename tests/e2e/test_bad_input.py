@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from tests.e2e.island import Host, Island, eventually, island
+from tests.e2e.sites import Host, Site, eventually, new_site
 
 from swarmnet.cli.lab.kernel import has_esp
 from swarmnet.core.ids import to_base36
@@ -20,7 +20,7 @@ from swarmnet.core.ids import to_base36
 class Swarm:
     """A manager, a worker, a host outside the swarm, and a network in use by a service."""
 
-    island: Island
+    island: Site
     manager: Host
     worker: Host
     outsider: Host
@@ -40,7 +40,7 @@ class Swarm:
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    with island(tmp_path_factory.mktemp("bad")) as site:
+    with new_site(tmp_path_factory.mktemp("bad")) as site:
         manager = site.host("manager")
         manager.ok("swarm", "init")
         worker, outsider = site.joined("worker", manager), site.host("worker")
@@ -164,7 +164,7 @@ def test_task_on_encrypted_network_is_pending_without_esp(swarm: Swarm) -> None:
 
 
 def test_write_fails_without_quorum(tmp_path: Path) -> None:
-    with island(tmp_path) as site:
+    with new_site(tmp_path) as site:
         first = site.host("manager")
         first.ok("swarm", "init")
         second = site.joined("manager", first)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from tests.e2e.labs import Swarm, eventually, running, typed_on
+from tests.e2e.labs import Swarm, eventually, run_cli_on, running
 from tests.e2e.test_roles import daemon_state, inspected, is_manager, is_worker, leader, nodes
 from tests.timeouts import TIMEOUT_S
 
@@ -110,9 +110,9 @@ def test_root_rotation_breaks_no_stream(swarm: Swarm, tmp_path: Path) -> None:
     assert len(swarm.running_tasks("web")) == 3
     assert [row["Status"] for row in swarm.rows("node ls")] == ["Ready"] * 6
 
-    assert typed_on(swarm.lab, "w3", "swarm leave").status == 0
+    assert run_cli_on(swarm.lab, "w3", "swarm leave").status == 0
     address = f"{swarm.lab.host('m1').address}:2378"
-    refused = typed_on(swarm.lab, "w3", f"swarm join --token {old_token} {address}")
+    refused = run_cli_on(swarm.lab, "w3", f"swarm join --token {old_token} {address}")
     assert refused.status == 1
     assert "remote CA does not match the token's fingerprint" in refused.err
     swarm.join("w3")
@@ -143,7 +143,7 @@ def test_client_certificate_is_renewed_when_used_during_root_rotation(swarm: Swa
 
 
 def progress(swarm: Swarm) -> str:
-    result = typed_on(swarm.lab, swarm.manager, "swarm ca")
+    result = run_cli_on(swarm.lab, swarm.manager, "swarm ca")
     assert result.status == 0, result.err
     return result.err
 
@@ -203,13 +203,13 @@ def test_node_removed_during_root_rotation_explains_how_to_rejoin(swarm: Swarm) 
     lab.start_daemon(lab.host("w3"))
     eventually(lambda: any(each in w3_info(lab) for each in HINTS), "w3 shows a hint")
     if HINTS[0] in w3_info(lab):
-        left = typed_on(lab, "w3", "swarm leave")
+        left = run_cli_on(lab, "w3", "swarm leave")
         assert left.status == 0 or "nothing to leave" in left.err  # w3 learned of its removal
     swarm.join("w3")
 
 
 def w3_info(lab: Lab) -> str:
-    return typed_on(lab, "w3", "info").out
+    return run_cli_on(lab, "w3", "info").out
 
 
 # Old certificates

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.e2e.labs import Swarm, eventually, running, typed_on
+from tests.e2e.labs import Swarm, eventually, run_cli_on, running
 
 _CHANGE = "ip address flush dev eth0 scope global; ip address add 10.133.0.77/24 dev eth0"
 
@@ -12,14 +12,14 @@ _CHANGE = "ip address flush dev eth0 scope global; ip address add 10.133.0.77/24
 def test_tasks_keep_running_and_are_reachable_after_address_change(tmp_path: Path) -> None:
     with running(tmp_path / "logs", "--managers", "1", "--workers", "2") as lab:
         swarm = Swarm(lab)
-        swarm.retire_soon()
+        swarm.shorten_retire_grace()
         swarm.ask("network create net")
         swarm.ask("service create -q --name web --replicas 2 --network net host sleep infinity")
         tasks = {row["ID"]: row["Node"] for row in swarm.running_tasks("web")}
         assert set(tasks.values()) == {"w1", "w2"}
         lab.run("w1", ["sh", "-c", _CHANGE])
         eventually(
-            lambda: typed_on(lab, "m1", "connectivity test net").status == 0, "the tasks reach each other"
+            lambda: run_cli_on(lab, "m1", "connectivity test net").status == 0, "the tasks reach each other"
         )
         addresses = {row["Hostname"]: row["DataPathAddress"] for row in swarm.rows("node ls")}
         assert addresses == {"m1": "", "w1": "10.133.0.77", "w2": "10.133.0.22"}

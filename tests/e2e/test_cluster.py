@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from itertools import permutations
 
 import pytest
-from tests.e2e.labs import Swarm, address, eventually, sandbox_namespace, typed_on
+from tests.e2e.labs import Swarm, address, eventually, run_cli_on, sandbox_namespace
 
 from swarmnet.cli.lab.demo.pinger import Pinger
 
@@ -225,7 +225,7 @@ def test_swarm_survives_loss_of_leader(web: Swarm) -> None:
 def test_leaving_worker_removes_its_kernel_state(web: Swarm) -> None:
     survivor = next(name for name in ("m1", "m2", "m3") if _responds(web, name))
     swarm = Swarm(web.lab, survivor)
-    left = typed_on(web.lab, "w3", "swarm leave")
+    left = run_cli_on(web.lab, "w3", "swarm leave")
     assert left.status == 0, left.err
     assert web.lab.run("w3", ["ls", "/run/swarmnet/netns"]).stdout == ""
     eventually(
@@ -236,4 +236,4 @@ def test_leaving_worker_removes_its_kernel_state(web: Swarm) -> None:
 
 
 def _responds(swarm: Swarm, host: str) -> bool:
-    return typed_on(swarm.lab, host, "info --quiet").status == 0
+    return run_cli_on(swarm.lab, host, "info --quiet").status == 0

@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.e2e.island import Host, Island, eventually
+from tests.e2e.sites import Host, Site, eventually
 from tests.e2e.test_operate_managers import site, start_swarm
 
 from swarmnet.api.v1 import local_pb2
@@ -36,7 +36,7 @@ def created(host: Host, name: str) -> bool:
     return True
 
 
-def test_manager_restored_from_old_directory_loses_no_committed_write(site: Island, tmp_path: Path) -> None:
+def test_manager_restored_from_old_directory_loses_no_committed_write(site: Site, tmp_path: Path) -> None:
     first, second, third = start_swarm(site, 3)
     third.kill()
     second.kill()
@@ -58,7 +58,7 @@ def test_manager_restored_from_old_directory_loses_no_committed_write(site: Isla
 
 
 @pytest.mark.parametrize("removed", ["copy", "original"])
-def test_duplicate_manager_is_excluded_while_original_runs(site: Island, removed: str) -> None:
+def test_duplicate_manager_is_excluded_while_original_runs(site: Site, removed: str) -> None:
     first, second, third = start_swarm(site, 3)
     site.ip("addr add 10.9.9.99/24 dev br0")
     copied = Host(site, "manager", site.folder / "copied", "10.9.9.99")

@@ -17,10 +17,10 @@ from urllib.request import urlopen
 
 import pytest
 from tests.e2e.browser import Page, browser
-from tests.e2e.dashboard_pictures import served
+from tests.e2e.cli import run_cli
+from tests.e2e.dashboard_screenshots import served
 from tests.e2e.labs import SWARMNET, Swarm, run_dir, running
-from tests.e2e.secrets_of import PASSPHRASE, secrets_of_state, state_in
-from tests.e2e.typed import typed
+from tests.e2e.swarm_secrets import PASSPHRASE, secrets_of_state, state_in
 from tests.timeouts import TIMEOUT_S
 from tests.unit.dashboard_swarm import snapshot
 
@@ -40,7 +40,7 @@ ILLEGIBLE_NAMES = """[...document.querySelectorAll('.workers .node b')].filter(n
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
     with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "2") as lab:
         made = Swarm(lab)
-        made.retire_soon()
+        made.shorten_retire_grace()
         yield made
 
 
@@ -102,7 +102,7 @@ def test_a_rotation_and_a_lost_node_are_seen_live_and_no_secret_is_sent(swarm: S
     script = f"echo '{LINE}'; exec sleep infinity"
     task = ("--env", f"KEY={SECRET_VALUE}", "host", "env", f"ARGUMENT={SECRET_VALUE}", "sh", "-c", script)
     create = "service create -q --name web --mode global --network net"
-    assert typed((*create.split(), *task), run_dir=run_dir(swarm.lab, "m1"), context="default").status == 0
+    assert run_cli((*create.split(), *task), run_dir=run_dir(swarm.lab, "m1"), context="default").status == 0
     with dashboard(swarm) as (proxy, url), browser(tmp_path / "profile") as page:
         page.open(url)
         page.wait_for("document.querySelector('[data-node=w2].ready')")

@@ -6,7 +6,7 @@ import resource
 from pathlib import Path
 
 import grpc.aio
-from tests.e2e.manager_process import Manager, answered, eventually, managers
+from tests.e2e.manager_process import Manager, await_rpc, eventually, managers
 from tests.idle_connections import idle
 from tests.timeouts import TIMEOUT_S
 
@@ -20,7 +20,7 @@ async def rotate_token(manager: Manager) -> None:
     """Rotate the worker join token. Removing the old secret makes the manager write a new data key."""
     request = control_pb2.RotateJoinTokenRequest(role=Role.ROLE_WORKER)
     async with grpc.aio.insecure_channel(manager.socket) as channel:
-        await answered(control_pb2_grpc.ControlStub(channel).RotateJoinToken(request, timeout=TIMEOUT_S))
+        await await_rpc(control_pb2_grpc.ControlStub(channel).RotateJoinToken(request, timeout=TIMEOUT_S))
 
 
 async def test_idle_connections_do_not_exhaust_file_descriptors(tmp_path: Path) -> None:

@@ -125,7 +125,7 @@ async def test_docker_cli_waits_for_services_and_jobs_to_converge(tmp_path: Path
     fast = ("--update-monitor", "1s", "--stop-grace-period", "0s")
     with running(tmp_path / "logs", "--managers", "1", "--workers", "2") as lab:
         swarm = Swarm(lab)
-        swarm.retire_soon()
+        swarm.shorten_retire_grace()
         manager = f"unix://{run_dir(lab, 'm1')}/manager.sock"
         async with gateway(tmp_path, manager, "docker.sock") as client:
             for program in CLIENTS:

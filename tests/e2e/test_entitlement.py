@@ -15,10 +15,10 @@ from typing import Final
 
 import pytest
 from tests.e2e import forensics
+from tests.e2e.dashboard_tunnels import check_tunnels_during_rotation
 from tests.e2e.forensics import found
 from tests.e2e.labs import Swarm, eventually, run_dir, running
-from tests.e2e.secrets_of import PASSPHRASE, state_in
-from tests.e2e.shown_tunnels import check_tunnels_during_rotation
+from tests.e2e.swarm_secrets import PASSPHRASE, state_in
 from tests.epoch_pair_keys import pair_keys_in
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -59,7 +59,7 @@ class Scenario:
     def pieces(self, network: str) -> forensics.Pieces:
         id_ = self.keys()[network]["ID"]
         self.save_pair_keys(id_)
-        return forensics.known(self.record, self.pair_keys, self.epoch_pair_keys).pieces(id_)
+        return forensics.collect_keys(self.record, self.pair_keys, self.epoch_pair_keys).pieces(id_)
 
     def save_pair_keys(self, network_id: str) -> None:
         """Copy the pair keys of the live epochs before the workers erase them."""
@@ -70,7 +70,7 @@ class Scenario:
                 self.epoch_pair_keys.setdefault((network_id, epoch, self.nodes[host]), key)
 
     def in_memory(self, host: str, network: str) -> set[str]:
-        return found(forensics.memory(forensics.process_of(self.lab, host)), self.pieces(network))
+        return found(forensics.memory(forensics.daemon_pid(self.lab, host)), self.pieces(network))
 
     def wait_until_erased(self, host: str, network: str, epoch: str = "") -> None:
         """Wait until the host's memory holds no key of the network, or none of `epoch` if given."""
@@ -81,8 +81,8 @@ class Scenario:
         try:
             eventually(is_erased, f"the keys are erased from the memory of {host}")
         except AssertionError as error:
-            pid = forensics.process_of(self.lab, host)
-            raise AssertionError(f"{error}: {forensics.places(pid, self.pieces(network))}") from None
+            pid = forensics.daemon_pid(self.lab, host)
+            raise AssertionError(f"{error}: {forensics.locate_keys(pid, self.pieces(network))}") from None
 
     def in_kernel(self, host: str, network: str) -> set[str]:
         return found([forensics.kernel(self.lab, host)], self.pieces(network))
@@ -104,7 +104,7 @@ def scenario(tmp_path: Path) -> Iterator[Scenario]:
         patch.setenv("SWARMNET_TEST_RECORD", str(record))
         with running(tmp_path / "logs", "--managers", "1", "--workers", "3") as lab:
             made = Scenario(Swarm(lab), record)
-            made.swarm.retire_soon()
+            made.swarm.shorten_retire_grace()
             yield made
 
 

@@ -7,9 +7,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.e2e.island import Host, Island, eventually, island
-from tests.e2e.secrets_of import kek_of, state_of
-from tests.e2e.typed import retire_soon
+from tests.e2e.cli import shorten_retire_grace
+from tests.e2e.sites import Host, Site, eventually, new_site
+from tests.e2e.swarm_secrets import kek_of, state_of
 from tests.unit.raft_opened import files_of, keys_in, opened
 
 from swarmnet.api.v1 import store_pb2 as store
@@ -17,8 +17,8 @@ from swarmnet.core.store.secrecy import secrets_in
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Island]:
-    with island(tmp_path) as made:
+def site(tmp_path: Path) -> Iterator[Site]:
+    with new_site(tmp_path) as made:
         yield made
 
 
@@ -38,10 +38,10 @@ def readable(host: Host, secrets: set[bytes]) -> set[bytes]:
     return {each for each in secrets if each in text}
 
 
-def test_retired_epoch_is_erased_from_all_managers_and_later_backups(site: Island, tmp_path: Path) -> None:
+def test_retired_epoch_is_erased_from_all_managers_and_later_backups(site: Site, tmp_path: Path) -> None:
     first = site.host("manager")
     first.ok("swarm", "init")
-    retire_soon(str(first.run_dir))
+    shorten_retire_grace(str(first.run_dir))
     managers = [first, *(site.joined("manager", first) for _ in range(2))]
     first.ok("network", "create", "--driver", "overlay", "--opt", "encrypted", "front")
     old = epoch_secrets(first, tmp_path)

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import grpc.aio
-from tests.e2e.manager_process import Manager, answered, eventually, managers
+from tests.e2e.manager_process import Manager, await_rpc, eventually, managers
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc
@@ -37,7 +37,7 @@ async def offer_wrong_token(manager: Manager, digest: str) -> None:
     async with channel:
         request = ca_pb2.IssueCertificateRequest(token=WRONG.format(digest), hostname="unknown")
         try:
-            await answered(ca_pb2_grpc.BootstrapStub(channel).IssueCertificate(request, timeout=TIMEOUT_S))
+            await await_rpc(ca_pb2_grpc.BootstrapStub(channel).IssueCertificate(request, timeout=TIMEOUT_S))
         except BadToken:
             return
     raise AssertionError("the wrong token was accepted")
@@ -47,7 +47,7 @@ async def attach(manager: Manager, network: str) -> None:
     async with grpc.aio.insecure_channel(manager.socket) as channel:
         request = control_pb2.AttachNetworkRequest(ref=network)
         try:
-            await answered(control_pb2_grpc.ControlStub(channel).AttachNetwork(request, timeout=TIMEOUT_S))
+            await await_rpc(control_pb2_grpc.ControlStub(channel).AttachNetwork(request, timeout=TIMEOUT_S))
         except SwarmScoped:
             return
     raise AssertionError("the attachment was accepted")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import grpc.aio
 import pytest
-from tests.e2e.manager_process import Manager, answered, eventually, managers
+from tests.e2e.manager_process import Manager, await_rpc, eventually, managers
 
 from swarmnet.api.v1 import ca_pb2, control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
@@ -47,7 +47,7 @@ async def test_only_manager_can_report_worker_on_its_host(tmp_path: Path) -> Non
             async with node_channel(worker, manager.address) as channel:
                 claim = control_pb2.ReportHostWorkerRequest(worker_id=worker.node_id)
                 with pytest.raises(PermissionDenied):
-                    await answered(control_pb2_grpc.ControlStub(channel).ReportHostWorker(claim))
+                    await await_rpc(control_pb2_grpc.ControlStub(channel).ReportHostWorker(claim))
         assert await host_managers(leader) == {}
 
         server = grpc.aio.server()

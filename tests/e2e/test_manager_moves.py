@@ -8,24 +8,24 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.e2e.island import Host, Island, eventually, island
+from tests.e2e.sites import Host, Site, eventually, new_site
 
 from swarmnet.api.v1 import local_pb2
 
 
-def lose_address(site: Island, host: Host) -> None:
+def lose_address(site: Site, host: Host) -> None:
     """Kill the host's daemon and remove its IP address."""
     host.kill()
     site.ip(f"addr del {host.address}/24 dev br0")
 
 
-def start_at(site: Island, host: Host, address: str) -> None:
+def start_at(site: Site, host: Host, address: str) -> None:
     site.ip(f"addr add {address}/24 dev br0")
     host.address = address
     host.start()
 
 
-def move(site: Island, host: Host, address: str) -> None:
+def move(site: Site, host: Host, address: str) -> None:
     lose_address(site, host)
     start_at(site, host, address)
 
@@ -43,9 +43,9 @@ def info_of(worker: Host) -> local_pb2.LocalInfo:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Island]:
+def site(tmp_path: Path) -> Iterator[Site]:
     """A swarm of three managers and one worker."""
-    with island(tmp_path) as made:
+    with new_site(tmp_path) as made:
         first = made.host("manager")
         first.ok("swarm", "init")
         for kind in ("manager", "manager", "worker"):
@@ -53,7 +53,7 @@ def site(tmp_path: Path) -> Iterator[Island]:
         yield made
 
 
-def test_managers_that_move_one_by_one_are_found_by_all(site: Island) -> None:
+def test_managers_that_move_one_by_one_are_found_by_all(site: Site) -> None:
     *managers, worker = site.hosts
     for number, moving in enumerate(managers):
         move(site, moving, f"10.9.9.{number + 71}")
@@ -66,7 +66,7 @@ def test_managers_that_move_one_by_one_are_found_by_all(site: Island) -> None:
     assert len(info_of(added).managers) == 3
 
 
-def test_swarm_reconnect_recovers_after_all_managers_move(site: Island) -> None:
+def test_swarm_reconnect_recovers_after_all_managers_move(site: Site) -> None:
     """Tasks keep running throughout."""
     *managers, worker = site.hosts
     managers[0].ok("service", "create", "--detach", "--name", "web", "host", "sleep", "infinity")
@@ -96,7 +96,7 @@ def test_swarm_reconnect_recovers_after_all_managers_move(site: Island) -> None:
 
 def test_running_manager_follows_address_change_of_its_host(tmp_path: Path) -> None:
     """The address changes without a restart, as with DHCP."""
-    with island(tmp_path) as site:
+    with new_site(tmp_path) as site:
         manager = Host(site, "manager", tmp_path / "h1", "10.9.9.71", finds_address=True)
         manager.run_dir.mkdir(parents=True)
         site.hosts.append(manager)

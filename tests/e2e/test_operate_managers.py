@@ -16,9 +16,9 @@ from typing import Any, Self
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from tests.e2e.island import Host, Island, eventually, island
-from tests.e2e.secrets_of import secrets_of_manager, secrets_of_state, state_of
-from tests.e2e.typed import retire_soon
+from tests.e2e.cli import shorten_retire_grace
+from tests.e2e.sites import Host, Site, eventually, new_site
+from tests.e2e.swarm_secrets import secrets_of_manager, secrets_of_state, state_of
 from tests.timeouts import TIMEOUT_S
 from tests.unit.searched import words_in
 
@@ -26,16 +26,16 @@ from swarmnet.core.errors import SwarmnetError
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Island]:
-    with island(tmp_path) as made:
+def site(tmp_path: Path) -> Iterator[Site]:
+    with new_site(tmp_path) as made:
         yield made
 
 
-def start_swarm(site: Island, managers: int) -> list[Host]:
+def start_swarm(site: Site, managers: int) -> list[Host]:
     """Start a swarm with `managers` managers and return them, the leader first."""
     first = site.host("manager")
     first.ok("swarm", "init")
-    retire_soon(str(first.run_dir))
+    shorten_retire_grace(str(first.run_dir))
     return [first, *(site.joined("manager", first) for _ in range(managers - 1))]
 
 
@@ -54,7 +54,7 @@ def row(shown: dict[str, Any], host: Host) -> dict[str, Any]:
     return row
 
 
-def test_raft_status_lists_all_managers_on_leader_and_follower(site: Island) -> None:
+def test_raft_status_lists_all_managers_on_leader_and_follower(site: Site) -> None:
     first, second, third = start_swarm(site, 3)
     for name in ("a", "b", "c"):
         first.ok("network", "create", "--driver", "overlay", name)
@@ -77,7 +77,7 @@ def test_raft_status_lists_all_managers_on_leader_and_follower(site: Island) -> 
     assert re.search(r"^ID +HOSTNAME +ADDRESS +STATUS +MATCH +LAG +LAST HEARD$", table, re.MULTILINE)
 
 
-def test_transfer_leader_moves_leadership(site: Island) -> None:
+def test_transfer_leader_moves_leadership(site: Site) -> None:
     first, second, third = start_swarm(site, 3)
     wanted = status(third)["Self"]
     assert second.ok("raft", "transfer-leader", wanted) == f"Leader: {wanted}\n"
@@ -92,7 +92,7 @@ def test_transfer_leader_moves_leadership(site: Island) -> None:
     assert "no such node: nobody" in first.swarmnet("raft", "transfer-leader", "nobody").err
 
 
-def test_transfer_leader_fails_with_single_manager(site: Island) -> None:
+def test_transfer_leader_fails_with_single_manager(site: Site) -> None:
     (only,) = start_swarm(site, 1)
     refused = only.swarmnet("raft", "transfer-leader")
     assert (refused.status, "no other manager can be reached" in refused.err) == (1, True)
@@ -127,7 +127,7 @@ class Writer:
                 self.errors.append(str(error))
 
 
-def test_stopped_leader_transfers_leadership_without_failed_writes(site: Island) -> None:
+def test_stopped_leader_transfers_leadership_without_failed_writes(site: Site) -> None:
     managers = start_swarm(site, 3)
     leader, second, _ = managers
     with Writer(second) as writer:
@@ -163,7 +163,7 @@ def samples(host: Host) -> dict[str, float]:
     return {f"{s.name}{s.labels or ''}": s.value for family in families for s in family.samples}
 
 
-def test_metrics_and_health_endpoints_report_raft_state(site: Island) -> None:
+def test_metrics_and_health_endpoints_report_raft_state(site: Site) -> None:
     first = site.host("manager")
     assert fetch(first, "/livez") == (200, "ok\n")
     assert fetch(first, "/readyz") == (503, "this manager is not part of a swarm\n")
@@ -192,7 +192,7 @@ def test_metrics_and_health_endpoints_report_raft_state(site: Island) -> None:
     assert samples(first)[f"swarmnet_raft_peer_reachable{{'node': '{second_id}'}}"] == 0
 
 
-def test_a_metrics_port_in_use_is_a_clear_error(site: Island) -> None:
+def test_a_metrics_port_in_use_is_a_clear_error(site: Site) -> None:
     first = site.host("manager")
     folder = site.folder / "other"
     options = [f"--state-dir={folder}/state", f"--run-dir={folder}/run", f"--metrics-addr={first.metrics}"]
@@ -215,7 +215,7 @@ def epochs(host: Host) -> dict[str, int]:
     return {name: int(epoch) for name, epoch in (line.split() for line in listed)}
 
 
-def test_force_new_cluster_recovers_from_lost_quorum(site: Island) -> None:
+def test_force_new_cluster_recovers_from_lost_quorum(site: Site) -> None:
     first, second, third = start_swarm(site, 3)
     worker = site.joined("worker", first)
     first.ok("network", "create", "--driver", "overlay", "--opt", "encrypted", "kept")
@@ -259,7 +259,7 @@ def test_force_new_cluster_recovers_from_lost_quorum(site: Island) -> None:
     worker.ok("swarm", "leave")  # or its tasks would keep running
 
 
-def test_a_live_swarm_is_backed_up_and_restored(site: Island, tmp_path: Path) -> None:
+def test_a_live_swarm_is_backed_up_and_restored(site: Site, tmp_path: Path) -> None:
     first, second, third = start_swarm(site, 3)
     worker = site.joined("worker", first)
     first.ok("network", "create", "--driver", "overlay", "--opt", "encrypted", "kept")
@@ -318,7 +318,7 @@ def test_a_live_swarm_is_backed_up_and_restored(site: Island, tmp_path: Path) ->
     worker.ok("swarm", "leave")  # or its tasks would keep running
 
 
-def test_debug_dump_contains_no_secret(site: Island, tmp_path: Path) -> None:
+def test_debug_dump_contains_no_secret(site: Site, tmp_path: Path) -> None:
     manager = site.host("manager")
     manager.ok("swarm", "init", "--autolock")
     worker = site.joined("worker", manager)

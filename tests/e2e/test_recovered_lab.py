@@ -9,7 +9,7 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.e2e.labs import Swarm, address, eventually, running, sandbox_namespace, typed_on
+from tests.e2e.labs import Swarm, address, eventually, run_cli_on, running, sandbox_namespace
 
 from swarmnet.cli.lab.demo.pinger import Pinger
 
@@ -21,7 +21,7 @@ def test_service_survives_loss_of_all_managers(tmp_path: Path) -> None:
     passphrase.write_text("correct horse battery staple\n")
     with running(tmp_path / "logs", "--managers", "3", "--workers", "2") as lab:
         first, last = Swarm(lab, "m1"), Swarm(lab, "m3")
-        first.retire_soon()
+        first.shorten_retire_grace()
         first.ask("network create --driver overlay net")
         first.ask("service create -q --name web --replicas 2 --network net host sleep infinity")
         tasks = first.running_tasks("web")
@@ -38,7 +38,7 @@ def test_service_survives_loss_of_all_managers(tmp_path: Path) -> None:
         emptied = lab.run("m3", ["rm", "-r", STATE])  # the workers know only m3's address by now
         assert emptied.returncode == 0, emptied.stderr
         lab.start_daemon(lab.host("m3"))
-        eventually(lambda: typed_on(lab, "m3", "info -q").status == 0, "m3 runs")
+        eventually(lambda: run_cli_on(lab, "m3", "info -q").status == 0, "m3 runs")
         assert "restored as of" in last.ask(
             f"swarm restore {backup} --keep-workers --passphrase-file {passphrase}"
         )

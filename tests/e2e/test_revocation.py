@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.e2e.island import Host, Island, eventually
+from tests.e2e.sites import Host, Site, eventually
 from tests.e2e.test_certificates import ALLOWED, REFUSED, ROOT
 from tests.e2e.test_copied_managers import copy, created, networks
 from tests.e2e.test_operate_managers import site, start_swarm, status
@@ -35,7 +35,7 @@ def accepted_at(host: Host, state_dir: Path) -> dict[str, str]:
     }
 
 
-def test_replaced_key_is_rejected_and_lagging_manager_catches_up(site: Island, tmp_path: Path) -> None:
+def test_replaced_key_is_rejected_and_lagging_manager_catches_up(site: Site, tmp_path: Path) -> None:
     first, second, third = start_swarm(site, 3)
     eventually(lambda: all(each["Lag"] == 0 for each in status(first)["Managers"]))
     third.kill()

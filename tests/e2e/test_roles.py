@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import pytest
-from tests.e2e.labs import Swarm, eventually, running, typed_on
+from tests.e2e.labs import Swarm, eventually, run_cli_on, running
 
 from swarmnet.cli.lab.instance import Kind, Lab
 
@@ -36,7 +36,7 @@ def swarm_of_two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
 
 def nodes(swarm: Swarm) -> Mapping[str, Mapping[str, str]]:
     """Return the rows of `node ls` by hostname, or nothing if the command fails."""
-    result = typed_on(swarm.lab, swarm.manager, "node ls --format json")
+    result = run_cli_on(swarm.lab, swarm.manager, "node ls --format json")
     rows = map(json.loads, result.out.splitlines()) if result.status == 0 else ()
     return {row["Hostname"]: row for row in rows}
 
@@ -60,12 +60,12 @@ def inspected(swarm: Swarm, host: str) -> Any:
 
 def daemon_state(lab: Lab, host: str, kind: Kind) -> str:
     """Return the daemon's swarm state: the value of `Swarm:` in `swarmnet info`."""
-    fields = (line.partition(":") for line in typed_on(lab, host, f"info --{kind}").out.splitlines())
+    fields = (line.partition(":") for line in run_cli_on(lab, host, f"info --{kind}").out.splitlines())
     return next((value.strip() for name, _, value in fields if name == "Swarm"), "")
 
 
 def refusal(swarm: Swarm, command: str) -> str:
-    result = typed_on(swarm.lab, swarm.manager, command)
+    result = run_cli_on(swarm.lab, swarm.manager, command)
     assert result.status == 1, result.out
     return result.err
 
@@ -111,7 +111,7 @@ def test_impossible_role_changes_are_refused_with_reason(swarm_of_two: Swarm) ->
         "Error: node w1 cannot become a manager: no swarmnet-manager runs on its host\n"
         "Start swarmnet-manager on that host, outside of any swarm; its worker notices within 10 s.\n"
     )
-    assert typed_on(swarm.lab, "w1", "swarm leave").status == 0
+    assert run_cli_on(swarm.lab, "w1", "swarm leave").status == 0
     eventually(lambda: nodes(swarm)["w1"]["Status"] == "Down", "w1 is down")
     assert refusal(swarm, "node promote w1").startswith(
         "Error: node w1 is not ready and cannot become a manager: it left the swarm\n"

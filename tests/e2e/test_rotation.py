@@ -14,7 +14,7 @@ from tests.hitless.swarm import Swarm as Operator
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
     with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "3") as lab:
         made = Swarm(lab)
-        made.retire_soon()
+        made.shorten_retire_grace()
         yield made
 
 

@@ -82,7 +82,7 @@ def check_secret(swarm: Swarm, others: Iterable[str]) -> None:
     pieces = {"password": (value[:32].encode(), value[32:].encode())}
 
     def in_memory() -> set[str]:
-        return found(forensics.memory(forensics.process_of(lab, "w1")), pieces)
+        return found(forensics.memory(forensics.daemon_pid(lab, "w1")), pieces)
 
     made = lab.run(swarm.manager, ["sh", "-c", f"printf {value} | swarmnet secret create password -"])
     assert made.returncode == 0, made.stderr

@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 from cryptography import x509
-from tests.e2e.island import Host, Island, eventually, island
+from tests.e2e.sites import Host, Site, eventually, new_site
 from tests.e2e.test_certificates import RECONNECTS
 
 SHORTEST_LIFE_S: Final = 20
@@ -23,8 +23,8 @@ RENEWALS: Final = 2
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Island]:
-    with island(tmp_path) as made:
+def site(tmp_path: Path) -> Iterator[Site]:
+    with new_site(tmp_path) as made:
         made.manager = "tests.e2e.short_lived"
         try:
             yield made
@@ -55,7 +55,7 @@ def task_processes() -> set[str]:
 
 
 @pytest.mark.timeout(900)
-def test_certificates_are_renewed_in_time_without_breaking_streams(site: Island) -> None:
+def test_certificates_are_renewed_in_time_without_breaking_streams(site: Site) -> None:
     began_s = time.monotonic()
     first = site.host("manager")
     lifetime_s = max(SHORTEST_LIFE_S, round(STARTS * (time.monotonic() - began_s)))

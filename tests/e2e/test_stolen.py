@@ -19,8 +19,8 @@ from typing import Final
 
 import pytest
 from tests.e2e import forensics
-from tests.e2e.island import Host, Island, eventually, island
-from tests.e2e.secrets_of import PASSPHRASE, content_of, kek_of, state_of
+from tests.e2e.sites import Host, Site, eventually, new_site
+from tests.e2e.swarm_secrets import PASSPHRASE, content_of, kek_of, state_of
 from tests.e2e.test_autolock import has_rotated_kek, locks, unlock_key_in
 from tests.unit.raft_opened import files_of, keys_in, opened
 from tests.unit.searched import files_under
@@ -135,7 +135,7 @@ def secrets_in(state: State, pair_key: bytes) -> Secrets:
 
 
 @contextmanager
-def recording(site: Island, file: Path) -> Iterator[None]:
+def recording(site: Site, file: Path) -> Iterator[None]:
     """Capture all packets in the network namespace to `file` while the context is open."""
     command = site.inside([sys.executable, "-c", _RECORDER, str(file)])
     with subprocess.Popen(command, stdout=subprocess.PIPE) as recorder:
@@ -150,7 +150,7 @@ def recording(site: Island, file: Path) -> Iterator[None]:
 class Scenario:
     """A swarm of two managers and a worker. The second manager and the worker joined with tokens."""
 
-    def __init__(self, site: Island, folder: Path) -> None:
+    def __init__(self, site: Site, folder: Path) -> None:
         self.site, self.folder = site, folder
         self.unlock_key: str | None = None
         self.first = site.host("manager")
@@ -287,7 +287,7 @@ STOLEN_ITEMS: Final[Mapping[str, Callable[[Scenario], Blocks]]] = {
 def found(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mapping[str, tuple[str, ...]]]:
     """The table cells observed for each stolen item."""
     folder = tmp_path_factory.mktemp("thief")
-    with island(tmp_path_factory.mktemp("stolen")) as site, recording(site, folder / "recording"):
+    with new_site(tmp_path_factory.mktemp("stolen")) as site, recording(site, folder / "recording"):
         scenario = Scenario(site, folder)
         yield {name: scenario.secrets.revealed_by(steal(scenario)) for name, steal in STOLEN_ITEMS.items()}
 

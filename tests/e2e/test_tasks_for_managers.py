@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 import pytest
-from tests.e2e.labs import Swarm, eventually, running, typed_on
+from tests.e2e.labs import Swarm, eventually, run_cli_on, running
 
 
 @pytest.fixture
@@ -16,7 +16,7 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
 
 
 def on_m2(swarm: Swarm, command: str) -> None:
-    result = typed_on(swarm.lab, "m2", command)
+    result = run_cli_on(swarm.lab, "m2", command)
     assert result.status == 0, result.out + result.err
 
 

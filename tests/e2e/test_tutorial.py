@@ -9,15 +9,15 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from tests.e2e.cli import shorten_retire_grace
 from tests.e2e.labs import SWARMNET, run_dir, running
-from tests.e2e.typed import retire_soon
 
 from swarmnet.cli.lab.instance import HOSTS, Lab
 
 ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.kernel
 _RETIRE_SOON: Final = f"""
-{sys.executable} -c 'from tests.e2e.typed import retire_soon; retire_soon("{HOSTS}/m1/run")'
+{sys.executable} -c 'from tests.e2e.cli import retire_soon; retire_soon("{HOSTS}/m1/run")'
 """
 
 
@@ -43,7 +43,7 @@ def test_readme_quick_start_creates_swarm_from_bare_hosts(tmp_path: Path) -> Non
         assert len(printed.split()) == len(join.partition("#")[0].split())
         for worker in ("w1", "w2"):
             run_script(lab, worker, printed)
-        retire_soon(run_dir(lab, "m1"))
+        shorten_retire_grace(run_dir(lab, "m1"))
         run_script(lab, "m1", "\n".join(commands))
         command, *expected = re.sub(r"^    (\$ )?", "", refusal, flags=re.MULTILINE).splitlines()
         assert run_script(lab, "m1", f"{command} || true").splitlines() == expected

@@ -116,7 +116,7 @@ def running(folder: Path, popen: Start = subprocess.Popen) -> Iterator[Engine]:
 
 
 @contextmanager
-def network_of_its_own() -> Iterator[Start]:
+def private_network() -> Iterator[Start]:
     """Yield a function that starts processes in a new network namespace."""
     name = f"engine-{os.getpid()}"
     subprocess.run(["ip", "netns", "add", name], check=True)

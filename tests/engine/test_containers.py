@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.engine import registry
-from tests.engine.engine import IMAGE, Engine, network_of_its_own, running
+from tests.engine.engine import IMAGE, Engine, private_network, running
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -32,7 +32,7 @@ ADDRESS = "10.9.9.9"
 
 @pytest.fixture(scope="module")
 def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    with network_of_its_own() as popen, running(tmp_path_factory.mktemp("engine"), popen) as engine:
+    with private_network() as popen, running(tmp_path_factory.mktemp("engine"), popen) as engine:
         yield engine
 
 

@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 from aiohttp import ClientSession, UnixConnector
 from tests.e2e.manager_process import managers
-from tests.engine.engine import IMAGE, Engine, network_of_its_own, running
+from tests.engine.engine import IMAGE, Engine, private_network, running
 from tests.timeouts import TIMEOUT_S
 from tests.tools.client import Docker, gateway
 
@@ -22,7 +22,7 @@ _LARGE: Final = os.urandom(1 << 20)
 
 @pytest.fixture(scope="module")
 def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    with network_of_its_own() as popen, running(tmp_path_factory.mktemp("engine"), popen) as engine:
+    with private_network() as popen, running(tmp_path_factory.mktemp("engine"), popen) as engine:
         yield engine
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 from aiodocker import Docker
-from tests.engine.engine import IMAGE, Engine, network_of_its_own, running
+from tests.engine.engine import IMAGE, Engine, private_network, running
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.worker.orchestrator.docker import networks as shown
@@ -19,7 +19,7 @@ DRIVER = f"swarmnet-{os.getpid()}"
 
 @pytest.fixture(scope="module")
 def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    with network_of_its_own() as popen, running(tmp_path_factory.mktemp("engine"), popen) as engine:
+    with private_network() as popen, running(tmp_path_factory.mktemp("engine"), popen) as engine:
         yield engine
 
 

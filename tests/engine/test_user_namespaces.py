@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.engine.engine import Engine, network_of_its_own, running
+from tests.engine.engine import Engine, private_network, running
 from tests.engine.test_containers import Bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -31,7 +31,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory, namespace: Path) -> Iterato
     ranges.write_text("daemon:100000:65536\n")
     script = _MAPPING.format(ranges=ranges)
 
-    with network_of_its_own() as popen:
+    with private_network() as popen:
 
         def start(argv: list[str], **options: Any) -> subprocess.Popen[bytes]:
             return popen(["unshare", "-m", "sh", "-c", script, "sh", *argv], **options)

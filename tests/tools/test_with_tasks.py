@@ -53,7 +53,7 @@ def deployment(
     logs = tmp_path_factory.mktemp("logs")
     with running(logs, "--managers", "1", "--workers", "2") as lab:
         swarm, is_encrypted = Swarm(lab), request.param == "encrypted"
-        swarm.retire_soon()
+        swarm.shorten_retire_grace()
         swarm.ask(f"network create --ingress --opt encrypted={str(is_encrypted).lower()} edge")
         yield Deployment(swarm, {"encrypted": ""} if is_encrypted else {})
 

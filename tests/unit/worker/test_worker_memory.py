@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from tests.e2e import forensics
-from tests.e2e.forensics import Known, found
+from tests.e2e.forensics import KeyMaterial, found
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.host.runtime.memory import wiping_environment
@@ -81,7 +81,7 @@ def test_freed_memory_is_unreadable_only_with_wiping(wiping: bool) -> None:
 def test_dropped_key_leaves_no_trace_in_memory() -> None:
     """The search covers the heap and the stack."""
     secret = secrets.token_bytes(32)
-    pieces = Known({("net", 1): secret}, ("w1", "w2")).pieces("net")
+    pieces = KeyMaterial({("net", 1): secret}, ("w1", "w2")).pieces("net")
     environment = wiping_environment(dict(os.environ))
     argv = [sys.executable, "-c", _HOLD]
     with subprocess.Popen(

@@ -17,7 +17,7 @@ from swarmnet.cli.main import main
 from swarmnet.core.limits import MIN_RETIRE_GRACE_S
 
 
-def retire_soon(run_dir: str) -> None:
+def shorten_retire_grace(run_dir: str) -> None:
     """Shorten the grace period of retired keys from ten seconds to one, so that rotations finish sooner."""
     grace = Duration(seconds=MIN_RETIRE_GRACE_S)
     with closing(Manager([Endpoint(path=f"{run_dir}/manager.sock")])) as managers:
@@ -31,7 +31,7 @@ class Result:
     err: str
 
 
-def typed(arguments: tuple[str, ...], **settings: str) -> Result:
+def run_cli(arguments: tuple[str, ...], **settings: str) -> Result:
     """Run `swarmnet` and return the result. `settings` replace all `SWARMNET_*` variables."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SWARMNET_")}
     environment |= {f"SWARMNET_{name.upper()}": value for name, value in settings.items()}

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
-from tests.e2e.island import Host
+from tests.e2e.sites import Host
 from tests.unit.raft_opened import keys_in
 
 from swarmnet.api.v1 import store_pb2 as store

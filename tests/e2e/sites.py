@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from tests.e2e.cli import Result, run_cli
 from tests.e2e.forked import Forked, fork_manager
 from tests.e2e.pauses import pauses
-from tests.e2e.typed import Result, typed
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, local_pb2
@@ -36,7 +36,7 @@ _FIRST_ADDRESS: Final = "addr add 10.9.9.254/24 dev br0"
 class Host:
     """One daemon with its own directories and IP address."""
 
-    island: Island
+    island: Site
     kind: Kind
     folder: Path
     address: str
@@ -99,7 +99,7 @@ class Host:
 
     def swarmnet(self, *arguments: str) -> Result:
         """Run a CLI command for this host in the test process; Unix sockets cross network namespaces."""
-        return typed(arguments, run_dir=str(self.run_dir))
+        return run_cli(arguments, run_dir=str(self.run_dir))
 
     def ok(self, *arguments: str) -> str:
         """Run a CLI command, assert that it succeeds, and return its output."""
@@ -129,7 +129,7 @@ class Host:
 
 
 @dataclass
-class Island:
+class Site:
     folder: Path
     holder: subprocess.Popen[bytes]
     hosts: list[Host] = field(default_factory=list)
@@ -173,12 +173,12 @@ class Island:
 
 
 @contextmanager
-def island(folder: Path) -> Iterator[Island]:
+def new_site(folder: Path) -> Iterator[Site]:
     """Yield an empty network namespace for hosts. Kill their daemons and tasks on exit."""
     holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
     own = os.readlink("/proc/self/ns/net")
     eventually(lambda: os.readlink(f"/proc/{holder.pid}/ns/net") != own)
-    made = Island(folder, holder)
+    made = Site(folder, holder)
     try:
         for line in ("link set lo up", "link add br0 type bridge", "link set br0 up", _FIRST_ADDRESS):
             made.ip(line)
