@@ -17,6 +17,7 @@ from swarmnet.core.network.numbering import Numbering
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import References, service_conflict_keys
 from swarmnet.core.orchestrator.task_endpoints import (
+    index_stored,
     index_task,
     lease_task_addresses,
     lease_virtual_addresses,
@@ -32,7 +33,7 @@ SCHEMA: Final = Schema(
         EndpointIndex: {
             "network": EndpointIndex.replace_network,
             "task": index_task,
-            "endpoint": EndpointIndex.replace_stored,
+            "endpoint": index_stored,
         },
         TakenAddresses: {
             "service": lease_virtual_addresses,

@@ -9,6 +9,7 @@ from __future__ import annotations
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.addresses import Lease, TakenAddresses
 from swarmnet.core.network.index import EndpointIndex
+from swarmnet.core.orchestrator.attached import task_view
 from swarmnet.core.orchestrator.placement import is_on_node
 
 
@@ -29,6 +30,22 @@ def _endpoints(task: types.Task | None) -> set[tuple[str, str]]:
         return set()
     # Slices, here and below: protobuf's iterators end by raising an exception, which is slow.
     return {(task.node_id, network_id) for network_id in task.spec.networks[:]}
+
+
+def index_stored(
+    index: EndpointIndex, old: types.NetworkEndpoint | None, new: types.NetworkEndpoint | None
+) -> None:
+    """Apply a change of a stored endpoint to the endpoint index.
+
+    An attachment leaves the index when it ends, before the reaper removes it. The commit that orphans it also
+    requests a key rotation, and the lost node must not be entitled to the new key.
+    """
+    index.replace_stored(_unless_ended(old), _unless_ended(new))
+
+
+def _unless_ended(endpoint: types.NetworkEndpoint | None) -> types.NetworkEndpoint | None:
+    view = task_view(endpoint)
+    return None if view is not None and _is_ended(view) else endpoint
 
 
 def lease_task_addresses(taken: TakenAddresses, old: types.Task | None, new: types.Task | None) -> None:

@@ -24,7 +24,7 @@ from swarmnet.manager.control.specs.sent_specs import export_network, record_sen
 from swarmnet.manager.dispatcher.attachments import not_attachable
 from swarmnet.manager.network.allocator import allocate_network
 from swarmnet.manager.network.keymanager import create_scope
-from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_wanted
+from swarmnet.manager.orchestrator.tasks import is_attachment, is_wanted
 from swarmnet.manager.orchestrator.updates import is_paused
 
 _ENDING_S: Final = 8.0
@@ -147,7 +147,7 @@ def _check_unused(transaction: Transaction, network: types.Network) -> None:
     tasks = _tasks_on(transaction, network)
     in_use = f"network {network.name} is in use by task"
     for task in tasks:
-        if is_attachment(task) and is_wanted(task) and not is_ended(task):
+        if is_attachment(task) and is_wanted(task):
             hint = (
                 "A command or container is attached. Run `swarmnet ps` to find its node, and stop it first."
             )

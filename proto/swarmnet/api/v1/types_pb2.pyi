@@ -2504,8 +2504,8 @@ Global___Attachment: _TypeAlias = Attachment  # noqa: Y015
 
 @_typing.final
 class NetworkEndpoint(_message.Message):
-    """An endpoint that is stored by itself, from cluster version 0.3 on. Its node holds the network's keys for as
-    long as it exists. The endpoints of a task are derived from the task instead.
+    """An endpoint that is stored by itself, from cluster version 0.3 on. Its node holds the network's keys until
+    it is removed or its owner ends. The endpoints of a task are derived from the task instead.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

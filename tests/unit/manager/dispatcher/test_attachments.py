@@ -152,6 +152,25 @@ async def test_ended_attachment_is_removed_and_its_node_loses_the_key(scene: Sce
     assert list(scene.store.state.get_index(EndpointIndex).nodes_on("net-open")) == []
 
 
+async def test_orphaned_attachment_entitles_its_node_to_no_later_key(scene: Scene) -> None:
+    task = await scene.attach()
+    assert task is not None
+    assert entitled(scene.store.state, "net-open") == {"node-w1"}
+    transaction = Transaction(scene.store.state)
+    orphaned = transaction.edit(task)
+    orphaned.state = types.TASK_STATE_ORPHANED
+    put_task(transaction, orphaned)
+    command = transaction.command(scene.store.now())
+    assert command is not None
+    state = scene.store.state
+    state.apply(state.index + 1, command.SerializeToString())  # synchronous, so before the reaper runs
+    restored = new_state()
+    restored.restore(state.freeze()())
+    for each in (state, restored):
+        assert find_task(each, task.meta.id) is not None
+        assert not entitled(each, "net-open")
+
+
 async def test_network_that_is_not_attachable_refuses_and_reports_it(scene: Scene) -> None:
     with pytest.raises(SwarmScoped, match="can only be used by a swarm service"):
         await scene.attach("net")
