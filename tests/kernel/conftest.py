@@ -1,4 +1,4 @@
-"""What the tests of the data path share."""
+"""Fixtures shared by the data path tests."""
 
 from __future__ import annotations
 
@@ -12,5 +12,5 @@ from tests.kernel.hosts import Lab
 
 @pytest.fixture
 def lab(tmp_path: Path) -> Iterator[Lab]:
-    with closing(Lab(tmp_path)) as made:
-        yield made
+    with closing(Lab(tmp_path)) as lab:
+        yield lab

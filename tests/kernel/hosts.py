@@ -1,6 +1,7 @@
-"""Hosts within one process: each a network namespace with a thread in it and a real Datapath; a bridge.
+"""A lab of bridged hosts in one process. Each host is a network namespace with a thread and a real Datapath.
 
-A socket stays in the namespace in which it was made, so tests talk as any task or attacker without a process.
+A socket stays in the namespace in which it was created, so a test can act as any task or attacker without
+starting a process.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ RETIRED = (epoch(2, Role.CURRENT),)
 
 
 class Lab:
-    """A bridge in a namespace of its own, and hosts at it, on an underlay of the IP version."""
+    """An underlay of the given IP version: a bridge in its own namespace, with hosts attached."""
 
     def __init__(self, directory: Path, ip_version: int = 4) -> None:
         self.directory = directory
@@ -73,11 +74,11 @@ class Lab:
         self.bridge = rt.list_links(self.netlink)["br0"].index
 
     def host(self, name: str) -> Host:
-        """A host whose Datapath is started. The n-th has the node index n, and 10.133.0.n or fd00:133::n."""
+        """Add a host with a started Datapath. Host n has node index n and 10.133.0.n or fd00:133::n."""
         return self.bare(name).start()
 
     def bare(self, name: str) -> Host:
-        """A host without anything of swarmnet."""
+        """Add a host whose Datapath is not started."""
         number = len(self.hosts) + 1
         self.namespaces.create(name)
         own = self.namespaces.netlink(name)
@@ -103,7 +104,7 @@ class Lab:
 
     @contextmanager
     def capture(self, host: Host) -> Iterator[list[bytes]]:
-        """All frames that enter or leave the host meanwhile, once the block has ended."""
+        """Capture the frames that enter or leave the host. The list is filled when the block ends."""
         frames: list[bytes] = []
         with self.namespaces.entered("underlay"):
             tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
@@ -119,7 +120,7 @@ class Lab:
                     return
 
     def replay(self, frame: bytes, host: Host) -> None:
-        """Put a frame on the host's wire."""
+        """Send a raw frame to the host from the bridge."""
         with self.namespaces.entered("underlay"):
             wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
         with wire:
@@ -127,7 +128,7 @@ class Lab:
             wire.send(frame)
 
     def close(self) -> None:
-        """Unmounts everything, whatever the test left."""
+        """Close the hosts and remove all namespaces, including any that the test left behind."""
         try:
             for host in self.hosts:
                 host.close()
@@ -139,19 +140,19 @@ class Lab:
 
 
 class Host:
-    """One host. Everything of its Datapath happens on a thread in its namespace."""
+    """A lab host whose Datapath runs on a thread in the host's network namespace."""
 
     def __init__(self, lab: Lab, name: str, number: int, address: str) -> None:
         self.lab, self.name, self.number, self.address = lab, name, number, address
         self._loop = asyncio.new_event_loop()
         self._entered = threading.Event()
-        self._thread = threading.Thread(target=self._live, daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, daemon=True)
         self._thread.start()
         assert self._entered.wait(THREAD_TIMEOUT_S)
         self.datapath = self.new_datapath()
         self.capability: Capability | None = None
 
-    def _live(self) -> None:
+    def _run_loop(self) -> None:
         with self.lab.namespaces.entered(self.name):
             self._entered.set()
             self._loop.run_forever()
@@ -168,7 +169,7 @@ class Host:
         return self.run(self.datapath.apply(wanted))
 
     def restart(self) -> None:
-        """Another worker after SIGKILL: nothing was taken down, nothing is remembered."""
+        """Simulate a worker restart after SIGKILL: kernel state remains and in-memory state is lost."""
         self.run(self.datapath.close())
         self.datapath = self.new_datapath()
         self.start()
@@ -177,7 +178,7 @@ class Host:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(THREAD_TIMEOUT_S)
 
     def here(self, work: Callable[[], T]) -> T:
-        """Call it on the host's thread, so in the host's namespace."""
+        """Call `work` on the host's thread, and therefore in its network namespace."""
 
         async def call() -> T:
             return work()
@@ -188,35 +189,35 @@ class Host:
         return self.here(lambda: Netlink(NETLINK_XFRM))
 
     def udp(self) -> socket.socket:
-        """A UDP socket of the host itself, on the underlay."""
+        """Return an unbound IPv4 UDP socket in the host's namespace."""
         return self.here(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
 
     def underlay_socket(self, port: int) -> socket.socket:
-        """A UDP socket of the host itself at its address there."""
-        made = self.here(lambda: socket.socket(family_of(self.address), socket.SOCK_DGRAM))
-        made.bind((self.address, port))
-        made.settimeout(TIMEOUT_S)
-        return made
+        """Return a UDP socket bound to the host's underlay address."""
+        sock = self.here(lambda: socket.socket(family_of(self.address), socket.SOCK_DGRAM))
+        sock.bind((self.address, port))
+        sock.settimeout(TIMEOUT_S)
+        return sock
 
     def task_socket(
         self, task_id: str, *, kind: int = socket.SOCK_DGRAM, family: int = socket.AF_INET
     ) -> socket.socket:
-        """A socket of the task, UDP over IPv4 unless said otherwise."""
+        """Return a socket bound to TASK_PORT in the task's namespace."""
         path = self.datapath.sandbox_namespace(task_id)
 
         def make() -> socket.socket:
             with Namespaces(path.parent).entered(path.name):
                 return socket.socket(family, kind)
 
-        made = self.here(make)
-        made.setsockopt(socket.SOL_SOCKET, _RECEIVE_BUFFER, 1 << 24)  # what is read later is not lost
-        made.bind(("0.0.0.0" if family == socket.AF_INET else "::", TASK_PORT))
-        made.settimeout(TIMEOUT_S)
-        return made
+        sock = self.here(make)
+        sock.setsockopt(socket.SOL_SOCKET, _RECEIVE_BUFFER, 1 << 24)  # queue packets until they are read
+        sock.bind(("0.0.0.0" if family == socket.AF_INET else "::", TASK_PORT))
+        sock.settimeout(TIMEOUT_S)
+        return sock
 
     def close(self) -> None:
-        """What the data path made goes with its namespaces; to take it out would run commands."""
-        self.datapath._encapsulation.close()  # a process, which would hold the namespace
+        """Stop the host. Its kernel objects vanish with its namespaces, so no commands need to run."""
+        self.datapath._encapsulation.close()  # its process would keep the namespace alive
         self.run(self.datapath.close())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(THREAD_TIMEOUT_S)
@@ -238,7 +239,7 @@ def desired(
     encrypted: bool = True,
     slots: int = 1,
 ) -> Desired:
-    """One network with `slots` tasks on the host and on each peer."""
+    """Return the desired state for one network with `slots` tasks on the host and on each peer."""
     ends = tuple(remote(task_ip(peer, slot), peer.name) for peer in peers for slot in range(1, slots + 1))
     network = DesiredNetwork(
         id=NETWORK,
@@ -262,7 +263,7 @@ def desired(
 
 
 def udp_ports(frames: list[bytes]) -> set[int]:
-    """Destination ports of the UDP packets among the frames."""
+    """Return the destination ports of the IPv4 UDP packets among the frames."""
     return {
         struct.unpack_from("!H", frame, 36)[0]
         for frame in frames
@@ -271,7 +272,7 @@ def udp_ports(frames: list[bytes]) -> set[int]:
 
 
 def esp_count(frames: list[bytes]) -> int:
-    """Frames with ESP right behind the IP header, of either version."""
+    """Count the frames with ESP directly after an IPv4 or IPv6 header."""
     return sum(
         (frame[12:14] == b"\x08\x00" and frame[23] == 50) or (frame[12:14] == b"\x86\xdd" and frame[20] == 50)
         for frame in frames
@@ -285,7 +286,7 @@ def _checksum(data: bytes) -> int:
 
 
 def vxlan_datagram(source: str, destination: str, text: bytes = b"forged", *, mac: str = "") -> bytes:
-    """What a VXLAN device would send for a UDP datagram between two tasks."""
+    """Return the VXLAN payload that carries a UDP datagram between two tasks."""
     udp = struct.pack("!HHHH", 9, TASK_PORT, 8 + len(text), 0) + text
     ip = struct.pack(
         "!BBHHHBBH4s4s",
@@ -306,7 +307,7 @@ def vxlan_datagram(source: str, destination: str, text: bytes = b"forged", *, ma
 
 
 def spoofed(source: Host, to: Host, port: int, payload: bytes) -> bytes:
-    """A frame for `Lab.replay`: a UDP datagram as if `source` had sent it, without a checksum."""
+    """Return a frame for `Lab.replay`: a UDP datagram without checksum, spoofed from `source`."""
     body = udp(port, payload)
     macs = entries.raw_mac(mac_of(to.address)) + entries.raw_mac(mac_of(source.address))
     if ip_address(to.address).version == 4:
@@ -316,7 +317,7 @@ def spoofed(source: Host, to: Host, port: int, payload: bytes) -> bytes:
 
 
 def exchange(one: socket.socket, other: socket.socket, ip: str) -> bytes:
-    """Send from one task to the other and back; what came back."""
+    """Send a datagram from one task to the other, have it answered, and return the reply."""
     one.sendto(b"hello", (ip, TASK_PORT))
     data, sender = other.recvfrom(100)
     other.sendto(data + b" back", sender)
@@ -324,7 +325,7 @@ def exchange(one: socket.socket, other: socket.socket, ip: str) -> bytes:
 
 
 def silent(receiver: socket.socket, seconds: float = 0.5) -> bool:
-    """Whether nothing arrives."""
+    """Report whether nothing arrives on the socket within `seconds`."""
     receiver.settimeout(seconds)
     try:
         receiver.recv(100)

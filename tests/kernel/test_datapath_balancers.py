@@ -1,4 +1,4 @@
-"""Virtual addresses in a task's namespace, by the translation that the kernel has, and by the older one."""
+"""Load balancing of virtual IPs in a task's namespace, with the preferred NAT backend and the fallback."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ WEB, DB, TASKS = "10.0.1.2", "10.0.1.9", ("10.0.1.3", "10.0.1.4", "10.0.1.5")
 
 
 class Task:
-    """A namespace that has the address of every task itself, on its loopback."""
+    """A namespace that acts as both client and backends: all backend addresses are on its loopback."""
 
     def __init__(self, folder: Path, kinds: int) -> None:
         self.namespaces = Namespaces(folder)
@@ -40,9 +40,9 @@ class Task:
         lo = rt.list_links(netlink)["lo"].index
         netlink.execute(rt.set_up(lo), *(rt.new_address(lo, f"{each}/24") for each in TASKS))
         self.kinds = kinds
-        self.balancers = self.process()
+        self.balancers = self.new_balancers()
 
-    def process(self) -> Balancers:
+    def new_balancers(self) -> Balancers:
         made = Balancers(self.namespaces)
         made._kinds = made._kinds[-self.kinds :]
         return made
@@ -58,9 +58,9 @@ class Task:
         return self.inside(lambda: socket.create_connection((address, 80), 5))
 
 
-@pytest.fixture(params=[2, 1], ids=["best", "older"])
+@pytest.fixture(params=[2, 1], ids=["preferred", "fallback"])
 def task(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Task]:
-    """Debian's user-mode-linux has the older kind alone."""
+    """A task with each NAT backend. Debian's user-mode-linux supports only the fallback."""
     made = Task(tmp_path, request.param)
     yield made
     made.namespaces.close()
@@ -80,14 +80,14 @@ def answered_by(task: Task, server: socket.socket) -> str:
             return str(accepted.getsockname()[0])
 
 
-def test_connections_go_to_all_of_a_services_tasks(task: Task, server: socket.socket) -> None:
+def test_connections_are_spread_over_all_backends(task: Task, server: socket.socket) -> None:
     task.put(VirtualIp(WEB, TASKS), VirtualIp(DB, TASKS[:1]))
     seen = [answered_by(task, server) for _ in range(60)]
     assert set(seen) == set(TASKS)
     assert min(map(seen.count, TASKS)) >= 6, "about a third each"
 
 
-def test_a_connection_outlives_the_change_that_takes_its_task_out(task: Task, server: socket.socket) -> None:
+def test_connection_survives_removal_of_its_backend(task: Task, server: socket.socket) -> None:
     task.put(VirtualIp(WEB, TASKS[:1]))
     with task.connected() as client:
         accepted, _ = server.accept()
@@ -98,12 +98,12 @@ def test_a_connection_outlives_the_change_that_takes_its_task_out(task: Task, se
     assert answered_by(task, server) == TASKS[1]
 
 
-by_nftables = pytest.mark.parametrize("task", [2], ids=["best"], indirect=True)
+nftables_only = pytest.mark.parametrize("task", [2], ids=["preferred"], indirect=True)
 
 
-@by_nftables
-def test_the_chains_that_translate_stay_while_their_rules_change(task: Task) -> None:
-    """Between a chain and its successor a packet now and then found no rule, and its connection failed."""
+@nftables_only
+def test_nat_chains_persist_while_their_rules_change(task: Task) -> None:
+    """Replacing a chain leaves a gap in which a packet can match no rule, which fails its connection."""
 
     def hooks(targets: tuple[str, ...]) -> list[str]:
         task.balancers.put("t-1", balancer([VirtualIp(WEB, targets)], [MeshPort("tcp", 8080, 80, targets)]))
@@ -115,8 +115,8 @@ def test_the_chains_that_translate_stay_while_their_rules_change(task: Task) -> 
     assert hooks(TASKS[:2]) == hooks(TASKS[1:]) != []
 
 
-@by_nftables
-def test_a_connection_that_misses_the_map_of_targets_goes_to_the_first(
+@nftables_only
+def test_connection_that_misses_the_backend_map_goes_to_the_first_backend(
     task: Task, server: socket.socket
 ) -> None:
     """A packet misses a map only in the instant of its replacement, so here the map is left out."""
@@ -127,24 +127,24 @@ def test_a_connection_that_misses_the_map_of_targets_goes_to_the_first(
     assert answered_by(task, server) == TASKS[0]
 
 
-@by_nftables
-def test_the_mark_that_an_earlier_release_left_counts_no_more(task: Task) -> None:
+@nftables_only
+def test_marker_chain_of_a_previous_release_is_ignored(task: Task) -> None:
     task.inside(lambda: libnftables.run("table inet swarmnet { chain mark-earlier { }; }"))
     task.put(VirtualIp(WEB, TASKS))
     assert task.balancers.read(["t-1"]) == {"t-1": balancer([VirtualIp(WEB, TASKS)])}
 
 
-@by_nftables
-def test_a_mark_counts_no_more_when_its_rules_were_removed(task: Task) -> None:
+@nftables_only
+def test_marker_is_ignored_once_its_rules_are_removed(task: Task) -> None:
     task.put(VirtualIp(WEB, TASKS))
     task.inside(lambda: libnftables.run("delete table inet swarmnet"))
     assert task.balancers.read(["t-1"]) == {}
 
 
-def test_a_connection_that_its_task_never_answers_goes_to_another(task: Task, server: socket.socket) -> None:
-    """The task had ended before this node heard of it."""
-    silence = ["iptables-legacy", "-A", "INPUT", "-d", TASKS[0], "-p", "tcp", "--dport", "80", "-j", "DROP"]
-    task.inside(lambda: subprocess.run(silence, check=True))
+def test_unanswered_connection_moves_to_another_backend(task: Task, server: socket.socket) -> None:
+    """The backend had exited before this node learned of it."""
+    drop_rule = ["iptables-legacy", "-A", "INPUT", "-d", TASKS[0], "-p", "tcp", "--dport", "80", "-j", "DROP"]
+    task.inside(lambda: subprocess.run(drop_rule, check=True))
     task.put(VirtualIp(WEB, TASKS[:1]))
     with task.inside(socket.socket) as client:
         client.setblocking(False)
@@ -155,11 +155,11 @@ def test_a_connection_that_its_task_never_answers_goes_to_another(task: Task, se
             assert accepted.getsockname()[0] == TASKS[1]
 
 
-def test_a_connection_outlives_its_service_and_is_tracked_only_for_one(
+def test_connection_survives_its_service_and_nat_is_installed_only_on_demand(
     task: Task, server: socket.socket
 ) -> None:
     task.put()
-    assert not translated(task)
+    assert not has_nat_rules(task)
     task.put(VirtualIp(WEB, TASKS))
     with task.connected() as client:
         accepted, _ = server.accept()
@@ -167,55 +167,55 @@ def test_a_connection_outlives_its_service_and_is_tracked_only_for_one(
             task.put()
             client.sendall(b"still here")
             assert accepted.recv(100) == b"still here"
-    assert translated(task)
+    assert has_nat_rules(task)
 
 
-def translated(task: Task) -> bool:
+def has_nat_rules(task: Task) -> bool:
     return any(task.inside(kind.names) for kind in task.balancers._kinds)
 
 
 def bound(address: str, port: int = 53) -> socket.socket:
-    """UDP; in the namespace of the calling thread."""
+    """Return a bound UDP socket in the namespace of the calling thread."""
     made = socket.socket(family_of(address), socket.SOCK_DGRAM)
     made.bind((address, port))
     made.settimeout(5)
     return made
 
 
-def heard(client: socket.socket, address: str, server: socket.socket) -> bool:
-    """Whether what the client sends there comes to the server; it may be told that nobody listens."""
+def udp_reaches(client: socket.socket, address: str, server: socket.socket) -> bool:
+    """Report whether the client's datagram to `address` reaches the server. Send errors are ignored."""
     text = os.urandom(8)
     with suppress(OSError):
         client.sendto(text, (address, 53))
     server.settimeout(0.2)
     with suppress(TimeoutError):
         while server.recv(10) != text:
-            pass  # of before
+            pass  # left over from an earlier call
         return True
     return False
 
 
 @pytest.fixture(params=[4, 6], ids=["ipv4", "ipv6"])
 def version(task: Task, request: pytest.FixtureRequest) -> int:
-    """The older kind knows IPv4 alone."""
+    """The IP version. The fallback supports only IPv4, so IPv6 always uses the preferred backend."""
     if request.param == 6:
         if task.kinds == 1:
             task.kinds = 2
-            task.balancers = task.process()
+            task.balancers = task.new_balancers()
         netlink = task.namespaces.netlink("t-1")
         task.namespaces.enable_ipv6("t-1", ["lo"])
         lo = rt.list_links(netlink)["lo"].index
-        netlink.execute(*(rt.new_address(lo, f"{six(each)}/64") for each in TASKS))
+        netlink.execute(*(rt.new_address(lo, f"{to_ipv6(each)}/64") for each in TASKS))
     return int(request.param)
 
 
-def six(address: str) -> str:
+def to_ipv6(address: str) -> str:
     return f"fd00::{address.rpartition('.')[2]}"
 
 
-def test_a_flow_of_udp_goes_where_new_ones_go(task: Task, version: int) -> None:
-    """Its client sends from the same port all the time: before there is any task, and through each update."""
-    virtual, first, second = ((each, six(each))[version == 6] for each in (WEB, *TASKS[:2]))
+def test_udp_flow_follows_backend_changes(task: Task, version: int) -> None:
+    """The client keeps one source port, from before there is a backend and through every update."""
+    virtual, first, second = ((each, to_ipv6(each))[version == 6] for each in (WEB, *TASKS[:2]))
     with (
         task.inside(lambda: bound(first)) as one,
         task.inside(lambda: bound(second)) as two,
@@ -224,18 +224,20 @@ def test_a_flow_of_udp_goes_where_new_ones_go(task: Task, version: int) -> None:
         for targets in ((), (first,), (second,), (), (first, second), (first,)):
             task.put(VirtualIp(virtual, targets))
             receivers = {
-                each for each, server in ((first, one), (second, two)) if heard(client, virtual, server)
+                each for each, server in ((first, one), (second, two)) if udp_reaches(client, virtual, server)
             }
             assert len(receivers) == bool(targets)
             assert receivers <= set(targets)
         task.put(VirtualIp(virtual, (first, second)))
-        assert [heard(client, virtual, one) for _ in range(5)] == [True] * 5, "who can stay stays"
+        assert [udp_reaches(client, virtual, one) for _ in range(5)] == [True] * 5, (
+            "a flow keeps its backend if it can"
+        )
 
 
-def test_a_flow_of_udp_follows_though_the_worker_was_killed_meanwhile(
+def test_udp_flow_follows_backend_change_after_worker_is_killed(
     task: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After the rules were changed, and before the kernel forgot."""
+    """The worker dies after changing the rules and before deleting the conntrack entries."""
     wanted = balancer([VirtualIp(WEB, TASKS[1:2])])
     with (
         task.inside(lambda: bound(TASKS[0])) as one,
@@ -243,23 +245,23 @@ def test_a_flow_of_udp_follows_though_the_worker_was_killed_meanwhile(
         task.inside(lambda: bound("0.0.0.0", 5353)) as client,
     ):
         task.put(VirtualIp(WEB, TASKS[:1]))
-        assert heard(client, WEB, one)
+        assert udp_reaches(client, WEB, one)
         with monkeypatch.context() as killed:
             killed.setattr(balancers, "delete_udp_flows", lambda *_: True)
             task.balancers.put("t-1", wanted)
-        task.balancers = task.process()
+        task.balancers = task.new_balancers()
         assert task.balancers.read(["t-1"]) != {"t-1": wanted}
         task.balancers.put("t-1", wanted)
         assert task.balancers.read(["t-1"]) == {"t-1": wanted}
-        assert heard(client, WEB, two)
+        assert udp_reaches(client, WEB, two)
 
 
-def test_what_the_host_tracks_is_listed_only_for_tasks_that_have_udp(
+def test_conntrack_is_scanned_only_for_tasks_with_udp_flows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task, listed = Task(tmp_path, 2), []
 
-    def forget(*arguments: Any) -> bool:
+    def counting_delete(*arguments: Any) -> bool:
         listed.append(task)
         return delete_udp_flows(*arguments)
 
@@ -269,22 +271,24 @@ def test_what_the_host_tracks_is_listed_only_for_tasks_that_have_udp(
             task.put(VirtualIp(WEB, (target,)))
         return len(listed)
 
-    monkeypatch.setattr(balancers, "delete_udp_flows", forget)
+    monkeypatch.setattr(balancers, "delete_udp_flows", counting_delete)
     task.put(VirtualIp(WEB, TASKS))
     with task.inside(lambda: socket.create_server(("0.0.0.0", 80))) as server:
         answered_by(task, server)
         assert updates() == 1
         with task.inside(lambda: bound("127.0.0.1", 0)) as client:
             client.sendto(b"web?", (RESOLVER_ADDRESS, 53))
-            assert updates() == 0, "a question for a name"
+            assert updates() == 0, "DNS queries do not count"
             client.sendto(b"else", (WEB, 53))
             assert updates()
     task.namespaces.close()
     task.namespaces.remove("t-1")
 
 
-def test_a_connection_may_be_silent_for_weeks_also_half_closed(task: Task, server: socket.socket) -> None:
-    """What the kernel gives it, as nobody can wait for it here."""
+def test_idle_connection_is_tracked_for_weeks_even_when_half_closed(
+    task: Task, server: socket.socket
+) -> None:
+    """Checks the conntrack timeout, because a test cannot wait that long."""
     task.put(VirtualIp(WEB, TASKS[:1]))
 
     def left_s() -> int:
@@ -293,7 +297,7 @@ def test_a_connection_may_be_silent_for_weeks_also_half_closed(task: Task, serve
         return int(row[4])
 
     def is_kept() -> bool:
-        """Once the last packet was acknowledged, which takes a moment."""
+        """Report whether the timeout exceeds two weeks once the last packet is acknowledged."""
         until = time.monotonic() + TIMEOUT_S
         while left_s() < 14 * 86400 and time.monotonic() < until:
             time.sleep(0.01)
@@ -311,8 +315,8 @@ def test_a_connection_may_be_silent_for_weeks_also_half_closed(task: Task, serve
 
 
 @pytest.mark.parametrize("port", [80, 53], ids=["tcp", "udp"])
-def test_a_task_reaches_itself_by_its_services_name(task: Task, port: int) -> None:
-    """From the address that it has on the network, as the one task of its service."""
+def test_task_reaches_itself_through_its_virtual_ip(task: Task, port: int) -> None:
+    """The task is its service's only backend, and connects from its own address on the network."""
     own = "10.0.2.3"
     task.inside(
         lambda: subprocess.run(["ip", "link", "add", "eth0", "type", "veth", "peer", "eth9"], check=True)
@@ -324,9 +328,9 @@ def test_a_task_reaches_itself_by_its_services_name(task: Task, port: int) -> No
     if port == 53:
         with task.inside(lambda: bound(own)) as server, task.inside(lambda: bound("0.0.0.0", 5353)) as client:
             client.sendto(b"myself?", ("10.0.2.2", port))
-            question, asker = server.recvfrom(100)
-            assert asker[0] == own
-            server.sendto(question, asker)
+            query, source = server.recvfrom(100)
+            assert source[0] == own
+            server.sendto(query, source)
             assert client.recvfrom(100) == (b"myself?", ("10.0.2.2", port))
         return
     with task.inside(lambda: socket.create_server((own, port))) as server:
@@ -336,16 +340,14 @@ def test_a_task_reaches_itself_by_its_services_name(task: Task, port: int) -> No
                 assert accepted.recv(100) == b"myself"
 
 
-def test_a_service_without_tasks_refuses(task: Task) -> None:
+def test_service_without_backends_refuses_connections(task: Task) -> None:
     task.put(VirtualIp(DB, ()))
     with pytest.raises(OSError, match=r"refused|unreachable|No route|timed out"):
         task.connected(DB)
 
 
 @pytest.mark.parametrize("virtuals", [(), (VirtualIp(WEB, TASKS),)], ids=["program", "translation"])
-def test_the_resolver_has_its_usual_port_and_the_task_as_well(
-    task: Task, virtuals: tuple[VirtualIp, ...]
-) -> None:
+def test_resolver_and_task_can_both_use_port_53(task: Task, virtuals: tuple[VirtualIp, ...]) -> None:
     task.put()
     task.put(*virtuals)
     with (
@@ -354,13 +356,13 @@ def test_the_resolver_has_its_usual_port_and_the_task_as_well(
         task.inside(lambda: bound("127.0.0.1", 0)) as client,
     ):
         client.sendto(b"web?", (RESOLVER_ADDRESS, 53))
-        question, asker = resolver.recvfrom(100)
-        resolver.sendto(question, asker)
+        query, source = resolver.recvfrom(100)
+        resolver.sendto(query, source)
         assert client.recvfrom(100) == (b"web?", (RESOLVER_ADDRESS, 53))
 
 
-def test_a_question_is_not_refused_while_the_worker_starts_again(tmp_path: Path) -> None:
-    """Refused, the C library would give up at once; as it is, it asks again after some seconds."""
+def test_dns_query_is_not_refused_while_the_worker_restarts(tmp_path: Path) -> None:
+    """The C library gives up immediately on a refusal, but retries after a timeout."""
     task = Task(tmp_path, 2)
     task.put()
     with task.inside(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as client:
@@ -374,22 +376,22 @@ def test_a_question_is_not_refused_while_the_worker_starts_again(tmp_path: Path)
     task.namespaces.remove("t-1")
 
 
-def test_another_process_knows_what_is_there(task: Task) -> None:
-    """Translation it puts in once more: the one before may have been killed in the middle."""
-    assert task.process().read(["t-1"]) == {}
+def test_restarted_worker_reads_installed_balancers(task: Task) -> None:
+    """NAT rules are reinstalled once, because the previous process may have been killed mid-update."""
+    assert task.new_balancers().read(["t-1"]) == {}
     task.put()
-    assert task.process().read(["t-1"]) == {"t-1": balancer(())}
+    assert task.new_balancers().read(["t-1"]) == {"t-1": balancer(())}
     virtuals = VirtualIp(WEB, TASKS), VirtualIp(DB, ())
     task.put(*virtuals)
-    task.balancers = task.process()
+    task.balancers = task.new_balancers()
     assert task.balancers.read(["t-1"]) == {"t-1": Balancer("")}
     task.put(*virtuals)
     assert task.balancers.read(["t-1"]) == {"t-1": balancer(virtuals)}
     assert balancer(virtuals) != balancer(virtuals[:1])
 
 
-def test_a_published_port_leads_on_and_back(task: Task, tmp_path: Path) -> None:
-    """A client outside, the mesh's namespace, and a service's task that knows only the mesh."""
+def test_mesh_port_forwards_to_backend_with_source_nat(task: Task, tmp_path: Path) -> None:
+    """Three namespaces: an external client, the mesh, and a backend with a route only to the mesh."""
     ends = {"out": ("10.9.0.1", "10.9.0.2"), "srv": ("10.8.0.1", "10.8.0.2")}
     mesh = task.namespaces.netlink("t-1")
     for number, (name, (near, far)) in enumerate(ends.items()):
@@ -409,7 +411,7 @@ def test_a_published_port_leads_on_and_back(task: Task, tmp_path: Path) -> None:
         with server, task.namespaces.entered("out"), socket.create_connection(("10.9.0.1", 8080), 5):
             accepted, client = server.accept()
             accepted.close()
-        assert client[0] == "10.8.0.1", "the answers go back by the mesh"
+        assert client[0] == "10.8.0.1", "replies return through the mesh"
     finally:
         for name in ends:
             task.namespaces.remove(name)

@@ -1,4 +1,4 @@
-"""Encrypted networks in the ESP kernel: what is on the wire, what is let in, rotation, restart."""
+"""Encrypted networks on a kernel with ESP: wire format, inbound filtering, key rotation and restarts."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def drop_peer_policy(host: Host, other: Host) -> None:
 
 
 def drop_all_xfrm(host: Host) -> None:
-    """What `ip xfrm policy flush; ip xfrm state flush` does to us."""
+    """Delete our policies and SAs, as `ip xfrm policy flush; ip xfrm state flush` would."""
     netlink = host.xfrm()
     netlink.execute(*(xfrm.delete_policy(each) for each in xfrm.list_policies(netlink)))
     netlink.execute(*(xfrm.delete_sa(sa) for sa, _ in xfrm.list_sas(netlink)))
@@ -96,7 +96,7 @@ def statistic(host: Host, name: str) -> int:
     return host.run(host.datapath.counters())[name]
 
 
-def test_what_tasks_say_is_esp_on_the_wire(lab: Lab, pair: Pair, tasks: Tasks) -> None:
+def test_task_traffic_is_esp_on_the_wire(lab: Lab, pair: Pair, tasks: Tasks) -> None:
     one, two = pair
     with lab.capture(one) as frames:
         assert exchange(*tasks, task_ip(two)) == b"hello back"
@@ -105,9 +105,8 @@ def test_what_tasks_say_is_esp_on_the_wire(lab: Lab, pair: Pair, tasks: Tasks) -
     assert not any(b"hello" in frame for frame in frames)
 
 
-def opened(packet: bytes, key: SecretBytes) -> bytes:
-    """What that key makes of an IPv4 frame with one of the first 2^32 packets of an SA; nothing if it is not
-    its."""
+def decrypt(packet: bytes, key: SecretBytes) -> bytes:
+    """Decrypt an IPv4 ESP frame whose sequence number is below 2^32. Return b"" if the key is wrong."""
     esp, secret = packet[34:], key.reveal()
     nonce, context = secret[32:] + esp[8:16], esp[:4] + bytes(4) + esp[4:8]
     with suppress(InvalidTag):
@@ -116,15 +115,15 @@ def opened(packet: bytes, key: SecretBytes) -> bytes:
 
 
 def forged(sender: Host, to: Host, key: SecretBytes, number: int) -> bytes:
-    """A frame with what a task of the sender's did not say, as that sender's SA would carry it."""
+    """Return an ESP frame with a forged task datagram, under the SPI of `sender` and the given key."""
     text = udp(PORT, vxlan_datagram(task_ip(sender), task_ip(to)))
     esp = Seal(spi(1, sender.number, 1), key).esp(number, text)
     macs = bytes.fromhex((mac_of(to.address) + mac_of(sender.address)).replace(":", ""))
     return macs + b"\x08\x00" + ipv4(sender.address, to.address, ESP, esp)
 
 
-def test_a_third_member_can_neither_read_nor_forge_what_two_say(lab: Lab) -> None:
-    """It has the epoch's secret, a pair key of its own, and the public ones of both."""
+def test_third_member_can_neither_read_nor_forge_traffic_between_two(lab: Lab) -> None:
+    """The third member has the epoch secret, its own pair key, and the public keys of the other two."""
     one, two = pair = lab.host("w1"), lab.host("w2")
     keys = [PairKey(SecretBytes(bytes([seed]) * 32)) for seed in (1, 2, 3)]
     secret = replace(CURRENT[0].secret, derivation=Derivation.PAIRS)
@@ -140,8 +139,8 @@ def test_a_third_member_can_neither_read_nor_forge_what_two_say(lab: Lab) -> Non
         with lab.capture(one) as frames:
             assert exchange(a, b, task_ip(two)) == b"hello back"
         sent = next(frame for frame in frames if esp_count([frame]))
-        assert [opened(sent, esp_key(secret, "w1", "w2", each)) for each in derived] == [b""] * 3
-        assert b"hello" in opened(sent, real)
+        assert [decrypt(sent, esp_key(secret, "w1", "w2", each)) for each in derived] == [b""] * 3
+        assert b"hello" in decrypt(sent, real)
         for pair_secret in derived:
             lab.replay(forged(one, two, esp_key(secret, "w1", "w2", pair_secret), 100), two)
         assert silent(b)
@@ -163,9 +162,7 @@ def test_a_replayed_packet_is_not_delivered(lab: Lab, pair: Pair, tasks: Tasks) 
     assert statistic(two, "esp_replayed") == 5
 
 
-def test_the_largest_packet_of_a_task_fits_into_one_of_the_underlay(
-    lab: Lab, pair: Pair, tasks: Tasks
-) -> None:
+def test_largest_task_packet_fits_in_one_underlay_packet(lab: Lab, pair: Pair, tasks: Tasks) -> None:
     one, two = pair
     largest = bytes(endpoint_mtu(1500, encrypted=True) - 28)
     exchange(*tasks, task_ip(two))
@@ -175,7 +172,7 @@ def test_the_largest_packet_of_a_task_fits_into_one_of_the_underlay(
     assert [len(frame) for frame in frames if frame[12:14] == b"\x08\x00"] == [14 + 1500]
 
 
-def test_a_stream_arrives_whole(pair: Pair) -> None:
+def test_tcp_stream_arrives_intact(pair: Pair) -> None:
     one, two = pair
     sent = bytes(range(256)) * 8192
     with two.task_socket(task_id(two), kind=socket.SOCK_STREAM) as listener:
@@ -199,8 +196,8 @@ def test_an_injected_plaintext_packet_is_dropped_and_counted(lab: Lab, pair: Pai
     assert exchange(*tasks, task_ip(two)) == b"hello back"
 
 
-def test_xfrm_alone_keeps_plaintext_out_and_in(lab: Lab, pair: Pair, tasks: Tasks) -> None:
-    """The first guard by itself: the firewall is flushed."""
+def test_xfrm_alone_blocks_plaintext_in_both_directions(lab: Lab, pair: Pair, tasks: Tasks) -> None:
+    """The firewall guard is removed."""
     one, two = pair
     for host in pair:
         guard = host.datapath._guard
@@ -218,8 +215,8 @@ def test_xfrm_alone_keeps_plaintext_out_and_in(lab: Lab, pair: Pair, tasks: Task
     assert statistic(one, "XfrmOutPolBlock") >= 1
 
 
-def test_the_firewall_alone_keeps_plaintext_out_and_in(lab: Lab, pair: Pair, tasks: Tasks) -> None:
-    """The second guard by itself: all of XFRM is flushed. With both flushed all passes: the test can fail."""
+def test_firewall_alone_blocks_plaintext_in_both_directions(lab: Lab, pair: Pair, tasks: Tasks) -> None:
+    """XFRM is flushed. As a control, plaintext passes once the firewall guard is removed too."""
     one, two = pair
     for host in pair:
         drop_all_xfrm(host)
@@ -236,17 +233,15 @@ def test_the_firewall_alone_keeps_plaintext_out_and_in(lab: Lab, pair: Pair, tas
         host.run(guard.remove())
     lab.replay(forged, one)
     assert tasks[0].recv(100) == b"forged"
-    tasks[0].sendto(b"in clear", (task_ip(two), TASK_PORT))
-    assert tasks[1].recv(100) == b"in clear"
+    tasks[0].sendto(b"plaintext", (task_ip(two), TASK_PORT))
+    assert tasks[1].recv(100) == b"plaintext"
 
 
-def test_whatever_step_is_left_out_nothing_is_said_or_heard_in_clear(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each by itself, as if a hand had undone it at once. With all of them tasks reach each other."""
+def test_no_plaintext_passes_whichever_step_is_omitted(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each step is omitted in turn, as if it had been undone manually. With all steps, ESP is sent."""
     one, two = lab.host("w1"), lab.host("w2")
     two.apply(desired(two, one))
-    wish = desired(one, two)
+    state = desired(one, two)
     forged = spoofed(two, one, PORT, vxlan_datagram(task_ip(two), task_ip(one)))
     left_out: list[Step | None] = []
 
@@ -254,23 +249,23 @@ def test_whatever_step_is_left_out_nothing_is_said_or_heard_in_clear(
         return [each for each in plan(wanted, actual) if each not in left_out]
 
     monkeypatch.setattr(datapath, "plan", shortened)
-    for missing in (None, *plan(layout(wish, 1500), Layout())):
+    for missing in (None, *plan(layout(state, 1500), Layout())):
         left_out[:] = [missing]
-        one.apply(wish)
+        one.apply(state)
         with lab.capture(one) as frames, ExitStack() as stack:
             if one.datapath.sandbox_namespace(task_id(one)).exists():
                 task = stack.enter_context(one.task_socket(task_id(one)))
-                with suppress(OSError):  # it has no interface
+                with suppress(OSError):  # the task has no interface
                     task.sendto(b"secret", (task_ip(two), TASK_PORT))
                 lab.replay(forged, one)
                 assert silent(task, 0.05), missing
         assert not any(b"secret" in frame for frame in frames), missing
         assert missing is not None or esp_count(frames) > 0
         left_out.clear()
-        one.apply(replace(wish, networks=(), sandboxes=()))
+        one.apply(replace(state, networks=(), sandboxes=()))
 
 
-def test_a_peers_sa_carries_its_network_and_nothing_else(lab: Lab, pair: Pair) -> None:
+def test_peer_sa_carries_only_its_own_network(lab: Lab, pair: Pair) -> None:
     """A peer that encrypts other traffic with the network's key does not get past the selector of the SA."""
     one, two = pair
     sent = layout(desired(two, one), 1500)
@@ -299,8 +294,8 @@ def test_a_forged_inner_mac_is_dropped_even_from_a_peer(pair: Pair, tasks: Tasks
         assert silent(tasks[0])
 
 
-def test_a_peer_sends_under_no_mac_but_those_of_its_own_tasks(lab: Lab) -> None:
-    """w3 has the network's key as w1 and w2 have, and says what w2's task would say."""
+def test_peer_can_send_only_from_the_macs_of_its_own_tasks(lab: Lab) -> None:
+    """w3 has the network's key, like w1 and w2, and impersonates the task on w2."""
     hosts = [lab.host(name) for name in ("w1", "w2", "w3")]
     one, two, three = hosts
     for host in hosts:
@@ -315,7 +310,7 @@ def test_a_peer_sends_under_no_mac_but_those_of_its_own_tasks(lab: Lab) -> None:
 
 
 class Stream(threading.Thread):
-    """Sends numbered datagrams at 200/s until stopped; knows how many."""
+    """A thread that sends and counts numbered datagrams at 200/s until it is stopped."""
 
     def __init__(self, sender: socket.socket, ip: str) -> None:
         super().__init__()
@@ -335,7 +330,7 @@ class Stream(threading.Thread):
 
 
 def lost_during(pair: Pair, tasks: Tasks, work: Callable[[], None]) -> int:
-    """Datagrams that did not arrive while `work` went on, in both directions."""
+    """Return the number of datagrams lost in both directions while `work` runs."""
     streams = [Stream(tasks[0], task_ip(pair[1])), Stream(tasks[1], task_ip(pair[0]))]
     for stream in streams:
         stream.start()
@@ -357,7 +352,7 @@ def apply_to_both(pair: Pair, live: tuple[Epoch, ...]) -> list[NetworkReport]:
     ]
 
 
-def test_a_rotation_loses_nothing(pair: Pair, tasks: Tasks) -> None:
+def test_key_rotation_loses_no_packets(pair: Pair, tasks: Tasks) -> None:
     reports = []
 
     def rotate() -> None:
@@ -373,7 +368,7 @@ def test_a_rotation_loses_nothing(pair: Pair, tasks: Tasks) -> None:
     ]
 
 
-def test_a_restart_of_the_worker_loses_nothing_and_touches_nothing(pair: Pair, tasks: Tasks) -> None:
+def test_worker_restart_loses_no_packets_and_changes_nothing(pair: Pair, tasks: Tasks) -> None:
     one, two = pair
 
     def restart() -> None:
@@ -385,7 +380,7 @@ def test_a_restart_of_the_worker_loses_nothing_and_touches_nothing(pair: Pair, t
     assert lost_during(pair, tasks, restart) == 0
 
 
-def test_what_a_hand_flushed_is_mended_and_its_key_reported_as_used(pair: Pair, tasks: Tasks) -> None:
+def test_flushed_xfrm_is_repaired_and_its_key_reported_as_exhausted(pair: Pair, tasks: Tasks) -> None:
     one, two = pair
     drop_all_xfrm(one)
     guard = one.datapath._guard
@@ -417,19 +412,19 @@ def test_a_wrong_key_in_the_kernel_is_replaced(pair: Pair, tasks: Tasks) -> None
     assert exchange(*tasks, task_ip(two)) == b"hello back"
 
 
-def test_what_others_own_is_neither_touched_nor_taken(lab: Lab) -> None:
-    """A VPN's SA and policy, and an SA that has the very number of one of ours: the network waits for it."""
+def test_foreign_sas_and_policies_are_neither_changed_nor_adopted(lab: Lab) -> None:
+    """A VPN's SA and policy are kept. A foreign SA with one of our SPIs blocks the network until deleted."""
     one, two = lab.host("w1"), lab.host("w2")
     wanted = layout(desired(one, two), 1500)
     ours = next(sa for sa in wanted.sas.values() if sa.outbound)
-    in_the_way = replace(ours, reqid=ours.reqid + 1)
+    conflicting = replace(ours, reqid=ours.reqid + 1)
     vpn = replace(ours, reqid=7777, spi=0xC0FFEE, port=500)
     policy = replace(next(each for each in wanted.policies.values() if not each.guard), port=500, reqid=7777)
     netlink = one.xfrm()
-    netlink.execute(xfrm.new_sa(in_the_way), xfrm.new_sa(vpn), xfrm.put_policy(policy))
+    netlink.execute(xfrm.new_sa(conflicting), xfrm.new_sa(vpn), xfrm.put_policy(policy))
 
     def theirs() -> set[bytes]:
-        """Their selectors, told by the port."""
+        """Return the selectors of the VPN's objects, identified by their port."""
         dumps = (netlink.dump(xfrm.GET_SA, bytes(24)), netlink.dump(xfrm.GET_POLICY, bytes(64)))
         selectors = (bytes(each[:56]) for dump in dumps for each in dump)
         return {each for each in selectors if each[32:34] == (500).to_bytes(2, "big")}
@@ -439,8 +434,8 @@ def test_what_others_own_is_neither_touched_nor_taken(lab: Lab) -> None:
     assert report.networks[NETWORK].error.endswith("File exists")
     assert report.networks[NETWORK].sending == 0
     assert task_id(one) in report.sandboxes
-    netlink.execute(xfrm.delete_sa(in_the_way))
-    # the ledger cannot know that the refused SA never sent: one rotation too many is on the safe side
+    netlink.execute(xfrm.delete_sa(conflicting))
+    # The ledger cannot know that the refused SA never sent. An extra rotation is the safe choice.
     assert one.apply(desired(one, two)).networks[NETWORK] == NetworkReport((1,), 1, exhausted=True)
     for live in (PREPARED, SWITCHED, RETIRED):
         one.apply(desired(one, two, live=live))

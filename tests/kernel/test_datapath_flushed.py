@@ -1,4 +1,4 @@
-"""SAs that somebody flushed, on a host where another program listens for packets that lack one."""
+"""Recovery from flushed SAs, including on a host where another program listens for XFRM acquires."""
 
 from __future__ import annotations
 
@@ -19,30 +19,30 @@ _ACQUIRES = 1
 
 
 def listener(host: Host) -> socket.socket:
-    """As charon, pluto and `ip xfrm monitor` have one."""
-    made = host.here(lambda: socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_XFRM))
-    made.bind((0, _ACQUIRES))
-    made.settimeout(10)
-    return made
+    """Return a socket subscribed to XFRM acquires, as charon, pluto and `ip xfrm monitor` have."""
+    sock = host.here(lambda: socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_XFRM))
+    sock.bind((0, _ACQUIRES))
+    sock.settimeout(10)
+    return sock
 
 
-def test_the_worker_is_told_at_once_and_puts_them_back(lab: Lab) -> None:
+def test_flush_is_detected_immediately_and_repaired(lab: Lab) -> None:
     one, two = lab.host("w1"), lab.host("w2")
-    told = threading.Event()
-    one.datapath.on_flush = told.set
+    flushed = threading.Event()
+    one.datapath.on_flush = flushed.set
     one.apply(desired(one, two))
     netlink = one.xfrm()
     before = {sa.id for sa, _ in xfrm.list_sas(netlink)}, set(xfrm.list_policies(netlink))
     for what in ("state", "policy"):
-        told.clear()
+        flushed.clear()
         one.here(lambda what=what: subprocess.run(["ip", "xfrm", what, "flush"], check=True))
-        assert told.wait(TIMEOUT_S), "the kernel said nothing"
+        assert flushed.wait(TIMEOUT_S), "no notification from the kernel"
     one.run(one.datapath.reconcile())
     assert ({sa.id for sa, _ in xfrm.list_sas(netlink)}, set(xfrm.list_policies(netlink))) == before
     netlink.close()
 
 
-def test_they_come_back_at_the_next_look(lab: Lab) -> None:
+def test_deleted_sas_are_reinstalled_despite_a_pending_acquire(lab: Lab) -> None:
     one, two = lab.host("w1"), lab.host("w2")
     one.apply(desired(one, two))
     netlink = one.xfrm()

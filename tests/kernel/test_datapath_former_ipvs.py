@@ -1,4 +1,4 @@
-"""A worker after an upgrade from the release that used IPVS, which Debian's user-mode-linux has."""
+"""Upgrade of a worker from the release that used IPVS. Debian's user-mode-linux supports IPVS."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ __all__ = ["server", "task"]
 pytestmark = pytest.mark.kernel
 
 
-def put_as_before(wanted: Balancer) -> None:
-    """TCP to each virtual address is marked and not tracked, IPVS has a service for each mark; the rules for
-    all the rest stand beside it."""
+def install_ipvs_balancer(wanted: Balancer) -> None:
+    """Install load balancing as the IPVS release did.
+
+    TCP to each virtual IP is marked and untracked, with one IPVS service per mark. iptables handles the rest.
+    """
     with IPVS() as kernel:
         for virtual in wanted.virtuals:
             mark = int(IPv4Address(virtual.address))
@@ -35,21 +37,21 @@ def put_as_before(wanted: Balancer) -> None:
     XtablesNat().put(wanted, f"ipvs-{wanted.mark}")
 
 
-def test_an_upgrade_clears_ipvs_and_ends_no_connection(task: Task, server: socket.socket) -> None:
+def test_upgrade_removes_ipvs_without_breaking_connections(task: Task, server: socket.socket) -> None:
     before, after = balancer([VirtualIp(WEB, TASKS)]), balancer([VirtualIp(WEB, TASKS[:1])])
-    task.inside(lambda: put_as_before(before))
+    task.inside(lambda: install_ipvs_balancer(before))
     listed, tracked = (Path("/proc/thread-self/net", name) for name in ("ip_vs", "nf_conntrack"))
-    with ExitStack() as open_:
+    with ExitStack() as stack:
         pairs = []
         for _ in range(12):
-            client = open_.enter_context(task.connected())
-            accepted = open_.enter_context(server.accept()[0])
+            client = stack.enter_context(task.connected())
+            accepted = stack.enter_context(server.accept()[0])
             client.sendall(b"before")
             assert accepted.recv(100) == b"before"
             pairs.append((client, accepted))
         assert {accepted.getsockname()[0] for _, accepted in pairs} == set(TASKS)
-        assert f"dst={WEB}" not in task.inside(tracked.read_text), "IPVS has them"
-        task.balancers = task.process()
+        assert f"dst={WEB}" not in task.inside(tracked.read_text), "IPVS handles these connections"
+        task.balancers = task.new_balancers()
         assert task.balancers.read(["t-1"]) != {"t-1": before}
         task.balancers.put("t-1", after)
         assert task.balancers.read(["t-1"]) == {"t-1": after}

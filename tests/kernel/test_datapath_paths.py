@@ -1,4 +1,4 @@
-"""Other ways between the hosts: an IPv6 underlay, ESP in UDP, addresses translated on the way, MTUs."""
+"""Underlay variants: IPv6, ESP in UDP, NAT between hosts, and MTUs."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def in_udp(wanted: Desired) -> Desired:
 def connected(
     lab: Lab, change: Change = unchanged, *, encrypted: bool = True, family: int = socket.AF_INET
 ) -> Iterator[tuple[Host, Host, Sockets]]:
-    """Two hosts with a task each, and a socket in each task."""
+    """Yield two hosts with one task each, and a socket in each task."""
     one, two = lab.host("w1"), lab.host("w2")
     for host, other in ((one, two), (two, one)):
         report = host.apply(change(desired(host, other, encrypted=encrypted)))
@@ -80,14 +80,14 @@ def lab(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Lab]:
         made.close()
 
 
-def test_a_plain_network_on_either_underlay(lab: Lab) -> None:
+def test_plain_network_works_on_both_underlays(lab: Lab) -> None:
     with connected(lab, encrypted=False) as (one, two, sockets), lab.capture(one) as frames:
         assert exchange(*sockets, task_ip(two)) == b"hello back"
     assert any(b"hello" in frame for frame in frames)
 
 
 @pytest.mark.kernel
-def test_an_encrypted_network_on_either_underlay(lab: Lab) -> None:
+def test_encrypted_network_works_on_both_underlays(lab: Lab) -> None:
     with connected(lab) as (one, two, sockets), lab.capture(one) as frames:
         assert exchange(*sockets, task_ip(two)) == b"hello back"
         two.restart()
@@ -99,8 +99,8 @@ def test_an_encrypted_network_on_either_underlay(lab: Lab) -> None:
 
 
 @pytest.mark.kernel
-def test_plaintext_is_let_in_on_neither_underlay(lab: Lab) -> None:
-    """By each of the two guards alone; without both it is, so the test can fail."""
+def test_plaintext_is_rejected_on_both_underlays(lab: Lab) -> None:
+    """XFRM and the firewall each block plaintext alone. As a control, it passes without both."""
     with connected(lab) as (one, two, (_, receiver)):
         forged = spoofed(one, two, PORT, vxlan_datagram(task_ip(one), task_ip(two)))
         guard = two.datapath._guard
@@ -123,8 +123,8 @@ def test_plaintext_is_let_in_on_neither_underlay(lab: Lab) -> None:
 
 
 @pytest.mark.kernel
-def test_esp_in_udp_where_one_side_asks_for_it(lab: Lab) -> None:
-    """And it outlives the worker, and not the last network that needs it."""
+def test_esp_in_udp_is_used_when_one_side_requests_it(lab: Lab) -> None:
+    """The UDP port stays open across worker restarts, and closes when no network needs it."""
 
     def only_first(wanted: Desired) -> Desired:
         (network,) = wanted.networks
@@ -146,16 +146,16 @@ def test_esp_in_udp_where_one_side_asks_for_it(lab: Lab) -> None:
             assert host.apply(only_first(desired(host, other))).networks[NETWORK].installed == (1,)
         assert exchange(*sockets, task_ip(two)) == b"hello back"
         two.apply(desired(two))
-        with two.here(lambda: socket.socket(family_of(two.address), socket.SOCK_DGRAM)) as anybody:
-            anybody.bind((two.address, ESP_IN_UDP_PORT))
+        with two.here(lambda: socket.socket(family_of(two.address), socket.SOCK_DGRAM)) as other_socket:
+            other_socket.bind((two.address, ESP_IN_UDP_PORT))
     if lab.ip_version == 4:
         assert udp_ports(frames) == {ESP_IN_UDP_PORT}
     assert not any(b"hello" in frame for frame in frames)
 
 
 @pytest.mark.kernel
-def test_esp_in_udp_where_an_address_is_translated_on_the_way(tmp_path: Path) -> None:
-    """The first host knows the second one by an address that only the translation has."""
+def test_esp_in_udp_works_through_nat(tmp_path: Path) -> None:
+    """The first host knows the second only by its translated address."""
     outside = "10.133.9.2"
 
     def translated(wanted: Desired) -> Desired:
@@ -179,18 +179,18 @@ def run(host: Host, command: str) -> None:
     host.here(lambda: subprocess.run(command.split(), check=True))
 
 
-def test_the_port_of_esp_in_udp_outlives_its_opener_and_is_free_once_closed(tmp_path: Path) -> None:
+def test_esp_in_udp_port_outlives_its_opener_and_is_released_on_close(tmp_path: Path) -> None:
     first, second = Encapsulation(tmp_path / "pipes"), Encapsulation(tmp_path / "pipes")
     where = ("127.7.7.7", ESP_IN_UDP_PORT)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as anybody:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other_socket:
         first.open(where[0])
         holder = first._child
         second.open(where[0])
         assert second._child == 0
         with pytest.raises(OSError, match="in use"):
-            anybody.bind(where)
+            other_socket.bind(where)
         second.close()
-        anybody.bind(where)
+        other_socket.bind(where)
     os.kill(holder, 0)
     first.close()
     with pytest.raises(ProcessLookupError):
@@ -198,7 +198,7 @@ def test_the_port_of_esp_in_udp_outlives_its_opener_and_is_free_once_closed(tmp_
 
 
 @pytest.mark.kernel
-def test_without_its_udp_port_a_network_says_so_and_sends_nothing(lab: Lab) -> None:
+def test_network_reports_an_error_and_installs_no_key_if_its_udp_port_is_taken(lab: Lab) -> None:
     one = lab.host("w1")
     with one.here(lambda: socket.socket(family_of(one.address), socket.SOCK_DGRAM)) as taken:
         taken.bind((one.address, ESP_IN_UDP_PORT))
@@ -210,8 +210,8 @@ def test_without_its_udp_port_a_network_says_so_and_sends_nothing(lab: Lab) -> N
 
 @pytest.mark.kernel
 @pytest.mark.parametrize("change", [unchanged, in_udp])
-def test_packets_of_the_largest_size_pass_whole(lab: Lab, change: Change) -> None:
-    """They fill the underlay's packets to the padding; one byte more does not fit the task's interface."""
+def test_largest_packets_pass_unfragmented(lab: Lab, change: Change) -> None:
+    """They fill an underlay packet except for ESP padding. One byte more exceeds the task's MTU."""
     with connected(lab, change) as (one, two, (sender, receiver)):
         mtu = task_link_mtu(one)
         sender.setsockopt(socket.IPPROTO_IP, _MTU_DISCOVER, _DONT_FRAGMENT)
@@ -232,7 +232,7 @@ def task_link_mtu(host: Host) -> int:
 
 
 @pytest.mark.kernel
-def test_another_mtu_leaves_connections_alone(lab: Lab) -> None:
+def test_mtu_change_keeps_sockets_working(lab: Lab) -> None:
     with connected(lab) as (one, two, sockets):
         for host, other in ((one, two), (two, one)):
             (network,) = (wanted := desired(host, other)).networks
@@ -241,31 +241,31 @@ def test_another_mtu_leaves_connections_alone(lab: Lab) -> None:
         assert exchange(*sockets, task_ip(two)) == b"hello back"
 
 
-def test_a_network_with_addresses_of_both_versions_and_a_second_subnet(lab: Lab) -> None:
+def test_dual_stack_network_with_a_second_subnet(lab: Lab) -> None:
     def dual(wanted: Desired) -> Desired:
         (network,) = wanted.networks
         # The second host's task is in the second subnet.
         (end,) = network.endpoints
-        ip = str(end.ip) if end.node_id == "w1" else far_ip(str(end.ip))
+        ip = str(end.ip) if end.node_id == "w1" else second_subnet_ip(str(end.ip))
         ends = (remote(ip, end.node_id),)
         subnets = ("10.0.1.0/24", "10.0.2.0/24", "fd00:1::/64")
         network = replace(network, subnets=subnets, endpoints=ends)
         (task,) = wanted.sandboxes
-        (place,) = task.endpoints
-        own = place.addresses[0].partition("/")[0]
-        first = own if wanted.node_index == 1 else far_ip(own)
-        place = replace(place, addresses=(f"{first}/24", f"{six(first)}/64"), mac=mac_of(first))
-        return replace(wanted, networks=(network,), sandboxes=(replace(task, endpoints=(place,)),))
+        (endpoint,) = task.endpoints
+        own = endpoint.addresses[0].partition("/")[0]
+        first = own if wanted.node_index == 1 else second_subnet_ip(own)
+        endpoint = replace(endpoint, addresses=(f"{first}/24", f"{to_ipv6(first)}/64"), mac=mac_of(first))
+        return replace(wanted, networks=(network,), sandboxes=(replace(task, endpoints=(endpoint,)),))
 
     with connected(lab, dual, encrypted=False, family=socket.AF_INET6) as (one, two, sockets):
-        assert exchange(*sockets, six(far_ip(task_ip(two)))) == b"hello back"
+        assert exchange(*sockets, to_ipv6(second_subnet_ip(task_ip(two)))) == b"hello back"
         assert one.run(one.datapath.reconcile()).sandboxes == {}
-        assert exchange(*sockets, f"::ffff:{far_ip(task_ip(two))}") == b"hello back"
+        assert exchange(*sockets, f"::ffff:{second_subnet_ip(task_ip(two))}") == b"hello back"
 
 
-def six(ip: str) -> str:
+def to_ipv6(ip: str) -> str:
     return paired_ipv6(ip, IPv6Network("fd00:1::/64"))
 
 
-def far_ip(ip: str) -> str:
+def second_subnet_ip(ip: str) -> str:
     return ip.replace("10.0.1.", "10.0.2.")

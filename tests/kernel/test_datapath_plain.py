@@ -1,4 +1,4 @@
-"""Plain networks on any kernel: links, forwarding, restart, removal."""
+"""Unencrypted networks on any kernel: links, forwarding, restarts and removal."""
 
 from __future__ import annotations
 
@@ -69,15 +69,15 @@ def test_tasks_on_two_hosts_reach_each_other(lab: Lab, pair: tuple[Host, Host]) 
     assert udp_ports(frames) == {PLAIN_PORT}
 
 
-def test_a_virtual_address_leads_to_the_services_tasks_on_all_hosts(pair: tuple[Host, Host]) -> None:
-    """To the client's own, too. A worker that starts again leaves it as it is."""
+def test_virtual_ip_balances_over_tasks_on_all_hosts(pair: tuple[Host, Host]) -> None:
+    """The client's own host is included, and a worker restart changes nothing."""
     one, two = pair
     virtual = VirtualIp("10.0.1.2", (task_ip(one), task_ip(two)))
-    wish = desired(one, two, encrypted=False)
-    wish = replace(wish, networks=(replace(wish.networks[0], virtuals=(virtual,)),))
-    assert one.apply(wish).sandboxes == {}
+    state = desired(one, two, encrypted=False)
+    state = replace(state, networks=(replace(state.networks[0], virtuals=(virtual,)),))
+    assert one.apply(state).sandboxes == {}
     one.restart()
-    assert one.apply(wish).repairs == {}
+    assert one.apply(state).repairs == {}
     assert one.run(one.datapath.reconcile()).repairs == {}
     near, far = (
         host.here(lambda host=host: _server(host))  # type: ignore[misc]
@@ -107,8 +107,8 @@ def _client(host: Host, address: str) -> socket.socket:
         return socket.create_connection((address, 80), 5)
 
 
-def test_a_process_that_has_a_networks_port_is_named_as_the_reason(lab: Lab) -> None:
-    """Once it is gone, the network works."""
+def test_vxlan_port_conflict_is_reported_with_its_cause(lab: Lab) -> None:
+    """The network works once the port is released."""
     host, other = lab.host("w1"), lab.host("w2")
     wanted = desired(host, other, encrypted=False)
     with host.udp() as taken:
@@ -128,7 +128,7 @@ def test_two_tasks_on_one_host_reach_each_other_without_the_underlay(lab: Lab) -
     assert udp_ports(frames) == set()
 
 
-def test_addresses_that_nobody_has_are_never_flooded(lab: Lab, pair: tuple[Host, Host]) -> None:
+def test_unknown_addresses_are_never_flooded(lab: Lab, pair: tuple[Host, Host]) -> None:
     one, _ = pair
     with one.task_socket(task_id(one)) as a, lab.capture(one) as frames:
         a.sendto(b"anybody?", ("10.0.1.250", 7000))
@@ -137,7 +137,7 @@ def test_addresses_that_nobody_has_are_never_flooded(lab: Lab, pair: tuple[Host,
 
 
 def test_a_frame_with_a_stolen_mac_is_dropped(lab: Lab, pair: tuple[Host, Host]) -> None:
-    """On a plain network anybody on the underlay can send, but only as a MAC that is known to be remote."""
+    """Any underlay host can send on a plain network, but only from a MAC that is known to be remote."""
     one, two = pair
     with one.task_socket(task_id(one)) as a, two.udp() as sender:
         sender.sendto(vxlan_datagram(task_ip(two), task_ip(one)), (one.address, PLAIN_PORT))
@@ -148,8 +148,8 @@ def test_a_frame_with_a_stolen_mac_is_dropped(lab: Lab, pair: tuple[Host, Host])
             assert silent(a)
 
 
-def claim(operation: int, ip: str, mac: str, to_ip: str, to_mac: str) -> bytes:
-    """ARP: `ip` is at `mac`."""
+def arp_claim(operation: int, ip: str, mac: str, to_ip: str, to_mac: str) -> bytes:
+    """Return an ARP frame which claims that `ip` is at `mac`."""
     ends = raw_mac(mac) + IPv4Address(ip).packed + raw_mac(to_mac) + IPv4Address(to_ip).packed
     head = raw_mac(to_mac) + raw_mac(mac) + struct.pack("!HHHBBH", 0x0806, 1, 0x0800, 6, 4, operation)
     return head + ends
@@ -157,7 +157,7 @@ def claim(operation: int, ip: str, mac: str, to_ip: str, to_mac: str) -> bytes:
 
 @contextmanager
 def raw_sockets(*places: tuple[Host, int]) -> Iterator[list[socket.socket]]:
-    """One for each task: a host, and which of its tasks."""
+    """Yield an ARP packet socket in each of the tasks, which are given as (host, slot)."""
     with ExitStack() as stack:
         made = []
         for host, slot in places:
@@ -174,36 +174,38 @@ def raw_sockets(*places: tuple[Host, int]) -> Iterator[list[socket.socket]]:
         yield made
 
 
-@pytest.mark.parametrize("operation", [1, 2], ids=["question", "answer"])
-def test_a_task_cannot_say_that_anothers_address_is_its_own(lab: Lab, operation: int) -> None:
-    """To the task beside it; what is true arrives, so the forged claim would have."""
+@pytest.mark.parametrize("operation", [1, 2], ids=["request", "reply"])
+def test_task_cannot_claim_another_address_by_arp(lab: Lab, operation: int) -> None:
+    """The target is a task on the same host. As a control, truthful ARP is delivered."""
     host, other = lab.host("w1"), lab.host("w2")
     host.apply(desired(host, other, encrypted=False, slots=2))
     hostile, victim = (task_ip(host, slot) for slot in (1, 2))
     own = mac_of(hostile)
     with raw_sockets((host, 1), (host, 2)) as (sender, receiver):
         for to in (mac_of(victim), "ff:ff:ff:ff:ff:ff"):
-            sender.send(claim(operation, task_ip(other), own, victim, to))
+            sender.send(arp_claim(operation, task_ip(other), own, victim, to))
             assert silent(receiver)
-            true = claim(operation, hostile, own, victim, to)
-            sender.send(true)
-            assert receiver.recv(100)[:42] == true
+            truthful = arp_claim(operation, hostile, own, victim, to)
+            sender.send(truthful)
+            assert receiver.recv(100)[:42] == truthful
 
 
-def test_arp_from_the_underlay_is_believed_only_if_true(lab: Lab, pair: tuple[Host, Host]) -> None:
+def test_arp_from_the_underlay_is_delivered_only_if_truthful(lab: Lab, pair: tuple[Host, Host]) -> None:
     one, two = pair
     victim, mac = task_ip(one), mac_of(task_ip(two))
     header = struct.pack("!II", 0x08000000, VNI << 8)
     with raw_sockets((one, 1)) as (receiver,), two.udp() as sender:
         for to in (mac_of(victim), "ff:ff:ff:ff:ff:ff"):
-            sender.sendto(header + claim(2, "10.0.1.250", mac, victim, to), (one.address, PLAIN_PORT))
+            sender.sendto(header + arp_claim(2, "10.0.1.250", mac, victim, to), (one.address, PLAIN_PORT))
             assert silent(receiver)
-            true = claim(2, task_ip(two), mac, victim, to)
-            sender.sendto(header + true, (one.address, PLAIN_PORT))
-            assert receiver.recv(100)[:42] == true
+            truthful = arp_claim(2, task_ip(two), mac, victim, to)
+            sender.sendto(header + truthful, (one.address, PLAIN_PORT))
+            assert receiver.recv(100)[:42] == truthful
 
 
-def test_where_arp_cannot_be_guarded_no_task_is_connected(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_task_is_connected_if_the_arp_filter_cannot_be_installed(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     host, other = lab.host("w1"), lab.host("w2")
     monkeypatch.setattr(classifiers, "NEW_FILTER", 0x7F)
     report = host.apply(desired(host, other, encrypted=False))
@@ -216,7 +218,7 @@ def test_where_arp_cannot_be_guarded_no_task_is_connected(lab: Lab, monkeypatch:
     assert host.run(host.datapath.reconcile()).sandboxes == {}
 
 
-def test_a_port_whose_arp_program_a_hand_took_away_is_mended(lab: Lab, pair: tuple[Host, Host]) -> None:
+def test_removed_port_filter_is_reinstalled(lab: Lab, pair: tuple[Host, Host]) -> None:
     one, two = pair
     link = sandbox_name("task11xxxxxx")
     network = Namespaces(lab.directory / "w1" / "run" / "netns")
@@ -231,7 +233,7 @@ def test_a_port_whose_arp_program_a_hand_took_away_is_mended(lab: Lab, pair: tup
         assert exchange(a, b, task_ip(two)) == b"hello back"
 
 
-def test_a_port_that_an_earlier_worker_has_guarded_is_left_alone(lab: Lab, pair: tuple[Host, Host]) -> None:
+def test_port_filtered_by_a_previous_release_is_left_alone(lab: Lab, pair: tuple[Host, Host]) -> None:
     one, _ = pair
     task, network = sandbox_name("task11xxxxxx"), Namespaces(lab.directory / "w1" / "run" / "netns")
     with closing(network):
@@ -248,7 +250,7 @@ def test_a_port_that_an_earlier_worker_has_guarded_is_left_alone(lab: Lab, pair:
         assert port_is_guarded(netlink, rt.list_links(netlink)[task].index, Direction.OUT)
 
 
-def test_a_restarted_worker_touches_nothing_that_is_right(lab: Lab, pair: tuple[Host, Host]) -> None:
+def test_restarted_worker_leaves_correct_state_unchanged(lab: Lab, pair: tuple[Host, Host]) -> None:
     one, two = pair
     wanted = desired(one, two, encrypted=False)
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
@@ -260,7 +262,7 @@ def test_a_restarted_worker_touches_nothing_that_is_right(lab: Lab, pair: tuple[
         assert exchange(a, b, task_ip(two)) == b"hello back"
 
 
-def test_what_a_hand_broke_is_mended(lab: Lab, pair: tuple[Host, Host]) -> None:
+def test_deleted_links_are_recreated(lab: Lab, pair: tuple[Host, Host]) -> None:
     one, two = pair
     network = Namespaces(lab.directory / "w1" / "run" / "netns")
     netlink = one.here(lambda: network.netlink(network_name(NETWORK)))
@@ -279,9 +281,7 @@ def test_what_a_hand_broke_is_mended(lab: Lab, pair: tuple[Host, Host]) -> None:
 
 
 @pytest.mark.parametrize("entry", ["MAC", "ARP"])
-def test_a_forwarding_entry_that_a_hand_deleted_is_put_back(
-    lab: Lab, pair: tuple[Host, Host], entry: str
-) -> None:
+def test_deleted_forwarding_entry_is_reinstalled(lab: Lab, pair: tuple[Host, Host], entry: str) -> None:
     one, two = pair
     network = Namespaces(lab.directory / "w1" / "run" / "netns")
     netlink = one.here(lambda: network.netlink(network_name(NETWORK)))
@@ -323,10 +323,10 @@ def test_an_encrypted_network_is_refused_where_the_kernel_cannot_encrypt(
     assert host.apply(desired(host, other)).networks[NETWORK].error != capability.reason
 
 
-def test_where_sas_fail_nothing_is_built_and_the_guards_stand(
+def test_sa_failure_builds_no_links_and_keeps_the_guard_policies(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Fail closed: the kernel refuses every SA after the probe was passed."""
+    """Fail closed when the kernel passes the ESP probe but then refuses every SA."""
     host, other = lab.host("w1"), lab.host("w2")
     monkeypatch.setattr(host.datapath, "_capability", Capability(esp=True))
     monkeypatch.setattr(xfrm, "new_sa", lambda *_: Message(0x7F, b""))
@@ -340,7 +340,7 @@ def test_where_sas_fail_nothing_is_built_and_the_guards_stand(
         assert [policy.guard for policy in xfrm.list_policies(netlink)] == [True, True]
 
 
-def test_leaving_takes_the_guard_along(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leaving_removes_the_firewall_guard(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     host = lab.host("w1")
     guard = host.run(install(GUARD))
     monkeypatch.setattr(host.datapath, "_guard", guard)
@@ -356,7 +356,7 @@ def test_leaving_takes_the_guard_along(lab: Lab, monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize(
     "guard", [Nftables(GUARD), Iptables(GUARD, "iptables-legacy")], ids=lambda each: each.name
 )
-def test_a_flushed_firewall_is_put_back(lab: Lab, monkeypatch: pytest.MonkeyPatch, guard: Firewall) -> None:
+def test_flushed_firewall_is_reinstalled(lab: Lab, monkeypatch: pytest.MonkeyPatch, guard: Firewall) -> None:
     host = lab.host("w1")
     host.run(guard.install())
     monkeypatch.setattr(host.datapath, "_guard", guard)
@@ -365,45 +365,45 @@ def test_a_flushed_firewall_is_put_back(lab: Lab, monkeypatch: pytest.MonkeyPatc
     before = host.here(lambda: subprocess.check_output(listing, text=True))
     assert host.run(host.datapath.reconcile()).repairs == {}
     host.here(lambda: subprocess.run(flush, check=True))
-    told = host.run(host.datapath.reconcile()).repairs[""]
-    assert f"reinstalled: swarmnet ({guard.name})" in told
+    repair = host.run(host.datapath.reconcile()).repairs[""]
+    assert f"reinstalled: swarmnet ({guard.name})" in repair
     assert host.here(lambda: subprocess.check_output(listing, text=True)) == before
     assert host.run(host.datapath.reconcile()).repairs == {}
 
 
-def test_a_firewall_that_takes_no_rules_any_more_is_told(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_reinstall_firewall_rules_is_reported(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     host = lab.host("w1")
     monkeypatch.setattr(host.datapath, "_guard", Iptables(GUARD, "no-such-iptables"))
-    told = host.run(host.datapath.reconcile()).repairs[""]
-    assert told.startswith("firewall rules NOT reinstalled: swarmnet (no-such-iptables): ")
-    assert "No such file" in told
+    repair = host.run(host.datapath.reconcile()).repairs[""]
+    assert repair.startswith("firewall rules NOT reinstalled: swarmnet (no-such-iptables): ")
+    assert "No such file" in repair
 
 
-def test_counters_are_the_kernels_own(lab: Lab) -> None:
+def test_counters_come_from_the_kernel(lab: Lab) -> None:
     host = lab.host("w1")
     counters = host.run(host.datapath.counters())
     assert counters["esp_sas"] == 0
     assert all(isinstance(value, int) for value in counters.values())
 
 
-def test_a_data_path_address_that_the_host_lacks_is_named(lab: Lab) -> None:
+def test_missing_data_path_address_is_named_in_the_error(lab: Lab) -> None:
     host, other = lab.host("w1"), lab.host("w2")
     wanted = replace(desired(host, other, encrypted=False), address="10.133.0.99")
     report = host.apply(wanted)
     assert "10.133.0.99" in report.networks[NETWORK].error
 
 
-def test_a_network_whose_mtu_does_not_fit_is_refused_alone(lab: Lab, pair: tuple[Host, Host]) -> None:
-    """Unless it is there already: the underlay's MTU went down, and tasks go on with what fits."""
+def test_only_the_network_with_an_oversized_mtu_is_refused(lab: Lab, pair: tuple[Host, Host]) -> None:
+    """An existing network is not refused when the underlay's MTU drops: packets that fit still pass."""
     one, two = pair
-    wish = desired(one, two, encrypted=False)
-    (network,) = wish.networks
+    state = desired(one, two, encrypted=False)
+    (network,) = state.networks
     large = replace(network, id="large".ljust(25, "x"), index=2, vni=VNI + 1, mtu=1451, endpoints=())
-    report = one.apply(replace(wish, networks=(replace(network, mtu=1400), large)))
+    report = one.apply(replace(state, networks=(replace(network, mtu=1400), large)))
     assert report.sandboxes == {}
     assert {id_: each.installed for id_, each in report.networks.items()} == {NETWORK: (1,), large.id: ()}
     assert "--opt mtu=1450 or less" in report.networks[large.id].error
     one.here(lambda: subprocess.run(["ip", "link", "set", "eth0", "mtu", "1400"], check=True))
-    assert one.apply(replace(wish, networks=(replace(network, mtu=1400),))).sandboxes == {}
+    assert one.apply(replace(state, networks=(replace(network, mtu=1400),))).sandboxes == {}
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
         assert exchange(a, b, task_ip(two)) == b"hello back"

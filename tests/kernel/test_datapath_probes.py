@@ -1,4 +1,4 @@
-"""Probes between two hosts in the ESP kernel: encrypted ones are proved, ones in clear are caught."""
+"""Encryption probes between two hosts on a kernel with ESP: they confirm encryption and detect plaintext."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.ipsec.probes import PROBES, PeerProbes
 
 pytestmark = pytest.mark.kernel
-PROVED = (PROBES, PROBES, PROBES, PROBES, PROBES, 0, 0)
+ALL_ENCRYPTED = (PROBES, PROBES, PROBES, PROBES, PROBES, 0, 0)
 
 
 @pytest.fixture(params=[(4, False), (6, True)], ids=["ipv4", "ipv6 in udp"])
@@ -32,7 +32,7 @@ def hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Host
 
 
 def probe(hosts: tuple[Host, Host]) -> list[PeerProbes]:
-    """Both at the same time, as the managers have it done."""
+    """Run the probe on both hosts concurrently, as the managers do."""
     started = [asyncio.run_coroutine_threadsafe(h.datapath.probe(NETWORK), h._loop) for h in hosts]
     return [found for future in started for found in future.result(30)]
 
@@ -49,9 +49,9 @@ def counts(found: PeerProbes) -> tuple[int, ...]:
     )
 
 
-def test_encrypted_both_ways(hosts: tuple[Host, Host]) -> None:
+def test_probes_are_encrypted_in_both_directions(hosts: tuple[Host, Host]) -> None:
     first, second = probe(hosts)
-    assert (counts(first), counts(second)) == (PROVED, PROVED)
+    assert (counts(first), counts(second)) == (ALL_ENCRYPTED, ALL_ENCRYPTED)
     (network,) = hosts[0].run(hosts[0].datapath.tunnels())
     (tunnel,) = network.tunnels
     assert (network.sending, network.guarded) == (1, True)
@@ -61,7 +61,7 @@ def test_encrypted_both_ways(hosts: tuple[Host, Host]) -> None:
     assert tunnel.outbound.added_at > 1_700_000_000
 
 
-def test_without_policies_nothing_leaves_and_without_guards_it_is_caught_in_clear(
+def test_probes_are_blocked_without_policies_and_seen_in_plaintext_without_the_guard(
     hosts: tuple[Host, Host],
 ) -> None:
     one, _ = hosts
@@ -78,6 +78,6 @@ def test_without_policies_nothing_leaves_and_without_guards_it_is_caught_in_clea
     assert (first.plaintext_out, second.plaintext_in) == (PROBES, PROBES)
 
 
-def test_a_network_that_is_not_here_is_refused(hosts: tuple[Host, Host]) -> None:
+def test_probe_of_an_unknown_network_is_refused(hosts: tuple[Host, Host]) -> None:
     with pytest.raises(FailedPrecondition, match="not an encrypted network on this node"):
         hosts[0].run(hosts[0].datapath.probe("another"))

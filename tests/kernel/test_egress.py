@@ -1,4 +1,4 @@
-"""Tasks' way out of their host, on any kernel: what passes there, and what must not."""
+"""Egress from tasks on any kernel: the traffic that is allowed and the traffic that is blocked."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 
-def with_way_out(host: Host, *peers: Host, slots: int = 2) -> Desired:
-    """One plain network; all tasks have a way out."""
+def with_egress(host: Host, *peers: Host, slots: int = 2) -> Desired:
+    """Return the desired state for one plain network whose tasks all have egress."""
     wanted = desired(host, *peers, encrypted=False, slots=slots)
     return replace(wanted, sandboxes=tuple(replace(each, egress=True) for each in wanted.sandboxes))
 
 
 @pytest.fixture
 def hosts(lab: Lab) -> tuple[Host, Host, Host]:
-    """Two workers, and a host that is none."""
+    """Two workers and an external host."""
     one, two, outside = lab.host("w1"), lab.host("w2"), lab.bare("x")
     for host, other in ((one, two), (two, one)):
-        assert host.apply(with_way_out(host, other)).sandboxes == {}
+        assert host.apply(with_egress(host, other)).sandboxes == {}
     return one, two, outside
 
 
@@ -57,12 +57,12 @@ def server(host: Host, port: int = TASK_PORT) -> socket.socket:
 
 
 def egress_address(host: Host, slot: int = 1) -> str:
-    """The task's own at the way out."""
+    """Return the task's IPv4 address on the egress bridge."""
     return host.run(host.datapath.reconcile()).egress[task_id(host, slot)][0]
 
 
 def iptables(host: Host) -> str:
-    """The command that has the rules."""
+    """Return the name of the iptables command that holds the egress rules."""
     firewall = host.datapath._gateway.firewall
     assert firewall is not None
     return firewall.name
@@ -72,7 +72,7 @@ def run(host: Host, *command: str) -> None:
     host.here(lambda: subprocess.run(command, check=True, capture_output=True))
 
 
-def test_a_task_reaches_the_outside_with_its_hosts_address(hosts: tuple[Host, Host, Host]) -> None:
+def test_egress_is_masqueraded_with_the_host_address(hosts: tuple[Host, Host, Host]) -> None:
     one, _, outside = hosts
     with server(outside) as far, one.task_socket(task_id(one)) as near:
         near.sendto(b"hello", (outside.address, TASK_PORT))
@@ -82,7 +82,7 @@ def test_a_task_reaches_the_outside_with_its_hosts_address(hosts: tuple[Host, Ho
         assert near.recv(100) == b"answer"
 
 
-def test_a_task_without_a_way_out_has_none(lab: Lab) -> None:
+def test_task_without_egress_cannot_reach_external_hosts(lab: Lab) -> None:
     host, outside = lab.host("w1"), lab.bare("x")
     assert host.apply(desired(host, outside, encrypted=False)).sandboxes == {}
     with host.task_socket(task_id(host)) as near, pytest.raises(OSError, match="unreachable"):
@@ -91,8 +91,8 @@ def test_a_task_without_a_way_out_has_none(lab: Lab) -> None:
         assert EGRESS not in rt.list_links(underlay)
 
 
-def test_tasks_do_not_meet_on_their_way_out(hosts: tuple[Host, Host, Host]) -> None:
-    """Neither those of one host each other, nor does anybody outside reach one that did not speak to him."""
+def test_tasks_are_isolated_on_the_egress_bridge(hosts: tuple[Host, Host, Host]) -> None:
+    """Neither another task on the host nor an unsolicited external sender reaches a task. The host does."""
     one, _, outside = hosts
     address = egress_address(one)
     run(outside, "ip", "route", "add", f"{address}/32", "via", one.address)
@@ -105,8 +105,8 @@ def test_tasks_do_not_meet_on_their_way_out(hosts: tuple[Host, Host, Host]) -> N
         assert a.recv(100) == b"from the host itself"
 
 
-def test_no_task_speaks_to_vxlan_ports(hosts: tuple[Host, Host, Host]) -> None:
-    """It would get into plain networks that it is not on, with its host's address."""
+def test_task_cannot_send_to_vxlan_ports(hosts: tuple[Host, Host, Host]) -> None:
+    """Otherwise a task could use its host's address to inject packets into other plain networks."""
     one, two, _ = hosts
     forged = vxlan_datagram(task_ip(one), task_ip(two))
     with one.task_socket(task_id(one)) as near, two.task_socket(task_id(two)) as victim:
@@ -123,10 +123,8 @@ def test_no_task_speaks_to_vxlan_ports(hosts: tuple[Host, Host, Host]) -> None:
         assert victim.recv(100) == b"forged"
 
 
-def test_what_is_for_the_network_never_leaves_by_the_way_out(
-    lab: Lab, hosts: tuple[Host, Host, Host]
-) -> None:
-    """A hand took the task's interface on the network away."""
+def test_overlay_traffic_never_leaves_through_egress(lab: Lab, hosts: tuple[Host, Host, Host]) -> None:
+    """The task's overlay interface is deleted, so its packets follow the default route."""
     one, two, outside = hosts
     run(one, "ip", "route", "add", "default", "via", outside.address)
     namespaces = Namespaces(lab.directory / "w1" / "run" / "netns")
@@ -145,17 +143,17 @@ def test_what_is_for_the_network_never_leaves_by_the_way_out(
     assert (b"for the network" in seen, b"the control" in seen) == (False, True)
 
 
-def test_a_host_that_was_no_router_is_none(hosts: tuple[Host, Host, Host]) -> None:
-    """Though it forwards for its tasks; and afterwards it is as it was."""
+def test_enabling_egress_does_not_make_the_host_a_router(hosts: tuple[Host, Host, Host]) -> None:
+    """The host forwards only for its tasks and for DNAT, and ip_forward is restored afterwards."""
     one, two, outside = hosts
     run(outside, "ip", "route", "add", f"{two.address}/32", "via", one.address)
     with server(two) as far, outside.udp() as near:
         near.sendto(b"through w1", (two.address, TASK_PORT))
         assert silent(far)
-        turned = f"-t nat -I PREROUTING -p udp --dport 9 -j DNAT --to {two.address}:{TASK_PORT}"
-        run(one, iptables(one), *turned.split())  # as others do who come to the host later
-        near.sendto(b"turned by w1", (one.address, 9))
-        assert far.recv(100) == b"turned by w1"
+        dnat_rule = f"-t nat -I PREROUTING -p udp --dport 9 -j DNAT --to {two.address}:{TASK_PORT}"
+        run(one, iptables(one), *dnat_rule.split())  # as software installed later might do
+        near.sendto(b"redirected by w1", (one.address, 9))
+        assert far.recv(100) == b"redirected by w1"
         run(one, iptables(one), "-F", "FORWARD")
         near.sendto(b"through w1", (two.address, TASK_PORT))
         assert far.recv(100) == b"through w1"
@@ -163,9 +161,11 @@ def test_a_host_that_was_no_router_is_none(hosts: tuple[Host, Host, Host]) -> No
     assert one.here(lambda: Path("/proc/sys/net/ipv4/ip_forward").read_text()) == "0\n"
 
 
-def test_it_survives_the_worker_and_comes_back_after_a_hand(hosts: tuple[Host, Host, Host]) -> None:
+def test_egress_survives_a_restart_and_is_repaired_after_manual_changes(
+    hosts: tuple[Host, Host, Host],
+) -> None:
     one, two, outside = hosts
-    wanted, address = with_way_out(one, two), egress_address(one, 2)
+    wanted, address = with_egress(one, two), egress_address(one, 2)
     one.restart()
     with capture_logs() as logs:
         assert one.apply(wanted).sandboxes == {}
@@ -179,8 +179,8 @@ def test_it_survives_the_worker_and_comes_back_after_a_hand(hosts: tuple[Host, H
     assert egress_address(one, 2) == address
 
 
-def test_a_host_keeps_its_own_ipv6_routers(lab: Lab) -> None:
-    """Since it forwards IPv6, the kernel's usual setting would have it forget them. Others set that back."""
+def test_host_keeps_accepting_ipv6_router_advertisements(lab: Lab) -> None:
+    """With forwarding on, accept_ra=1 ignores advertisements. Other software may reset the value to 1."""
     one, two = lab.host("w1"), lab.host("w2")
     setting = Path("/proc/sys/net/ipv6/conf/eth0/accept_ra")
     one.here(lambda: setting.write_text("1"))
@@ -192,7 +192,7 @@ def test_a_host_keeps_its_own_ipv6_routers(lab: Lab) -> None:
     assert one.run(one.datapath.reconcile()).repairs == {}
 
 
-def test_nothing_is_left_when_nobody_needs_it(hosts: tuple[Host, Host, Host]) -> None:
+def test_egress_is_removed_when_no_task_needs_it(hosts: tuple[Host, Host, Host]) -> None:
     one, two, _ = hosts
     one.apply(desired(one, two, encrypted=False))
     with closing(one.here(lambda: Netlink(NETLINK_ROUTE))) as underlay:
@@ -202,10 +202,10 @@ def test_nothing_is_left_when_nobody_needs_it(hosts: tuple[Host, Host, Host]) ->
     assert EGRESS not in rules
 
 
-def test_a_network_that_needs_the_subnet_gets_it(hosts: tuple[Host, Host, Host]) -> None:
-    """Tasks' addresses on the way out change then, and nothing else."""
+def test_egress_subnet_moves_when_a_network_overlaps_it(hosts: tuple[Host, Host, Host]) -> None:
+    """Only the tasks' egress addresses change."""
     one, two, outside = hosts
-    wanted = with_way_out(one, two)
+    wanted = with_egress(one, two)
     (network,) = wanted.networks
     subnets = (*network.subnets, "172.18.5.0/24")
     assert egress_address(one).startswith("172.18.")
@@ -217,7 +217,7 @@ def test_a_network_that_needs_the_subnet_gets_it(hosts: tuple[Host, Host, Host])
 
 
 def restart(host: Host, egress_subnet: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another data path takes over, as by a worker that was started with this --egress-subnet."""
+    """Restart the host's data path as if the worker had been given this --egress-subnet."""
     directory = host.lab.directory / host.name
     configured = Datapath(directory / "run", directory / "state", [egress_subnet])
     monkeypatch.setattr(host, "new_datapath", lambda: configured)
@@ -225,16 +225,16 @@ def restart(host: Host, egress_subnet: str, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_tasks_that_run_keep_all_they_have_when_the_way_out_is_refused(
+def test_running_tasks_keep_egress_when_the_egress_subnet_is_refused(
     restarted: bool, hosts: tuple[Host, Host, Host], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """New ones wait, and say why."""
+    """New tasks wait, and report the reason."""
     one, two, outside = hosts
     restart(one, "172.18.0.0/16", monkeypatch)
-    assert one.apply(with_way_out(one, two)).sandboxes == {}
+    assert one.apply(with_egress(one, two)).sandboxes == {}
     if restarted:
         restart(one, "172.18.0.0/16", monkeypatch)
-    wanted = with_way_out(one, two, slots=3)
+    wanted = with_egress(one, two, slots=3)
     (network,) = wanted.networks
     subnets = (*network.subnets, "172.18.5.0/24")
     refused = one.apply(replace(wanted, networks=(replace(network, subnets=subnets),))).sandboxes
@@ -245,25 +245,25 @@ def test_tasks_that_run_keep_all_they_have_when_the_way_out_is_refused(
         assert far.recvfrom(100)[1][0] == one.address
 
 
-def test_a_task_for_which_there_is_no_address_left_holds_up_no_other(
+def test_egress_address_exhaustion_affects_only_the_excess_tasks(
     hosts: tuple[Host, Host, Host], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two, _ = hosts
     restart(one, "172.18.0.0/28", monkeypatch)
-    refused = one.apply(with_way_out(one, two, slots=14)).sandboxes
+    refused = one.apply(with_egress(one, two, slots=14)).sandboxes
     assert refused.keys() == {task_id(one, 13), task_id(one, 14)}
     assert "no free address in the egress subnet 172.18.0.0/28" in refused[task_id(one, 14)]
 
 
-def opened(host: Host, *peers: Host) -> Desired:
-    """The second task is on a network with the option `open-egress`."""
-    wanted = with_way_out(host, *peers)
+def with_open_egress(host: Host, *peers: Host) -> Desired:
+    """Return a desired state whose second task is on a network with the `open-egress` option."""
+    wanted = with_egress(host, *peers)
     first, second = wanted.sandboxes
     return replace(wanted, sandboxes=(first, replace(second, open_egress=True)))
 
 
-def answers(client: socket.socket, address: tuple[str, int]) -> bool:
-    """Whether a connection comes about; else it is refused at once."""
+def connects(client: socket.socket, address: tuple[str, int]) -> bool:
+    """Report whether the connection succeeds. Return False only if it is refused."""
     with client:
         try:
             client.connect(address)
@@ -272,15 +272,15 @@ def answers(client: socket.socket, address: tuple[str, int]) -> bool:
         return True
 
 
-def test_what_a_cloud_tells_its_machines_is_not_for_tasks_unless_they_may(
+def test_link_local_addresses_are_blocked_without_open_egress(
     hosts: tuple[Host, Host, Host],
 ) -> None:
-    """The mock is at another link-local address, in this lab's own namespaces."""
+    """The mock metadata service uses another link-local address, inside the lab's own namespaces."""
     one, two, outside = hosts
     mock = "169.254.77.1"
     run(outside, "ip", "address", "add", f"{mock}/32", "dev", "eth0")
     run(one, "ip", "route", "add", f"{mock}/32", "via", outside.address)
-    assert one.apply(opened(one, two)).sandboxes == {}
+    assert one.apply(with_open_egress(one, two)).sandboxes == {}
     with (
         server(outside) as far,
         one.task_socket(task_id(one)) as closed,
@@ -293,20 +293,20 @@ def test_what_a_cloud_tells_its_machines_is_not_for_tasks_unless_they_may(
         assert silent(far)
 
 
-def test_no_task_connects_to_managers_and_workers_unless_it_may(hosts: tuple[Host, Host, Host]) -> None:
+def test_daemon_ports_are_blocked_without_open_egress(hosts: tuple[Host, Host, Host]) -> None:
     one, two, outside = hosts
-    assert one.apply(opened(one, two)).sandboxes == {}
+    assert one.apply(with_open_egress(one, two)).sandboxes == {}
     for host in (one, outside):
         for port in (2374, 2377, 2378, 7946, 7947):
             with host.here(lambda: socket.socket(socket.AF_INET, socket.SOCK_STREAM)) as listener:
                 listener.bind(("", port))
                 listener.listen()
                 tasks = (one.task_socket(task_id(one, slot), kind=socket.SOCK_STREAM) for slot in (1, 2))
-                outcomes = [answers(each, (host.address, port)) for each in tasks]
+                outcomes = [connects(each, (host.address, port)) for each in tasks]
             assert outcomes == [port == 7947, True], (host.name, port)
 
 
-def test_the_rules_are_left_alone_once_they_stand(hosts: tuple[Host, Host, Host]) -> None:
+def test_installed_egress_rules_need_no_repair(hosts: tuple[Host, Host, Host]) -> None:
     one, _, _ = hosts
     firewall = one.datapath._gateway.firewall
     assert firewall is not None

@@ -35,7 +35,7 @@ class Addresses(NamedTuple):
     task: str
 
 
-class Scene(NamedTuple):
+class Topology(NamedTuple):
     """A worker whose task publishes port 80 as 8080, and a neighbour with a route to the task."""
 
     worker: Host
@@ -45,7 +45,7 @@ class Scene(NamedTuple):
 
 
 @pytest.fixture(params=["nftables", "iptables", pytest.param("uml", marks=pytest.mark.kernel)])
-def scene(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Scene:
+def scene(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Topology:
     if request.param == "iptables":
         monkeypatch.setattr(firewall, "update", lambda *args, real=firewall.update, **_: real(*args))
     worker, neighbour = lab.host("w1"), lab.bare("x")
@@ -53,7 +53,7 @@ def scene(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
     (network,) = wanted.networks
     wanted = replace(
         wanted, networks=(replace(network, port=PLAIN_PORT + 1),)
-    )  # the tests listen at the usual one
+    )  # the tests listen on the default port
     ipv4, ipv6 = worker.apply(wanted).egress[task_id(worker)]
     versions = (
         Addresses(worker.address, neighbour.address, ipv4),
@@ -61,7 +61,7 @@ def scene(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
     )
     for each in versions:
         run(neighbour, "ip", "route", "add", each.task, "via", each.worker)
-    return Scene(worker, neighbour, wanted, versions)
+    return Topology(worker, neighbour, wanted, versions)
 
 
 def listening(host: Host, address: str, port: int) -> socket.socket:
@@ -71,7 +71,7 @@ def listening(host: Host, address: str, port: int) -> socket.socket:
     return made
 
 
-def ends(scene: Scene) -> Iterator[tuple[Addresses, socket.socket, socket.socket]]:
+def socket_pairs(scene: Topology) -> Iterator[tuple[Addresses, socket.socket, socket.socket]]:
     """Yield a UDP socket of the task and one of the neighbour, for each IP version."""
     for each in scene.versions:
         task = scene.worker.task_socket(task_id(scene.worker), family=family_of(each.task))
@@ -79,8 +79,8 @@ def ends(scene: Scene) -> Iterator[tuple[Addresses, socket.socket, socket.socket
             yield each, task, far
 
 
-def connects(scene: Scene, host: Host, address: str) -> bool:
-    """Return whether the task gets a connection to a listener at the managers' port of `host`."""
+def connects(scene: Topology, host: Host, address: str) -> bool:
+    """Report whether the task can connect to a listener on the manager port of `host`."""
     family = family_of(address)
     client = scene.worker.task_socket(task_id(scene.worker), kind=socket.SOCK_STREAM, family=family)
     with client, host.here(lambda: socket.create_server((address, MANAGER_PORT), family=family)):
@@ -89,8 +89,8 @@ def connects(scene: Scene, host: Host, address: str) -> bool:
         return client.connect_ex((address, MANAGER_PORT)) == 0
 
 
-def assert_isolated(scene: Scene) -> None:
-    for at, task, far in ends(scene):
+def assert_isolated(scene: Topology) -> None:
+    for at, task, far in socket_pairs(scene):
         far.sendto(b"unsolicited", (at.task, TASK_PORT))
         with listening(scene.worker, at.worker, PLAIN_PORT) as vxlan:
             task.sendto(b"vxlan", (at.worker, PLAIN_PORT))
@@ -101,9 +101,9 @@ def assert_isolated(scene: Scene) -> None:
         assert not connects(scene, scene.neighbour, at.neighbour)
 
 
-def assert_connected(scene: Scene) -> None:
-    """Check the published port, and an answer in fragments to what the task sends outside."""
-    for at, task, far in ends(scene):
+def assert_connected(scene: Topology) -> None:
+    """Check the published port, and a fragmented reply to the task's outbound traffic."""
+    for at, task, far in socket_pairs(scene):
         task.sendto(b"hello", (at.neighbour, TASK_PORT))
         far.sendto(bytes(4000), far.recvfrom(100)[1])
         assert len(task.recv(5000)) == 4000
@@ -111,7 +111,7 @@ def assert_connected(scene: Scene) -> None:
             assert reached_from(scene.neighbour, at.worker, 8080, server) == at.neighbour
 
 
-def test_a_flush_opens_no_task(scene: Scene) -> None:
+def test_firewall_flush_exposes_no_task(scene: Topology) -> None:
     worker = scene.worker
     run(worker, "sh", "-c", FLUSH_FILTER)
     assert_isolated(scene)
@@ -124,7 +124,7 @@ def test_a_flush_opens_no_task(scene: Scene) -> None:
     assert_connected(scene)
 
     run(worker, "sh", "-c", f"{FLUSH_ALL}; tc qdisc del dev {EGRESS} clsact")
-    for at, task, far in ends(scene):
+    for at, task, far in socket_pairs(scene):
         far.sendto(b"the control", (at.task, TASK_PORT))
         assert task.recv(100) == b"the control"
     for at in scene.versions:
@@ -132,7 +132,7 @@ def test_a_flush_opens_no_task(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("scene", ["nftables"], indirect=True)
-def test_a_worker_adds_the_gate_to_running_tasks(scene: Scene) -> None:
+def test_a_worker_adds_the_gate_to_running_tasks(scene: Topology) -> None:
     """The kernel is as a previous release leaves it. Connections survive, and so do the task's links."""
     worker = scene.worker
     run(worker, "sh", "-ec", f"tc qdisc del dev {EGRESS} clsact; nft delete table inet swarmnet-isolation")
@@ -149,9 +149,9 @@ def test_a_worker_adds_the_gate_to_running_tasks(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("scene", ["nftables"], indirect=True)
-def test_options_and_fragments_do_not_hide_the_vxlan_port(scene: Scene) -> None:
+def test_options_and_fragments_do_not_hide_the_vxlan_port(scene: Topology) -> None:
     run(scene.worker, "sh", "-c", FLUSH_ALL)
-    for at, task, _ in ends(scene):
+    for at, task, _ in socket_pairs(scene):
         if ":" in at.task:
             for header in (socket.IPV6_HOPOPTS, socket.IPV6_DSTOPTS):
                 task.setsockopt(socket.IPPROTO_IPV6, header, bytes([0, 1, 0x1E, 12]) + bytes(12))

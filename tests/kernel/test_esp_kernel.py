@@ -1,4 +1,4 @@
-"""The kernel that tests marked `kernel` get is one with ESP, and says so when tried."""
+"""Tests marked `kernel` run on a kernel with ESP, and the ESP check detects it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ from swarmnet.cli.lab import kernel
 
 
 @pytest.mark.kernel
-def test_this_kernel_really_has_esp() -> None:
+def test_kernel_supports_esp() -> None:
     assert kernel.has_esp()
     assert kernel.choose("auto") == "host"

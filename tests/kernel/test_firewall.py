@@ -1,4 +1,4 @@
-"""Our rules in a host's firewall, among those of others: none touches what is not its own."""
+"""Coexistence of swarmnet's firewall rules with each other and with the rules of other software."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def run(host: Host, *command: str, stdin: str = "") -> str:
 
 
 def rules(host: Host, *commands: str) -> list[str]:
-    """All that iptables has, in order."""
+    """Return all iptables rules, in order."""
     saved = [run(host, f"{command}-save") for command in commands or ("iptables", "ip6tables")]
     return [line for each in saved for line in each.splitlines() if line.startswith("-A ")]
 
@@ -78,15 +78,15 @@ def publishing(host: Host, *ports: HostPort) -> Desired:
     )
 
 
-def test_no_set_of_ours_touches_another_one(host: Host) -> None:
-    """Nor what others say of the way out."""
+def test_rule_sets_do_not_disturb_each_other(host: Host) -> None:
+    """A foreign rule that mentions the egress bridge is also kept."""
     theirs = f"-A FORWARD -d 192.0.2.1/32 -i {EGRESS} -j DROP"
     run(host, "iptables", *theirs.split())
     host.apply(publishing(host, HostPort("tcp", 8080, 80)))
     before = rules(host)
     assert theirs in before
     for _ in range(3):
-        run(host, "iptables", "-A", "INPUT", "-d", "192.0.2.2", "-j", "DROP")  # so all are looked at
+        run(host, "iptables", "-A", "INPUT", "-d", "192.0.2.2", "-j", "DROP")  # force a full check
         assert host.run(host.datapath.reconcile()).repairs == {}
         run(host, "iptables", "-D", "INPUT", "-d", "192.0.2.2", "-j", "DROP")
     assert rules(host) == before
@@ -97,8 +97,8 @@ def test_no_set_of_ours_touches_another_one(host: Host) -> None:
     [GUARD, isolation_rules(["172.18.0.0/16"]), port_rules([PortForward("tcp", 80, "172.18.0.2", 80)], [])],
     ids=lambda ours: ours.name,
 )
-def test_chains_stay_while_their_rules_are_replaced(host: Host, ours: RuleSet) -> None:
-    """A packet could pass both a chain and its successor unseen. Those of another priority have to go."""
+def test_chains_persist_while_their_rules_are_replaced(host: Host, ours: RuleSet) -> None:
+    """A packet could miss both a chain and its replacement. Chains of another priority are still removed."""
 
     def hooks() -> list[str]:
         host.run(Nftables(ours).install())
@@ -112,7 +112,7 @@ def test_chains_stay_while_their_rules_are_replaced(host: Host, ours: RuleSet) -
     assert hooks() == hooks() != []
 
 
-def test_the_last_published_port_takes_all_along(host: Host) -> None:
+def test_unpublishing_the_last_port_removes_all_port_rules(host: Host) -> None:
     host.apply(publishing(host))
     before = rules(host)
     setting = Path("/proc/sys/net/ipv4/conf", EGRESS, "route_localnet")
@@ -141,21 +141,21 @@ def test_upgrade_replaces_the_untagged_rules_of_0_1_0(host: Host) -> None:
     assert sorted(rules(host)) == sorted(ours)
 
 
-def test_rules_that_others_remove_are_missed_at_once(host: Host) -> None:
-    """By iptables, or all tables by nft. The worker's own changes are no news, nor those of others' rules."""
+def test_externally_removed_rules_are_detected_immediately(host: Host) -> None:
+    """Removal by iptables or nft is detected. The worker's own changes and foreign rules are ignored."""
     host.apply(publishing(host, HostPort("tcp", 8080, 80)))
-    told: SimpleQueue[None] = SimpleQueue()
-    watching = asyncio.run_coroutine_threadsafe(watch(lambda: told.put(None)), host._loop)
+    notifications: SimpleQueue[None] = SimpleQueue()
+    watching = asyncio.run_coroutine_threadsafe(watch(lambda: notifications.put(None)), host._loop)
     try:
-        host.run(asyncio.sleep(0))  # it has begun
+        host.run(asyncio.sleep(0))  # let the watch start
         host.apply(publishing(host, HostPort("tcp", 8081, 80)))
         run(host, "iptables", "-A", "FORWARD", "-d", "192.0.2.2", "-j", "DROP")
         run(host, "iptables", "-D", "FORWARD", "-d", "192.0.2.2", "-j", "DROP")
         with pytest.raises(Empty):
-            told.get(timeout=1)
+            notifications.get(timeout=1)
         for removal in (("iptables", "-t", "nat", "-F", "PREROUTING"), ("nft", "flush", "ruleset")):
             run(host, *removal)
-            told.get(timeout=TIMEOUT_S)
+            notifications.get(timeout=TIMEOUT_S)
             with capture_logs() as logs:
                 assert "swarmnet-ports (iptables)" in host.run(host.datapath.reconcile()).repairs[""]
         (repair,) = (each for each in logs if each["event"] == "firewall rules reinstalled")
@@ -166,8 +166,8 @@ def test_rules_that_others_remove_are_missed_at_once(host: Host) -> None:
 
 
 @pytest.mark.parametrize("last", ["", "REJECT --reject-with icmp-port-unreachable"])
-def test_tasks_get_out_but_where_others_forbid_it(host: Host, last: str) -> None:
-    """What docker says of its bridges counts for tasks as well; a refusal of all that is left does not."""
+def test_egress_accept_rule_follows_specific_foreign_drops(host: Host, last: str) -> None:
+    """Docker's rules for its bridges apply to tasks too, but a final catch-all reject does not."""
     if last:
         run(host, "iptables", "-A", "FORWARD", "-j", *last.split())
     docker = "-A FORWARD ! -i docker0 -o docker0 -j DROP"
@@ -179,9 +179,8 @@ def test_tasks_get_out_but_where_others_forbid_it(host: Host, last: str) -> None
     assert chain[accepted + 1 :] == ([f"-A FORWARD -j {last}"] if last else [])
 
 
-def test_what_others_forbid_later_is_forbidden_to_tasks_too(host: Host) -> None:
-    """As ufw does, which adds its chains at the end when it is enabled. What others accept there does not
-    matter, nor what nobody gets to."""
+def test_drop_rules_added_later_apply_to_tasks(host: Host) -> None:
+    """ufw appends its chains when enabled. Foreign accept rules and unreachable rules cause no reordering."""
     host.apply(publishing(host))
 
     def chain() -> list[str]:
@@ -208,8 +207,8 @@ def test_what_others_forbid_later_is_forbidden_to_tasks_too(host: Host) -> None:
     [Nftables(GUARD), Iptables(GUARD, "iptables-legacy"), Iptables(GUARD, "iptables")],
     ids=lambda each: each.name,
 )
-def test_the_guard_drops_vxlan_in_clear_and_no_other_programs_packets(lab: Lab, guard: Firewall) -> None:
-    """The port is one that a client of a name server may have been given."""
+def test_guard_drops_plaintext_vxlan_but_not_other_udp(lab: Lab, guard: Firewall) -> None:
+    """A DNS client could have been given the same port as its ephemeral port."""
     one, two = lab.bare("w1"), lab.bare("w2")
     one.run(guard.install())
     forged = vxlan_datagram("10.0.1.11", "10.0.1.21")
@@ -253,15 +252,15 @@ def test_each_rule_of_the_nftables_guard_drops_its_packets(lab: Lab) -> None:
 _SEND_AS_USER = """
 import os, socket, sys
 to = {1}
-os.setuid(int(sys.argv[1]))  # here, as others may not get at this Python
+os.setuid(int(sys.argv[1]))  # only now: the user may be unable to run this Python
 family = socket.AF_INET6 if ":" in to[0] else socket.AF_INET
 socket.socket(family, socket.SOCK_DGRAM).sendto(bytes.fromhex("{0}"), to)
 """
 
 
 @pytest.mark.kernel
-def test_no_user_of_a_host_speaks_on_encrypted_networks(lab: Lab) -> None:
-    """XFRM would seal the packet as the host's own; root's it does."""
+def test_unprivileged_host_user_cannot_send_on_encrypted_networks(lab: Lab) -> None:
+    """XFRM would encrypt the packet as the host's own, as it does for root."""
     one, two = lab.host("w1"), lab.host("w2")
     for host, other in ((one, two), (two, one)):
         assert host.apply(desired(host, other)).sandboxes == {}
@@ -278,8 +277,8 @@ def test_no_user_of_a_host_speaks_on_encrypted_networks(lab: Lab) -> None:
         assert victim.recv(100) == b"forged", "the control"
 
 
-def test_what_lets_packets_through_is_where_the_host_has_its_own_rules(host: Host) -> None:
-    """Though the guard is in the other kind of iptables, as on hosts without nft, and this was there, too."""
+def test_accept_rules_go_in_the_iptables_backend_that_the_host_uses(host: Host) -> None:
+    """The guard and an old copy of the rules are in the other backend, as on hosts without nft."""
     guard = Iptables(GUARD, "iptables-legacy")
     for each in (guard, Iptables(ACCEPT_IPSEC, guard.name)):
         host.run(each.install())
@@ -290,8 +289,8 @@ def test_what_lets_packets_through_is_where_the_host_has_its_own_rules(host: Hos
     assert not any(ACCEPT_IPSEC.name in each for each in left)
 
 
-def test_what_is_to_be_encrypted_leaves_but_for_that_of_users(host: Host) -> None:
-    """Whichever of our sets came first, and before all else is refused."""
+def test_ipsec_accept_is_between_user_drop_and_final_reject(host: Host) -> None:
+    """The order does not depend on which rule set was installed first."""
     run(host, "iptables", "-A", "OUTPUT", "-j", "REJECT")
     for order in ((GUARD, ACCEPT_IPSEC), (ACCEPT_IPSEC, GUARD)):
         sets = [Iptables(each, "iptables") for each in order]
@@ -308,14 +307,14 @@ def test_what_is_to_be_encrypted_leaves_but_for_that_of_users(host: Host) -> Non
 
 
 @pytest.mark.kernel
-def test_what_comes_through_a_vpn_is_for_the_hosts_firewall_to_decide(lab: Lab) -> None:
+def test_vpn_traffic_remains_subject_to_the_host_firewall(lab: Lab) -> None:
     host, other = lab.host("w1"), lab.bare("x")
-    way = f"src {other.address} dst {host.address}"
+    ends = f"src {other.address} dst {host.address}"
     for end, direction in ((other, "out"), (host, "in")):
         state = (
-            f"ip xfrm state add {way} proto esp spi 7 mode tunnel aead rfc4106(gcm(aes)) 0x{'07' * 20} 128"
+            f"ip xfrm state add {ends} proto esp spi 7 mode tunnel aead rfc4106(gcm(aes)) 0x{'07' * 20} 128"
         )
-        policy = f"ip xfrm policy add {way} dir {direction} tmpl {way} proto esp mode tunnel"
+        policy = f"ip xfrm policy add {ends} dir {direction} tmpl {ends} proto esp mode tunnel"
         for command in (state, policy):
             run(end, *command.split())
     run(host, "iptables-legacy", "-A", "INPUT", "-p", "esp", "-j", "ACCEPT")
@@ -328,8 +327,8 @@ def test_what_comes_through_a_vpn_is_for_the_hosts_firewall_to_decide(lab: Lab) 
 
 
 @pytest.mark.kernel
-def test_encrypted_networks_work_where_the_firewall_drops_what_it_does_not_know(lab: Lab) -> None:
-    """It is enough to let ESP in and out, though what is in it passes the firewall as well."""
+def test_encrypted_networks_work_with_a_default_drop_policy(lab: Lab) -> None:
+    """Allowing ESP in and out is enough, although the inner packets also traverse the firewall."""
     one, two = lab.host("w1"), lab.host("w2")
     for host, other in ((one, two), (two, one)):
         for chain in ("INPUT", "OUTPUT"):

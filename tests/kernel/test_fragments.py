@@ -1,4 +1,4 @@
-"""A task cannot fill the room that its host has for incomplete IP fragments, and its whole packets pass."""
+"""A task cannot exhaust its host's IP reassembly memory, and its complete packets still pass."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _FLOOD = 6000
 _EXPERIMENTAL = 253
-"""A protocol of its own (RFC 3692), so that no real packet is taken for the rest of a fragment."""
+"""An experimental protocol number (RFC 3692), so that no real packet completes one of the fragments."""
 _MORE = {4: 0x2000, 6: 1}
 _LARGE = bytes(range(256)) * 200
 
 
 @dataclass
-class Way:
-    """From a task to its host's end of the way out."""
+class EgressPath:
+    """The path from a task to its host's egress gateway address."""
 
     host: Host
     source: str
@@ -41,7 +41,7 @@ class Way:
             return socket.socket(family, kind, protocol)
 
     def fragment(self, number: int, length: int) -> bytes:
-        """The first one of a packet."""
+        """Return the first fragment of a packet."""
         version = ip_address(self.source).version
         ends = ip_address(self.source).packed + ip_address(self.gateway).packed
         body = struct.pack("!HHHH", 9, 9, 4000, 1).ljust(length, b"\0")
@@ -65,11 +65,11 @@ class Way:
             for number in range(1, _FLOOD):
                 packets.sendto(self.fragment(number, length), to)
 
-    def is_open(self, patience_s: float = TIMEOUT_S) -> bool:
-        """Whether the host puts together a large packet, which an ordinary socket sends."""
+    def reassembles(self, timeout_s: float = TIMEOUT_S) -> bool:
+        """Report whether the host reassembles a large datagram sent from an ordinary socket."""
         with self.host.here(lambda: socket.socket(family_of(self.gateway), socket.SOCK_DGRAM)) as own:
             own.bind((self.gateway, TASK_PORT))
-            own.settimeout(patience_s)
+            own.settimeout(timeout_s)
             with self.socket(family_of(self.source), socket.SOCK_DGRAM) as task:
                 task.sendto(_LARGE, (self.gateway, TASK_PORT))
             try:
@@ -79,7 +79,7 @@ class Way:
 
 
 @pytest.fixture(params=[4, 6])
-def way(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Way]:
+def egress(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[EgressPath]:
     lab = Lab(tmp_path)
     try:
         host, other = lab.host("w1"), lab.bare("x")
@@ -88,34 +88,34 @@ def way(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Way]:
         assert report.sandboxes == {}
         at = request.param == 6
         subnet = host.datapath._gateway.subnets[at].partition("/")[0]
-        yield Way(host, report.egress[task_id(host)][at], str(ip_address(subnet) + 1))
+        yield EgressPath(host, report.egress[task_id(host)][at], str(ip_address(subnet) + 1))
     finally:
         lab.close()
 
 
-@pytest.mark.parametrize("flood", [Way.flood_by_raw_socket, Way.flood_by_packet_socket])
-def test_fragments_whose_rest_never_comes_leave_room(way: Way, flood) -> None:
+@pytest.mark.parametrize("flood", [EgressPath.flood_by_raw_socket, EgressPath.flood_by_packet_socket])
+def test_incomplete_fragments_do_not_exhaust_reassembly_memory(egress: EgressPath, flood) -> None:
     for length in (8, 1200):
-        flood(way, length)
-    assert way.is_open()
-    rules = way.host.datapath._gateway.quotas["swarmnet-fragments"]
-    assert not way.host.run(rules.repair())
-    way.host.run(rules.remove())
-    flood(way, 1200)
-    assert not way.is_open(0.2), "the control"
+        flood(egress, length)
+    assert egress.reassembles()
+    rules = egress.host.datapath._gateway.quotas["swarmnet-fragments"]
+    assert not egress.host.run(rules.repair())
+    egress.host.run(rules.remove())
+    flood(egress, 1200)
+    assert not egress.reassembles(0.2), "the control"
 
 
-def test_what_the_kernel_of_a_task_cuts_has_no_limit(way: Way) -> None:
-    assert all(way.is_open() for _ in range(200))
+def test_kernel_generated_fragments_are_not_limited(egress: EgressPath) -> None:
+    assert all(egress.reassembles() for _ in range(200))
 
 
-def test_a_large_ping_by_a_raw_socket_is_answered(way: Way) -> None:
-    six = ":" in way.source
-    protocol, request, reply = (socket.IPPROTO_ICMPV6, 128, 129) if six else (socket.IPPROTO_ICMP, 8, 0)
+def test_large_ping_from_a_raw_socket_is_answered(egress: EgressPath) -> None:
+    is_ipv6 = ":" in egress.source
+    protocol, request, reply = (socket.IPPROTO_ICMPV6, 128, 129) if is_ipv6 else (socket.IPPROTO_ICMP, 8, 0)
     echo = bytes([request]).ljust(4000, b"\0")
-    with way.socket(family_of(way.source), socket.SOCK_RAW, protocol) as ping:
+    with egress.socket(family_of(egress.source), socket.SOCK_RAW, protocol) as ping:
         ping.settimeout(TIMEOUT_S)
-        ping.sendto(echo[:2] + struct.pack("!H", checksum(echo)) + echo[4:], (way.gateway, 0))
-        while len(answer := ping.recv(1 << 16)) < len(echo):  # neighbour discovery comes here, too
+        ping.sendto(echo[:2] + struct.pack("!H", checksum(echo)) + echo[4:], (egress.gateway, 0))
+        while len(answer := ping.recv(1 << 16)) < len(echo):  # skip neighbour discovery
             pass
     assert answer[-len(echo)] == reply

@@ -49,10 +49,10 @@ def wanted(swarm: Swarm, host: Host, ports: frozenset[tuple[str, int]] = PORTS) 
     mesh, *others = (
         replace(
             task,
-            endpoints=(replace(place, addresses=(*place.addresses, f"{addresses(host, slot)[1]}/64")),),
+            endpoints=(replace(endpoint, addresses=(*endpoint.addresses, f"{addresses(host, slot)[1]}/64")),),
         )
         for slot, task in enumerate(plain.sandboxes, 1)
-        for place in task.endpoints
+        for endpoint in task.endpoints
     )
     mesh = replace(
         mesh,
@@ -67,9 +67,9 @@ def wanted(swarm: Swarm, host: Host, ports: frozenset[tuple[str, int]] = PORTS) 
     return replace(plain, networks=(replace(network, subnets=subnets, mesh=macs),), sandboxes=tasks)
 
 
-def unfiltered(wish: Desired) -> Desired:
-    """Return the data path of a previous release."""
-    return replace(wish, networks=tuple(replace(each, mesh=None) for each in wish.networks))
+def unfiltered(state: Desired) -> Desired:
+    """Return the desired state of a previous release, which has no ingress filters."""
+    return replace(state, networks=tuple(replace(each, mesh=None) for each in state.networks))
 
 
 @pytest.fixture(params=["nftables", "iptables", pytest.param("uml", marks=pytest.mark.kernel)])
@@ -104,7 +104,7 @@ def bound(host: Host, slot: int, address: str, port: int, kind: int) -> socket.s
     return made
 
 
-def reaches_shop(swarm: Swarm, host: Host, slot: int, port: int, *, expected: bool) -> None:
+def assert_reaches_shop(swarm: Swarm, host: Host, slot: int, port: int, *, expected: bool) -> None:
     """Assert for TCP and UDP of both IP versions whether the task reaches that port of the shop on w1."""
     with ExitStack() as stack:
         servers = []
@@ -127,7 +127,7 @@ def test_only_the_mesh_reaches_a_task_and_only_on_published_ports(swarm: Swarm) 
     """The worker w2 stays unfiltered, as in a rolling upgrade, until the end."""
     one, two = swarm.one, swarm.two
     for host in (one, two):
-        reaches_shop(swarm, host, OTHER, PRIVATE, expected=True)
+        assert_reaches_shop(swarm, host, OTHER, PRIVATE, expected=True)
     with bound(one, SHOP, task_ip(one, SHOP), TASK_PORT, socket.SOCK_STREAM) as server:
         client = swarm.client.here(lambda: socket.create_connection((two.address, PUBLISHED), TIMEOUT_S))
         accepted = server.accept()[0]
@@ -135,20 +135,20 @@ def test_only_the_mesh_reaches_a_task_and_only_on_published_ports(swarm: Swarm) 
         one.restart()
         assert one.apply(wanted(swarm, one)).sandboxes == {}
         for host in (one, two):
-            reaches_shop(swarm, host, MESH, TASK_PORT, expected=True)
+            assert_reaches_shop(swarm, host, MESH, TASK_PORT, expected=True)
             for slot, port in ((MESH, PRIVATE), (OTHER, TASK_PORT)):
-                reaches_shop(swarm, host, slot, port, expected=False)
+                assert_reaches_shop(swarm, host, slot, port, expected=False)
         assert two.apply(wanted(swarm, two)).sandboxes == {}
         assert_published(swarm)
 
         assert one.apply(wanted(swarm, one, frozenset())).sandboxes == {}
-        reaches_shop(swarm, two, MESH, TASK_PORT, expected=False)
+        assert_reaches_shop(swarm, two, MESH, TASK_PORT, expected=False)
         client.sendall(b"in progress")
         assert accepted.recv(100) == b"in progress"
 
 
 def assert_published(swarm: Swarm) -> None:
-    """A client outside gets its answer through each worker."""
+    """Check that an external client gets a reply through each worker."""
     add_ipv6(swarm.client)
     for host in (swarm.one, swarm.two):
         ends = zip((host.address, add_ipv6(host)), addresses(swarm.one, SHOP), strict=True)
@@ -183,17 +183,17 @@ def test_a_mesh_task_forwards_nothing_for_other_tasks(swarm: Swarm) -> None:
 @pytest.mark.parametrize("swarm", ["nftables"], indirect=True)
 def test_the_filters_of_the_largest_mesh_are_adopted_and_repaired(swarm: Swarm) -> None:
     one, two = swarm.one, swarm.two
-    wish = wanted(swarm, one, PORTS | {(each, 10000 + n) for each in ("tcp", "udp") for n in range(249)})
-    (network,) = wish.networks
+    state = wanted(swarm, one, PORTS | {(each, 10000 + n) for each in ("tcp", "udp") for n in range(249)})
+    (network,) = state.networks
     macs = {mac_of(f"{9 + 2 * (n % 2)}.0.{n // 256}.{n % 256}") for n in range(MAX_MESH_TASKS - 1)}
-    wish = replace(wish, networks=(replace(network, mesh=frozenset({*macs, mac_of(task_ip(two, MESH))})),))
-    assert one.apply(wish).sandboxes == {}
+    state = replace(state, networks=(replace(network, mesh=frozenset({*macs, mac_of(task_ip(two, MESH))})),))
+    assert one.apply(state).sandboxes == {}
     assert one.run(one.datapath.reconcile()).repairs == {}
     port = one.datapath.sandbox_namespace(task_id(one, SHOP)).name
     for damage in ("tc qdisc del dev vx0 clsact", f"bridge link set dev {port} isolated off"):
         with inside(one, network_name(NETWORK)):
             subprocess.run(damage.split(), check=True)
         assert "ingress filter reinstalled" in one.run(one.datapath.reconcile()).repairs[NETWORK]
-    reaches_shop(swarm, two, MESH, TASK_PORT, expected=True)
+    assert_reaches_shop(swarm, two, MESH, TASK_PORT, expected=True)
     for host in (one, two):
-        reaches_shop(swarm, host, OTHER, TASK_PORT, expected=False)
+        assert_reaches_shop(swarm, host, OTHER, TASK_PORT, expected=False)

@@ -1,4 +1,4 @@
-"""A worker with more open files than select(2) can number goes on with its work."""
+"""nftables updates in a worker with more open files than select(2) supports."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import subprocess
 import sys
 from typing import Final
 
-_MANY: Final = """
+_MANY_FILES_SCRIPT: Final = """
 import os, resource, socket, threading
 from swarmnet.core.network.datapath.balancing import VirtualIp, balancer
 from swarmnet.host.system.libc import check
@@ -32,9 +32,11 @@ assert all(os.fstat(each) for each in files)
 """
 
 
-def test_addresses_are_translated_however_many_files_are_open() -> None:
-    """In a process of its own, as the C library ends the one that does it wrong."""
-    done = subprocess.run([sys.executable, "-c", _MANY], capture_output=True, text=True, check=False)
+def test_nat_rules_are_installed_with_over_1024_open_files() -> None:
+    """Runs in a subprocess, because the C library aborts on an out-of-range select(2) descriptor."""
+    done = subprocess.run(
+        [sys.executable, "-c", _MANY_FILES_SCRIPT], capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
     first, second, host = done.stdout.splitlines()
     assert "one" in first.split()
@@ -43,7 +45,7 @@ def test_addresses_are_translated_however_many_files_are_open() -> None:
     assert "two" not in host
 
 
-_OUTRUN: Final = """
+_SLOW_CLOSE_SCRIPT: Final = """
 import os, threading
 from concurrent.futures import Future
 from swarmnet.worker.network.firewall import libnftables as nftables
@@ -63,8 +65,8 @@ os._exit(0)
 """
 
 
-def test_rules_are_written_however_slowly_their_sockets_close() -> None:
-    """No socket closes here before the writer waits for one."""
-    command = ["unshare", "--net", sys.executable, "-c", _OUTRUN]
+def test_rules_are_installed_when_sockets_close_slowly() -> None:
+    """No socket is closed until the writer blocks waiting for one."""
+    command = ["unshare", "--net", sys.executable, "-c", _SLOW_CLOSE_SCRIPT]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

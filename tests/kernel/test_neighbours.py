@@ -1,4 +1,4 @@
-"""The host's tables of neighbours have room for all tasks once a worker runs."""
+"""A worker raises the host's neighbour table limits so that all tasks fit."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def settings(sysctl: Path, version: str, *values: int) -> list[Path]:
     return files
 
 
-def test_a_worker_raises_the_limits_that_are_lower_and_no_others(
+def test_worker_raises_only_limits_that_are_too_low(
     lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = settings(tmp_path / "sysctl", "ipv4", 128, 512, 1024)
@@ -37,16 +37,16 @@ def test_a_worker_raises_the_limits_that_are_lower_and_no_others(
     assert [int(each.read_text()) for each in large] == [8192, 100_000, 200_000]
 
 
-def test_a_namespace_without_the_settings_is_no_reason_to_complain(tmp_path: Path) -> None:
+def test_missing_sysctls_cause_no_warning(tmp_path: Path) -> None:
     with capture_logs() as logs:
         neighbours.raise_neighbour_limits(tmp_path)
     assert logs == []
 
 
-def test_what_cannot_be_raised_is_told(tmp_path: Path) -> None:
+def test_unwritable_sysctl_is_logged_once(tmp_path: Path) -> None:
     for file in settings(tmp_path, "ipv4", 128, 512, 1024):
         file.unlink()
-        file.mkdir()  # which nobody can write, not even root
+        file.mkdir()  # not even root can write to a directory
     neighbours._warn.cache_clear()
     with capture_logs() as logs:
         for _ in range(2):

@@ -1,4 +1,4 @@
-"""Batches of netlink messages, and what a firewall's state says, in a network namespace of any kernel."""
+"""Netlink batches, route listing, namespace cleanup and firewall change detection, on any kernel."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from swarmnet.worker.network.netlink.routes import list_destinations
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 MANY = 300
-"""More than go to the kernel in one call."""
+"""More messages than are sent to the kernel in one call."""
 
 
 @pytest.fixture
@@ -28,8 +28,8 @@ def namespaces(tmp_path: Path) -> Iterator[Namespaces]:
     made.close()
 
 
-def test_each_message_of_a_batch_has_its_own_answer(namespaces: Namespaces) -> None:
-    """Every third goes to a link that is not there."""
+def test_each_message_of_a_batch_gets_its_own_result(namespaces: Namespaces) -> None:
+    """Every third message refers to a link that does not exist."""
     netlink = namespaces.netlink("n")
     netlink.execute(rt.new_bridge("br0", 1500))
     bridge = rt.list_links(netlink)["br0"].index
@@ -45,8 +45,8 @@ def test_each_message_of_a_batch_has_its_own_answer(namespaces: Namespaces) -> N
     assert netlink.batch([]) == []
 
 
-def test_where_routes_lead(namespaces: Namespaces) -> None:
-    """Default routes, and what leads over the link itself, take no subnet from anybody."""
+def test_list_destinations_returns_routed_subnets(namespaces: Namespaces) -> None:
+    """Default routes and routes over the given link are excluded."""
     routes = ["fd00:1::/48", *(f"10.1.{at}.0/24" for at in range(200)), "10.8.0.0/15"]
     lines = ["link add here type veth peer name there", "link set here up", "link set there up"]
     lines += [f"route add {each} dev there" for each in ("default", *routes[:-1], f"{routes[-1]} table 7")]
@@ -59,7 +59,7 @@ def test_where_routes_lead(namespaces: Namespaces) -> None:
     assert {each for each in destinations if not each.startswith(("fe80", "ff00"))} == set(routes)
 
 
-def test_what_a_killed_process_left_of_namespaces_is_removed(namespaces: Namespaces, tmp_path: Path) -> None:
+def test_namespace_files_left_by_a_killed_process_are_removed(namespaces: Namespaces, tmp_path: Path) -> None:
     for name in ("half-made", "half-made.lent", "half-removed.lent", "n.lent"):
         (tmp_path / name).write_text("[0, true, true]")
     later = Namespaces(tmp_path)
@@ -78,7 +78,7 @@ def test_what_a_killed_process_left_of_namespaces_is_removed(namespaces: Namespa
     ],
     ids=lambda command: command[0],
 )
-def test_a_firewalls_state_is_another_one_after_a_change_and_no_other_time(
+def test_firewall_state_changes_only_when_rules_change(
     namespaces: Namespaces, command: tuple[str, ...]
 ) -> None:
     def run(*argv: str) -> None:
@@ -90,6 +90,6 @@ def test_a_firewalls_state_is_another_one_after_a_change_and_no_other_time(
         for change in (command, (command[0], "-F")):
             run(*change)
             states.append(firewall_state())
-            run("ping", "-q", "-c", "1", "127.0.0.1")  # packets are counted
+            run("ping", "-q", "-c", "1", "127.0.0.1")  # changes only the counters
             assert firewall_state() == states[-1]
     assert len(set(states)) == len(states)

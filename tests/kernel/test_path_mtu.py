@@ -1,4 +1,4 @@
-"""What a path carries, measured where something on it drops larger packets and says nothing."""
+"""Path MTU measurement on a path that silently drops oversized packets."""
 
 from __future__ import annotations
 
@@ -27,28 +27,28 @@ def pair(lab: Lab) -> tuple[Host, Host]:
     return lab.bare("w1"), lab.bare("w2")
 
 
-def narrow(lab: Lab, host: Host, mtu: int) -> None:
-    """The switch drops what is too large for the host's port."""
+def limit_mtu(lab: Lab, host: Host, mtu: int) -> None:
+    """Lower the MTU of the host's bridge port, so that the bridge drops larger packets."""
     lab.netlink.execute(rt.set_mtu(rt.list_links(lab.netlink)[host.name].index, mtu))
 
 
 @pytest.mark.parametrize("carries", [1500, 1400, 1333])
-def test_the_largest_packet_that_is_answered(lab: Lab, pair: tuple[Host, Host], carries: int) -> None:
+def test_path_mtu_is_the_largest_answered_packet(lab: Lab, pair: tuple[Host, Host], carries: int) -> None:
     one, two = pair
-    narrow(lab, two, carries)
+    limit_mtu(lab, two, carries)
     assert one.run(measure_path_mtu(one.address, two.address, 1500)) == carries
 
 
-def test_a_host_that_does_not_answer_says_nothing_of_its_path(lab: Lab, pair: tuple[Host, Host]) -> None:
+def test_unreachable_host_has_path_mtu_zero(lab: Lab, pair: tuple[Host, Host]) -> None:
     one, two = pair
-    nobody = two.address[:-1] + "9"
-    assert one.run(measure_path_mtu(one.address, nobody, 1500)) == 0
+    unused_address = two.address[:-1] + "9"
+    assert one.run(measure_path_mtu(one.address, unused_address, 1500)) == 0
 
 
-def test_several_paths_are_measured_at_once(lab: Lab, pair: tuple[Host, Host]) -> None:
+def test_several_paths_are_measured_concurrently(lab: Lab, pair: tuple[Host, Host]) -> None:
     one, two = pair
     three = lab.bare("w3")
-    narrow(lab, three, 1300)
+    limit_mtu(lab, three, 1300)
 
     async def both() -> list[int]:
         return await asyncio.gather(

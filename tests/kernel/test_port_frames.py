@@ -1,4 +1,4 @@
-"""What the program at a port says of frames that a kernel really has, however they lie in its memory."""
+"""The port filter's verdicts on real frames, in both linear and non-linear socket buffers."""
 
 from __future__ import annotations
 
@@ -31,29 +31,29 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _PACKET, _TX_RING = 263, 13
 _DATA_AT, _SEND = 32, 1
-"""Of struct tpacket_hdr, linux/if_packet.h."""
+"""The data offset and TP_STATUS_SEND_REQUEST of struct tpacket_hdr (linux/if_packet.h)."""
 _DELETE_QDISC, _TAG = 37, 10
 
 
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[Host]:
-    """With two tasks on one network, and with a way out."""
+    """A host with two tasks on one network, both with egress."""
     lab = Lab(tmp_path)
     try:
         made = lab.host("w1")
-        assert made.apply(wish(made)).sandboxes == {}
+        assert made.apply(two_tasks_with_egress(made)).sandboxes == {}
         yield made
     finally:
         lab.close()
 
 
-def wish(host: Host) -> Desired:
+def two_tasks_with_egress(host: Host) -> Desired:
     wanted = desired(host, encrypted=False, slots=2)
     return replace(wanted, sandboxes=tuple(replace(each, egress=True) for each in wanted.sandboxes))
 
 
 def send(host: Host, link: str, frame: bytes, *, in_pieces: bool) -> None:
-    """From the first task. Through a ring, all but the first 14 bytes are in pages of their own."""
+    """Send a frame from the first task. `in_pieces` uses a TX ring, which leaves only 14 bytes linear."""
     path = host.datapath.sandbox_namespace(task_id(host))
     with Namespaces(path.parent).entered(path.name):
         wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
@@ -76,24 +76,24 @@ def datagram(source: str, to: str, mac: str, *, port: int = TASK_PORT) -> bytes:
 
 
 @pytest.mark.parametrize("in_pieces", [False, True], ids=["whole", "in pieces"])
-def test_no_task_sends_with_anothers_address(host: Host, in_pieces: bool) -> None:
+def test_task_cannot_spoof_its_source_ip_on_the_overlay(host: Host, in_pieces: bool) -> None:
     path = host.datapath.sandbox_namespace(task_id(host)).with_name(network_name(NETWORK))
     setting = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
     with Namespaces(path.parent).entered(path.name), suppress(FileNotFoundError):
-        setting.write_text("0")  # it would put the IP header together
+        setting.write_text("0")  # br_netfilter would linearize the IP header
     own, other = task_ip(host, 1), task_ip(host, 2)
-    true = datagram(own, other, mac_of(other))
-    false = true[:6] + true[6:14] + ipv4("10.0.1.99", other, 17, udp(TASK_PORT, b"x" * 60))
+    genuine = datagram(own, other, mac_of(other))
+    forged = genuine[:6] + genuine[6:14] + ipv4("10.0.1.99", other, 17, udp(TASK_PORT, b"x" * 60))
     with host.task_socket(task_id(host, 2)) as victim:
-        send(host, "eth0", false, in_pieces=in_pieces)
+        send(host, "eth0", forged, in_pieces=in_pieces)
         assert silent(victim)
-        send(host, "eth0", true, in_pieces=in_pieces)
+        send(host, "eth0", genuine, in_pieces=in_pieces)
         assert victim.recv(100) == b"x" * 60
 
 
 @pytest.mark.parametrize("in_pieces", [False, True], ids=["whole", "in pieces"])
-def test_no_task_leaves_with_anothers_address(host: Host, in_pieces: bool) -> None:
-    """Its MAC and its IP address are another task's, and fit together."""
+def test_task_cannot_spoof_its_source_on_egress(host: Host, in_pieces: bool) -> None:
+    """The frame has the matching MAC and IP address of another task."""
     own, other = (host.run(host.datapath.reconcile()).egress[task_id(host, slot)][0] for slot in (1, 2))
     gateway = own.rpartition(".")[0] + ".1"
     with host.udp() as server:
@@ -105,8 +105,8 @@ def test_no_task_leaves_with_anothers_address(host: Host, in_pieces: bool) -> No
         assert server.recvfrom(100)[1][0] == own
 
 
-def test_an_upgrade_replaces_the_program_in_its_place(host: Host) -> None:
-    """Tasks keep their interfaces, and so their connections."""
+def test_upgrade_replaces_the_overlay_port_filter_in_place(host: Host) -> None:
+    """Tasks keep their interfaces, and therefore their connections."""
     task = sandbox_name(task_id(host))
     namespaces = Namespaces(host.datapath.sandbox_namespace(task_id(host)).parent)
     with closing(namespaces):
@@ -118,15 +118,15 @@ def test_an_upgrade_replaces_the_program_in_its_place(host: Host) -> None:
         os.close(before)
         host.restart()
         with capture_logs() as logs:
-            assert host.apply(wish(host)).sandboxes == {}
+            assert host.apply(two_tasks_with_egress(host)).sandboxes == {}
         assert [each for each in logs if each["event"] == "data path programmed"] == []
         assert [bytes(each[_TAG]) for each in filters(netlink, index, Direction.OUT)] == [
             bpf.tag(ebpf.program())
         ]
 
 
-def test_an_upgrade_replaces_the_program_at_the_way_out(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Earlier workers left the host's loopback to the firewall alone."""
+def test_upgrade_replaces_the_egress_port_filter(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Previous releases protected the host's loopback with the firewall alone."""
     with monkeypatch.context() as earlier:
         earlier.setattr(
             links,
@@ -134,13 +134,13 @@ def test_an_upgrade_replaces_the_program_at_the_way_out(host: Host, monkeypatch:
             lambda others: tuple(e for e in blocked_subnets(others) if e != LOOPBACK),
         )
         host.restart()
-        assert host.apply(wish(host)).sandboxes == {}
+        assert host.apply(two_tasks_with_egress(host)).sandboxes == {}
     with closing(host.here(lambda: Netlink(NETLINK_ROUTE))) as underlay:
         index = rt.list_links(underlay)[sandbox_name(task_id(host))].index
         (before,) = filters(underlay, index, Direction.IN)
         host.restart()
         with capture_logs() as logs:
-            assert host.apply(wish(host)).sandboxes == {}
+            assert host.apply(two_tasks_with_egress(host)).sandboxes == {}
         assert [each for each in logs if each["event"] == "data path programmed"] == []
         (now,) = filters(underlay, index, Direction.IN)
     assert bytes(now[_TAG]) != bytes(before[_TAG])

@@ -1,4 +1,4 @@
-"""Whose MAC a task's port lets in: by the bridge, or by a program where the kernel's bridge cannot tell."""
+"""Source MAC enforcement on task ports: by bridge port locking, or by a filter on kernels without it."""
 
 from __future__ import annotations
 
@@ -25,31 +25,27 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 _READ = rt._link.__wrapped__
 
 
-def forget_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As a kernel that does not know it."""
+def disable_port_locking(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate a kernel before Linux 5.18, which ignores the lock attribute of bridge ports."""
     monkeypatch.setattr(rt, "_LOCKED", "IFLA_BRPORT_UNKNOWN")
-    monkeypatch.setattr(rt, "_link", _READ)  # remembers what it read with the other name
-
-
-"""An attribute of bridge ports that no kernel has: it says nothing and does nothing, as one before Linux 5.18
-with the lock."""
+    monkeypatch.setattr(rt, "_link", _READ)  # bypass the cache of earlier reads
 
 
 @pytest.fixture
 def network(lab: Lab) -> Iterator[Netlink]:
-    """That of the first host's network, once it is there."""
+    """A netlink socket in the network's namespace on the first host."""
     namespaces = Namespaces(lab.directory / "w1" / "run" / "netns")
     with closing(namespaces):
-        yield started(lab.host("w1"), namespaces)
+        yield start_tasks(lab.host("w1"), namespaces)
 
 
-def started(host: Host, namespaces: Namespaces) -> Netlink:
+def start_tasks(host: Host, namespaces: Namespaces) -> Netlink:
     assert host.apply(desired(host, encrypted=False, slots=3)).sandboxes == {}
     return host.here(lambda: namespaces.netlink(network_name(NETWORK)))
 
 
-def takes_anothers_address(host: Host) -> bool:
-    """Whether the first task is heard by the second as the third. As itself it is."""
+def can_spoof(host: Host) -> bool:
+    """Report whether task 1 can reach task 2 with the addresses of task 3. Its own addresses must work."""
     path = host.datapath.sandbox_namespace(task_id(host, 1))
 
     def make() -> socket.socket:
@@ -68,10 +64,10 @@ def takes_anothers_address(host: Host) -> bool:
         return not silent(receiver)
 
 
-def test_ports_share_the_program_that_is_the_same_for_all(
+def test_ports_share_one_loaded_filter_program(
     lab: Lab, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
-    """The kernel takes two milliseconds to check it, and a task's start would wait for that."""
+    """Verifying the program takes the kernel two milliseconds, which would delay every task's start."""
     load, loaded = bpf.load, list[bytes]()
 
     def count(program: bytes) -> int:
@@ -87,46 +83,48 @@ def test_ports_share_the_program_that_is_the_same_for_all(
     assert all(classifiers.port_is_guarded(netlink, port, classifiers.Direction.OUT) for port in ports)
 
 
-def test_a_program_does_it_where_the_kernels_bridge_ignores_the_lock(
+def test_filter_enforces_the_mac_if_the_kernel_ignores_the_lock(
     lab: Lab, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
-    forget_the_lock(monkeypatch)
+    disable_port_locking(monkeypatch)
     netlink = request.getfixturevalue("network")
     (host,) = lab.hosts
     assert not rt.list_links(netlink)[VXLAN].locked
-    assert not takes_anothers_address(host)
+    assert not can_spoof(host)
     before = {name: link.index for name, link in rt.list_links(netlink).items()}
     assert host.run(host.datapath.reconcile()).repairs == {}
     assert {name: link.index for name, link in rt.list_links(netlink).items()} == before
 
 
 @pytest.mark.parametrize("old", [False, True], ids=["locks", "ignores"])
-def test_a_port_that_lets_in_any_address_is_put_right_in_its_place(
+def test_unlocked_port_is_repaired_in_place(
     lab: Lab, network: Netlink, monkeypatch: pytest.MonkeyPatch, old: bool
 ) -> None:
-    """A hand undid the lock, or the worker before this one did not see that the kernel has none."""
+    """The port was unlocked manually, or a previous worker missed that the kernel cannot lock ports."""
     (host,) = lab.hosts
     port = rt.list_links(network)[sandbox_name(task_id(host, 1))]
     assert port.locked
     unlocked = rt._link_message(port.index, family=socket.AF_BRIDGE)
     unlocked["attrs"] = [("IFLA_PROTINFO", rt._nested("IFLA_BRPORT_", LOCKED=0), rt._NESTED)]
     network.execute(rt._message(rt.SET_LINK, unlocked))
-    assert takes_anothers_address(host)
+    assert can_spoof(host)
     if old:
-        forget_the_lock(monkeypatch)
+        disable_port_locking(monkeypatch)
     with capture_logs() as logs:
         assert host.run(host.datapath.reconcile()).sandboxes == {}
     assert port.name in {each.get("task") for each in logs}
-    assert not takes_anothers_address(host)
+    assert not can_spoof(host)
     assert rt.list_links(network)[port.name].index == port.index
 
 
-def test_a_node_that_cannot_lock_says_what_that_means(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An encrypted network is where its nodes are to be kept apart."""
+def test_missing_lock_support_is_logged_for_encrypted_networks(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only encrypted networks promise that nodes cannot impersonate each other."""
     host = lab.host("w1")
     for number, (locks, bound) in enumerate(((True, True), (False, False), (False, True)), 1):
         if not locks:
-            forget_the_lock(monkeypatch)
+            disable_port_locking(monkeypatch)
         links = NetworkLinks(VNI + number, PORT + number, host.address, 1400, bound=bound)
         with capture_logs() as logs:
             host.run(host.datapath._run(host.datapath._links.build_network, f"sn-{number}", links))

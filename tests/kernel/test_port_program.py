@@ -1,4 +1,4 @@
-"""The program at every port, as the kernel runs it: it says what test_datapath_frames.py says."""
+"""The port filter, run by the kernel, gives the same verdicts as the model that the unit tests use."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from swarmnet.host.system import bpf
 
 _TEST_RUN = 10
 _ATTRIBUTES = struct.Struct("=IIIIQQII")
-BARRED = ("10.9.0.0/16", "10.8.4.0/23", "fd00:5:6::/48")
+BLOCKED = ("10.9.0.0/16", "10.8.4.0/23", "fd00:5:6::/48")
 
 
-@pytest.fixture(scope="module", params=[(), BARRED], ids=["plain", "barred"])
+@pytest.fixture(scope="module", params=[(), BLOCKED], ids=["plain", "blocked"])
 def program(request: pytest.FixtureRequest) -> Iterator[tuple[tuple[str, ...], int]]:
     descriptor = bpf.load(ebpf.program(request.param))
     yield request.param, descriptor
@@ -28,14 +28,14 @@ def program(request: pytest.FixtureRequest) -> Iterator[tuple[tuple[str, ...], i
 
 
 def verdict(descriptor: int, frame: bytes) -> int:
-    """What the program answers. The kernel takes no IP frame here without a whole IP header."""
+    """Run the program on the frame and return its verdict. The kernel requires a complete IP header."""
     given_ = ctypes.create_string_buffer(frame, len(frame))
     attributes = _ATTRIBUTES.pack(descriptor, 0, len(frame), 0, ctypes.addressof(given_), 0, 1, 0)
-    _, told = bpf.call(_TEST_RUN, attributes)
-    return int(_ATTRIBUTES.unpack(told)[1])
+    _, result = bpf.call(_TEST_RUN, attributes)
+    return int(_ATTRIBUTES.unpack(result)[1])
 
 
-_LEAST = {0x0800: 20, 0x86DD: 40, 0x0806: 0, 0x8100: 0}
+_MIN_BODY_BYTES = {0x0800: 20, 0x86DD: 40, 0x0806: 0, 0x8100: 0}
 
 PIECES = st.lists(
     st.one_of(
@@ -62,13 +62,13 @@ PIECES = st.lists(
 
 
 @given(PIECES, st.sampled_from((0x0800, 0x0806, 0x86DD, 0x8100)), st.integers(0, 0xFFFFFFFF))
-def test_the_kernel_agrees_about_any_frame(
+def test_kernel_agrees_with_the_model_on_any_frame(
     program: tuple[tuple[str, ...], int], body: bytes, kind: int, source: int
 ) -> None:
-    barred, descriptor = program
-    body = body.ljust(_LEAST[kind], b"\0")
+    blocked, descriptor = program
+    body = body.ljust(_MIN_BODY_BYTES[kind], b"\0")
     for frame in (ethernet(kind, body), ethernet(kind, body, "02:42:" + source.to_bytes(4).hex(":"))):
-        expected = frames.PASS if passes(frame, barred) else frames.DROP
+        expected = frames.PASS if passes(frame, blocked) else frames.DROP
         assert verdict(descriptor, frame) == expected
 
 
@@ -77,19 +77,19 @@ def test_the_kernel_agrees_about_any_frame(
     st.binary(max_size=90),
     st.sampled_from(((0x0800, 12), (0x0806, 14), (0x86DD, 20))),
 )
-def test_the_kernel_agrees_about_frames_with_true_addresses(
+def test_kernel_agrees_with_the_model_on_frames_with_valid_addresses(
     program: tuple[tuple[str, ...], int], address: bytes, rest: bytes, kind: tuple[int, int]
 ) -> None:
-    """Which get to the tests behind the first one."""
-    barred, descriptor = program
+    """These frames pass the first check and exercise the later ones."""
+    blocked, descriptor = program
     type_, at = kind
-    body = (rest[:at].ljust(at, b"\0") + address + rest[at:]).ljust(_LEAST[type_], b"\0")
+    body = (rest[:at].ljust(at, b"\0") + address + rest[at:]).ljust(_MIN_BODY_BYTES[type_], b"\0")
     frame = ethernet(type_, body, "02:42:" + address.hex(":"))
-    assert verdict(descriptor, frame) == (frames.PASS if passes(frame, barred) else frames.DROP)
+    assert verdict(descriptor, frame) == (frames.PASS if passes(frame, blocked) else frames.DROP)
 
 
 @pytest.mark.parametrize("size", [20, 200], ids=["slow", "fast"])
-def test_each_task_has_a_program_of_its_own_though_they_are_assembled_once(size: int) -> None:
+def test_each_task_gets_its_own_program_from_one_template(size: int) -> None:
     addresses = (bytes([172, 18, 0, 2]), bytes([172, 18, 0, 3]), bytes(4))
     macs = ["02:42:" + address.hex(":") for address in addresses]
     sent = {
@@ -97,7 +97,7 @@ def test_each_task_has_a_program_of_its_own_though_they_are_assembled_once(size:
         for address, mac in zip(addresses, macs, strict=True)
     }
     for owner in macs[:2]:
-        descriptor = bpf.load(ebpf.program(BARRED, owner))
+        descriptor = bpf.load(ebpf.program(BLOCKED, owner))
         passed = [mac for mac, frame in sent.items() if verdict(descriptor, frame) == frames.PASS]
         os.close(descriptor)
         assert passed == [owner]

@@ -1,4 +1,4 @@
-"""Published ports of hosts, on any kernel: those of a task on the host, and those of the routing mesh."""
+"""Published ports on any kernel, in host mode and through the routing mesh."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ SUBNET_V6 = IPv6Network("fd00:1::/64")
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[tuple[Host, Host, Host]]:
-    """Two workers, and a host that is none."""
+    """Two workers and an external host."""
     lab = Lab(tmp_path)
     try:
         yield lab.host("w1"), lab.host("w2"), lab.bare("x")
@@ -51,8 +51,8 @@ def hosts(tmp_path: Path) -> Iterator[tuple[Host, Host, Host]]:
         lab.close()
 
 
-def of_ipv4_only(wanted: Desired, *ports: HostPort) -> Desired:
-    """The same with such a network, and these ports published by its task."""
+def publishing_ipv4_only(wanted: Desired, *ports: HostPort) -> Desired:
+    """Return the IPv4-only state `wanted` with its task publishing these ports."""
     (task,) = wanted.sandboxes
     return replace(wanted, sandboxes=(replace(task, egress=True, host_ports=ports),))
 
@@ -60,15 +60,15 @@ def of_ipv4_only(wanted: Desired, *ports: HostPort) -> Desired:
 def publishing(
     host: Host, peer: Host, *ports: HostPort, mesh: tuple[MeshPort, ...] = (), encrypted: bool = False
 ) -> Desired:
-    """A network of both IP versions with a task on each host; this one's has the ports."""
+    """Return a dual-stack network with a task on each host. The task on `host` publishes the ports."""
     wanted = desired(host, peer, encrypted=encrypted)
     (network,), (task,) = wanted.networks, wanted.sandboxes
-    (place,) = task.endpoints
-    place = replace(place, addresses=(*place.addresses, f"{task_ipv6(host)}/64"))
+    (endpoint,) = task.endpoints
+    endpoint = replace(endpoint, addresses=(*endpoint.addresses, f"{task_ipv6(host)}/64"))
     return replace(
         wanted,
         networks=(replace(network, subnets=(*network.subnets, str(SUBNET_V6))),),
-        sandboxes=(replace(task, endpoints=(place,), egress=True, host_ports=ports, ports=mesh),),
+        sandboxes=(replace(task, endpoints=(endpoint,), egress=True, host_ports=ports, ports=mesh),),
     )
 
 
@@ -77,7 +77,7 @@ def task_ipv6(host: Host) -> str:
 
 
 def add_ipv6(host: Host) -> str:
-    """An address on the underlay beside its IPv4 one."""
+    """Give the host an IPv6 underlay address in addition to its IPv4 address, and return it."""
     host.lab.namespaces.enable_ipv6(host.name, ["lo", "eth0"])
     own = host.lab.namespaces.netlink(host.name)
     address = f"fd00:133::{host.number}"
@@ -86,7 +86,7 @@ def add_ipv6(host: Host) -> str:
 
 
 def serving(host: Host, port: int) -> socket.socket:
-    """By both IP versions."""
+    """Return a dual-stack TCP listener in the host's task."""
     path = host.datapath.sandbox_namespace(task_id(host))
 
     def make() -> socket.socket:
@@ -99,15 +99,15 @@ def serving(host: Host, port: int) -> socket.socket:
 
 
 def reached_from(client: Host, address: str, port: int, server: socket.socket) -> str:
-    """Whom the server sees when the client connects there."""
+    """Connect the client to the address and port, and return the source address that the server sees."""
     with client.here(lambda: socket.create_connection((address, port), 5)):
         accepted, sender = server.accept()
         accepted.close()
     return str(sender[0]).removeprefix("::ffff:")
 
 
-def test_a_port_of_the_host_leads_to_its_task(hosts: tuple[Host, Host, Host]) -> None:
-    """From outside with the client's own address; from the host itself by any of its addresses."""
+def test_host_port_forwards_to_its_task(hosts: tuple[Host, Host, Host]) -> None:
+    """An external client keeps its source address. The host itself can use any of its addresses."""
     one, two, outside = hosts
     assert one.apply(publishing(one, two, HostPort("tcp", 8080, 80))).unpublished == {}
     with serving(one, 80) as server:
@@ -123,12 +123,12 @@ def test_a_port_of_the_host_leads_to_its_task(hosts: tuple[Host, Host, Host]) ->
             reached_from(outside, one.address, 8080, server)
 
 
-def test_a_task_of_ipv4_alone_is_reached_by_ipv6(hosts: tuple[Host, Host, Host]) -> None:
-    """Also after a restart of the worker; a port that the host itself has there stays the host's."""
+def test_ipv4_only_task_is_reachable_over_ipv6(hosts: tuple[Host, Host, Host]) -> None:
+    """This survives a worker restart. An IPv6 port that a host process listens on is not taken over."""
     one, two, outside = hosts
     ours, _ = add_ipv6(one), add_ipv6(outside)
     with closing(one.here(lambda: socket.create_server(("::", 8081), family=socket.AF_INET6))) as private:
-        wanted = of_ipv4_only(
+        wanted = publishing_ipv4_only(
             desired(one, two, encrypted=False), HostPort("tcp", 8080, 80), HostPort("tcp", 8081, 80)
         )
         assert one.apply(wanted).unpublished == {}
@@ -138,13 +138,13 @@ def test_a_task_of_ipv4_alone_is_reached_by_ipv6(hosts: tuple[Host, Host, Host])
             one.apply(wanted)
             reached_from(one, "::1", 8080, server)
             reached_from(outside, ours, 8081, private)
-            one.apply(of_ipv4_only(desired(one, two, encrypted=False)))
+            one.apply(publishing_ipv4_only(desired(one, two, encrypted=False)))
             with pytest.raises(ConnectionRefusedError):
                 reached_from(outside, ours, 8080, server)
 
 
 @pytest.mark.parametrize("encrypted", [False, pytest.param(True, marks=pytest.mark.kernel)])
-def test_every_node_leads_a_port_of_the_mesh_to_the_service(
+def test_every_node_forwards_a_mesh_port_to_the_service(
     hosts: tuple[Host, Host, Host], encrypted: bool
 ) -> None:
     one, two, outside = hosts
@@ -157,15 +157,17 @@ def test_every_node_leads_a_port_of_the_mesh_to_the_service(
     with serving(one, 80) as server, one.lab.capture(one) as frames:
         assert reached_from(outside, two.address, 8080, server) == task_ip(two)
         assert reached_from(two, "127.0.0.1", 8080, server) == task_ip(two)
-        if not encrypted:  # the ESP kernel translates addresses by iptables, which knows IPv4 alone
+        if not encrypted:  # the ESP kernel uses iptables for NAT, which handles only IPv4
             assert reached_from(outside, theirs, 8080, server) == task_ipv6(two)
     assert bool(esp_count(frames)) is encrypted
     assert udp_ports(frames) == (set() if encrypted else {PLAIN_PORT})
 
 
-def test_tasks_do_not_get_at_the_hosts_loopback(hosts: tuple[Host, Host, Host]) -> None:
-    """Not even with frames of their own making: the kernel would let these pass. Nor while the firewall lacks
-    our rules, as after each reload by others."""
+def test_tasks_cannot_reach_the_host_loopback(hosts: tuple[Host, Host, Host]) -> None:
+    """The kernel would deliver a crafted frame. The port filter and the firewall each block it alone.
+
+    The firewall rules are missing after every reload by other software.
+    """
     one, two, _ = hosts
     assert one.apply(publishing(one, two, HostPort("udp", 8080, 80))).unpublished == {}
     path = one.datapath.sandbox_namespace(task_id(one))
@@ -180,27 +182,27 @@ def test_tasks_do_not_get_at_the_hosts_loopback(hosts: tuple[Host, Host, Host]) 
         wire.bind(("eth1", 0))
         private.bind(("127.0.0.1", 9))
 
-        def is_heard_without(*command: str) -> bool:
+        def is_delivered_after(*command: str) -> bool:
             one.here(lambda: subprocess.run(command, check=True))
             wire.send(frame)
             return not silent(private)
 
         program = "tc", "qdisc", "del", "dev", path.name, "clsact"
-        assert not is_heard_without("true")
-        assert not is_heard_without("iptables", "-F", "INPUT")
+        assert not is_delivered_after("true")
+        assert not is_delivered_after("iptables", "-F", "INPUT")
         one.run(one.datapath.reconcile())
-        assert not is_heard_without(*program)
-        assert is_heard_without("iptables", "-F", "INPUT"), "the control"
+        assert not is_delivered_after(*program)
+        assert is_delivered_after("iptables", "-F", "INPUT"), "the control"
 
 
-def udp_heard(client: socket.socket, address: str, port: int, server: socket.socket) -> bool:
-    """Whether what the client sends there comes to the server, and the answer back from there."""
+def udp_round_trip(client: socket.socket, address: str, port: int, server: socket.socket) -> bool:
+    """Report whether the client's datagram reaches the server and the reply comes from the same address."""
     text = os.urandom(8)
     client.sendto(text, (address, port))
     server.settimeout(0.3)
     with suppress(TimeoutError):
         while (got := server.recvfrom(100))[0] != text:
-            pass  # of before
+            pass  # left over from an earlier call
         server.sendto(*got)
         client.settimeout(2)
         while (back := client.recvfrom(100))[0] != text:
@@ -209,9 +211,8 @@ def udp_heard(client: socket.socket, address: str, port: int, server: socket.soc
     return False
 
 
-def test_a_flow_of_udp_goes_where_the_port_leads(hosts: tuple[Host, Host, Host]) -> None:
-    """Its clients, outside and on the host itself, send from the same port all the time: from before there
-    was a task, and when another one takes the place of the first."""
+def test_udp_flow_follows_the_published_port(hosts: tuple[Host, Host, Host]) -> None:
+    """Local and external clients keep one source port, from before there is a task and as tasks change."""
     one, two, outside = hosts
     wanted = desired(one, two, encrypted=False, slots=2)
     tasks = [replace(each, egress=True) for each in wanted.sandboxes]
@@ -228,22 +229,20 @@ def test_a_flow_of_udp_goes_where_the_port_leads(hosts: tuple[Host, Host, Host])
             now = [replace(t, host_ports=(port,) if at == has_port else ()) for at, t in enumerate(tasks)]
             assert one.apply(replace(wanted, sandboxes=tuple(now))).unpublished == {}
             for client in (far, near):
-                heard = [udp_heard(client, one.address, 5514, each) for each in servers]
-                assert heard == [at == has_port for at in range(2)]
+                delivered = [udp_round_trip(client, one.address, 5514, each) for each in servers]
+                assert delivered == [at == has_port for at in range(2)]
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0", "127.0.0.1"])
-def test_a_port_that_a_process_of_the_host_has_stays_its_own(
-    hosts: tuple[Host, Host, Host], address: str
-) -> None:
-    """Until it is gone. One that comes later gets nothing, and that is told."""
+def test_port_used_by_a_host_process_is_not_published(hosts: tuple[Host, Host, Host], address: str) -> None:
+    """The port is published once it is free. A later listener gets no traffic, and this is reported."""
     one, two, outside = hosts
     wanted = publishing(one, two, HostPort("tcp", 8080, 80))
     with one.here(lambda: socket.create_server((address, 8080))):
         reason = "port 8080/tcp not published here: a host process is listening on it"
         assert one.apply(wanted).unpublished == {task_id(one): reason}
-        looked_again = one.run(one.datapath.reconcile())
-        assert (looked_again.repairs, looked_again.unpublished) == ({"": reason}, {task_id(one): reason})
+        report = one.run(one.datapath.reconcile())
+        assert (report.repairs, report.unpublished) == ({"": reason}, {task_id(one): reason})
         assert one.run(one.datapath.reconcile()).repairs == {}
     assert one.apply(wanted).unpublished == {}
     with serving(one, 80) as server, one.here(lambda: socket.create_server((address, 8080))):
@@ -257,8 +256,8 @@ def test_a_port_that_a_process_of_the_host_has_stays_its_own(
         )
 
 
-def test_a_port_that_others_lead_elsewhere_stays_theirs(hosts: tuple[Host, Host, Host]) -> None:
-    """No process has it: so a server without privileges is reached, or a pod of Kubernetes."""
+def test_port_redirected_by_a_foreign_rule_is_not_published(hosts: tuple[Host, Host, Host]) -> None:
+    """No process listens on the port. Unprivileged servers and Kubernetes pods are reached this way."""
     one, two, outside = hosts
     rule = ["iptables", "-t", "nat", "-A", "PREROUTING", "-p", "tcp", "--dport", "80", "-j", "REDIRECT"]
     rule += ["--to-ports", "8080"]
@@ -279,8 +278,8 @@ def test_a_port_that_others_lead_elsewhere_stays_theirs(hosts: tuple[Host, Host,
         assert reached_from(outside, one.address, 80, server) == outside.address
 
 
-def test_what_others_lead_by_address_stays_theirs(hosts: tuple[Host, Host, Host]) -> None:
-    """Such as the virtual addresses of Kubernetes, which with IPVS are addresses of the host."""
+def test_foreign_redirects_by_address_take_precedence(hosts: tuple[Host, Host, Host]) -> None:
+    """An example is a Kubernetes virtual IP, which with IPVS is an address of the host."""
     one, two, outside = hosts
     virtual = "10.96.0.10"
     one.here(lambda: subprocess.run(["ip", "address", "add", f"{virtual}/32", "dev", "lo"], check=True))
@@ -294,8 +293,8 @@ def test_what_others_lead_by_address_stays_theirs(hosts: tuple[Host, Host, Host]
         assert reached_from(outside, one.address, 8080, server) == outside.address
 
 
-def test_a_server_of_the_host_on_ipv6_alone_stays_there(hosts: tuple[Host, Host, Host]) -> None:
-    """The port is published on IPv4, and on IPv6 once the server is gone."""
+def test_ipv6_only_host_server_keeps_its_port(hosts: tuple[Host, Host, Host]) -> None:
+    """The port is published on IPv4, and also on IPv6 once the server has closed."""
     one, two, outside = hosts
     ours, theirs = add_ipv6(one), add_ipv6(outside)
     wanted = publishing(one, two, HostPort("tcp", 8080, 80))
@@ -306,20 +305,21 @@ def test_a_server_of_the_host_on_ipv6_alone_stays_there(hosts: tuple[Host, Host,
             assert one.apply(wanted).unpublished == {}
             assert reached_from(outside, one.address, 8080, server) == outside.address
             assert reached_from(outside, ours, 8080, private) == theirs
-            told = one.run(one.datapath.reconcile()).repairs[""]
-            assert told == "port 8080/tcp not published on IPv6 here: a host process is listening on it"
+            repair = one.run(one.datapath.reconcile()).repairs[""]
+            assert repair == "port 8080/tcp not published on IPv6 here: a host process is listening on it"
             assert one.apply(wanted).unpublished == {}
-            assert one.run(one.datapath.reconcile()).repairs == {}, "told once"
+            assert one.run(one.datapath.reconcile()).repairs == {}, "reported only once"
         assert one.apply(wanted).unpublished == {}
         assert reached_from(outside, ours, 8080, server) == theirs
-        one.apply(of_ipv4_only(desired(one, two, encrypted=False), HostPort("tcp", 8080, 80)))
-        reached_from(outside, ours, 8080, server)  # by a socket of the worker's own, which is in nobody's way
+        one.apply(publishing_ipv4_only(desired(one, two, encrypted=False), HostPort("tcp", 8080, 80)))
+        reached_from(outside, ours, 8080, server)  # through the worker's own socket, which is no conflict
         assert one.apply(wanted).unpublished == {}
         assert reached_from(outside, ours, 8080, server) == theirs
 
 
-def test_a_client_of_the_host_is_not_in_the_way_of_a_published_port(hosts: tuple[Host, Host, Host]) -> None:
-    """It has a port of its own while it is connected."""
+def test_outgoing_connection_does_not_block_publishing_its_source_port(
+    hosts: tuple[Host, Host, Host],
+) -> None:
     one, two, outside = hosts
     with outside.here(lambda: socket.create_server((outside.address, 9))):
         connected = one.here(lambda: socket.create_connection((outside.address, 9), 5, ("0.0.0.0", 8080)))
@@ -327,8 +327,8 @@ def test_a_client_of_the_host_is_not_in_the_way_of_a_published_port(hosts: tuple
             assert one.apply(publishing(one, two, HostPort("tcp", 8080, 80))).unpublished == {}
 
 
-def test_what_the_swarm_needs_nobody_publishes(hosts: tuple[Host, Host, Host]) -> None:
-    """The mesh's task has the ports of all services: the others lead on."""
+def test_reserved_ports_are_not_published(hosts: tuple[Host, Host, Host]) -> None:
+    """The mesh task has the ports of all services, so its other ports must keep working."""
     one, two, outside = hosts
     taken = HostPort("udp", PLAIN_PORT, PLAIN_PORT)
     refused = one.apply(publishing(one, two, taken)).unpublished
@@ -342,8 +342,8 @@ def test_what_the_swarm_needs_nobody_publishes(hosts: tuple[Host, Host, Host]) -
         reached_from(outside, one.address, 8080, server)
 
 
-def test_a_half_closed_connection_to_a_published_port_may_be_silent(hosts: tuple[Host, Host, Host]) -> None:
-    """As long as an open one: the kernel would forget it after a minute. Afterwards the host is as before."""
+def test_half_closed_connection_to_a_published_port_may_stay_idle(hosts: tuple[Host, Host, Host]) -> None:
+    """The default conntrack timeout is one minute. The host's setting is restored afterwards."""
     one, two, outside = hosts
     setting = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait")
     before = one.here(setting.read_text)
@@ -366,8 +366,8 @@ def test_a_half_closed_connection_to_a_published_port_may_be_silent(hosts: tuple
 
 
 @pytest.mark.parametrize("bridged", ["0", "1"], ids=["plain", "br_netfilter"])
-def test_a_task_reaches_the_ports_of_its_own_host(hosts: tuple[Host, Host, Host], bridged: str) -> None:
-    """Also where the firewall sees what bridges pass on, as docker and Kubernetes have it."""
+def test_task_reaches_ports_published_on_its_own_host(hosts: tuple[Host, Host, Host], bridged: str) -> None:
+    """This also works with br_netfilter, which Docker and Kubernetes enable."""
     one, two, _ = hosts
     one.here(lambda: Path("/proc/sys/net/bridge/bridge-nf-call-iptables").write_text(bridged))
     wanted = desired(one, two, encrypted=False, slots=2)
@@ -376,11 +376,11 @@ def test_a_task_reaches_the_ports_of_its_own_host(hosts: tuple[Host, Host, Host]
     assert one.apply(replace(wanted, sandboxes=(client, published))).unpublished == {}
     with one.task_socket(task_id(one, 1)) as near, one.task_socket(task_id(one, 2)) as far:
         for _ in range(5):
-            assert udp_heard(near, one.address, 5514, far)
+            assert udp_round_trip(near, one.address, 5514, far)
 
 
 def half_closed_s(host: Host) -> int:
-    """For how long the kernel still knows the connection to port 8080."""
+    """Return the remaining conntrack timeout of the connection to port 8080."""
     tracked = host.here(Path("/proc/thread-self/net/nf_conntrack").read_text)
     (row,) = (line.split() for line in tracked.splitlines() if "dport=8080" in line)
     return int(row[4])

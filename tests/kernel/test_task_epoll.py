@@ -1,4 +1,4 @@
-"""What a task watches by epoll counts as its own. The limit is the whole kernel's: this is one for tests."""
+"""A task's epoll watches count against its own limit. The limit is kernel-wide, so use the test kernel."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.kernel
 
 _LIMIT = Path("/proc/sys/fs/epoll/max_user_watches")
 _FEW = 2000
-"""More than this kernel's programs of root watch."""
+"""More watches than root's programs use on the test kernel."""
 _TAKE_ALL = """
 import errno, os, select, signal
 pipes = [os.pipe()[0] for _ in range(100)]
@@ -55,7 +55,7 @@ def _can_watch() -> bool:
 
 @pytest.mark.usefixtures("few_watches")
 @pytest.mark.parametrize("guarded", [True, False])
-async def test_a_task_that_takes_all_takes_its_own(
+async def test_task_that_exhausts_epoll_watches_does_not_affect_the_host(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, guarded: bool
 ) -> None:
     if not guarded:

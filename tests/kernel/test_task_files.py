@@ -1,4 +1,4 @@
-"""A task's files in Debian's kernel, which makes no mount of one file of a tree that is mounted nowhere."""
+"""Task file mounts on Debian's kernel, which cannot bind-mount a single file from a detached tree."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["bench", "namespace"]
 
 
 @pytest.mark.kernel
-async def test_a_file_by_itself(bench: Bench) -> None:
+async def test_single_config_file_is_mounted(bench: Bench) -> None:
     config = types.FileReference(id="c", name="site", target="/run/site.conf")
     bench.start("cat", config.target, blobs=BLOBS, configs=[config])
     await bench.reached(types.TASK_STATE_COMPLETE)

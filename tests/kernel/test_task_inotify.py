@@ -1,4 +1,4 @@
-"""What a task has of inotify counts as its own in this kernel, too."""
+"""A task's inotify usage counts against its own limit on the test kernel too."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ __all__ = ["bench", "namespace"]
 pytestmark = pytest.mark.kernel
 
 
-async def test_a_task_that_takes_all_takes_its_own(bench: Bench) -> None:
+async def test_task_that_exhausts_inotify_does_not_affect_the_host(bench: Bench) -> None:
     await check_inotify_is_per_task(bench)

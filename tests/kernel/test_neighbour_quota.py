@@ -1,4 +1,4 @@
-"""A task that speaks to addresses that nobody has takes few places in the kernel's table of neighbours."""
+"""A task that sends to unassigned addresses uses only a few entries of the kernel's neighbour table."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay import links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
-_STRANGERS = 1000
+_ADDRESSES = 1000
 _SEND_BUFFER = 32
 """SO_SNDBUFFORCE of asm-generic/socket.h."""
 IPV6 = ip_network("fd00:1::/64")
 
 
 def with_ipv6(wanted: Desired) -> Desired:
-    """Its network and tasks have IPv6, too."""
+    """Return `wanted` with IPv6 added to its network and tasks."""
     (network,) = wanted.networks
     return replace(
         wanted,
@@ -48,7 +48,7 @@ def _with_ipv6(task: DesiredSandbox) -> DesiredSandbox:
 
 
 def neighbours(host: Host, slot: int = 1) -> int:
-    """How many the task has."""
+    """Return the number of neighbour entries in the task's namespace."""
 
     def count() -> int:
         with closing(Netlink(NETLINK_ROUTE)) as netlink:
@@ -57,17 +57,17 @@ def neighbours(host: Host, slot: int = 1) -> int:
     return host.run(host.datapath.run_in_sandbox(task_id(host, slot), count))
 
 
-def speak_to_strangers(task: socket.socket, first: str) -> None:
-    """Packets wait while the kernel looks for a neighbour, and the socket has room for all of them."""
+def send_to_unassigned(task: socket.socket, first: str) -> None:
+    """Send to many unassigned addresses, with a send buffer that holds all packets awaiting resolution."""
     task.setsockopt(socket.SOL_SOCKET, _SEND_BUFFER, 1 << 24)
-    for number in range(_STRANGERS):
-        with suppress(OSError):  # there is no way, or the firewall's answer
+    for number in range(_ADDRESSES):
+        with suppress(OSError):  # no route, or rejected by the firewall
             task.sendto(b"hello", (str(ip_address(first) + number), TASK_PORT))
 
 
 @pytest.mark.parametrize("bounded", [True, False])
-def test_ipv6(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool) -> None:
-    """The control has the route that the kernel makes by itself."""
+def test_ipv6_neighbours_are_bounded(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool) -> None:
+    """The control uses the kernel's default subnet route."""
     if not bounded:
         monkeypatch.setattr(links, "neighbour_subnets", lambda *_: ())
     one, two = lab.host("w1"), lab.host("w2")
@@ -80,14 +80,14 @@ def test_ipv6(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool) -> None:
         assert [each for each in logs if each["event"] == "data path programmed"] == []
     sockets = [each.task_socket(task_id(each), family=socket.AF_INET6) for each in (one, two)]
     assert exchange(*sockets, paired_ipv6(task_ip(two), IPV6)) == b"hello back"
-    speak_to_strangers(sockets[0], "fd00:1::100:0:1")
-    assert (neighbours(one) < _STRANGERS / 10) is bounded
+    send_to_unassigned(sockets[0], "fd00:1::100:0:1")
+    assert (neighbours(one) < _ADDRESSES / 10) is bounded
     for each in sockets:
         each.close()
 
 
-def test_ipv6_of_a_container(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its namespace may have other ways, so it has the kernel's route, and a part of 50 neighbours."""
+def test_ipv6_neighbours_of_a_container_are_bounded(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A container may have other routes, so it keeps the kernel's route and gets a quota, here of 50."""
     monkeypatch.setattr("swarmnet.worker.network.overlay.neighbours.table_size", lambda _: 4 * 50)
     host = lab.host("w1")
     command = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
@@ -97,20 +97,20 @@ def test_ipv6_of_a_container(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
         host.run(host.datapath.adopt_namespace(task_id(host), container.pid))
         assert host.apply(with_ipv6(desired(host, encrypted=False))).sandboxes == {}
         with host.task_socket(task_id(host), family=socket.AF_INET6) as task:
-            speak_to_strangers(task, "fd00:1::100:0:1")
-        assert 0 < neighbours(host) < _STRANGERS / 2
+            send_to_unassigned(task, "fd00:1::100:0:1")
+        assert 0 < neighbours(host) < _ADDRESSES / 2
 
 
 def solicitation(source: str, one: str, other: str) -> bytes:
-    """The frame by which the task with the IPv4 address `one` asks the other from an IPv6 address."""
+    """Return a neighbour solicitation from IPv6 address `source`, between two tasks given by IPv4 address."""
     target = paired_ipv6(other, IPV6)
     body = struct.pack("!BBHI", 135, 0, 0, 0) + ip_address(target).packed + b"\1\1" + raw_mac(mac_of(one))
     packet = ip_packet(source, target, ICMPV6, body, hops=255)
     return ethernet(mac_of(other), mac_of(one), IPV6_FRAME, packet)
 
 
-def test_those_who_ask_are_not_made_up(lab: Lab) -> None:
-    """Who is asked by a neighbour remembers it."""
+def test_forged_solicitations_create_no_neighbour_entries(lab: Lab) -> None:
+    """A task creates an entry for every neighbour that solicits it."""
     host = lab.host("w1")
     assert host.apply(with_ipv6(desired(host, encrypted=False, slots=2))).sandboxes == {}
     one, other = task_ip(host, 1), task_ip(host, 2)
@@ -120,11 +120,11 @@ def test_those_who_ask_are_not_made_up(lab: Lab) -> None:
     own = paired_ipv6(one, IPV6)
     with wire:
         wire.bind(("eth0", 0))
-        for number in range(1, _STRANGERS):
+        for number in range(1, _ADDRESSES):
             wire.send(solicitation(str(ip_address(own) + (number << 32)), one, other))
         wire.send(solicitation(own, one, other))
     until = time.monotonic() + TIMEOUT_S
-    while not neighbours(host, 2):  # what came before it has been there, too
+    while not neighbours(host, 2):  # the earlier frames have then been processed too
         assert time.monotonic() < until
     assert neighbours(host, 2) < 10
 
@@ -141,8 +141,10 @@ def with_large_subnet(wanted: Desired) -> Desired:
 
 
 @pytest.mark.parametrize("bounded", [True, False])
-def test_a_large_subnet(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool) -> None:
-    """The task's part is 50 neighbours here; the control has the usual one."""
+def test_neighbours_in_a_large_subnet_are_bounded(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool
+) -> None:
+    """The task's quota is 50 neighbours here. The control has the default quota."""
     if bounded:
         monkeypatch.setattr("swarmnet.worker.network.overlay.neighbours.table_size", lambda _: 4 * 50)
     one, two = lab.host("w1"), lab.host("w2")
@@ -151,10 +153,10 @@ def test_a_large_subnet(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool
         assert host.run(host.datapath.reconcile()).repairs == {}
     with one.task_socket(task_id(one)) as asking, two.task_socket(task_id(two)) as other:
         assert exchange(asking, other, task_ip(two)) == b"hello back"
-        speak_to_strangers(asking, "10.77.0.1")
-        assert (neighbours(one) < _STRANGERS / 2) is bounded
+        send_to_unassigned(asking, "10.77.0.1")
+        assert (neighbours(one) < _ADDRESSES / 2) is bounded
         until = time.monotonic() + TIMEOUT_S
-        while bounded:  # there is room again once the kernel has forgotten some
+        while bounded:  # sending works again once some entries have expired
             with suppress(PermissionError):
                 assert exchange(asking, other, task_ip(two)) == b"hello back"
                 break

@@ -1,4 +1,4 @@
-"""Keys in use: the kernel says when an SA wears out, and an SA that is made anew repeats no number."""
+"""SA lifetimes: the kernel reports the soft limit, and a recreated SA never repeats a sequence number."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LIMIT_PACKETS = 50
 
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Host, Host]]:
-    """Two hosts whose SAs last for few packets."""
+    """Two hosts whose SAs reach their soft limit after a few packets."""
     monkeypatch.setattr(xfrm, "ESP_SOFT_LIMIT_PACKETS", LIMIT_PACKETS)
     lab = Lab(tmp_path)
     try:
@@ -47,7 +47,7 @@ def reports(one: Host, two: Host, live: tuple[Epoch, ...]) -> list[NetworkReport
     return [a.apply(desired(a, b, live=live)).networks[NETWORK] for a, b in ((one, two), (two, one))]
 
 
-def test_the_kernel_says_when_an_sa_wears_out_and_a_rotation_helps(hosts: tuple[Host, Host]) -> None:
+def test_soft_limit_is_reported_and_cleared_by_rotation(hosts: tuple[Host, Host]) -> None:
     one, two = hosts
     on_soft_limit = threading.Event()
     one.datapath.on_soft_limit = on_soft_limit.set
@@ -59,20 +59,22 @@ def test_the_kernel_says_when_an_sa_wears_out_and_a_rotation_helps(hosts: tuple[
         assert not any(each.exhausted for each in reports(one, two, CURRENT))
         for _ in range(3):
             exchange(a, b, task_ip(two))
-        assert on_soft_limit.wait(TIMEOUT_S), "the kernel said nothing"
+        assert on_soft_limit.wait(TIMEOUT_S), "no notification from the kernel"
         assert all(each.exhausted for each in reports(one, two, CURRENT))
-        assert exchange(a, b, task_ip(two)) == b"hello back"  # nothing stops for want of a manager
+        assert exchange(a, b, task_ip(two)) == b"hello back"  # traffic does not wait for a manager
         assert all(each.exhausted for each in reports(one, two, PREPARED))
         assert not any(each.exhausted for each in reports(one, two, SWITCHED))
         assert exchange(a, b, task_ip(two)) == b"hello back"
 
 
-def nothing(host: Host) -> Desired:
+def empty_state(host: Host) -> Desired:
     return Desired(host.name, host.number, host.address)
 
 
-def test_who_comes_back_in_the_same_epoch_goes_on_and_takes_no_replay(hosts: tuple[Host, Host]) -> None:
-    """The last task left, and another one came: the SAs are new, their numbers go on."""
+def test_rejoining_in_the_same_epoch_continues_sequence_numbers_and_rejects_replays(
+    hosts: tuple[Host, Host],
+) -> None:
+    """The last task leaves and another starts: the SAs are new, but their sequence numbers continue."""
     one, two = hosts
     reports(one, two, CURRENT)
     with (
@@ -83,7 +85,7 @@ def test_who_comes_back_in_the_same_epoch_goes_on_and_takes_no_replay(hosts: tup
         for _ in range(5):
             exchange(a, b, task_ip(two))
     for host in hosts:
-        host.apply(nothing(host))
+        host.apply(empty_state(host))
     assert not any(each.exhausted for each in reports(one, two, CURRENT))
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
         captured = [frame for frame in frames if frame[23] == 50 and frame[29] == one.number]
@@ -103,8 +105,8 @@ def outbound(one: Host, two: Host) -> list[xfrm.SaUse]:
         netlink.close()
 
 
-def test_after_a_flush_no_number_is_sent_twice(hosts: tuple[Host, Host]) -> None:
-    """Nobody knows how far the SA had come: until the rotation that it asks for, nothing gets through."""
+def test_no_sequence_number_is_reused_after_a_flush(hosts: tuple[Host, Host]) -> None:
+    """The SA's last sequence number is unknown, so nothing is delivered until the requested rotation."""
     one, two = hosts
     reports(one, two, CURRENT)
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:

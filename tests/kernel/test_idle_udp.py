@@ -1,5 +1,7 @@
-"""UDP through published ports, services' addresses and tasks' way out may be silent, on any kernel that has
-nftables. What the host's other programs do is forgotten when the host says so."""
+"""Idle UDP flows through published ports, virtual IPs and egress stay tracked, on kernels with nftables.
+
+The flows of the host's other programs expire after the host's own timeout.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +32,8 @@ _TABLE = Path("/proc/thread-self/net/nf_conntrack")
 _TIMES = ("nf_conntrack_udp_timeout", "nf_conntrack_udp_timeout_stream")
 
 
-def be_forgetful() -> None:
-    """The namespace forgets UDP after a second, if nobody says otherwise."""
+def shorten_udp_timeouts() -> None:
+    """Set the current namespace's default UDP conntrack timeouts to one second."""
     for name in _TIMES:
         Path("/proc/sys/net/netfilter", name).write_text("1")
 
@@ -44,8 +46,8 @@ def run_in_sandbox(host: Host, work: Callable[[], Any]) -> Any:
     return host.run(host.datapath.run_in_sandbox(task_id(host), work))
 
 
-def forget_others(host: Host, client: Host) -> None:
-    """Returns when the host has forgotten a flow to itself that begins now."""
+def wait_for_default_expiry(host: Host, client: Host) -> None:
+    """Start a flow to the host itself, and wait until its conntrack entry expires."""
     with host.underlay_socket(OWN_PORT) as own, client.underlay_socket(0) as asking:
         asking.sendto(b"?", (host.address, OWN_PORT))
         own.recv(1)
@@ -55,58 +57,58 @@ def forget_others(host: Host, client: Host) -> None:
             time.sleep(0.05)
 
 
-def asked(client: socket.socket, where: tuple[str, int], server: socket.socket) -> Any:
-    """Who the server sees asking."""
+def send_request(client: socket.socket, where: tuple[str, int], server: socket.socket) -> Any:
+    """Send a request, and return the source address that the server sees."""
     client.sendto(b"when?", where)
-    question, asker = server.recvfrom(100)
+    question, source = server.recvfrom(100)
     assert question == b"when?"
-    return asker
+    return source
 
 
-def late_answer(client: socket.socket, server: socket.socket, asker: Any) -> Any:
-    """From where the answer comes."""
-    server.sendto(b"now", asker)
+def send_reply(client: socket.socket, server: socket.socket, source: Any) -> Any:
+    """Send a reply, and return the source address that the client sees."""
+    server.sendto(b"now", source)
     answer, sender = client.recvfrom(100)
     assert answer == b"now"
     return sender[:2]
 
 
-def test_a_published_port_answers_late(hosts: tuple[Host, Host, Host]) -> None:
-    """Also after the worker started again, and by IPv6."""
+def test_late_reply_passes_through_a_published_port(hosts: tuple[Host, Host, Host]) -> None:
+    """This also holds over IPv6 and across a worker restart."""
     one, two, outside = hosts
     wanted = publishing(one, two, HostPort("udp", PORT, TASK_PORT))
     assert one.apply(wanted).unpublished == {}
-    one.here(be_forgetful)
+    one.here(shorten_udp_timeouts)
     ours, theirs = add_ipv6(one), add_ipv6(outside)
-    with ExitStack() as opened:
-        server = opened.enter_context(one.task_socket(task_id(one), family=socket.AF_INET6))
-        client = opened.enter_context(outside.underlay_socket(5353))
-        client_v6 = opened.enter_context(
+    with ExitStack() as stack:
+        server = stack.enter_context(one.task_socket(task_id(one), family=socket.AF_INET6))
+        client = stack.enter_context(outside.underlay_socket(5353))
+        client_v6 = stack.enter_context(
             outside.here(lambda: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
         )
         client_v6.bind((theirs, 5353))
         client_v6.settimeout(TIMEOUT_S)
-        near = opened.enter_context(one.underlay_socket(5353))
+        near = stack.enter_context(one.underlay_socket(5353))
         places = ((client, one.address), (client_v6, ours), (near, one.address))
-        flows = [(each, at, asked(each, (at, PORT), server)) for each, at in places]
+        flows = [(each, at, send_request(each, (at, PORT), server)) for each, at in places]
         one.restart()
         one.apply(wanted)
-        forget_others(one, outside)
-        for each, at, asker in flows:
-            assert late_answer(each, server, asker) == (at, PORT)
+        wait_for_default_expiry(one, outside)
+        for each, at, source in flows:
+            assert send_reply(each, server, source) == (at, PORT)
 
 
-def test_the_mesh_answers_late(hosts: tuple[Host, Host, Host]) -> None:
+def test_late_reply_passes_through_the_mesh(hosts: tuple[Host, Host, Host]) -> None:
     one, two, outside = hosts
     one.apply(publishing(one, two))
     mesh = MeshPort("udp", PORT, TASK_PORT, (task_ip(one), task_ipv6(one)))
     assert two.apply(publishing(two, one, HostPort("udp", PORT, PORT), mesh=(mesh,))).unpublished == {}
-    two.here(be_forgetful)
-    run_in_sandbox(two, be_forgetful)
+    two.here(shorten_udp_timeouts)
+    run_in_sandbox(two, shorten_udp_timeouts)
     with one.task_socket(task_id(one)) as server, outside.underlay_socket(5353) as client:
-        asker = asked(client, (two.address, PORT), server)
-        forget_others(two, outside)
-        assert late_answer(client, server, asker) == (two.address, PORT)
+        source = send_request(client, (two.address, PORT), server)
+        wait_for_default_expiry(two, outside)
+        assert send_reply(client, server, source) == (two.address, PORT)
 
 
 def with_virtual(wanted: Desired, *targets: str) -> Desired:
@@ -115,43 +117,43 @@ def with_virtual(wanted: Desired, *targets: str) -> Desired:
     return replace(wanted, networks=(network,), sandboxes=(replace(task, egress=True),))
 
 
-def test_a_services_address_and_the_outside_answer_late(hosts: tuple[Host, Host, Host]) -> None:
+def test_late_reply_passes_through_a_virtual_ip_and_egress(hosts: tuple[Host, Host, Host]) -> None:
     one, two, outside = hosts
     one.apply(with_virtual(desired(one, two, encrypted=False), task_ip(two)))
     two.apply(desired(two, one, encrypted=False))
-    one.here(be_forgetful)
-    run_in_sandbox(one, be_forgetful)
+    one.here(shorten_udp_timeouts)
+    run_in_sandbox(one, shorten_udp_timeouts)
     with (
         one.task_socket(task_id(one)) as client,
         two.task_socket(task_id(two)) as server,
         outside.underlay_socket(9) as far,
     ):
-        by_address = asked(client, (VIRTUAL, TASK_PORT), server)
-        from_host = asked(client, (outside.address, 9), far)
-        forget_others(one, outside)
-        assert late_answer(client, server, by_address) == (VIRTUAL, TASK_PORT)
-        assert late_answer(client, far, from_host) == (outside.address, 9)
+        by_address = send_request(client, (VIRTUAL, TASK_PORT), server)
+        from_host = send_request(client, (outside.address, 9), far)
+        wait_for_default_expiry(one, outside)
+        assert send_reply(client, server, by_address) == (VIRTUAL, TASK_PORT)
+        assert send_reply(client, far, from_host) == (outside.address, 9)
 
 
-def test_who_was_spoken_to_first_reaches_the_next_task(hosts: tuple[Host, Host, Host]) -> None:
-    """The task before began the flow, from the port that it publishes."""
+def test_flow_started_by_a_replaced_task_reaches_its_successor(hosts: tuple[Host, Host, Host]) -> None:
+    """The first task started the flow from its published port."""
     one, two, outside = hosts
     wanted = desired(one, two, encrypted=False, slots=2)
     first, second = (replace(each, egress=True) for each in wanted.sandboxes)
     port = HostPort("udp", TASK_PORT, TASK_PORT)
     one.apply(replace(wanted, sandboxes=(replace(first, host_ports=(port,)), second)))
     with one.task_socket(task_id(one, 1)) as before, outside.underlay_socket(5353) as client:
-        assert late_answer(client, before, (outside.address, 5353)) == (one.address, TASK_PORT)
+        assert send_reply(client, before, (outside.address, 5353)) == (one.address, TASK_PORT)
     one.apply(replace(wanted, sandboxes=(replace(second, host_ports=(port,)),)))
     with one.task_socket(task_id(one, 2)) as server, outside.underlay_socket(5353) as client:
         server.settimeout(2)
-        asked(client, (one.address, TASK_PORT), server)
+        send_request(client, (one.address, TASK_PORT), server)
 
 
-def test_one_port_leaves_room_for_others(
+def test_one_port_cannot_fill_the_table_with_long_lived_flows(
     hosts: tuple[Host, Host, Host], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In the host's table of connections: each client has a new flow, as those of name servers have."""
+    """Each client starts a new flow, as DNS clients do."""
     one, two, outside = hosts
     monkeypatch.setattr(conntrack, "table_size", lambda: 1600)
     monkeypatch.setattr(quotas, "conntrack_quota", lambda subnets, _: conntrack_quota(subnets, 65536))
@@ -161,12 +163,12 @@ def test_one_port_leaves_room_for_others(
         for port, clients in zip(ports, (100, 10), strict=True):
             for _ in range(clients):
                 with outside.underlay_socket(0) as client:
-                    asked(client, (one.address, port), server)
+                    send_request(client, (one.address, port), server)
         rows = one.here(_TABLE.read_text).splitlines()
         for port, lasting in zip(ports, (50, 10), strict=True):
             left_s = [int(row.split()[4]) for row in rows if f"dport={port} " in row]
             assert sum(each > 3600 for each in left_s) == lasting
-        assert not one.run(one.datapath._repair_firewall()), "what packets have added is no change"
+        assert not one.run(one.datapath._repair_firewall()), "entries added by packets need no repair"
     assert UDP_TIMEOUT_TABLE in one.here(tables)
     one.run(one.datapath.remove_all())
     assert UDP_TIMEOUT_TABLE not in one.here(tables)

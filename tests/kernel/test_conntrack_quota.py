@@ -1,4 +1,4 @@
-"""Tables of a host that all of its tasks share: one task does not fill them."""
+"""One task cannot exhaust the conntrack table or NAT ports that it shares with its host's other tasks."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ _FLOWS = 1000
 _TRACKED = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 
 
-def test_a_tasks_flows_are_few_for_its_host(tmp_path: Path) -> None:
-    """The host tracks each source port of VXLAN packets as a connection."""
+def test_overlay_flows_use_few_host_conntrack_entries(tmp_path: Path) -> None:
+    """The host tracks each VXLAN source port as a separate connection."""
     lab = Lab(tmp_path)
     try:
         one, two = lab.host("w1"), lab.host("w2")
@@ -48,10 +48,10 @@ def test_a_tasks_flows_are_few_for_its_host(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("bounded", [True, False])
-def test_nor_does_it_fill_the_table_by_its_way_out(
+def test_egress_flows_cannot_fill_the_conntrack_table(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bounded: bool
 ) -> None:
-    """Its part is some 500 flows here; the control has the usual one."""
+    """The task's quota is about 500 flows here. The control has the default quota."""
     if bounded:
         monkeypatch.setattr(conntrack, "table_size", lambda: 4 * 500)
     lab = Lab(tmp_path)
@@ -73,11 +73,13 @@ def test_nor_does_it_fill_the_table_by_its_way_out(
 
 @pytest.mark.parametrize("protocol", [socket.IPPROTO_UDP, socket.IPPROTO_ICMP])
 @pytest.mark.parametrize("bounded", [True, False])
-def test_nor_does_it_use_up_the_ports_towards_an_address(
+def test_task_cannot_exhaust_nat_ports_to_one_destination(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bounded: bool, protocol: int
 ) -> None:
-    """The host has 2000 ports here, some 500 for the task; the control has the usual number. A ping has a
-    number in place of a port."""
+    """The host has 2000 ports here, about 500 per task. The control has the default number.
+
+    A ping uses its identifier in place of a port.
+    """
     if bounded:
         monkeypatch.setattr(quotas, "nat_port_quota", lambda: nat_port_quota(2000))
     lab = Lab(tmp_path)
@@ -90,13 +92,13 @@ def test_nor_does_it_use_up_the_ports_towards_an_address(
         with one, two:
             path = host.datapath.sandbox_namespace(task_id(host))
             with Namespaces(path.parent).entered(path.name):
-                Path("/proc/sys/net/ipv4/ping_group_range").write_text("0 0")  # as tasks have it
+                Path("/proc/sys/net/ipv4/ping_group_range").write_text("0 0")  # as in real tasks
                 for port in range(10_000, 10_000 + 4 * _FLOWS):
                     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM, protocol) as flow:
                         flow.bind(("", port))
                         flow.sendto(b"\x08\0\0\0\0\0\0\0", (outside.address, 9))
             assert (host.here(lambda: int(_TRACKED.read_text())) < 2 * _FLOWS) is bounded
-            for task, port in ((one, 10), (two, 9)):  # another port, another task
+            for task, port in ((one, 10), (two, 9)):  # another port, and another task
                 with outside.underlay_socket(port) as there:
                     task.sendto(b"hello", (outside.address, port))
                     assert there.recv(100) == b"hello"
@@ -106,7 +108,9 @@ def test_nor_does_it_use_up_the_ports_towards_an_address(
 
 
 @pytest.mark.parametrize("bounded", [True, False])
-def test_nor_the_few_ports_below_1024(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bounded: bool) -> None:
+def test_task_cannot_exhaust_privileged_nat_ports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bounded: bool
+) -> None:
     if not bounded:
         monkeypatch.setattr(quotas, "nat_port_quota", lambda: nat_port_quota(privileged_ports=1 << 20))
     lab = Lab(tmp_path)
