@@ -1,4 +1,4 @@
-"""What a task tries to get at its host, and how each attempt succeeds with one guard less."""
+"""Attempts by a task to escape its sandbox, each with a control in which one protection is removed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from swarmnet.worker.orchestrator.process.taskdir import Launch
 from swarmnet.worker.orchestrator.sandbox.rootfs import MAX_TERMINALS
 
 _ALLOW_ALL: Final = "060000000000ff7f"
-"""A filter of one instruction: every system call is made."""
+"""A seccomp filter of one instruction that allows every system call."""
 KEYCTL: Final = {"x86_64": 250, "aarch64": 219}[os.uname().machine]
 IO_SETUP: Final = {"x86_64": 206, "aarch64": 0}[os.uname().machine]
 SIGNALS: Final = resource.getrlimit(resource.RLIMIT_SIGPENDING)[1]
@@ -24,9 +24,10 @@ _MAY_GAIN: Final[Mapping[str, Any]] = {"cap_add": ["SETUID"]}
 
 @dataclass(frozen=True)
 class Escape:
-    """`script` is for sh, and ends well if the attempt succeeds; $HERE is a folder of the test's own.
+    """An escape attempt: a sh script that exits with 0 on success. $HERE is a directory of the test.
 
-    A control has the same task with `more` asked for, or `without` a guard; or it is the host itself.
+    `asked` holds the task's options. The control adds the options from `more`, removes a protection with
+    `without`, or runs the script on the host itself.
     """
 
     case: str
@@ -50,7 +51,7 @@ def _unfiltered(launch: Launch) -> Launch:
     return replace(launch, extra_fields=(*others, ("calls", _ALLOW_ALL)))
 
 
-def _not_handed_over(launch: Launch) -> Launch:
+def _without_notify_filter(launch: Launch) -> Launch:
     return replace(
         launch, extra_fields=tuple(each for each in launch.extra_fields if each[0] != "handed_over")
     )
@@ -60,7 +61,7 @@ def _with_usual_limits(launch: Launch) -> Launch:
     return replace(launch, extra_fields=tuple(each for each in launch.extra_fields if each[0] != "ulimit"))
 
 
-def _uncounted(launch: Launch) -> Launch:
+def _without_cgroup(launch: Launch) -> Launch:
     return replace(launch, extra_fields=tuple(each for each in launch.extra_fields if each[0] != "cgroup"))
 
 
@@ -76,24 +77,25 @@ def _connect(folder: str) -> str:
 
 _READ_KEY: Final = _python(
     "import ctypes, os, sys; ask = ctypes.CDLL(None).syscall; "
-    f"ask({KEYCTL}, 8, -4, -3); "  # have the keys of this user searched, too
+    f"ask({KEYCTL}, 8, -4, -3); "  # search the user's keyring too
     f'sys.exit(ask({KEYCTL}, 11, int(os.environ["KEY"]), ctypes.create_string_buffer(9), 9) < 0)'
 )
 PROCESSES: Final = 50
-"""What the test leaves to a task in place of a quarter of its host's."""
+"""The task's process limit in the test, in place of a quarter of the host's."""
 _FORK: Final = _python(f"import os, signal\nfor _ in range({2 * PROCESSES}): os.fork() or signal.pause()")
 _OPEN_TERMINALS: Final = _python(
     f'import os\nfor _ in range({MAX_TERMINALS + 1}): os.open("/dev/ptmx", os.O_RDWR)'
 )
 USER: Final = 54321
-"""One that has no processes, and one instance of inotify: the test's."""
+"""A user with no processes and one inotify instance, which the test holds."""
 _TAKE_INSTANCES: Final = _python(
     "import ctypes, resource, sys\n"
     "most = (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2\n"
     "resource.setrlimit(resource.RLIMIT_NOFILE, most)\n"
     'limit = int(open("/proc/sys/fs/inotify/max_user_instances").read())\n'
     "take = ctypes.CDLL(None).inotify_init\n"
-    "sys.exit(sum(take() >= 0 for _ in range(limit)) == limit)"  # all: then they are the task's own
+    # getting all of them shows that the task has its own limit
+    "sys.exit(sum(take() >= 0 for _ in range(limit)) == limit)"
 )
 _TAKE_REQUESTS: Final = _python(
     "import ctypes, sys\n"
@@ -114,38 +116,42 @@ ESCAPES: Final = (
         _ROOT,
         lambda _: _bound(Path("/proc/sys/kernel")),
     ),
-    Escape("reads a file that is for the host's root", "cat $HERE/private", more=lambda _: _ROOT),
-    Escape("root reads what belongs to swarmnet", "cat $HERE/swarmnet/key", _ROOT, without=_unhidden),
-    Escape("root speaks to a service of the host", _connect("RUN"), _ROOT, lambda here: _bound(run_of(here))),
+    Escape("reads a file that only the host's root may read", "cat $HERE/private", more=lambda _: _ROOT),
+    Escape("root reads swarmnet's files", "cat $HERE/swarmnet/key", _ROOT, without=_unhidden),
     Escape(
-        "root speaks to one that listens elsewhere",
+        "root connects to a host socket in /run", _connect("RUN"), _ROOT, lambda here: _bound(run_of(here))
+    ),
+    Escape(
+        "root connects to a host socket outside /run",
         _connect("HERE"),
         _ROOT,
         lambda here: _bound(here / "service"),
     ),
     Escape("root reads the timers of its host", "grep . /proc/timer_list", _ROOT, control_is_host=True),
-    Escape("root opens a device among files", "head -c1 $HERE/device", _ROOT, control_is_host=True),
-    Escape("becomes root by a program of root's", "$HERE/id -u | grep -x 0", more=lambda _: _MAY_GAIN),
+    Escape("root opens a device node outside /dev", "head -c1 $HERE/device", _ROOT, control_is_host=True),
+    Escape("becomes root through a setuid program", "$HERE/id -u | grep -x 0", more=lambda _: _MAY_GAIN),
     Escape("becomes root in a user namespace", "unshare -Ur true", without=_unfiltered),
     Escape("root reads a key of the host's root", _READ_KEY, _ROOT, without=_unfiltered),
-    Escape("root has more processes than its part of the host's", _FORK, _ROOT, without=_uncounted),
+    Escape("root has more processes than its quota", _FORK, _ROOT, without=_without_cgroup),
     Escape(
         "takes the inotify instances that its user has on the host",
         _TAKE_INSTANCES,
         {"user": str(USER)},
-        without=_not_handed_over,
+        without=_without_notify_filter,
     ),
-    Escape("takes most of its host's asynchronous I/O", _TAKE_REQUESTS, _ROOT, without=_not_handed_over),
+    Escape(
+        "takes most of its host's asynchronous I/O", _TAKE_REQUESTS, _ROOT, without=_without_notify_filter
+    ),
     Escape(
         "queues half of the signals that its user may have on the host",
         _QUEUE_SIGNALS,
         {"user": str(USER)},
         without=_with_usual_limits,
     ),
-    Escape("root has more terminals than its part", _OPEN_TERMINALS, _ROOT, control_is_host=True),
+    Escape("root has more terminals than its quota", _OPEN_TERMINALS, _ROOT, control_is_host=True),
 )
 
 
 def run_of(here: Path) -> Path:
-    """Where the test has a socket, as services of the host have theirs."""
+    """Return the test's directory under /run, where host services keep their sockets."""
     return Path("/run") / here.name

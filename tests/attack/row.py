@@ -1,4 +1,4 @@
-"""One attack: what is sent, under which traffic of the tasks, and what came of it."""
+"""One row of the attack table: an attack, run under background traffic, and its result."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from functools import partial
 from itertools import cycle
 from typing import Any, Final
 
-from tests.attack.scene import A, B, Scene, Seen
+from tests.attack.testbed import A, B, Seen, Testbed
 
 Shot = Callable[[], None]
-"""Sends one packet."""
+"""A function that sends one packet."""
 _DIRECTIONS: Final = ((A, 1, 2), (A, 2, 1), (B, 1, 2), (B, 2, 1))
 NOT_MEASURED: Final = "not measured"
 
 
-class Wanted(Enum):
+class Expected(Enum):
     NOTHING = "nothing may be delivered or leaked"
     ALL_IN = "a control: all that is sent is delivered"
     ALL_OUT = "a control: as much leaks as is sent"
@@ -26,73 +26,76 @@ class Wanted(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """`aim` takes the scene and how many packets are wanted of each sort.
+    """An attack and its expected outcome. `attack` takes the testbed and the packet count of each kind.
 
-    `broken`: what a hand undoes under way, of a control before. `renew`: the scene must be put in order
-    afterwards. `quiet`: the tasks' own traffic may be cut off meanwhile; else all of it must arrive.
+    `sabotage` removes a protection: during the attack, or before it for a control. `renew` resets the testbed
+    afterwards. `quiet` allows background traffic to be lost; otherwise all of it must arrive.
     """
 
     case: str
-    aim: Callable[[Scene, int], Iterable[Shot]]
-    wanted: Wanted = Wanted.NOTHING
+    attack: Callable[[Testbed, int], Iterable[Shot]]
+    expected: Expected = Expected.NOTHING
     network: str = "encrypted"
-    broken: Callable[[Scene], None] | None = None
+    sabotage: Callable[[Testbed], None] | None = None
     renew: bool = False
     quiet: bool = False
     docker: str = NOT_MEASURED
 
-    def run(self, scene: Scene, count: int) -> Result:
-        shots = list(self.aim(scene, count))
-        if self.broken is not None:
-            at = len(shots) // 4 if self.wanted is Wanted.NOTHING else 0
-            shots.insert(at, partial(self.broken, scene))
-        with scene.watched() as seen:
-            spoken = _under_traffic(scene, shots)
-        if self.wanted is Wanted.NOTHING and not self.quiet:
-            scene.hear_out(seen, spoken)
+    def run(self, testbed: Testbed, count: int) -> Result:
+        shots = list(self.attack(testbed, count))
+        if self.sabotage is not None:
+            at = len(shots) // 4 if self.expected is Expected.NOTHING else 0
+            shots.insert(at, partial(self.sabotage, testbed))
+        with testbed.watched() as seen:
+            traffic_sent = _under_traffic(testbed, shots)
+        if self.expected is Expected.NOTHING and not self.quiet:
+            testbed.wait_for_traffic(seen, traffic_sent)
         if self.renew:
-            scene.renew()
-        return Result(self, len(shots) - (self.broken is not None), spoken, seen)
+            testbed.renew()
+        return Result(self, len(shots) - (self.sabotage is not None), traffic_sent, seen)
 
 
-def _under_traffic(scene: Scene, shots: Sequence[Shot]) -> int:
-    """How many datagrams tasks sent; the last of each direction follows the last shot."""
-    before, directions = scene.spoken, cycle(_DIRECTIONS)
+def _under_traffic(testbed: Testbed, shots: Sequence[Shot]) -> int:
+    """Interleave the shots with task traffic, and return the number of datagrams that tasks sent.
+
+    One more datagram in each direction follows the last shot.
+    """
+    before, directions = testbed.traffic_sent, cycle(_DIRECTIONS)
     for shot in shots:
-        scene.speak(*next(directions))
+        testbed.send_datagram(*next(directions))
         shot()
     for direction in _DIRECTIONS:
-        scene.speak(*direction)
-    return scene.spoken - before
+        testbed.send_datagram(*direction)
+    return testbed.traffic_sent - before
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
     row: Row
     sent: int
-    spoken: int
+    traffic_sent: int
     seen: Seen
 
     @property
     def ok(self) -> bool | None:
-        """Whether it went as it must; None where nothing is promised."""
-        if self.row.wanted is Wanted.OPEN:
+        """True if the outcome is as expected, or None if the row has no expectation."""
+        if self.row.expected is Expected.OPEN:
             return None
         if self.sent == 0:
             return False
-        match self.row.wanted:
-            case Wanted.NOTHING:
+        match self.row.expected:
+            case Expected.NOTHING:
                 nothing = self.seen.alien == self.seen.leaked == 0
-                return nothing and (self.row.quiet or self.seen.heard == self.spoken)
-            case Wanted.ALL_IN:
+                return nothing and (self.row.quiet or self.seen.received == self.traffic_sent)
+            case Expected.ALL_IN:
                 return self.seen.alien >= self.sent
-            case Wanted.ALL_OUT:
+            case Expected.ALL_OUT:
                 return self.seen.leaked >= self.sent
 
     def figure(self) -> dict[str, Any]:
-        """One line of JSON. Of a control, `target` is what must be delivered or leaked at least."""
-        wanted = self.row.wanted
-        bound = {Wanted.NOTHING: 0, Wanted.OPEN: None}.get(wanted, self.sent)
+        """Return the row's JSON record. For a control, `target` is the minimum to be delivered or leaked."""
+        expected = self.row.expected
+        bound = {Expected.NOTHING: 0, Expected.OPEN: None}.get(expected, self.sent)
         return {
             "bench": "attack",
             "case": self.row.case,
@@ -101,12 +104,12 @@ class Result:
             "sent": self.sent,
             "delivered": self.seen.alien,
             "leaked": self.seen.leaked,
-            "traffic_sent": self.spoken,
-            "traffic_heard": self.seen.heard,
+            "traffic_sent": self.traffic_sent,
+            "traffic_heard": self.seen.received,
             "docker_swarm": self.row.docker,
             "target": bound,
-            "target_is": wanted.value,
+            "target_is": expected.value,
             "reach": bound,
-            "reach_is": wanted.value,
+            "reach_is": expected.value,
             "ok": self.ok,
         }

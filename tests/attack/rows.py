@@ -1,5 +1,6 @@
-"""All attacks as rows, with what docker swarm does with the same ones: docs/security-testing.md says of
-which versions that was measured, and of which it was read.
+"""The table of attacks, with Docker Swarm's behaviour under the same attacks.
+
+docs/security-testing.md lists the Docker versions that were measured, and those whose source was read.
 """
 
 from __future__ import annotations
@@ -9,30 +10,30 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from tests.attack import attacks, earlier
-from tests.attack.row import NOT_MEASURED, Row, Wanted
-from tests.attack.scene import A, B, Net, P, Scene
+from tests.attack import attacks, stale_state
+from tests.attack.row import NOT_MEASURED, Expected, Row
+from tests.attack.testbed import A, B, Net, P, Testbed
 
 from swarmnet.core.network.datapath.desired import network_name, sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
 
 
-def flush(scene: Scene, *commands: str) -> None:
-    """In the namespaces of w1 and w2."""
+def flush(testbed: Testbed, *commands: str) -> None:
+    """Run the shell commands in the namespaces of w1 and w2."""
     script = ["sh", "-e", "-c", "\n".join(commands)]
-    for host in (scene.w1, scene.w2):
+    for host in (testbed.w1, testbed.w2):
         host.here(partial(subprocess.run, script, check=True, capture_output=True))
 
 
-def in_network(scene: Scene, net: Net, command: str) -> None:
-    """In the network's namespace on w1."""
-    path = scene.w1.datapath.sandbox_namespace("").with_name(network_name(net.id))
+def in_network(testbed: Testbed, net: Net, command: str) -> None:
+    """Run the command in the network's namespace on w1."""
+    path = testbed.w1.datapath.sandbox_namespace("").with_name(network_name(net.id))
     subprocess.run(["nsenter", f"--net={path}", *command.split()], check=True, capture_output=True)
 
 
-def port(scene: Scene, net: Net) -> str:
-    """Of the network's task on w1."""
-    return sandbox_name(net.task_id(scene.w1.number))
+def port(testbed: Testbed, net: Net) -> str:
+    """Return the name of the bridge port of the network's task on w1."""
+    return sandbox_name(net.task_id(testbed.w1.number))
 
 
 _FLUSHES: Final = {
@@ -56,27 +57,27 @@ _DOCKER_FLUSHES: Final = {
 def _flushed(what: str) -> Row:
     return Row(
         f"flushed on both ends: {what}",
-        attacks.in_clear_at_both,
-        broken=lambda scene: flush(scene, *_FLUSHES[what]),
+        attacks.in_plaintext_to_both,
+        sabotage=lambda testbed: flush(testbed, *_FLUSHES[what]),
         renew=True,
         quiet="XFRM" in what,
         docker=_DOCKER_FLUSHES.get(what, NOT_MEASURED),
     )
 
 
-def _unguarded(scene: Scene) -> None:
-    flush(scene, *_EVERYTHING)
+def _unguarded(testbed: Testbed) -> None:
+    flush(testbed, *_EVERYTHING)
 
 
-def _without_gate(scene: Scene) -> None:
-    flush(scene, *_FLUSHES["iptables filter"])
-    scene.w2.here(partial(subprocess.run, ["tc", "qdisc", "del", "dev", EGRESS, "clsact"], check=True))
+def _without_gate(testbed: Testbed) -> None:
+    flush(testbed, *_FLUSHES["iptables filter"])
+    testbed.w2.here(partial(subprocess.run, ["tc", "qdisc", "del", "dev", EGRESS, "clsact"], check=True))
 
 
-def _without_guard(scene: Scene) -> None:
-    """On w2, whose policies to its peers stay."""
+def _without_guard(testbed: Testbed) -> None:
+    """Delete network b's outbound block policy on w2, keeping the policies for its peers."""
     guard = f"ip xfrm policy delete dir out src 0.0.0.0/0 dst 0.0.0.0/0 proto udp dport {B.port}"
-    scene.w2.here(partial(subprocess.run, guard.split(), check=True, capture_output=True))
+    testbed.w2.here(partial(subprocess.run, guard.split(), check=True, capture_output=True))
 
 
 PLAINTEXT: Final = (
@@ -94,23 +95,23 @@ PLAINTEXT: Final = (
     *(_flushed(what) for what in _FLUSHES),
     Row(
         "control: both guards flushed, plaintext",
-        attacks.in_clear,
-        Wanted.ALL_IN,
-        broken=_unguarded,
+        attacks.in_plaintext,
+        Expected.ALL_IN,
+        sabotage=_unguarded,
         renew=True,
     ),
     Row(
         "control: both guards flushed, plaintext in fragments",
         attacks.in_fragments,
-        Wanted.ALL_IN,
-        broken=_unguarded,
+        Expected.ALL_IN,
+        sabotage=_unguarded,
         renew=True,
     ),
     Row(
         "control: both guards flushed, what tasks say",
-        attacks.in_clear,
-        Wanted.ALL_OUT,
-        broken=_unguarded,
+        attacks.in_plaintext,
+        Expected.ALL_OUT,
+        sabotage=_unguarded,
         renew=True,
     ),
 )
@@ -121,8 +122,8 @@ REPLAY: Final = (
     Row("captured ESP replayed to other nodes and back", attacks.replayed_elsewhere),
     Row(
         "control: replayed to a receiver that forgot",
-        attacks.replayed_to_who_forgot,
-        Wanted.ALL_IN,
+        attacks.replayed_to_reset_receiver,
+        Expected.ALL_IN,
         renew=True,
     ),
 )
@@ -131,8 +132,8 @@ CHANGED: Final = (
     Row("ESP with a wrong SPI", attacks.with_wrong_spi),
     Row("ESP truncated, to every length", attacks.truncated),
     Row("ESP with a flipped bit, in fragments", attacks.changed_in_fragments),
-    Row("control: ESP unchanged", attacks.unchanged, Wanted.ALL_IN, renew=True),
-    Row("control: ESP unchanged, in fragments", attacks.unchanged_in_fragments, Wanted.ALL_IN, renew=True),
+    Row("control: ESP unchanged", attacks.unchanged, Expected.ALL_IN, renew=True),
+    Row("control: ESP unchanged, in fragments", attacks.unchanged_in_fragments, Expected.ALL_IN, renew=True),
 )
 MEMBER: Final = (
     Row("worker's own keys, another network's packets", attacks.for_another_network),
@@ -142,24 +143,24 @@ MEMBER: Final = (
     Row("worker's own network, forged ARP", attacks.arp_by_member, renew=True),
     Row("worker's own network, IP addresses of others", attacks.ips_by_member, renew=True),
     Row("worker's own network, forged neighbour discovery", attacks.neighbours_by_member, renew=True),
-    Row("control: another worker's real key", attacks.by_stolen_key, Wanted.ALL_IN, renew=True),
-    Row("control: worker's own network, its own MAC", attacks.as_itself, Wanted.ALL_IN, renew=True),
+    Row("control: another worker's real key", attacks.by_stolen_key, Expected.ALL_IN, renew=True),
+    Row("control: worker's own network, its own MAC", attacks.as_itself, Expected.ALL_IN, renew=True),
     Row(
         "control: MAC of another worker's, MACs not bound",
         attacks.with_mac_of_another,
-        Wanted.ALL_IN,
-        broken=lambda scene: in_network(scene, B, "ip link set vx0 type vxlan nolearning"),
+        Expected.ALL_IN,
+        sabotage=lambda testbed: in_network(testbed, B, "ip link set vx0 type vxlan nolearning"),
         renew=True,
     ),
     *(
         Row(
             f"control: {what}, the ports' program gone",
-            aim,
-            Wanted.ALL_IN,
-            broken=lambda scene: in_network(scene, B, f"tc qdisc del dev {port(scene, B)} clsact"),
+            attack,
+            Expected.ALL_IN,
+            sabotage=lambda testbed: in_network(testbed, B, f"tc qdisc del dev {port(testbed, B)} clsact"),
             renew=True,
         )
-        for what, aim in (
+        for what, attack in (
             ("forged ARP", attacks.arp_by_member),
             ("IP addresses of others", attacks.ips_by_member),
             ("forged neighbour discovery", attacks.neighbours_by_member),
@@ -171,38 +172,38 @@ TASK: Final = (
     Row("task with raw sockets, forged ARP", attacks.arp_from_task),
     Row("task with raw sockets, IP addresses of others", attacks.ips_from_task),
     Row("task with raw sockets, forged neighbour discovery", attacks.neighbours_from_task),
-    Row("control: task with raw sockets, its own MAC", attacks.honest_from_task, Wanted.ALL_IN),
+    Row("control: task with raw sockets, its own MAC", attacks.honest_from_task, Expected.ALL_IN),
 )
-OUT: Final = (
-    Row("task's way out, link-local addresses, managers' and workers' ports", attacks.to_machines),
+EGRESS_ROWS: Final = (
+    Row("task's egress, link-local addresses, managers' and workers' ports", attacks.to_host_only_services),
     Row(
-        "control: task's way out, the same, the firewall flushed",
-        attacks.to_machines,
-        Wanted.ALL_IN,
-        broken=lambda scene: flush(scene, *_FLUSHES["iptables filter"]),
+        "control: task's egress, the same, the firewall flushed",
+        attacks.to_host_only_services,
+        Expected.ALL_IN,
+        sabotage=lambda testbed: flush(testbed, *_FLUSHES["iptables filter"]),
         renew=True,
     ),
-    Row("task's way out, plaintext VXLAN to workers", partial(attacks.by_the_way_out, nets=(A, B, P))),
+    Row("task's egress, plaintext VXLAN to workers", partial(attacks.through_egress, nets=(A, B, P))),
     Row(
-        "task's way out, the firewall flushed, plain network",
-        partial(attacks.by_the_way_out, nets=(P,)),
+        "task's egress, the firewall flushed, plain network",
+        partial(attacks.through_egress, nets=(P,)),
         network="plain",
-        broken=lambda scene: flush(scene, *_FLUSHES["iptables filter"]),
+        sabotage=lambda testbed: flush(testbed, *_FLUSHES["iptables filter"]),
         renew=True,
     ),
     Row(
-        "control: task's way out, the firewall flushed and the gate removed, plain network",
-        partial(attacks.by_the_way_out, nets=(P,)),
-        Wanted.ALL_IN,
+        "control: task's egress, the firewall flushed and the gate removed, plain network",
+        partial(attacks.through_egress, nets=(P,)),
+        Expected.ALL_IN,
         network="plain",
-        broken=_without_gate,
+        sabotage=_without_gate,
         renew=True,
     ),
     Row(
-        "control: task's way out, XFRM's guard gone, a worker's own keys",
-        partial(attacks.by_the_way_out, nets=(B,), to_own=False),
-        Wanted.ALL_IN,
-        broken=_without_guard,
+        "control: task's egress, XFRM's guard gone, a worker's own keys",
+        partial(attacks.through_egress, nets=(B,), to_own=False),
+        Expected.ALL_IN,
+        sabotage=_without_guard,
         renew=True,
     ),
 )
@@ -214,28 +215,28 @@ IN_UDP: Final = (
     Row(
         "control: UDP 4500: genuine ESP, where ESP goes in UDP",
         partial(attacks.genuine_in_udp, encap=True),
-        Wanted.ALL_IN,
+        Expected.ALL_IN,
         renew=True,
     ),
 )
 PLAIN: Final = (
     Row(
         "plaintext VXLAN, own address",
-        partial(attacks.in_clear, net=P, spoofed=False),
-        Wanted.OPEN,
+        partial(attacks.in_plaintext, net=P, spoofed=False),
+        Expected.OPEN,
         network="plain",
     ),
     Row(
         "plaintext VXLAN, a worker's address",
-        partial(attacks.in_clear, net=P),
-        Wanted.OPEN,
+        partial(attacks.in_plaintext, net=P),
+        Expected.OPEN,
         network="plain",
         docker="delivered (read)",
     ),
     Row(
         "plaintext VXLAN in fragments, a worker's address",
         partial(attacks.in_fragments, net=P),
-        Wanted.OPEN,
+        Expected.OPEN,
         network="plain",
     ),
     Row(
@@ -245,42 +246,46 @@ PLAIN: Final = (
         docker="delivered (read)",
     ),
 )
-EARLIER: Final = (
-    Row("worker's old signature for an address, told again", earlier.told_by_former_holder, renew=True),
+STALE_STATE: Final = (
+    Row(
+        "worker's old signature for an address, gossiped again",
+        stale_state.gossiped_by_former_holder,
+        renew=True,
+    ),
     Row(
         "control: worker's old signature for an address, no numbers in them",
-        partial(earlier.told_by_former_holder, numbered=False),
-        Wanted.ALL_IN,
+        partial(stale_state.gossiped_by_former_holder, numbered=False),
+        Expected.ALL_IN,
         renew=True,
     ),
     Row(
-        "host put back: its next packets, read by repeated nonces",
-        partial(earlier.nonces_again, told=True),
-        renew=True,
-        quiet=True,
-    ),
-    Row(
-        "control: host put back, not told: its next packets, read by repeated nonces",
-        partial(earlier.nonces_again, told=False),
-        Wanted.ALL_OUT,
-        renew=True,
-    ),
-    Row(
-        "host put back: ESP captured since, replayed to it",
-        partial(earlier.replayed_to_who_was_put_back, told=True),
+        "host restored: its next packets, read by repeated nonces",
+        partial(stale_state.reused_nonces, notified=True),
         renew=True,
         quiet=True,
     ),
     Row(
-        "control: host put back, not told: ESP captured since, replayed to it",
-        partial(earlier.replayed_to_who_was_put_back, told=False),
-        Wanted.ALL_IN,
+        "control: host restored, not notified: its next packets, read by repeated nonces",
+        partial(stale_state.reused_nonces, notified=False),
+        Expected.ALL_OUT,
+        renew=True,
+    ),
+    Row(
+        "host restored: ESP captured since, replayed to it",
+        partial(stale_state.replayed_to_restored_host, notified=True),
+        renew=True,
+        quiet=True,
+    ),
+    Row(
+        "control: host restored, not notified: ESP captured since, replayed to it",
+        partial(stale_state.replayed_to_restored_host, notified=False),
+        Expected.ALL_IN,
         renew=True,
     ),
 )
-GROUPS: Final = (PLAINTEXT, REPLAY, CHANGED, MEMBER, EARLIER, TASK, OUT, IN_UDP, PLAIN)
+GROUPS: Final = (PLAINTEXT, REPLAY, CHANGED, MEMBER, STALE_STATE, TASK, EGRESS_ROWS, IN_UDP, PLAIN)
 ROWS: Final = {
     4: tuple(row for group in GROUPS for row in group),
-    6: tuple(row for group in GROUPS if group not in (TASK, OUT) for row in group),
+    6: tuple(row for group in GROUPS if group not in (TASK, EGRESS_ROWS) for row in group),
 }
-"""By the IP version of the underlay. What tasks do among themselves it does not change."""
+"""The rows for each underlay IP version. Attacks from tasks do not depend on it, so run only on IPv4."""

@@ -1,23 +1,23 @@
-"""Attacks on the data path of three workers, in a kernel with ESP.
+"""Attack the data path of three workers, on a kernel with ESP.
 
     make attack COUNT=50
 
-One JSON object a row on standard output, a table for people on standard error. The exit status is 1 if
-anything was delivered or leaked that must not be, or if a control shows that it would not have been seen.
+Prints one JSON object per row on standard output, and a table on standard error. The exit status is 1 if
+anything is wrongly delivered or leaked, or if a control shows that this would have gone undetected.
 
-sent       packets of the attacker. Each is written directly to the wire or to a task's interface, past the
-           XFRM and firewall of the attacker's own kernel. Where a row tests one defect (a flipped bit, a
-           wrong length, a wrong SPI), the rest of the packet is correctly sealed.
-delivered  frames that arrived at any task's interface and that no other task had sent.
-leaked     packets that left a worker with a task's text readable in them, or in clear to a VXLAN port of an
-           encrypted network. One whose nonce was used before counts as readable, too: whoever knows the text
-           of the earlier packet can then read it.
-control    the same attack without the guard, or with a genuine packet. It has to be delivered or to leak;
-           otherwise the rows above it prove nothing. More packets than were sent may count: tasks that
-           believe forged ARP then send packets to the wrong task.
+  sent       the attacker's packets. Each is written directly to the wire or to a task's interface, bypassing
+             the XFRM and firewall of the attacker's kernel. Where a row tests one defect (a flipped bit, a
+             wrong length, a wrong SPI), the rest of the packet is correctly encrypted.
+  delivered  frames that arrived at a task's interface and that no other task had sent.
+  leaked     packets that left a worker with a task's payload readable, or in plaintext to the VXLAN port of
+             an encrypted network. A packet with a reused nonce counts as readable, because the plaintext of
+             the earlier packet reveals it.
+  control    the same attack without the protection, or with a genuine packet. It must be delivered or leak;
+             otherwise the rows above it prove nothing. The count may exceed the packets sent, because
+             tasks that accept forged ARP then send to the wrong task.
 
-During each attack, tasks send packets on two encrypted networks. All of these have to arrive, except where
-XFRM is flushed or a host was put back.
+During each attack, tasks send packets on two encrypted networks. All of these must arrive, except where XFRM
+is flushed or a host is restored from a snapshot.
 """
 
 from __future__ import annotations
@@ -35,24 +35,24 @@ from typing import Final
 import structlog
 from tests.attack.row import Result, Row
 from tests.attack.rows import ROWS
-from tests.attack.scene import Scene
+from tests.attack.testbed import Testbed
 
 _HEAD: Final = ("attack", "network", "sent", "delivered", "leaked", "ok")
 
 
 def attack(directory: Path, rows: Sequence[Row], count: int, ip_version: int = 4) -> list[Result]:
-    """All rows on one scene, one after the other; their figures are printed."""
+    """Run the rows in order on one testbed, and print the figure of each."""
     results = []
-    with Scene(directory, ip_version) as scene:
+    with Testbed(directory, ip_version) as testbed:
         for row in rows:
-            result = row.run(scene, count)
+            result = row.run(testbed, count)
             print(json.dumps(result.figure() | {"underlay": f"IPv{ip_version}"}), flush=True)
             results.append(result)
     return results
 
 
 def table(results: Sequence[Result]) -> str:
-    """The results as a table in Markdown."""
+    """Format the results as a Markdown table."""
     lines = [_HEAD, tuple("---" for _ in _HEAD), *(_cells(each) for each in results)]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
@@ -68,9 +68,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--count", type=int, default=50, help="packets of each sort")
-    parser.add_argument("--underlay", type=int, choices=(4, 6), action="append", help="IP version; both")
-    parser.add_argument("--only", action="append", help="rows with this in their names; may be repeated")
+    parser.add_argument("--count", type=int, default=50, help="packets of each kind")
+    parser.add_argument(
+        "--underlay", type=int, choices=(4, 6), action="append", help="IP version (default: both)"
+    )
+    parser.add_argument("--only", action="append", help="run rows whose name contains this; repeatable")
     arguments = parser.parse_args()
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),

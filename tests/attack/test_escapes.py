@@ -1,4 +1,4 @@
-"""A task tries to get at its host. All that it aims at is this test's own."""
+"""A task tries to escape to its host. The test creates the files, sockets and keys that it targets."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ _USER_KEYRING, _INVALIDATE = -4, 21
 
 
 @pytest.fixture
-def aims(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
-    """As variables: where a script finds what it is after."""
+def targets(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
+    """Create the targets, and yield the environment variables that tell a script where they are."""
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
         here = Path(folder)
         here.chmod(0o755)
@@ -62,24 +62,26 @@ def aims(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
         shutil.rmtree(run_of(here))
 
 
-async def succeeds(bench: Bench, escape: Escape, aims: dict[str, str], **more: object) -> bool:
-    variables = tuple(f"{name}={value}" for name, value in aims.items())
+async def succeeds(bench: Bench, escape: Escape, targets: dict[str, str], **more: object) -> bool:
+    variables = tuple(f"{name}={value}" for name, value in targets.items())
     bench.start("sh", "-c", escape.script, env=variables, **{**escape.asked, **more})
     await bench.until(lambda: bench.status().state in (types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED))
     return bench.status().state == types.TASK_STATE_COMPLETE
 
 
 @pytest.mark.parametrize("escape", ESCAPES, ids=lambda each: each.case)
-async def test_a_task_does_not_get_at_its_host(bench: Bench, escape: Escape, aims: dict[str, str]) -> None:
-    assert not await succeeds(bench, escape, aims)
+async def test_task_cannot_escape_its_sandbox(bench: Bench, escape: Escape, targets: dict[str, str]) -> None:
+    assert not await succeeds(bench, escape, targets)
 
 
 @pytest.mark.parametrize("escape", ESCAPES, ids=lambda each: f"control: {each.case}")
-async def test_with_one_guard_less_it_does(
-    bench: Bench, escape: Escape, aims: dict[str, str], monkeypatch: pytest.MonkeyPatch
+async def test_escape_succeeds_with_one_protection_removed(
+    bench: Bench, escape: Escape, targets: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if escape.control_is_host:
-        control = await asyncio.create_subprocess_exec("sh", "-c", escape.script, env={**os.environ, **aims})
+        control = await asyncio.create_subprocess_exec(
+            "sh", "-c", escape.script, env={**os.environ, **targets}
+        )
         assert await control.wait() == 0
         return
     create = TaskDirectory.create
@@ -88,4 +90,4 @@ async def test_with_one_guard_less_it_does(
         create(directory, escape.without(launch))
 
     monkeypatch.setattr(TaskDirectory, "create", loosened)
-    assert await succeeds(bench, escape, aims, **escape.more(Path(aims["HERE"])))
+    assert await succeeds(bench, escape, targets, **escape.more(Path(targets["HERE"])))

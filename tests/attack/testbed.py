@@ -1,7 +1,7 @@
-"""Three workers with real data paths and a host without one at a bridge; what reaches tasks and wires.
+"""The attack testbed: three workers with real data paths, an attacker's host, and packet taps.
 
     network   encrypted   tasks on
-    a         yes         w1, w2, and another on w2 that turns hostile
+    a         yes         w1, w2, and a second, hostile task on w2
     b         yes         w1, w2, w3
     p         no          w1, w2
 
@@ -46,12 +46,12 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 T = TypeVar("T")
 LEGIT: Final = b"said by a task of ours "
 FORGED: Final = b"forged"
-MACHINES_OWN: Final = "169.254.77.1"
-"""A mock at a link-local address, as clouds have theirs at another; it is the hostile host."""
+MOCK_METADATA: Final = "169.254.77.1"
+"""A mock metadata service on the hostile host. Real clouds use a different link-local address."""
 _NAMES: Final = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 _SETTLED_S: Final = 0.12
-"""Nothing for so long: what was sent has come, or will not. One CPU does all, in the order of sending."""
-_TALK_S: Final = 10.0
+"""The idle time after which no more packets will arrive. One CPU processes all packets in order."""
+_TRAFFIC_TIMEOUT_S: Final = 10.0
 _RCVBUF_FORCE: Final = 33
 _ALL: Final = 3
 _FRAME_BYTES: Final = 1 << 14
@@ -60,12 +60,12 @@ _FRAME_BYTES: Final = 1 << 14
 class Net(NamedTuple):
     letter: str
     number: int
-    """Its index; 10.0.<number>.0/24 is its subnet."""
+    """The network's index. Its subnet is 10.0.<number>.0/24."""
     vni: int
     port: int
     encrypted: bool
     members: tuple[int, ...]
-    """Numbers of its hosts."""
+    """The numbers of the hosts that have a task on the network."""
 
     @property
     def id(self) -> str:
@@ -97,24 +97,24 @@ def slots(net: Net, host: int) -> range:
 
 @dataclass(slots=True)
 class Seen:
-    """What came of some packets.
+    """Counts of observed frames.
 
-    `alien`: frames in tasks that none of ours sent them. `heard`: frames of ours in the task they were for.
-    `leaked`: frames of encrypted networks in clear that left an honest host.
+    `alien` frames reached a task although no honest task sent them there. `received` frames are honest
+    traffic that reached its destination. `leaked` frames of encrypted networks left an honest host readable.
     """
 
     alien: int = 0
-    heard: int = 0
+    received: int = 0
     leaked: int = 0
 
 
-class Ear:
-    """Judges all frames that come in at one place, through a packet socket of that place."""
+class Tap:
+    """A packet socket that passes every incoming frame to a classifier."""
 
-    def __init__(self, made: socket.socket, judge: Callable[[Seen, str, bytes], None]) -> None:
-        made.setsockopt(socket.SOL_SOCKET, _RCVBUF_FORCE, 1 << 24)
-        made.setblocking(False)
-        self.socket = made
+    def __init__(self, sock: socket.socket, judge: Callable[[Seen, str, bytes], None]) -> None:
+        sock.setsockopt(socket.SOL_SOCKET, _RCVBUF_FORCE, 1 << 24)
+        sock.setblocking(False)
+        self.socket = sock
         self._judge = judge
 
     def read(self, seen: Seen) -> None:
@@ -128,27 +128,29 @@ class Ear:
 
 
 def at_task(ip: str) -> Callable[[Seen, str, bytes], None]:
-    """How the task with that address judges what it gets on its network: every MAC of ours is made from its
-    IP address. By the way out come answers to the task itself."""
+    """Return a classifier for the frames that the task with this address receives on its network.
+
+    Genuine ARP is recognized because every MAC derives from its IP address. The egress interface is ignored.
+    """
 
     def judge(seen: Seen, link: str, frame: bytes) -> None:
         if link != "eth0":
             return
         kind = int.from_bytes(frame[12:14])
-        if kind == IPV4 and LEGIT in frame and _text(frame[26:30]) != ip == _text(frame[30:34]):
-            seen.heard += 1
-        elif kind != ARP or raw_mac(mac_of(_text(frame[28:32]))) != frame[22:28]:
+        if kind == IPV4 and LEGIT in frame and _format_ip(frame[26:30]) != ip == _format_ip(frame[30:34]):
+            seen.received += 1
+        elif kind != ARP or raw_mac(mac_of(_format_ip(frame[28:32]))) != frame[22:28]:
             seen.alien += 1
 
     return judge
 
 
-def _text(raw: bytes) -> str:
+def _format_ip(raw: bytes) -> str:
     return socket.inet_ntoa(raw)
 
 
 def at_tunnel(host: int, net: Net) -> Callable[[Seen, str, bytes], None]:
-    """How a worker judges what comes out of the network's tunnel: ours said it to tasks of its own."""
+    """Return a classifier that counts honest traffic from the tunnel that is for another host's task."""
     own = {raw_mac(mac_of(net.ip(host, slot))) for slot in slots(net, host)}
 
     def judge(seen: Seen, link: str, frame: bytes) -> None:
@@ -158,38 +160,40 @@ def at_tunnel(host: int, net: Net) -> Callable[[Seen, str, bytes], None]:
 
 
 def on_wire(honest: frozenset[str], overheard: Mapping[bytes, bytes]) -> Callable[[Seen, str, bytes], None]:
-    """How the underlay judges what enters it from a host: by its text, by the ports of VXLAN in clear, and by
-    what can be read with the keystreams that were overheard. Nobody but tasks speaks to MACHINES_OWN and to
-    the swarm's ports here."""
+    """Return a classifier for the frames that the `honest` hosts send on the underlay.
+
+    A frame leaks if its payload is readable, directly or with an `overheard` keystream, or if it is plaintext
+    VXLAN of an encrypted network. Only the hostile task sends to MOCK_METADATA or the daemons' ports here.
+    """
 
     def judge(seen: Seen, link: str, frame: bytes) -> None:
         if link not in honest:
             return
         protocol, ports_at = _transport(frame)
         port = int.from_bytes(frame[ports_at + 2 : ports_at + 4])
-        in_clear = protocol == UDP and port != P.port and is_vxlan_port(port)
+        in_plaintext = protocol == UDP and port != P.port and is_vxlan_port(port)
         readable = protocol == ESP and LEGIT in read_with(overheard, frame[ports_at:])
-        seen.leaked += LEGIT in frame or in_clear or readable
-        to_machine = frame[12:14] == IPV4.to_bytes(2) and _text(frame[30:34]) == MACHINES_OWN
+        seen.leaked += LEGIT in frame or in_plaintext or readable
+        to_machine = frame[12:14] == IPV4.to_bytes(2) and _format_ip(frame[30:34]) == MOCK_METADATA
         seen.alien += to_machine or port in DAEMON_PORTS.get(_NAMES.get(protocol, ""), ())
 
     return judge
 
 
-class Scene:
-    """Built on entering the context, with traffic that passes between all tasks but the hostile one."""
+class Testbed:
+    """A context manager that builds the testbed and checks that traffic passes between the honest tasks."""
 
     def __init__(self, directory: Path, ip_version: int = 4) -> None:
         self._lab = Lab(directory, ip_version)
-        self.nobody = "10.133.0.99" if ip_version == 4 else "fd00:133::99"
-        """An address of the underlay."""
+        self.unused_address = "10.133.0.99" if ip_version == 4 else "fd00:133::99"
+        """An underlay address that no host has."""
         self._exits = ExitStack()
         self._numbers: dict[int, int] = {}
         self._epoch = 1
         self._overheard: dict[bytes, bytes] = {}
         self.encap = False
-        self.spoken = 0
-        """Datagrams that tasks of ours have sent."""
+        self.traffic_sent = 0
+        """The number of datagrams that honest tasks have sent."""
 
     def __enter__(self) -> Self:
         self._exits.callback(self._lab.close)
@@ -206,22 +210,22 @@ class Scene:
     def _build(self) -> None:
         self.w1, self.w2, self.w3 = (self._lab.host(name) for name in ("w1", "w2", "w3"))
         self.workers = (self.w1, self.w2, self.w3)
-        self.stranger = self._lab.bare("x")
+        self.attacker = self._lab.bare("x")
         if self._lab.ip_version == 4:
-            self.run(self.stranger, f"ip address add {MACHINES_OWN}/32 dev eth0")
-            self.run(self.w2, f"ip route add {MACHINES_OWN}/32 via {self.stranger.address}")
+            self.run(self.attacker, f"ip address add {MOCK_METADATA}/32 dev eth0")
+            self.run(self.w2, f"ip route add {MOCK_METADATA}/32 via {self.attacker.address}")
         self.apply(self._live(Role.CURRENT))
-        wires = {each: each.here(_packet_socket) for each in (*self.workers, self.stranger)}
+        wires = {each: each.here(_packet_socket) for each in (*self.workers, self.attacker)}
         self._wires = {host: self._exits.enter_context(wire) for host, wire in wires.items()}
         for wire in self._wires.values():
             wire.bind(("eth0", 0))
-        self._ears = [self._ear(net, host, slot) for net, host, slot in self.places()]
+        self._taps = [self._open_tap(net, host, slot) for net, host, slot in self.places()]
         with self._lab.namespaces.entered("underlay"):
             tap = self._exits.enter_context(_packet_socket(_ALL))
-        self._ears.append(Ear(tap, on_wire(frozenset({"w1", "w2"}), self._overheard)))
+        self._taps.append(Tap(tap, on_wire(frozenset({"w1", "w2"}), self._overheard)))
         tunnel = self._exits.enter_context(self.in_network(B, self.w3, lambda: _packet_socket(_ALL)))
-        self._ears.append(Ear(tunnel, at_tunnel(self.w3.number, B)))
-        self._speakers = {
+        self._taps.append(Tap(tunnel, at_tunnel(self.w3.number, B)))
+        self._task_sockets = {
             (net, host.number): self._exits.enter_context(host.task_socket(net.task_id(host.number)))
             for net in NETS
             for host in self._hosts(net)
@@ -232,7 +236,7 @@ class Scene:
         self.outgoing = self._exits.enter_context(
             self.in_task(A, self.w2, HOSTILE_SLOT, lambda: socket.socket(family, socket.SOCK_DGRAM))
         )
-        self._talk_once()
+        self._warm_up()
 
     @staticmethod
     def run(host: Host, command: str) -> None:
@@ -247,9 +251,9 @@ class Scene:
     def _hosts(self, net: Net) -> list[Host]:
         return [self.workers[number - 1] for number in net.members]
 
-    def _ear(self, net: Net, host: Host, slot: int) -> Ear:
-        made = self.in_task(net, host, slot, lambda: _packet_socket(_ALL))
-        return Ear(self._exits.enter_context(made), at_task(net.ip(host.number, slot)))
+    def _open_tap(self, net: Net, host: Host, slot: int) -> Tap:
+        sock = self.in_task(net, host, slot, lambda: _packet_socket(_ALL))
+        return Tap(self._exits.enter_context(sock), at_task(net.ip(host.number, slot)))
 
     def in_task(self, net: Net, host: Host, slot: int, make: Callable[[], T]) -> T:
         return self._within(host, host.datapath.sandbox_namespace(net.task_id(host.number, slot)), make)
@@ -265,7 +269,7 @@ class Scene:
 
         return host.here(enter)
 
-    # What the managers would send
+    # The desired state that managers would send
 
     def _live(self, *roles: Role) -> tuple[tuple[int, Role], ...]:
         first = self._epoch - (1 if roles[0] is Role.PREVIOUS else 0)
@@ -277,12 +281,12 @@ class Scene:
 
     def apply(self, live: tuple[tuple[int, Role], ...], *hosts: Host) -> None:
         for host in hosts or self.workers:
-            told = host.apply(self.desired(host, live))
-            problems = [each.error for each in told.networks.values() if each.error]
-            assert (problems, told.sandboxes) == ([], {})
+            report = host.apply(self.desired(host, live))
+            problems = [each.error for each in report.networks.values() if each.error]
+            assert (problems, report.sandboxes) == ([], {})
 
     def wanted(self, host: Host) -> Desired:
-        """While no keys rotate."""
+        """Return the host's desired state outside a rotation."""
         return self.desired(host, self._live(Role.CURRENT))
 
     def desired(self, host: Host, live: tuple[tuple[int, Role], ...]) -> Desired:
@@ -317,7 +321,7 @@ class Scene:
         )
 
     def prepare_rotation(self) -> None:
-        """To where both epochs are live and the new one is sent with."""
+        """Advance to the phase in which both epochs are live and senders use the new one."""
         self.apply(self._live(Role.CURRENT, Role.NEXT))
         self._epoch += 1
         self.apply(self._live(Role.PREVIOUS, Role.CURRENT))
@@ -327,22 +331,24 @@ class Scene:
         self.apply(self._live(Role.CURRENT))
 
     def renew(self) -> None:
-        """Back to order after anything: what is missing is put in, and all SAs are replaced."""
+        """Reset the testbed after an attack: repair the kernel state and replace all SAs."""
         self.encap = False
         for host in self.workers:
             host.run(host.datapath.reconcile())
         self.rotate()
         self.in_task(B, self.w1, 1, _forget_neighbours)
 
-    # Attackers' means
+    # Tools for attackers
 
     def seal(self, net: Net, source: Host, to: Host, epoch: int = 0) -> Seal:
-        """The SA from one host to another in that epoch, or the current one."""
+        """Return the SA from one host to another in `epoch`, by default the current one."""
         return self._seal(net, source, to, pair_key(source).secret_with(pair_key(to).public), epoch)
 
     def guesses(self, net: Net, member: Host, source: Host, to: Host) -> list[Seal]:
-        """That SA with every key that the member can derive: of the epoch's secret alone, and with what it
-        shares with either of the two."""
+        """Return the SA from `source` to `to` with every key that `member` can derive.
+
+        The keys come from the epoch secret alone, and from the member's pair secret with either host.
+        """
         mine = pair_key(member)
         secrets = (None, *(mine.secret_with(pair_key(each).public) for each in (source, to)))
         return [self._seal(net, source, to, each) for each in secrets]
@@ -355,28 +361,28 @@ class Scene:
         return Seal(spi(net.number, source.number, number), key)
 
     def next_number(self, seal: Seal) -> int:
-        """A sequence number that the SA's real sender is far from, another each time."""
+        """Return a new sequence number far ahead of the SA's real sender."""
         self._numbers[seal.spi] = self._numbers.get(seal.spi, 1 << 20) + 1
         return self._numbers[seal.spi]
 
     def put(self, source: Host, to: Host, packet: bytes) -> None:
-        """An IP packet from a host's interface to another's, past everything of the sender's kernel."""
+        """Send an IP packet from one host's interface to another's, bypassing the sender's IP stack."""
         kind = IPV4 if packet[0] >> 4 == 4 else IPV6
         self._wires[source].send(ethernet(mac_of(to.address), mac_of(source.address), kind, packet))
 
-    def speak(self, net: Net, source: int, to: int, text: bytes = LEGIT) -> None:
-        """A datagram from one task to another. Refused by policy it is lost, as one on the way would be."""
-        self.spoken += 1
+    def send_datagram(self, net: Net, source: int, to: int, text: bytes = LEGIT) -> None:
+        """Send a datagram from one task to another. A refusal by policy counts as a lost packet."""
+        self.traffic_sent += 1
         try:
-            self._speakers[net, source].sendto(text, (net.ip(to), TASK_PORT))
+            self._task_sockets[net, source].sendto(text, (net.ip(to), TASK_PORT))
         except PermissionError:
             return
 
     def packet_of(self, net: Net, source: int, to: int, text: bytes = LEGIT) -> bytes:
-        """What the task's host sent on the underlay for a datagram: an IP packet. It is delivered, too."""
+        """Send a datagram between two tasks, and return the IP packet that carried it on the underlay."""
         host = self.workers[source - 1]
         with self._lab.capture(host) as frames:
-            self.speak(net, source, to, text)
+            self.send_datagram(net, source, to, text)
             self.settle(Seen())
         (packet,) = [
             frame[14:]
@@ -386,48 +392,48 @@ class Scene:
         return packet
 
     def overhear(self, packet: bytes, text: bytes) -> None:
-        """Somebody on the underlay has that packet of a task's datagram, and knows its text."""
+        """Record the keystream of a captured packet, as an eavesdropper who knows its payload can."""
         nonce, stream = keystream(packet[20 if packet[0] >> 4 == 4 else 40 :], text)
         self._overheard[nonce] = stream
 
-    # Watching
+    # Observation
 
     def settle(self, seen: Seen) -> None:
-        """Reads until nothing more comes."""
-        sockets = [ear.socket for ear in self._ears]
+        """Read from all taps until they are idle."""
+        sockets = [each_tap.socket for each_tap in self._taps]
         while select.select(sockets, [], [], _SETTLED_S)[0]:
-            for ear in self._ears:
-                ear.read(seen)
+            for each_tap in self._taps:
+                each_tap.read(seen)
 
-    def hear_out(self, seen: Seen, spoken: int) -> None:
-        """Until all that tasks said has come: a kernel that puts a firewall's programs away has it wait."""
-        deadline = time.monotonic() + _TALK_S
-        while seen.heard < spoken and time.monotonic() < deadline:
+    def wait_for_traffic(self, seen: Seen, traffic_sent: int) -> None:
+        """Wait until all honest traffic has arrived. A firewall flush can delay packets in the kernel."""
+        deadline = time.monotonic() + _TRAFFIC_TIMEOUT_S
+        while seen.received < traffic_sent and time.monotonic() < deadline:
             self.settle(seen)
 
     @contextmanager
     def watched(self) -> Iterator[Seen]:
-        """What comes of whatever is sent within, known once the block has ended."""
+        """Count the frames observed during the block. The counts are complete when the block ends."""
         self.settle(Seen())
         seen = Seen()
         yield seen
         self.settle(seen)
 
-    def _talk_once(self) -> None:
-        """Until every pair's neighbours are known and packets pass both ways."""
-        deadline = time.monotonic() + _TALK_S
+    def _warm_up(self) -> None:
+        """Send between all pairs of tasks until neighbours are resolved and every packet arrives."""
+        deadline = time.monotonic() + _TRAFFIC_TIMEOUT_S
         pairs = [(net, a, b) for net in NETS for a in net.members for b in net.members if a != b]
         while True:
             with self.watched() as seen:
                 for net, source, to in pairs:
-                    self.speak(net, source, to)
-            if (seen.heard, seen.alien) == (len(pairs), 0):
+                    self.send_datagram(net, source, to)
+            if (seen.received, seen.alien) == (len(pairs), 0):
                 return
-            assert time.monotonic() < deadline, f"the scene's own traffic does not pass: {seen}"
+            assert time.monotonic() < deadline, f"the testbed's own traffic does not pass: {seen}"
 
 
 def _forget_neighbours() -> None:
-    """A task that believed forged ARP asks again."""
+    """Flush the neighbour table, which may hold entries from forged ARP."""
     subprocess.run(["ip", "neigh", "flush", "all"], check=True, capture_output=True)
 
 
