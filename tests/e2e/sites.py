@@ -36,7 +36,7 @@ _FIRST_ADDRESS: Final = "addr add 10.9.9.254/24 dev br0"
 class Host:
     """One daemon with its own directories and IP address."""
 
-    island: Site
+    site: Site
     kind: Kind
     folder: Path
     address: str
@@ -62,12 +62,12 @@ class Host:
         """Start the daemon and wait until it responds."""
         arguments = [f"--state-dir={self.folder}/state", f"--run-dir={self.run_dir}"]
         arguments += [f"--metrics-addr={self.metrics}", *([] if self.finds_address else self._addresses())]
-        if module := self.island.manager if self.kind == "manager" else "swarmnet.worker.main":
+        if module := self.site.manager if self.kind == "manager" else "swarmnet.worker.main":
             command = [sys.executable, "-m", module, *arguments]
             with (self.folder / "log").open("ab") as log:
-                self.process = subprocess.Popen(self.island.inside(command), stderr=log)
+                self.process = subprocess.Popen(self.site.inside(command), stderr=log)
         else:
-            self.process = fork_manager(arguments, self.folder / "log", self.island.namespace)
+            self.process = fork_manager(arguments, self.folder / "log", self.site.namespace)
         eventually(lambda: self.daemon().call(lambda local: local.GetInfo, local_pb2.GetInfoRequest()))
 
     def _addresses(self) -> list[str]:
@@ -130,6 +130,8 @@ class Host:
 
 @dataclass
 class Site:
+    """A private network namespace with a bridge, and the hosts that run in it."""
+
     folder: Path
     holder: subprocess.Popen[bytes]
     hosts: list[Host] = field(default_factory=list)

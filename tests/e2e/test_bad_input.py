@@ -20,7 +20,7 @@ from swarmnet.core.ids import to_base36
 class Swarm:
     """A manager, a worker, a host outside the swarm, and a network in use by a service."""
 
-    island: Site
+    site: Site
     manager: Host
     worker: Host
     outsider: Host

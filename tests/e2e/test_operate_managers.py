@@ -149,7 +149,7 @@ def fetch(host: Host, path: str) -> tuple[int, str]:
     code += "try: a = r.urlopen(sys.argv[1], timeout=60)\n"
     code += "except e.HTTPError as error: a = error\n"
     code += "print(a.status); print(a.read().decode(), end='')"
-    command = host.island.inside([sys.executable, "-c", code, f"http://{host.metrics}{path}"])
+    command = host.site.inside([sys.executable, "-c", code, f"http://{host.metrics}{path}"])
     status, _, body = subprocess.run(command, capture_output=True, text=True, check=True).stdout.partition(
         "\n"
     )

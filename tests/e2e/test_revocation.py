@@ -25,7 +25,7 @@ def accepted_at(host: Host, state_dir: Path) -> dict[str, str]:
     """Try the manager identity in `state_dir` on `host`, and return the responses that are not rejections."""
     command = [sys.executable, "-m", "tests.e2e.old_certificate", str(state_dir), "manager", host.address]
     tried = subprocess.run(
-        host.island.inside(command), cwd=ROOT, capture_output=True, timeout=TIMEOUT_S, check=True
+        host.site.inside(command), cwd=ROOT, capture_output=True, timeout=TIMEOUT_S, check=True
     )
     answers: dict[str, str] = json.loads(tried.stdout)
     return {

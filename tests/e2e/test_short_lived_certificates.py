@@ -92,7 +92,7 @@ def _serial(manager: Host) -> int:
     """Return the serial number of the certificate that the manager presents on its bootstrap port."""
     script = f"import ssl; print(ssl.get_server_certificate(({manager.address!r}, 2378)))"
     shown = subprocess.run(
-        manager.island.inside([sys.executable, "-c", script]), capture_output=True, text=True, check=True
+        manager.site.inside([sys.executable, "-c", script]), capture_output=True, text=True, check=True
     )
     return x509.load_pem_x509_certificate(shown.stdout.encode()).serial_number
 
@@ -109,9 +109,9 @@ def _check_restart_after_expiry(worker: Host, manager: Host) -> None:
     assert "`swarmnet swarm leave` here and join again" in worker.ok("info")
     worker.ok("swarm", "leave")
     assert task_processes() == set()
-    manager.island.hosts[0].ok("service", "rm", "web")
-    token = manager.island.hosts[0].ok("swarm", "join-token", "-q", "worker").strip()
-    worker.ok("swarm", "join", "--token", token, manager.island.hosts[0].bootstrap)
+    manager.site.hosts[0].ok("service", "rm", "web")
+    token = manager.site.hosts[0].ok("swarm", "join-token", "-q", "worker").strip()
+    worker.ok("swarm", "join", "--token", token, manager.site.hosts[0].bootstrap)
     assert any("certificate reissued from the local state" in line for line in log_lines(manager, offset))
     eventually(
         lambda: manager.ok("node", "ls", "--format", "{{.ManagerStatus}}").split().count("Reachable") == 2

@@ -16,8 +16,8 @@ from swarmnet.cli.lab.instance import HOSTS, Lab
 
 ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.kernel
-_RETIRE_SOON: Final = f"""
-{sys.executable} -c 'from tests.e2e.cli import retire_soon; retire_soon("{HOSTS}/m1/run")'
+_SHORTEN_GRACE: Final = f"""
+{sys.executable} -c 'from tests.e2e import cli; cli.shorten_retire_grace("{HOSTS}/m1/run")'
 """
 
 
@@ -27,7 +27,7 @@ def test_tutorial_commands_succeed() -> None:
     commands = re.findall(r"^    lab# (.*)$", text, re.MULTILINE)
     assert len(commands) > 10
     argv = [SWARMNET, "lab", "run", "--kernel", "host", *options, "--", "sh", "-exc"]
-    script = _RETIRE_SOON + "\n".join(commands)
+    script = _SHORTEN_GRACE + "\n".join(commands)
     ran = subprocess.run(
         [*argv, script], cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
     )
