@@ -13,7 +13,7 @@ class NotSent(Unavailable):
 
 
 class Lost(OutcomeUnknown):
-    """The connection broke or the call timed out before the response arrived."""
+    """The connection to a manager broke, or the call timed out, so the call may or may not have run."""
 
 
 def no_manager() -> InvalidArgument:

@@ -76,7 +76,7 @@ class Managers:
     """A connection to one of several managers, with failover. Use it on one event loop only."""
 
     def __init__(self, addresses: Sequence[str], identity: Identity | None) -> None:
-        """Each address is host:port, or unix:PATH for root on the local host, who needs no identity."""
+        """Set the managers' addresses: host:port, or unix:PATH for local root, who needs no `identity`."""
         if not addresses:
             raise no_manager()
         self._addresses = tuple(addresses)
@@ -87,7 +87,7 @@ class Managers:
         self._closing: set[asyncio.Task[None]] = set()
 
     async def pipe(self) -> Pipe:
-        """Return the stream that all calls share, connecting if needed.
+        """Return the Pipeline RPC stream that all calls to the manager share, connecting if needed.
 
         Raise NotSent if the current manager is unreachable; the next attempt uses another one.
         """
@@ -111,7 +111,7 @@ class Managers:
         return self._connection.pipe if self._connection is not None else None
 
     def leave(self, pipe: Pipe) -> None:
-        """Fail over from `pipe` to the next manager, if any. Calls in flight get time to finish."""
+        """Fail over from the stream `pipe` to the next manager, if any. Calls in flight may still finish."""
         if self._connection is None or pipe is not self._connection.pipe:
             return
         if pipe.ended is not None or len(self._addresses) > 1:

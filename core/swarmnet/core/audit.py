@@ -48,7 +48,7 @@ class Audit:
     def _add_entitlement_events(
         self, events: CollectedEvents, nodes: Mapping[str, Event]
     ) -> set[tuple[str, str]]:
-        """Add events for the keys that nodes gained or lost, and return the gained (scope, node) pairs."""
+        """Add audit events for keys that nodes gained or lost. Return the gained (key scope, node) pairs."""
         moves, gained = self._state.get_index(EndpointIndex).take_moves(), set()
         for node_id in sorted(self._before.keys() | moves.keys()):
             change, after = nodes.get(node_id), scopes_of(self._state, node_id)
@@ -91,7 +91,7 @@ def _why_gained(change: Event | None, scope_id: str) -> str:
 
 
 def _why_lost(change: Event | None) -> tuple[str, str]:
-    """Return the event's action and reason for a node that lost keys in this change."""
+    """Return the audit event's (action, reason) for a node that lost its right to keys in this change."""
     if change is None:
         return "withdraw", "last task ended"
     if change.new is None:
@@ -217,7 +217,7 @@ def _maps_equal(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
 
 
 def _no_change(old: object, new: object) -> None:
-    """Return no event: updates of these objects are only the managers' bookkeeping."""
+    """Return None, which means no audit event, for objects whose updates are only internal bookkeeping."""
 
 
 def _add_token_events(events: CollectedEvents, old: Any, new: Any) -> None:

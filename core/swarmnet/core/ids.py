@@ -30,17 +30,17 @@ def to_base36(raw: bytes, length: int) -> str:
 def from_base36(text: str, size: int) -> bytes:
     """Decode base36 digits to `size` bytes. Raise ValueError for other characters or on overflow."""
     if not text or any(c not in _DIGITS for c in text):
-        raise ValueError("not base36")
+        raise ValueError("the text is not base36")
     try:
         return int(text, 36).to_bytes(size, "big")
     except OverflowError as error:
-        raise ValueError(f"more than {size} bytes") from error
+        raise ValueError(f"the base36 number needs more than {size} bytes") from error
 
 
 def make_id(random16: bytes) -> str:
     """Return the object id that encodes 16 random bytes."""
     if len(random16) != 16:
-        raise ValueError("an id takes 16 random bytes")
+        raise ValueError("an object id must be made from exactly 16 random bytes")
     return to_base36(random16, ID_LENGTH)
 
 

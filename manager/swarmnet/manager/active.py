@@ -217,8 +217,9 @@ class ActiveManager:
         return self.leads() or self._wire.is_listed(self.peers.leader_id())
 
     def _note_unlisted_peer(self, error: Unauthenticated, node_id: str) -> None:
-        """Record that Raft refused a peer's key. Runs on Raft's thread; only on the leader, as a follower may
-        lag.
+        """Record that a peer's Raft connection was refused for its certificate key. Runs on Raft's thread.
+
+        Only the leader records this, because a follower's list of valid keys may be outdated.
         """
         if self.leads():
             self._loop.call_soon_threadsafe(partial(self._refusals.note, error, node_id=node_id))
@@ -387,7 +388,7 @@ class ActiveManager:
         await report_worker(self.credentials, self._settings.address, worker_id)
 
     async def reconnect(self, addresses: Sequence[str]) -> list[str]:
-        """Look for the other managers at these addresses too. See `addresses.reconnect`."""
+        """Look for the other managers at these addresses too, and return those at which one answers."""
         known_addresses = self.peers.raft().addresses
         return await reconnect(known_addresses, self.credentials, self._settings.address, addresses)
 

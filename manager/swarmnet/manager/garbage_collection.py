@@ -47,12 +47,12 @@ _untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrac
 
 @dataclass
 class ClosedConnections:
-    """Counts closed connections and streams that lived long enough to reach the old generation."""
+    """Counts closed connections and streams that were old enough to need a full garbage collection."""
 
     count: int = 0
 
     def note(self, lived_s: float, least_s: float = _FULL_INTERVAL_S) -> None:
-        """Count a closed connection or stream if it lived for at least `least_s`."""
+        """Count a closed connection or stream towards a full garbage collection if it lived for `least_s`."""
         if lived_s >= least_s:
             self.count += 1
 

@@ -30,7 +30,7 @@ K = TypeVar("K", bound=tuple[str, ...])
 
 @dataclass(frozen=True, slots=True)
 class RaftReading:
-    """Raft's values for one scrape. `reachable` maps each other manager's id to whether it is connected."""
+    """Raft's values for one metrics scrape. `reachable` says, by id, whether each peer is connected."""
 
     status: RaftStatus
     sizes: Sizes

@@ -96,7 +96,7 @@ class Subscription:
         return events
 
     async def within(self, longest_s: float) -> None:
-        """Wait up to `longest_s` for changes, and discard them."""
+        """Sleep until the store changes, for at most `longest_s`, and discard the queued changes."""
         with suppress(TimeoutError):
             async with asyncio.timeout(longest_s):
                 await self.next()

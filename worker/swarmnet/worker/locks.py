@@ -11,7 +11,7 @@ from swarmnet.worker.config import Config
 
 
 def lock(config: Config) -> list[int]:
-    """Lock both directories and return the descriptors that hold the locks.
+    """Lock the worker's state and run directories, and return the descriptors that hold the locks.
 
     Raise FailedPrecondition if another worker holds either lock.
     """

@@ -320,7 +320,10 @@ class Worker:
                 self.failed.set_exception(error)
 
     async def _leave_swarm(self, member: Membership, *, comes_back: bool = False) -> None:
-        """Erase the identity first and then the rest, so that a restart after a crash cleans up."""
+        """Erase this node's identity, then its tasks and networks; a restart after a crash finishes the rest.
+
+        `comes_back` keeps the records of used keys, for a promoted node that may become a worker again.
+        """
         self._leaving.touch()
         await asyncio.to_thread(self._forget_identity, member.managers)
         self._member = None

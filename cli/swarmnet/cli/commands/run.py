@@ -57,7 +57,7 @@ def run(
     if not _has_worker(session):
         request = control_pb2.AttachNetworkRequest(ref=network, image=image, command=command)
         session.manager.AttachNetwork(request)
-        raise Internal(f"the managers did not refuse an attachment to network {network}")
+        raise Internal(f"a manager unexpectedly accepted `run` on network {network}, which needs a worker")
     daemon = find_daemon(session.run_dir, "worker")
     attach_request = local_pb2.AttachRequest(network=network, image=image, command=command, name=name)
     if spec.ListFields():

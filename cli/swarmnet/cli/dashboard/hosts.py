@@ -32,9 +32,9 @@ def hosts(
     current: control.GetHealthResponse | None,
     before: control.GetHealthResponse | None,
 ) -> Mapping[str, Host]:
-    """Return each host's usage by node ID, omitting nodes that reported none.
+    """Return each host's CPU, memory and disk usage by node ID, omitting nodes that reported none.
 
-    A manager gets the figures of the worker on its host.
+    CPU usage is measured since the sample `before`. A manager gets the figures of the worker on its host.
     """
     earlier = {each.node_id: each for each in before.nodes} if before is not None else {}
     answers = current.nodes if current is not None else ()

@@ -11,10 +11,10 @@ from swarmnet.cli.dashboard.view import View
 
 
 class Stream:
-    """The latest view, written by one thread and read by many. Slow readers skip intermediate states."""
+    """The latest dashboard view, written by one thread and read by many. Slow readers skip versions."""
 
     def __init__(self, watched: Callable[[bool], object]) -> None:
-        """`watched` is called, under a lock, with whether there are any readers."""
+        """Create an empty stream. `watched` is called, under a lock, with whether any browser is reading."""
         self._watched = watched
         self._changed = threading.Condition()
         self._parts: dict[str, tuple[int, bytes]] = {}
@@ -33,14 +33,14 @@ class Stream:
         return self._parts.get(name, (0, b""))[1]
 
     def after(self, version: int, timeout_s: float) -> tuple[int, Mapping[str, bytes]]:
-        """Wait for changes after `version`. Return the new version and the changed parts, none on timeout."""
+        """Wait for a dashboard view newer than `version`. Return its version and changed parts, if any."""
         with self._changed:
             self._changed.wait_for(lambda: self._version > version, timeout_s)
             newer = {name: raw for name, (changed, raw) in self._parts.items() if changed > version}
             return self._version, newer
 
     def __enter__(self) -> Self:
-        """Register a reader."""
+        """Count a browser as reading the dashboard stream until the context exits."""
         self._count(1)
         return self
 

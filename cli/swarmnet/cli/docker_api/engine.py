@@ -63,7 +63,7 @@ class Engine:
         )
 
     async def negotiate(self) -> PingResult:
-        """Ping the engine. Return swarmnet's defaults if it does not respond."""
+        """Ask the Docker engine for its API version and builder. Return swarmnet's defaults if it is down."""
         try:
             async with self._request("GET", "/_ping", timeout=_PING) as found:
                 headers = found.headers
@@ -135,5 +135,5 @@ class Engine:
 
 
 def common_version(engine: Version | None) -> Version:
-    """Return the highest API version that both sides support, since requests are forwarded unchanged."""
+    """Return the highest Docker API version that both swarmnet and the engine support."""
     return min(NEWEST, engine) if engine is not None else NEWEST

@@ -178,7 +178,7 @@ def _write(descriptor: int, line: bytes) -> None:
 
 
 def _serve(lines: BinaryIO, connections: _Connections, port: int) -> None:
-    """Connect forwarded connections to the local `port` until the console is closed."""
+    """Relay connections forwarded into the lab to the local `port`, until the console `lines` closes."""
     with lines:
         with suppress(OSError):
             for line in lines:

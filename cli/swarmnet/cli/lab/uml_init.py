@@ -95,7 +95,7 @@ def _load_modules() -> None:
 
 
 def _run(job: Job) -> int:
-    """Run the job in its own session, so that Ctrl-C reaches only it, and return its exit status."""
+    """Run the lab's command in its own session, so that Ctrl-C reaches only it. Return its exit status."""
     if job["interactive"]:
         pid = _start(job, lambda: _take_terminal(job))
         return _reap(pid)
@@ -137,7 +137,7 @@ def _take_terminal(job: Job) -> None:
 
 
 def _take_pipes(writers: list[int]) -> None:
-    """Give the job pipes as stdout and stderr, matching the non-terminal streams outside."""
+    """Make the pipes this process's stdout and stderr, and /dev/null its stdin, for a non-interactive run."""
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(writers[0], 1)
     os.dup2(writers[1], 2)

@@ -96,7 +96,7 @@ def _parse_body(pieces: Iterator[str], block: str) -> tuple[tuple[_Part, ...], s
     parts: list[_Part] = []
     for literal in pieces:
         if "{{" in literal or "}}" in literal:
-            raise _bad("unbalanced {{ }}")
+            raise _invalid_format("unbalanced {{ and }} in the template")
         parts.append(literal)
         action = next(pieces, None)
         if action is None:
@@ -106,7 +106,7 @@ def _parse_body(pieces: Iterator[str], block: str) -> tuple[tuple[_Part, ...], s
             return tuple(parts), words[0]
         parts.append(_parse_block(words, pieces) if words[:1] in (["range"], ["if"]) else _pipeline(words))
     if block:
-        raise _bad(f"a {{{{{block}}}}} without its {{{{end}}}}")
+        raise _invalid_format(f"the template has a {{{{{block}}}}} without its {{{{end}}}}")
     return tuple(parts), ""
 
 
@@ -117,7 +117,7 @@ def _parse_block(words: Sequence[str], pieces: Iterator[str]) -> _Block:
     if ended_by == "else":
         otherwise, ended_by = _parse_body(pieces, keyword)
         if ended_by == "else":
-            raise _bad("a second {{else}}")
+            raise _invalid_format("a template block has a second {{else}}")
     return _Block(keyword, _pipeline(subject), body, otherwise)
 
 
@@ -134,7 +134,7 @@ def _call(words: Sequence[str]) -> _Call:
     if words and words[0] in FUNCTIONS:
         return _Call(words[0], tuple(map(_operand, words[1:])))
     if len(words) != 1:
-        raise _bad(f"{' '.join(words) or 'an empty action'} is not understood")
+        raise _invalid_format(f"{' '.join(words) or 'an empty action'} is not understood in a template")
     return _Call("", (_operand(words[0]),))
 
 
@@ -143,15 +143,15 @@ def _operand(word: str) -> _Field | str | int:
         try:
             return str(json.loads(word))
         except ValueError:
-            raise _bad(f"{word} is not a valid string") from None
+            raise _invalid_format(f"{word} is not a valid quoted string") from None
     if word.isascii() and word.isdecimal():
         return int(word)
     if not _PATH.fullmatch(word):
-        raise _bad(f"{word} is not a field")
+        raise _invalid_format(f"{word} is not a field, such as .Name")
     return _Field(tuple(name for name in word.split(".") if name))
 
 
-def _bad(why: str) -> InvalidArgument:
+def _invalid_format(why: str) -> InvalidArgument:
     return InvalidArgument(
         f"invalid --format: {why}", hint="For example: --format '{{.ID}} {{.Name}}', or --format json."
     )
@@ -170,7 +170,7 @@ def _render_part(part: _Part, data: object) -> str:
     if part.keyword == "if":
         return _render(part.body if _is_true(subject) else part.otherwise, data)
     if not isinstance(subject, list | tuple):
-        raise _bad("range needs a list")
+        raise _invalid_format("range needs a list to iterate over")
     return "".join(_render(part.body, element) for element in subject) or _render(part.otherwise, data)
 
 
@@ -185,12 +185,12 @@ def _evaluate(pipeline: _Pipeline, data: object) -> object:
 def _apply(function: str, arguments: list[Any]) -> object:
     if not function:
         if len(arguments) != 1:
-            raise _bad("only a function can follow a |")
+            raise _invalid_format("only a function can follow a | in a template pipeline")
         return arguments[0]
     try:
         return FUNCTIONS[function](*arguments)
     except (TypeError, AttributeError, LookupError, ValueError) as error:
-        raise _bad(f"invalid call of {function}: {error}") from None
+        raise _invalid_format(f"invalid call of {function}: {error}") from None
 
 
 def _is_true(value: object) -> bool:

@@ -1,4 +1,4 @@
-"""Clients as they are stored before cluster version 0.3, and their migration to the client table.
+"""API clients as stored before cluster version 0.3, and their migration to the client table.
 
 Managers of 0.1.0 and 0.2.0 stop on an unknown table. Until they are gone, a client is a ScopeSecrets
 row with the id "client/ID". The leader then moves the rows with ordinary Raft commands, so old log entries
@@ -21,17 +21,17 @@ _BATCH_BYTES: Final = MAX_COMMAND_BYTES // 4
 
 
 def record_id(client_id: str) -> str:
-    """Return the client's id in the client table. An empty id is reserved for table preconditions."""
+    """Return an API client's row id: its own id, or "*" for the empty id, which the store reserves."""
     return client_id or "*"
 
 
 def legacy_rows(transaction: Transaction) -> list[store.ScopeSecrets]:
-    """Return the clients that are still in the key table, oldest first."""
+    """Return the API clients that are still stored the old way, as ScopeSecrets rows, oldest first."""
     return [row for row in transaction.scan(store.ScopeSecrets) if row.meta.id.startswith(LEGACY_PREFIX)]
 
 
 def put_legacy_row(transaction: Transaction, client: types.Client) -> None:
-    """Add or replace a client in the key table."""
+    """Add or replace an API client as a ScopeSecrets row, the form used before cluster version 0.3."""
     # The commit must fail if the cluster version rises first: the client might then be in both tables.
     transaction.get(types.Cluster, transaction.cluster().meta.id)
     row = transaction.get(store.ScopeSecrets, LEGACY_PREFIX + client.id)
@@ -40,13 +40,16 @@ def put_legacy_row(transaction: Transaction, client: types.Client) -> None:
 
 
 def remove_legacy_row(transaction: Transaction, client_id: str) -> None:
-    """Remove a client from the key table, if it is still there."""
+    """Remove an API client's ScopeSecrets row (the form used before cluster version 0.3), if it has one."""
     if (row := transaction.get(store.ScopeSecrets, LEGACY_PREFIX + client_id)) is not None:
         transaction.remove(store.ScopeSecrets(meta=row.meta))
 
 
 def migrate_clients(transaction: Transaction) -> bool:
-    """Move one batch of clients to their table, if the cluster version allows. Report whether any moved."""
+    """Move a batch of API clients from ScopeSecrets rows to the client table. Report whether any moved.
+
+    Do nothing until the cluster version allows that table.
+    """
     if not is_enabled(transaction, Feature.CLIENT_TABLE):
         return False
     size = 0

@@ -29,7 +29,7 @@ def parse(body: bytes | str) -> Any:
 
 
 def _reject_constant(word: str) -> float:
-    raise ValueError(f"{word} is not a number")
+    raise ValueError(f"{word} is not a number that JSON allows")
 
 
 def is_set(value: object) -> bool:

@@ -113,5 +113,5 @@ def node_update(ref: str, version: int, document: object, current: types.Node) -
 
 def _parse_choice(known: Mapping[str, V], name: str, what: str) -> V:
     if (value := known.get(name.lower())) is None:
-        raise InvalidArgument(f"unknown {what} {name!r}", hint=f"Use {', '.join(known)}.")
+        raise InvalidArgument(f"unknown node {what} {name!r}", hint=f"Use {', '.join(known)}.")
     return value

@@ -41,7 +41,7 @@ def read_head(data: bytes) -> Head | None:
     line, _, rest = data.partition(b"\r\n")
     parts = line.split(b" ")
     if len(parts) != 3 or not parts[2].startswith(b"HTTP/"):
-        raise ValueError("not an HTTP request")
+        raise ValueError("the Docker API client did not send an HTTP request")
     path = split_path(parts[1].decode("latin-1").partition("?")[0])[1]
     return Head(
         _SWARMNET_PATHS.fullmatch(path) is not None, line + b"\r\n" + _close_header(data[: end + 2]) + rest

@@ -86,7 +86,9 @@ def service_request(document: object) -> ServiceRequest:
 
 def choice(known: dict[str, V], word: str, what: str) -> V:
     if word not in known:
-        raise InvalidArgument(f"{what} cannot be {word!r}", hint=f"Use {', '.join(filter(None, known))}.")
+        raise InvalidArgument(
+            f"invalid service spec: {what} cannot be {word!r}", hint=f"Use {', '.join(filter(None, known))}."
+        )
     return known[word]
 
 

@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class View(Protocol):
-    """The endpoint index and a node lookup, as a `State` or a `Transaction` provides them."""
+    """Read access to nodes and their endpoints, as a `State` or a `Transaction` provides it."""
 
     def get_index(self, kind: type[T]) -> T: ...
     def ids(self, kind: type[types.Node]) -> Iterable[str]: ...
@@ -35,7 +35,7 @@ def may_hold_networks(node: types.Node) -> bool:
 
 
 def holders(view: View, scope_id: str) -> list[types.Node]:
-    """Return the nodes that are entitled to the scope's keys."""
+    """Return the nodes that are entitled to the keys of a scope: one network, or gossip."""
     if scope_id == GOSSIP_SCOPE:
         node_ids, may_hold = view.ids(types.Node), may_gossip
     else:

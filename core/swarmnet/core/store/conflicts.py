@@ -27,7 +27,7 @@ _ROWS: Final = 4096
 
 
 def row_of(*conflict_key: str) -> str:
-    """Return the id of the conflict row for a conflict key, such as ("network", "web")."""
+    """Return the id of the row whose version guards a key, such as ("network", "web"), against races."""
     return f"{_PREFIX}{crc32('/'.join(conflict_key).encode()) % _ROWS}"
 
 
@@ -40,9 +40,10 @@ def changed_rows(
     stored: Callable[[str, str], Object | None],
     conflict_keys: Mapping[str, ConflictKeys],
 ) -> set[str]:
-    """Return the ids of the conflict rows whose versions the changes must raise.
+    """Return the ids of the rows whose versions the changes must raise, so that racing transactions fail.
 
-    `changes` is keyed by table and id, `conflict_keys` by table. `stored` returns the current object.
+    A row guards conflict keys, such as a name being free. `changes` is keyed by table and id, `conflict_keys`
+    by table. `stored` returns the current object.
     """
     rows: set[str] = set()
     for (table, id_), change in changes.items():

@@ -76,8 +76,10 @@ def _without_value(variable: str) -> str:
 
 @cache
 def _fields_with_secrets(kind: Descriptor) -> Sequence[tuple[FieldDescriptor, bool]]:
-    """Return the fields that are marked (True) or may contain a marked field (False). Visiting only these
-    keeps the redaction of 30,000 tasks cheap."""
+    """Return the protobuf fields that are secret (True) or may contain a secret field (False).
+
+    Visiting only these keeps the redaction of 30,000 tasks cheap.
+    """
     return [(each, each.GetOptions().debug_redact) for each in kind.fields if _leads_to_secret(each, set())]
 
 

@@ -61,7 +61,7 @@ _ROWS_PER_PART: Final = 100
 
 
 class Auditor(Protocol):
-    """Derives the audit events of one command."""
+    """Derives the audit events of one Raft command."""
 
     def facts(self, changes: Sequence[Event]) -> list[Facts]: ...
 
@@ -110,7 +110,7 @@ class State:
         return cast("M | None", self._tables[TABLES[kind]].get(id_))
 
     def get_index(self, kind: type[T]) -> T:
-        """Return the index of this class. `restore` replaces it with a new one."""
+        """Return the state's secondary index of type `kind`. `restore` replaces it with a new instance."""
         return cast("T", self._indexes[kind])
 
     def stored(self, table: str, id_: str) -> Object | None:
@@ -191,7 +191,7 @@ class State:
         return self._rows.get(id_, 0)
 
     def _change(self, written: Written, index: int, at: Timestamp) -> Event | None:
-        """Apply one write and return the change, or None for a conflict row."""
+        """Apply one write and return its change event, or None if it only raises a conflict key's version."""
         name, new, remove = written
         meta = new.meta
         self._versions[name] = index
@@ -307,7 +307,7 @@ class Transaction:
         return cluster
 
     def get_index(self, kind: type[T]) -> T:
-        """Return the index of this class. It does not reflect this transaction and adds no precondition."""
+        """Return the secondary index of type `kind`, without this transaction's writes or a precondition."""
         return self._state.get_index(kind)
 
     @property
@@ -341,7 +341,7 @@ class Transaction:
         return self.named(kind, name)
 
     def require_no_new_endpoint(self, node_id: str) -> None:
-        """Reject the commit if the node gains an endpoint, and so possibly network keys, first."""
+        """Make the commit fail if the node meanwhile gains an endpoint, and so possibly network keys."""
         self.require_unchanged("keys", node_id)
 
     def require_unchanged(self, *conflict_key: str) -> None:
@@ -429,8 +429,11 @@ class Transaction:
 
 @dataclass(frozen=True, repr=False)  # it has keys
 class FrozenState:
-    """Shallow copies of what a State has. It is no closure: compiled, a nested function is part of a cycle,
-    and would keep all these objects until the garbage collector comes."""
+    """A shallow copy of a State, for encoding as a snapshot on another thread.
+
+    This is a class because mypyc puts closures in reference cycles, which would keep the copied objects alive
+    until the next garbage collection.
+    """
 
     start: store.Snapshot
     tables: dict[str, list[Object]]
@@ -442,9 +445,10 @@ class FrozenState:
         return join(self._parts())
 
     def _parts(self) -> Iterator[bytes]:
-        """Encoded messages in a row are one message that has the fields of all (protobuf.dev, Encoding).
+        """Yield encoded Snapshot messages whose concatenation decodes as the whole snapshot.
 
-        In loops: compiled, a generator expression makes all of its parts before it gives the first."""
+        The loops are explicit because mypyc evaluates generator expressions eagerly.
+        """
         yield self.start.SerializeToString()
         for name, objects in self.tables.items():
             for each in objects:
@@ -458,8 +462,7 @@ class FrozenState:
 
 
 def _part(table: str, obj: Object) -> bytes:
-    """A part of a snapshot: one object. The Change is made in place, because to copy one costs more than all
-    the rest."""
+    """Encode a Snapshot message that holds one object. Its Change is built in place to avoid a slow copy."""
     snapshot = store.Snapshot()
     getattr(snapshot.objects.add(), table).CopyFrom(obj)
     return snapshot.SerializeToString()

@@ -19,7 +19,7 @@ def saved_text(raw: bytes) -> str:
     """
     for magic, document in _DOCUMENTS.items():
         if raw.startswith(magic):
-            raise ValueError(f"it is {document}, not plain text")
+            raise ValueError(f"the file is {document}, not plain text")
     encoding = "utf-16" if raw.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8"
     try:
         text = raw.decode(encoding)
@@ -27,6 +27,6 @@ def saved_text(raw: bytes) -> str:
         line = raw.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} is not valid UTF-8 or UTF-16") from None
     if "\0" in text:
-        raise ValueError("it contains NUL bytes: expected UTF-8, or UTF-16 with a byte order mark")
+        raise ValueError("the file contains NUL bytes: expected UTF-8, or UTF-16 with a byte order mark")
     lines = text.replace("\r\n", "\n").replace("\r", "\n").removesuffix(_DOS_EOF).split("\n")
     return "\n".join(line.lstrip(_BOM) for line in lines)

@@ -27,7 +27,7 @@ class Cancellable:
             raise self._error from None
 
     def end(self, error: Exception) -> None:
-        """Cancel the block and make it raise `error`. Only the first call has an effect."""
+        """Interrupt the running `with` block and make it raise `error`. Only the first call has an effect."""
         if self._task is not None and self._error is None:
             self._error = error
             self._task.cancel()

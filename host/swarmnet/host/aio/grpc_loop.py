@@ -25,7 +25,7 @@ class HasFileno(Protocol):
 
 
 class GrpcLoop(asyncio.SelectorEventLoop):
-    """An event loop for asyncio.Runner(loop_factory=GrpcLoop)."""
+    """An asyncio event loop that drains gRPC's wake-up socket, so that gRPC does not stall under load."""
 
     def add_reader(self, fd: int | HasFileno, callback: Callable[[*Ts], Any], *args: *Ts) -> None:
         super().add_reader(fd, wrap_grpc_reader(fd, callback), *args)

@@ -71,7 +71,7 @@ def _read_stamp(state_dir: Path) -> tuple[int, str]:
         return 1, ""
     except (ValueError, KeyError, TypeError) as error:
         raise FailedPrecondition(
-            f"{stamp} is damaged: {error}",
+            f"the state directory's release file {stamp} is damaged: {error}",
             hint="Remove it, unless a newer release has used this directory.",
         ) from error
 

@@ -96,7 +96,7 @@ class SigningRequest:
     pem: bytes
 
     def certified(self, certificate_pem: str, root_pem: str) -> Identity | None:
-        """Combine the key with an issued certificate and roots. Return None if they do not match."""
+        """Return the Identity of this key, its issued certificate and the roots; None on a mismatch."""
         identity = Identity(certificate_pem.encode(), self.key, root_pem.encode())
         try:
             return identity if identity.fits() else None

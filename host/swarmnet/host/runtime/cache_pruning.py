@@ -31,7 +31,7 @@ class CachePruner:
         """The cache's size one round after it was cleared."""
 
     def prune(self) -> None:
-        """Clear the cache if it has grown to more than about twice its working set."""
+        """Clear the `lru_cache` if it has about doubled since the first check after its last clear."""
         info = self._cache.cache_info()
         if self._working_set is None:
             self._working_set = info.currsize

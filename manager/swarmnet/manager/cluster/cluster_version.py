@@ -76,13 +76,16 @@ def _raise_version(transaction: Transaction, cluster: types.Cluster, now: float)
 
 
 def guard_admission(transaction: Transaction, supported: int) -> None:
-    """Make the admission of an older node fail if the cluster version rises before the commit."""
+    """Make a transaction that admits a node of an older release fail if the cluster version rises first."""
     if supported < CURRENT:
         transaction.get(types.Cluster, transaction.cluster().meta.id)
 
 
 async def follow_version(store: Store, wire: Wire, state_dir: Path) -> None:
-    """Keep older managers out of Raft, and older releases out of the state directory. Never returns."""
+    """Apply each cluster version: refuse older managers in Raft, and record the state format on disk.
+
+    Older releases then refuse to open the state directory. Never returns.
+    """
     with store.subscribe(types.Cluster) as changes:
         while True:
             wire.min_version = version = cluster_version(store.state)

@@ -64,7 +64,7 @@ async def wait_for_demotion(active: ActiveManager, worker: Path) -> tuple[str, .
 
 
 def _may_be_demoted(active: ActiveManager) -> bool:
-    """Report whether the local state wants this node as a worker, or no other manager is reachable."""
+    """Report whether this manager may have been demoted: its desired role is worker, or no peer answers."""
     me = active.store.state.get(types.Node, active.node_id)
     if me is not None and wanted_role(me) == types.ROLE_WORKER:
         return True
@@ -130,7 +130,7 @@ async def _ask_managers(
 
 
 async def _is_taken_over(worker: Path, node_id: str) -> bool:
-    """Report whether the worker on this host already has this node id."""
+    """Report whether the worker on this host has already taken over the demoted manager's node id."""
     async with _local_channel(worker) as channel:
         daemon = local_pb2_grpc.LocalStub(channel)
         try:

@@ -56,7 +56,7 @@ def own_identity(settings: Settings, files: ManagerFiles, now: datetime) -> Iden
 
 
 def _stored_identity(files: ManagerFiles) -> tuple[Identity | None, str]:
-    """Return the identity on disk, or None, and the reason to give if it has to be reissued."""
+    """Load the manager's identity, or None, with the reason to report if its certificate must be reissued."""
     try:
         stored = files.load()
     except Internal as error:
@@ -65,8 +65,10 @@ def _stored_identity(files: ManagerFiles) -> tuple[Identity | None, str]:
 
 
 def _reissue(settings: Settings, files: ManagerFiles, key: SecretBytes | None) -> Identity | None:
-    """Issue a new identity from the local state. Return None if an interrupted init or join
-    left no cluster."""
+    """Sign a new certificate for this manager with the root key in its local state.
+
+    Return None if an interrupted init or join left no cluster.
+    """
     if not files.lock.exists:
         raise FailedPrecondition(f"the key file {files.lock.path} is missing")
     state = state_on_disk(settings, directory.find_kek(settings.raft_dir, files.lock.keks()))

@@ -23,12 +23,12 @@ STRANDED_MESSAGE: Final = "never told where managers are: `swarmnet swarm reconn
 
 
 def reconnect_limit_s(cluster: types.Cluster | None) -> float:
-    """Return how long stranded workers have to reconnect, in seconds."""
+    """Return the seconds that workers get to reconnect after all managers have changed their addresses."""
     return (seconds(cluster.reconnect_limit) if cluster is not None else 0) or RECONNECT_LIMIT_S
 
 
 def strand_workers(transaction: Transaction, known: Collection[str], present: Collection[str]) -> None:
-    """Mark the cluster as stranded if no reachable manager (`present`) is at a previously `known` address."""
+    """Set `Cluster.stranded` if workers cannot find a manager: no `known` address is among the `present`."""
     cluster = transaction.cluster()
     if not known or cluster.stranded or not set(known).isdisjoint(present):
         return

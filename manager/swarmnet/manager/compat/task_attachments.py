@@ -25,7 +25,7 @@ immediately."""
 
 
 async def wait_until_placed(store: Store, task_id: str) -> str:
-    """Wait until the attachment is assigned to its node. Return why it is not, or an empty string."""
+    """Wait until a network attachment's task is assigned to its node. Return "", or the failure reason."""
     with store.subscribe(types.Task) as changes:
         try:
             async with asyncio.timeout(_PLACEMENT_TIMEOUT_S):

@@ -86,7 +86,7 @@ def _client_from_certificate(certificate_pem: bytes, cluster: types.Cluster) -> 
     try:
         certificate = parse_certificates(certificate_pem)[0]
     except ValueError:
-        raise InvalidArgument("not a certificate", hint="Send the client's certificate as PEM.") from None
+        raise InvalidArgument("cannot parse the client certificate", hint="Send it as PEM.") from None
     hint = "Run `swarmnet swarm credentials DIR` on a manager to get a new certificate."
     if not is_anchored_directly(certificate, trusted_roots(cluster)):
         raise Unauthenticated(

@@ -51,7 +51,10 @@ class WatchHandlers(HandlerGroup):
             while (events := await subscription.next()) is not None:
                 for change in self._watch_events(events):
                     yield change
-        raise Unavailable("some changes were missed", hint="List the objects again, then start a new watch.")
+        raise Unavailable(
+            "the watch was interrupted, and some changes were missed",
+            hint="List the objects again, then start a new watch.",
+        )
 
     def _watch_events(self, events: Sequence[Event]) -> Iterator[control.WatchEvent]:
         """Convert the store events of whole commits. Only the last event of each commit carries its index."""

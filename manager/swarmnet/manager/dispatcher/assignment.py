@@ -63,7 +63,7 @@ class NodeAssignment:
 
 
 class _Common(NamedTuple):
-    """The fields that all assignments take from the cluster object."""
+    """The fields that every worker's assignment takes from the Cluster object."""
 
     endpoint_public_key: bytes = b""
     heartbeat_period_ms: int = round(HEARTBEAT_PERIOD_S * 1000)
@@ -73,7 +73,7 @@ class _Common(NamedTuple):
 
 
 class _Cached(NamedTuple):
-    """A node's key scopes and networks."""
+    """The cached parts of one worker's assignment: its key scopes and networks."""
 
     scopes: tuple[str, ...]
     """Ids of the scopes whose keys the node holds."""
@@ -120,7 +120,7 @@ class Assignments:
         return None if affects_all else node_ids
 
     def _note_endpoints(self) -> set[str]:
-        """Invalidate the networks that a node joined or left, and return the nodes on them."""
+        """Invalidate the cached networks that a node joined or left. Return the ids of the nodes on them."""
         endpoints = self._state.get_index(EndpointIndex)
         node_ids: set[str] = set()
         for network_id in endpoints.changed_since(self._endpoints_version):
@@ -131,8 +131,7 @@ class Assignments:
         return node_ids
 
     def _note_key(self, event: Event) -> frozenset[str]:
-        """Return the scope's holders, or no node if its keys are unchanged, as after a mere
-        rotation request."""
+        """Handle a key scope's change. Return the nodes entitled to its keys, if the keys changed."""
         scope_id = _changed(event).meta.id
         before = self._keys.pop(scope_id, None)
         if before is not None and event.new is not None and self._keys_of(scope_id) == before:
@@ -155,7 +154,7 @@ class Assignments:
         return self._note_node(changed.meta.id, cast("types.Node | None", event.new))
 
     def _note_cluster(self) -> bool:
-        """Report whether a change of the cluster affects assignments. Most only allocate an index."""
+        """Handle a change of the Cluster object, and report whether it affects the workers' assignments."""
         before, self._common = self._common, _common(self._state.cluster())
         if self._common == before:
             return False
@@ -172,8 +171,9 @@ class Assignments:
             self._bases.pop(node_id, None)
 
     def _note_node(self, node_id: str, new: types.Node | None) -> set[str]:
-        """Return the changed node, the nodes whose gossip seeds changed, and its peers if its peer entry
-        changed.
+        """Handle a change of a node. Return the ids of the nodes whose assignments may have changed.
+
+        These are the node itself, those whose gossip seeds changed, and its network peers if affected.
         """
         before = self._workers.get(node_id)
         node_ids = self._workers.put(new) if new is not None else self._workers.remove(node_id)
@@ -192,7 +192,7 @@ class Assignments:
         return node_ids
 
     def _note_service(self, old: types.Service | None, new: types.Service | None) -> Collection[str]:
-        """Return the nodes on the networks where the service's names, addresses or ports changed."""
+        """Handle a service's change. Return the nodes on networks where its names, IPs or ports changed."""
         node_ids: set[str] = set()
         for network_id in self._names.replace(old, new):
             node_ids |= self._invalidate_network(network_id)
@@ -203,7 +203,7 @@ class Assignments:
         return node_ids
 
     def _note_task(self, old: types.Task | None, new: types.Task | None) -> Collection[str]:
-        """Return the task's node, unless only the status that this node reported has changed."""
+        """Handle a change of a task. Return its node's id, or no id if only its reported status changed."""
         running = [each for each in (old, new) if each is not None and is_on_node(each)]
         if len(running) == 2 and self._tasks.are_alike(*running):
             return ()
@@ -218,10 +218,9 @@ class Assignments:
         return self._workers.get(node_id)
 
     def prepare(self, node_id: str, has_time: Callable[[], bool]) -> bool:
-        """Cache the node's networks and tasks while `has_time` is true, at least one. Return False if some
-        are left.
+        """Precompute a node's assignment in steps while `has_time` is true. Return False if steps remain.
 
-        Each is visited once, so preparation ends however often they change.
+        At least one step runs. Each network and task is visited once, so this ends however often they change.
         """
         steps = self._unprepared.pop(node_id, None)
         if node_id in self._cached:
@@ -307,7 +306,7 @@ class Assignments:
         return seeds
 
     def _network(self, network_id: str) -> dispatcher.AssignedNetwork | None:
-        """Return the network with all its holders as peers, or None if it does not exist."""
+        """Return the network's assignment entry, with all nodes that hold its keys as peers; None if gone."""
         if network_id not in self._networks:
             self._networks[network_id] = self._with_all_holders(network_id)
         return self._networks[network_id]
@@ -319,9 +318,7 @@ class Assignments:
         return dispatcher.AssignedNetwork(network=network, peers=peers, services=self._names.on(network_id))
 
     def _keys_of(self, scope_id: str) -> SecretBytes:
-        """Return the scope's keys as an encoded Keys. Concatenated messages decode as one with all their
-        scopes.
-        """
+        """Return a key scope's keys as an encoded Keys message. Such messages can be concatenated."""
         if scope_id not in self._keys:
             made = dispatcher.Keys(scopes=self._make_keys(scope_id))
             self._keys[scope_id] = SecretBytes(made.SerializeToString())
@@ -367,8 +364,7 @@ def _peer(node: types.Node) -> dispatcher.NetworkPeer:
 
 
 def _as_peer(node: types.Node | None) -> tuple[object, ...] | None:
-    """Return the fields of the node that its network peers receive, or None if it may hold no
-    network keys."""
+    """Return the node's fields that are sent to its network peers, or None if it may hold no network keys."""
     if node is None or not may_hold_networks(node):
         return None
     return node.index, node.data_path_address, node.data_path_udp, node.pair_key

@@ -41,7 +41,7 @@ class Hints:
             self._hints.pop(node_id, None)
 
     def of(self, task: types.Task) -> str:
-        """Return the hint for a running task, or an empty string."""
+        """Return the worker's diagnostic hint about a running task, such as a port not listened on, or ""."""
         if task.state != types.TASK_STATE_RUNNING:
             return ""
         return self._hints.get(task.node_id, {}).get(task.meta.id, "")

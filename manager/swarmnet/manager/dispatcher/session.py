@@ -55,7 +55,9 @@ class WorkerSession:
         try:
             self._chain = self._offer.managers_end(key_offer) if key_offer else None
         except ValueError as error:
-            raise InvalidArgument(f"bad key offer of {len(key_offer)} bytes: {error}") from None
+            raise InvalidArgument(
+                f"the worker's session public key ({len(key_offer)} bytes) is invalid: {error}"
+            ) from None
         self._newest: NodeAssignment | None = None
         self._sent_networks: Mapping[str, dispatcher.AssignedNetwork] = {}
         """The networks of the assignment that was sent last, by id."""
@@ -77,7 +79,7 @@ class WorkerSession:
             self._wake.set()
 
     def ask(self, question: dispatcher.Question) -> None:
-        """Queue a question. It is sent after any pending assignment."""
+        """Queue a query for the worker, such as for task logs. It is sent after any pending assignment."""
         self._questions.append(question)
         self._wake.set()
 
@@ -113,8 +115,9 @@ class WorkerSession:
             raise copy_error(self._error)
 
     def _unsent_blobs(self, assignment: dispatcher.Assignment) -> Iterator[dispatcher.ManagerMessage]:
-        """Yield the assignment's blobs that the worker lacks, encrypted. A worker without a key offer gets
-        none.
+        """Yield the assignment's secrets and configs that the worker lacks, encrypted.
+
+        A worker that sent no session public key gets none.
         """
         if self._chain is None:
             return
@@ -150,9 +153,9 @@ def message_of(
     known: Mapping[str, dispatcher.AssignedNetwork] | None = None,
     seal: Callable[[bytes], bytes] | None = None,
 ) -> dispatcher.ManagerMessage:
-    """Build the assignment message. Networks that equal those in `known` are only marked as unchanged.
+    """Build a worker's assignment message. Networks equal to those in `known` are only marked unchanged.
 
-    Without `seal`, the keys are in plaintext.
+    `seal` encrypts the keys; without it they are in plaintext.
     """
     message, before, unchanged = dispatcher.ManagerMessage(), known or {}, []
     assignment = message.assignment
@@ -174,9 +177,7 @@ def message_of(
 
 @lru_cache(maxsize=10_000)
 def _unchanged(network_id: str) -> bytes:
-    """Return an encoded Assignment that marks the network as unchanged. The cache makes this ten times
-    faster.
-    """
+    """Return an encoded Assignment that marks the network as unchanged. Cached: ten times faster."""
     network = types.Network(meta=types.Meta(id=network_id))
     marked = dispatcher.AssignedNetwork(network=network, unchanged=True)
     return dispatcher.Assignment(networks=[marked]).SerializeToString()

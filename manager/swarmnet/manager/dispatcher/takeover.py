@@ -31,9 +31,7 @@ _POLL_S: Final = 0.1
 
 @dataclass(slots=True)
 class _CurrentSession:
-    """A node's current session. `life` is a random value that only the worker's process and the managers
-    know.
-    """
+    """A worker's current dispatcher session. `life` is its process's random id, known only to managers."""
 
     session: WorkerSession
     life: bytes
@@ -42,7 +40,7 @@ class _CurrentSession:
 
 
 class Takeovers:
-    """Tracks each node's current session and admits replacements. `monotonic` is the dispatcher's clock."""
+    """Tracks each worker's dispatcher session, and decides whether a new session may replace it."""
 
     def __init__(self, state: State, monotonic: Callable[[], float]) -> None:
         self._state = state
@@ -52,7 +50,7 @@ class Takeovers:
         self._leading_since = monotonic()
 
     def begin(self) -> None:
-        """Reset when this manager becomes the leader."""
+        """Forget when workers' sessions ended, because this manager has just become the leader."""
         self._ended_at.clear()
         self._leading_since = self._monotonic()
 
@@ -68,9 +66,10 @@ class Takeovers:
 
     @asynccontextmanager
     async def holding(self, session: WorkerSession, hello: dispatcher.Hello) -> AsyncIterator[None]:
-        """Make the session the node's current one while the context lasts.
+        """Make `session` the worker's current dispatcher session while the context lasts.
 
-        Raise PermissionDenied if the hello has no proof and the node's existing session still answers.
+        Raise PermissionDenied if the hello does not prove that it comes from the registered worker, and the
+        existing session still answers.
         """
         node_id = session.node_id
         await self._wait_for_turn(node_id, hello)
@@ -103,8 +102,9 @@ class Takeovers:
                 return
 
     async def _is_silent(self, holder: _CurrentSession) -> bool:
-        """Probe the current session and report whether it stays open but silent. Raise PermissionDenied if it
-        answers.
+        """Probe a worker's current session, and report whether it stays open without answering.
+
+        Raise PermissionDenied if it answers: the new session then comes from a copy of the certificate.
         """
         node_id, messages = holder.session.node_id, holder.messages
         holder.changed.clear()
@@ -121,7 +121,7 @@ class Takeovers:
         return self._current.get(node_id) is holder
 
     def _may_reconnect(self, node_id: str) -> bool:
-        """Report whether a worker that can prove itself may be on its way back to this leader."""
+        """Report whether a worker that signs its hellos still has time to reconnect to this leader."""
         node = self._state.get(types.Node, node_id)
         if node is None or not node.signs_hello or node.state == types.NODE_STATE_DOWN:
             return False

@@ -14,7 +14,7 @@ _Position: TypeAlias = tuple[int, str]
 
 
 class Workers:
-    """The swarm's workers, on a ring ordered by node index. Only `put` and `remove` change it."""
+    """The swarm's workers on a ring ordered by node index, from which their gossip seeds are chosen."""
 
     def __init__(self, nodes: Iterable[types.Node]) -> None:
         self._nodes: dict[str, types.Node] = {}
@@ -37,7 +37,7 @@ class Workers:
         return [self._nodes[node_id] for node_id in others[:GOSSIP_SEEDS]]
 
     def put(self, node: types.Node) -> set[str]:
-        """Add or update a node. Return the ids of the nodes whose seeds may have changed."""
+        """Add or update a node. Return the ids of the nodes whose gossip seeds may have changed."""
         before = self._nodes.get(node.meta.id)
         if node.role != types.ROLE_WORKER:
             return self.remove(node.meta.id)
@@ -53,8 +53,7 @@ class Workers:
         return affected
 
     def remove(self, node_id: str) -> set[str]:
-        """Remove a node that is no longer a worker. Return the ids of the nodes whose seeds may
-        have changed."""
+        """Remove a former worker. Return the ids of the nodes whose gossip seeds may have changed."""
         if (node := self._nodes.pop(node_id, None)) is None:
             return set()
         _remove_position(self._ring, _position(node))
@@ -64,7 +63,7 @@ class Workers:
         return self._seeded_by(_position(node))
 
     def _seeded_by(self, position: _Position) -> set[str]:
-        """Return the ids of the nodes whose seeds include this position, or would if it held a seed."""
+        """Return the ids of the nodes whose gossip seeds would include a worker at this ring position."""
         if len(self._seeds) < GOSSIP_SEEDS:
             return set(self._nodes)
         first = self._seeds[

@@ -28,8 +28,7 @@ class Turns:
         self._apart = apart
 
     async def take(self) -> None:
-        """Wait for an event loop iteration with a free slot. The slot is released `apart`
-        iterations later."""
+        """Wait for the caller's turn to run. Its slot is freed `apart` event loop iterations later."""
         await self._free.acquire()
         self._release_after(self._apart)
 

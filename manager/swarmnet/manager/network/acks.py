@@ -30,7 +30,7 @@ _shared_ack: Final = lru_cache(maxsize=256)(Ack)
 
 
 def _ack(report: dispatcher.ScopeReport) -> Ack:
-    """Return the part of a report that the leader keeps. Its size is bounded, whatever the worker sent."""
+    """Convert a worker's key report for one scope to an Ack of bounded size, whatever the worker sent."""
     if len(report.installed) > MAX_LIVE_EPOCHS:
         return _INVALID
     error = report.error[:_MAX_ERROR_CHARS]
@@ -38,22 +38,22 @@ def _ack(report: dispatcher.ScopeReport) -> Ack:
 
 
 class PairKeyOffers:
-    """The public pair keys in the latest reports, by scope and node. Keys of a wrong size are ignored."""
+    """The X25519 public keys that workers offer for key epochs, by scope and node. Bad sizes are ignored."""
 
     def __init__(self) -> None:
         self._spares: dict[str, dict[str, bytes]] = {}
         self._requests: dict[str, dict[str, dict[int, bytes]]] = {}
 
     def spares(self, scope_id: str) -> Mapping[str, bytes]:
-        """Return each node's key for the scope's next epoch."""
+        """Return the public key that each node offers for the scope's next key epoch, by node id."""
         return self._spares.get(scope_id, {})
 
     def requests(self, scope_id: str) -> Mapping[str, Mapping[int, bytes]]:
-        """Return the keys that nodes want published in live epochs, by node and epoch."""
+        """Return the public keys that nodes want sent to their peers, by node id and live key epoch."""
         return self._requests.get(scope_id, {})
 
     def put(self, node_id: str, report: dispatcher.ScopeReport) -> bool:
-        """Replace the node's keys in one scope. Return whether it has a new request."""
+        """Replace the public keys that a node offers in a scope. Report whether new ones need publishing."""
         spare, asked = report.spare_pair_key, report.unpublished_pair_keys
         _set(self._spares, report.scope, node_id, spare if len(spare) == PAIR_KEY_BYTES else b"")
         keys = {n: key for n, key in islice(asked.items(), MAX_LIVE_EPOCHS) if len(key) == PAIR_KEY_BYTES}
@@ -71,7 +71,7 @@ def _set(table: dict[str, dict[str, T]], scope_id: str, node_id: str, value: T) 
 
 
 class Acknowledgements:
-    """The latest key report of every node. `on_change` is called when `changed` has new scopes to return."""
+    """Each worker's latest report of its installed keys. `on_change` is called when `changed` has more."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -87,7 +87,7 @@ class Acknowledgements:
         self.on_change: Callable[[], None] = lambda: None
 
     def offer(self, node_id: str, report: dispatcher.KeyReport) -> None:
-        """Queue a report for a later time slice, because all nodes report together after a rotation step.
+        """Queue a worker's key report for later, because all nodes report together after a rotation step.
 
         Reports are complete, so only a node's latest one is kept. Raise InvalidArgument for a report on more
         scopes than a swarm can have.
@@ -144,21 +144,18 @@ class Acknowledgements:
         self.pair_keys = PairKeyOffers()
 
     def of(self, scope_id: str) -> Mapping[str, Ack]:
-        """Return the current acks for the scope, by node id."""
+        """Return the workers' current acknowledgements of a scope's keys, by node id."""
         return self._reports.get(scope_id, _NONE)
 
     def changed(self) -> set[str]:
-        """Return the ids of the scopes whose acks changed since the last call. Only the key manager calls
-        this.
-        """
+        """Return the key scopes whose acks changed since the last call. Only the key manager calls this."""
         found, self._changed = self._changed, set()
         return found
 
     def expect(self, scope_id: str, decisive: str | None) -> None:
-        """Count only the `decisive` holder's acks as changes of the scope (see rotation.Step); None counts
-        all.
+        """Mark a key scope as changed only on acks from the node `decisive`, or from any node if it is None.
 
-        This keeps a thousand acknowledgements of one step from causing a thousand passes.
+        A rotation step that waits for a thousand nodes then causes no pass for each of their acks.
         """
         if decisive is None:
             self._decisive.pop(scope_id, None)
@@ -187,10 +184,10 @@ class Acknowledgements:
 
 
 def up(nodes: Iterable[types.Node]) -> frozenset[str]:
-    """Return the ids of the nodes that rotations wait for."""
+    """Return the ids of the nodes that key rotations wait for (see `is_up`)."""
     return frozenset(each.meta.id for each in nodes if is_up(each))
 
 
 def is_up(node: types.Node) -> bool:
-    """Report whether rotations wait for the node: it is neither down nor stranded."""
+    """Report whether key rotations wait for the node: it is not down, and knows a manager's address."""
     return node.state != types.NODE_STATE_DOWN and not node.stranded

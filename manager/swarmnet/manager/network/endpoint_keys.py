@@ -54,7 +54,7 @@ _ERA_BITS: Final = 40
 
 
 class _Derived(Protocol):
-    """An object from which endpoints on one node are derived, one for each of its `attachments`."""
+    """A stored object, such as a task, that has one endpoint on its node for each of its `attachments`."""
 
     node_id: str
 
@@ -194,7 +194,7 @@ def _needs_id_key(transaction: Transaction, cluster: types.Cluster) -> bool:
 
 
 def _create_id_key(transaction: Transaction, now: float) -> None:
-    """Create the key that keeps callers from choosing ids (core/store/calls.py).
+    """Create the secret key from which object ids are derived, so that callers cannot choose ids.
 
     A worker may hold signatures for ids that it chose earlier, so the endpoint signing key is replaced too.
     """
@@ -205,7 +205,7 @@ def _create_id_key(transaction: Transaction, now: float) -> None:
 
 
 def _has_other_signer(index: EndpointIndex, owner: HasEndpoints, signed_by: int) -> bool:
-    """Report whether the object still has an endpoint, and another key has signed it."""
+    """Report whether `owner` still has an endpoint that was signed by a key other than `signed_by`."""
     return any(
         each.signed_by != signed_by
         and each.signature
@@ -229,7 +229,7 @@ def _switch(transaction: Transaction, now: float) -> None:
 
 
 class Vouchers:
-    """A cache of the workers' vouchers, each valid until the worker's keys or the signing key change."""
+    """A cache of vouchers: each worker's public keys, signed by the managers. Renewed when a key changes."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -239,7 +239,7 @@ class Vouchers:
         self._cached.pop(node_id, None)
 
     def of(self, node: types.Node) -> bytes:
-        """Return the node's voucher, or empty bytes for a 0.1.0 worker, which has no keys to sign."""
+        """Return the node's voucher (its public keys, signed by the managers); empty for a 0.1.0 worker."""
         cluster = self._state.cluster()
         if cluster is None or not node.pair_key or not node.signing_key:
             return b""

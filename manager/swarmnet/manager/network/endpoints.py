@@ -12,7 +12,7 @@ from swarmnet.manager.network.endpoint_keys import sign_endpoints
 
 
 def can_store_endpoints(transaction: Transaction) -> bool:
-    """Report whether all nodes support stored endpoints, and callers can no longer choose their ids."""
+    """Report whether endpoints can be stored as objects: all nodes support it, and the id key exists."""
     return is_enabled(transaction, Feature.STORED_ENDPOINTS) and bool(secrets_of(transaction).id_key)
 
 

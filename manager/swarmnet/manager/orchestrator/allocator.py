@@ -71,7 +71,7 @@ def _changed_networks(change: Event) -> Iterable[str]:
 
 
 class _Pass:
-    """One allocator pass. Services that find a network full are added to `waiting`."""
+    """One pass of the IP address allocator. Services that find a network full are added to `waiting`."""
 
     def __init__(self, transaction: Transaction, waiting: Mapping[str, dict[str, None]]) -> None:
         self.batch = Batch()

@@ -69,7 +69,7 @@ class Orchestrator:
         return self._queue.rest()
 
     def _next_services(self, transaction: Transaction) -> Sequence[str]:
-        """Return the next queued service ids, up to about _MAX_EXAMINED tasks in total."""
+        """Return the ids of the next services to reconcile, with about _MAX_EXAMINED tasks in total."""
         taken, tasks = [], 0
         for id_ in self._queue:
             taken.append(id_)

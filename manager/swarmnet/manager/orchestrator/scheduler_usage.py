@@ -34,7 +34,7 @@ class _LazyDict(dict[str, T]):
 
 
 class Usage:
-    """Task counts and reservations by node, and task and failure counts by service and node.
+    """The scheduler's counts: tasks and reservations by node, and tasks and failures by service and node.
 
     Values are computed on demand, because a pass examines only a few of many services.
     """
@@ -97,7 +97,7 @@ class Usage:
             self.of_service[task.service_id][node_id] += 1
 
     def add(self, task: types.Task) -> None:
-        """Add a newly assigned task to the usage."""
+        """Count a newly assigned task, with its reservations and host ports, against its node."""
         self.tasks[task.node_id] += 1
         self.nano_cpus[task.node_id] += task.spec.reservations.nano_cpus
         self.memory_bytes[task.node_id] += task.spec.reservations.memory_bytes

@@ -21,7 +21,7 @@ log = structlog.get_logger()
 
 
 class Candidacy:
-    """Runs elections for this manager, and keeps it out of them while its state may be outdated."""
+    """Runs this manager's Raft elections, and keeps it out of them while its log may have lost entries."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Candidacy:
         self._recovery.duplicate_address = address
 
     def unknown_peer_seen(self, node_id: str) -> None:
-        """Include an unknown manager in the recovery: it joined after this directory was copied."""
+        """Make Raft recovery also ask a manager that joined after this state directory was copied."""
         if self._recovery is not None:
             self._recovery.unknown_peers.add(node_id)
 

@@ -62,7 +62,10 @@ class Election:
         self._deadline += by_s
 
     def leader_lost(self, now: float, position: int) -> None:
-        """Shorten the timer after the connection to the leader broke. `position` managers campaign first."""
+        """Shorten the election timer after the connection to the leader broke.
+
+        `position` is the number of managers that campaign before this one, which avoids split votes.
+        """
         self._heard_at = -math.inf
         self._deadline = min(self._deadline, now + _LEADER_LOST_S + position * _STAGGER_S)
 

@@ -57,13 +57,13 @@ def decode_payload(payload: bytes) -> bytes | Change:
     if payload[:1] == bytes([COMMAND]):
         return payload[1:]
     if payload[:1] != bytes([MEMBERSHIP]):
-        raise ValueError("neither a command nor a membership change")
+        raise ValueError("Raft log entry is neither a command nor a membership change")
     try:
         message = raft.RaftMembership.FromString(payload[1:])
     except DecodeError as error:
-        raise ValueError("not a membership change") from error
+        raise ValueError("cannot decode the membership change in a Raft log entry") from error
     if not message.member.node_id:
-        raise ValueError("a membership change without a node id")
+        raise ValueError("Raft membership change has no node id")
     return Change(message.remove, member_of(message.member))
 
 
@@ -84,15 +84,15 @@ def check_entry(entry: Entry) -> Entry:
     """Validate and return an entry. Raise ValueError if it is malformed and so unsafe to apply."""
     command, index, _ = entry
     if index < FIRST_INDEX or not command or len(command) > MAX_COMMAND_BYTES + 2:
-        raise ValueError(f"entry {index} of {len(command)} bytes")
+        raise ValueError(f"Raft log entry has an invalid index ({index}) or size ({len(command)} bytes)")
     kind = command[0]
     if kind in (COMMAND, MEMBERSHIP):
         if command[1:2] != command[:1]:
-            raise ValueError(f"entry {index} has two different type bytes")
+            raise ValueError(f"Raft log entry {index} is malformed: its two type bytes differ")
         if kind == MEMBERSHIP:
             decode_payload(command[1:])
     elif command != bytes([NO_OP]):
-        raise ValueError(f"entry {index} of unknown kind {kind}")
+        raise ValueError(f"Raft log entry {index} is of unknown kind {kind}")
     return entry
 
 

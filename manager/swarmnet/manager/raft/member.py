@@ -20,7 +20,7 @@ class Member:
     raft_address: str
 
     def seen_at(self, address: str) -> Member:
-        """Return this member at a new API address. Raft moves to the same host and keeps its port."""
+        """Return this member with a new API address, and with its Raft port moved to the same host."""
         try:
             port = host_and_port(self.raft_address)[1]
         except OSError:
@@ -40,9 +40,9 @@ class LogEnd:
 
 
 class Age(NamedTuple):
-    """A measure of how much a manager has written durably, with which peers detect a rollback.
+    """A measure of how much a manager has written durably, with which peers detect a disk rollback.
 
-    `since` marks when the manager adopted its directory (storage/directory.py) and grows with each adoption.
+    `since` grows each time the manager adopts a new or copied state directory (storage/directory.py).
     `written` is the journal's write counter, and `written_at_start` its value at process start. `process` is
     a random number that identifies the process.
     """
@@ -53,9 +53,7 @@ class Age(NamedTuple):
     process: int
 
     def is_before(self, known: Age) -> bool:
-        """Report whether this age, compared with a previously `known` one, shows that the manager was rolled
-        back.
-        """
+        """Report whether these write counters are behind those `known` earlier, so writes were lost."""
         if self.since != known.since:
             return self.since < known.since
         # A new process must have started with all earlier writes; its own writes could hide the loss.

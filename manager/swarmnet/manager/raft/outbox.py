@@ -25,7 +25,7 @@ _COMMIT_DELAY_S: Final = 0.005
 
 
 class Outbox:
-    """The queue of outgoing messages. `sync` is called before the first one that requires durable state."""
+    """The queue of outgoing Raft messages. `sync` is called before the first that needs a durable log."""
 
     def __init__(self, events: EngineEvents, sync: Callable[[], None]) -> None:
         self._events = events
@@ -40,11 +40,11 @@ class Outbox:
         self._waiting.append(self._encoded(node_id, message, term))
 
     def hold(self, node_id: str, message: Message, term: int) -> None:
-        """Defer a message until `release`, or until the next `add` for the same peer."""
+        """Defer a Raft message until `release`, or until the next `add` for the same peer."""
         self._held.setdefault(node_id, []).append(self._encoded(node_id, message, term))
 
     def release(self) -> list[str]:
-        """Queue all deferred messages and return their recipients."""
+        """Queue all deferred Raft messages for sending, and return their recipients' node ids."""
         held, self._held = self._held, {}
         for messages in held.values():
             self._waiting += messages
@@ -77,9 +77,9 @@ class Outbox:
 
 
 class ThriftyQuorum:
-    """Selects the fastest followers for the quorum. Appends to the others are deferred by `defer_s`.
+    """Selects the fastest followers that make up a quorum, which get Raft appends immediately.
 
-    Times are monotonic seconds.
+    Appends to the others are deferred by `defer_s`. Times are monotonic seconds.
     """
 
     def __init__(self, defer_s: float) -> None:
@@ -160,7 +160,7 @@ class Replication:
         return journal.last.index != self._sent_last or now >= self.due_at
 
     def sent(self, journal: Journal, position: Position) -> None:
-        """Record that all entries and the current commit index have been sent."""
+        """Record that the leader has sent all Raft log entries and its commit index to the followers."""
         self._sent_last, self._sent_committed = journal.last.index, position.commit_index
         self.due_at = math.inf
 

@@ -18,20 +18,20 @@ class Pending:
         self._deadlines: Deadlines[Answer] = Deadlines(_time_out)
 
     def expect(self, timeout_s: float) -> Answer:
-        """Return a cancellable future that fails with OutcomeUnknown after `timeout_s`."""
+        """Return a future for a Raft request's result, which fails with OutcomeUnknown after `timeout_s`."""
         answer: Answer = self._loop.create_future()
         self._deadlines.add(answer, timeout_s)
         return answer
 
     async def wait_for(self, answer: Answer) -> object:
-        """Await a future from `expect` and remove its deadline."""
+        """Await the result of a Raft request's future from `expect`, and then cancel its timeout."""
         try:
             return await answer
         finally:
             self._deadlines.discard(answer)
 
     def fail_all(self, error: SwarmnetError) -> None:
-        """Fail all pending requests with `error`."""
+        """Fail all requests that await a result from Raft with `error`."""
         for answer in self._deadlines.waiting():
             resolve(answer, error)
 

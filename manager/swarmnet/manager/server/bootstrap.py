@@ -47,7 +47,7 @@ class Issuer:
     """Issues certificates with the root key in the replicated state."""
 
     def __init__(self, store: Store, managers: Callable[[], Sequence[str]]) -> None:
-        """`managers` returns the current host:port of every manager's API."""
+        """Create a certificate issuer. `managers` returns the current host:port of every manager's API."""
         self._store = store
         self._managers = managers
 
@@ -145,7 +145,10 @@ def joined_node(
 def _check_version(
     transaction: Transaction, node: types.Node, request: ca_pb2.IssueCertificateRequest
 ) -> None:
-    """Refuse a joining node below the cluster version. A 0.1.0 worker is recognized when it registers."""
+    """Refuse a joining node whose release is older than the cluster version.
+
+    A 0.1.0 worker reports no version here, and is recognized only when it registers.
+    """
     if node.role == types.ROLE_MANAGER:
         supported = supported_version(node) or V0_1
     else:
@@ -224,7 +227,7 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
         return node
 
     async def _note_address(self, address: str) -> None:
-        """Record the bootstrap address that the caller will serve once it is a manager."""
+        """Record the address at which the calling node will accept joins once it is a manager."""
         if len(address) > _LONGEST_ADDRESS or not address.isprintable():
             raise InvalidArgument("invalid bootstrap address", hint="Send it as host:port.")
         node_id = current_caller().node_id
@@ -244,8 +247,10 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
 
 
 def _check_proof(node: types.Node, request: ca_pb2.RenewCertificateRequest) -> None:
-    """Refuse a renewal made with a copy of a worker's certificate, which would unlist the
-    real worker's key."""
+    """Raise PermissionDenied unless a certificate renewal is signed by the registered worker.
+
+    Otherwise a copy of the worker's certificate could be renewed, which would invalidate the worker's key.
+    """
     if node.signs_hello and not is_renewal_signed_by(request, node.signing_key):
         raise PermissionDenied(
             f"only the worker that has registered as node {node.meta.id} may renew its certificate",
@@ -274,9 +279,9 @@ def note_certificate(
         is_own = subject_of(parse_certificates(pem)[0]).node_id == node.meta.id
         issuer = issuing_root_digest(pem, trusted_roots(cluster))
     except (ValueError, Internal) as error:
-        raise InvalidArgument("invalid certificate or root certificates") from error
+        raise InvalidArgument("cannot parse the certificate or root CAs that the node reported") from error
     if not is_own:
-        raise InvalidArgument("the certificate belongs to another node")
+        raise InvalidArgument("the reported certificate belongs to another node")
     node.key_derivation = request.key_derivation
     node.certificate_root = issuer
     node.certificate_expires_at.FromDatetime(expires_at(pem))

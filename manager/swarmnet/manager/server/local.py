@@ -64,7 +64,9 @@ class LocalService(local_pb2_grpc.LocalServicer):
             keep_workers |= piece.keep_workers
             raw += piece.data
             if len(raw) > _MAX_BACKUP_BYTES:
-                raise InvalidArgument("this file is too large for a backup", hint="Check the file name.")
+                raise InvalidArgument(
+                    "the file to restore is too large to be a swarm backup", hint="Check the file name."
+                )
         return await self._daemon.restore(key, bytes(raw), keep_workers=keep_workers)
 
     async def Join(self, request: local_pb2.JoinRequest, context: object) -> local_pb2.JoinResponse:

@@ -45,9 +45,9 @@ class Attempts:
         self._next_at = 0.0
 
     def check(self) -> None:
-        """Raise ResourceExhausted if the last failed attempt was too recent."""
+        """Raise ResourceExhausted if the last failed guess of the secret was less than a second ago."""
         if self._clock() < self._next_at:
-            raise ResourceExhausted("too many attempts", hint="Wait a second and try again.")
+            raise ResourceExhausted("too many attempts to unlock", hint="Wait a second and try again.")
 
     def failed(self) -> None:
         self._next_at = self._clock() + ATTEMPT_PAUSE_S

@@ -33,9 +33,9 @@ SAVED: Mapping[str, Callable[[str], bytes]] = {
 NOT_TEXT: Mapping[str, tuple[Callable[[str], bytes], str]] = {
     "as ANSI by Windows": (lambda text: text.encode("cp1252", "replace"), "line [25] is not valid UTF-8"),
     "without a byte order mark": (lambda text: text.encode("ascii", "ignore").decode().encode("utf-16-le"),
-                                  "it contains NUL bytes"),
-    "by TextEdit": (lambda text: b"{\\rtf1\\ansi " + text.encode("ascii", "ignore"), "it is RTF"),
-    "by a spreadsheet": (lambda _: b"PK\x03\x04\x14\x00", "it is an office document"),
+                                  "the file contains NUL bytes"),
+    "by TextEdit": (lambda text: b"{\\rtf1\\ansi " + text.encode("ascii", "ignore"), "the file is RTF"),
+    "by a spreadsheet": (lambda _: b"PK\x03\x04\x14\x00", "the file is an office document"),
 }  # fmt: skip
 
 

@@ -151,7 +151,7 @@ def test_node_update_replaces_the_whole_spec() -> None:
     assert (dict(asked.labels), list(asked.remove_labels), asked.version) == ({"zone": "a"}, ["old"], 9)
     assert not asked.HasField("role")
     assert node_update("x", 9, body | {"Role": "worker"}, now).role == types.ROLE_WORKER
-    with pytest.raises(InvalidArgument, match="unknown role"):
+    with pytest.raises(InvalidArgument, match="unknown node role"):
         node_update("x", 9, {"Labels": {}}, now)
 
 

@@ -59,7 +59,7 @@ class Connection(NamedTuple):
 
 
 def was_used(names: Iterable[str]) -> bool:
-    """Report whether a namespace's chain names show that release 0.1.0 set up IPVS there."""
+    """Report whether a namespace's firewall chain names show that release 0.1.0 set up IPVS there."""
     return any(each.startswith(_MARK) for each in names)
 
 
@@ -105,7 +105,7 @@ def _migrate(connections: Collection[Connection]) -> None:
 
 
 def _delete_reply_entry(of: Connection) -> Message:
-    """Return the message that deletes the separate conntrack entry of a connection's replies."""
+    """Return the netlink request that deletes the conntrack entry for an IPVS connection's replies."""
     return Message(
         conntrack.DELETE, conntrack.header(AF_INET) + _tuple(conntrack.ORIGINAL, of.target, of.client)
     )

@@ -75,7 +75,7 @@ class Discovery(Protocol):
 
 @dataclass(slots=True)
 class _Announcer:
-    """A Discovery and the state last passed to it, so that only changes are passed on."""
+    """Passes this node's keys and endpoints to gossip or the cluster store, but only when they change."""
 
     discovery: Discovery
     keys: Mapping[str, Epochs] = field(default_factory=dict)
@@ -86,7 +86,7 @@ class _Announcer:
     """Passed on only when they change, because gossip may have learned newer ones from peers since."""
 
     def set_keys(self, keys: Mapping[str, Epochs], config: GossipConfig | None) -> None:
-        """Install `keys`, drop all other scopes, and then contact the seeds."""
+        """Give `keys` to endpoint discovery, drop all other scopes' keys, and contact new gossip seeds."""
         if config is not None:
             self.discovery.set_endpoint_key(*config.endpoint_keys)
             if (config.voucher, config.seed_pair_keys) != self.pair_keys:
@@ -120,7 +120,7 @@ class _Announcer:
 def _signed_endpoints(
     assignment: NetworkAssignment, sandboxes: Iterable[Sandbox]
 ) -> dict[str, list[tuple[Endpoint, bytes]]]:
-    """Return the sandboxes' endpoints by network id, without those that still await their signature."""
+    """Return the sandboxes' endpoints by network id, except those that the managers have yet to sign."""
     signed: dict[str, list[tuple[Endpoint, bytes]]] = {id_: [] for id_ in assignment.networks}
     for sandbox in sandboxes:
         for local in sandbox.endpoints:
@@ -228,7 +228,7 @@ class NetworkReconciler:
     def failed_status(
         self, assignment: NetworkAssignment, sandboxes: Sequence[Sandbox], error: str
     ) -> NetworkStatus:
-        """Return the status to report after a pass was aborted by `error`. It acknowledges no new key."""
+        """Return the network status after `error` aborted a reconciliation. It acknowledges no new key."""
         sandboxes = (*assignment.sandboxes, *sandboxes)
         report = self._programmer.failed_report(assignment, sandboxes, error)
         return self._status(assignment, sandboxes, report, error)
@@ -245,7 +245,7 @@ class NetworkReconciler:
         self._moved = address, discovery
 
     def request_repair(self) -> None:
-        """Make the next pass list and repair the whole kernel state."""
+        """Make the next reconciliation read the kernel's whole network state and repair any differences."""
         self._programmer.repair_requested = True
 
     async def replace_keys(self) -> None:
@@ -333,7 +333,7 @@ def _sandbox_error(sandbox: Sandbox, report: Report) -> str:
 
 
 class _Programmer:
-    """Applies desired states to the kernel, repairs it periodically, and notifies operators of findings."""
+    """Programs the desired data path into the kernel, repairs it periodically, and reports the repairs."""
 
     def __init__(self, kernel: Kernel, notify: Callable[[Iterable[NodeNotice]], None]) -> None:
         self._kernel = kernel
@@ -348,7 +348,7 @@ class _Programmer:
     async def apply(
         self, desired: Desired, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], now: float
     ) -> tuple[Report, str]:
-        """Program the kernel. Return its report, and the error if it could not be programmed at all."""
+        """Program the data path. Return the kernel's report, and an error message if it failed entirely."""
         try:
             report = await self._kernel.apply(desired)
             self._warn_of_overlaps(assignment, report.shadowed)
@@ -374,7 +374,7 @@ class _Programmer:
     def failed_report(
         self, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], error: str
     ) -> Report:
-        """Return a report for an unknown kernel state: no new epochs, and sandboxes in use stay connected."""
+        """Return the report of a failed data path update: no new key epoch; only unused sandboxes fail."""
         last, empty = self._last_networks, NetworkReport()
         return Report(
             {id_: replace(last.get(id_, empty), error=error) for id_ in assignment.networks},

@@ -24,9 +24,9 @@ class StoreEndpoints(Protocol):
 
 
 class LocalDispatcher:
-    """Serves the dispatcher's attachment RPCs from the cluster store, for `swarmnet run`.
+    """Serves the dispatcher's Attach and Detach RPCs from the cluster store, for `swarmnet run`.
 
-    Their timeouts are unused, because each store request has its own.
+    The `timeout` arguments are unused, because each store request has its own.
     """
 
     def __init__(self, host_id: str, endpoints: StoreEndpoints) -> None:
@@ -42,7 +42,7 @@ class LocalDispatcher:
 
     async def AttachWith(self, request: dispatcher.AttachTaskRequest, timeout: float) -> NoReturn:
         raise FailedPrecondition(
-            "a host without managers takes no such options of `swarmnet run`",
+            "`swarmnet run` does not support task options, such as --env, with a cluster store",
             hint="The store would show them to all hosts. Put what the command needs into a script.",
         )
 

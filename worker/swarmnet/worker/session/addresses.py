@@ -34,7 +34,7 @@ class KnownManagers:
 
     @property
     def record(self) -> Mapping[str, str]:
-        """The current and former addresses, in the form in which they are saved."""
+        """The managers' current and former addresses, as the mapping that is saved to disk."""
         return self._known | {f"{_EARLIER}{number}": each for number, each in enumerate(self._earlier)}
 
     @property
@@ -44,7 +44,7 @@ class KnownManagers:
 
     @property
     def are_saved(self) -> bool:
-        """True if the file exists: the host has joined a swarm and has not left it."""
+        """True if the managers' addresses are saved on disk: the host has joined a swarm and not left it."""
         return self._path.exists()
 
     def load(self) -> None:

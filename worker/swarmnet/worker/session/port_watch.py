@@ -45,13 +45,13 @@ class PortWatch:
         self._error = ""
 
     def assigned(self, assignment: dispatcher.Assignment) -> None:
-        """Set the newest assignment."""
+        """Set the worker's newest assignment, which lists the tasks and published ports to check."""
         self._assignment = assignment
 
     def with_hints(
         self, statuses: Mapping[str, dispatcher.TaskStatus]
     ) -> Mapping[str, dispatcher.TaskStatus]:
-        """Return the statuses with hints added to those of running tasks."""
+        """Return the statuses, with a hint on running tasks that do not listen on a published port."""
         return {
             **statuses,
             **{id_: _with_hint(statuses[id_], hint) for id_, hint in self._running_hints(statuses)},
@@ -63,7 +63,7 @@ class PortWatch:
             await self.check(asyncio.get_running_loop().time())
 
     async def check(self, now: float) -> None:
-        """Check the tasks that are due, and update their hints."""
+        """Check whether the tasks that are due listen on their published ports, and update their hints."""
         published, statuses = published_ports(self._assignment), self._statuses()
         running = [each for each in published if _is_running(statuses.get(each))]
         self._due = {each: self._due.get(each, now + START_S) for each in running}

@@ -115,7 +115,7 @@ class Session:
 
     @property
     def last_error(self) -> str:
-        """The reason that there is no stream, preferring a manager's reply to a connection error."""
+        """The reason why no manager is connected, preferring a manager's own error to a network error."""
         all_ = self._failures.values()
         replied = next((each for each in all_ if type(each) is not Unavailable), None)  # such as NoLeader
         if (shown := self.refusal or replied) is not None:
@@ -139,7 +139,7 @@ class Session:
         self._wake_sender()
 
     def notice(self, notices: Iterable[dispatcher.NodeNotice]) -> None:
-        """Queue events for operators. The oldest are dropped if too many wait for a stream."""
+        """Queue node events to send to a manager. The oldest are dropped if too many are waiting."""
         self._state.notices.extend(notices)
         self._wake_sender()
 
@@ -174,7 +174,10 @@ class Session:
             self._stream.wake()
 
     async def _run(self) -> dispatcher.Removed | None:
-        """Try each manager once per round, with backoff between rounds. A lasting stream resets it."""
+        """Connect to each manager in turn, with backoff between rounds that a long-lived stream resets.
+
+        Return the managers' removal message, or None once this node leaves.
+        """
         last, pause_s = "", FIRST_PAUSE_S
         while not self._state.leaving:
             managers = {each.address: each for each in self._managers.order(last)}
@@ -266,7 +269,7 @@ class Session:
         return None
 
     def _set_timeout(self, wait_s: float | None) -> None:
-        """Reset the stream's timeout to `wait_s` from now (None disables it), unless it is interrupted."""
+        """Time out the dispatcher stream in `wait_s` (None: never), unless it is already being closed."""
         if self._timeout is not None and not self._interrupt.is_set():
             self._timeout.reschedule(None if wait_s is None else asyncio.get_running_loop().time() + wait_s)
 
@@ -294,7 +297,7 @@ class Session:
 
 @dataclass(slots=True)
 class NodeState:
-    """The state that this node reports, independent of any stream. `heartbeat_s` is set by the managers."""
+    """The state that this worker reports to managers, kept across reconnects. Managers set `heartbeat_s`."""
 
     statuses: Mapping[str, dispatcher.TaskStatus] = field(default_factory=dict)
     keys: dispatcher.KeyReport | None = None
@@ -307,7 +310,7 @@ class NodeState:
 
 
 class Outgoing:
-    """The sending side of one stream. `messages` yields what to send until `end` is called."""
+    """The worker's sending side of one dispatcher stream. `messages` yields until `end` is called."""
 
     def __init__(self, state: NodeState, answer: Answering) -> None:
         self._state = state
@@ -322,7 +325,7 @@ class Outgoing:
         self._wake.set()
 
     def accept(self) -> None:
-        """Mark the session as accepted: notices may be sent, and the heartbeat period may have changed."""
+        """Record that the manager accepted the session: send queued events and apply its heartbeat period."""
         self._accepted = True
         self.wake()
 
@@ -386,7 +389,7 @@ class Outgoing:
 
 @dataclass(slots=True)
 class _Sent:
-    """The state already sent on one stream."""
+    """The node state that was already sent on one dispatcher stream, so that only changes follow."""
 
     capabilities: types.NodeCapabilities | None = None
     statuses: Mapping[str, dispatcher.TaskStatus] = field(default_factory=dict)
@@ -394,7 +397,7 @@ class _Sent:
 
 
 class _Queries:
-    """The node queries of one stream: those in progress, and the answers that are ready to send."""
+    """A manager's queries to this node on one stream: those in progress, and the answers ready to send."""
 
     def __init__(self, answer: Answering, wake: Callable[[], None]) -> None:
         self._answer, self._wake = answer, wake
@@ -418,7 +421,7 @@ class _Queries:
         return ready
 
     def forget(self) -> None:
-        """Cancel the queries in progress and discard the answers."""
+        """Cancel the manager's queries that are in progress, and discard the unsent answers."""
         for job in self._in_progress:
             job.cancel()
         self._ready.clear()

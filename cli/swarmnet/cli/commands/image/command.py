@@ -98,7 +98,7 @@ def _upload(loading: Upload, source: Source, *, hidden: bool) -> None:
                 sent += size
                 bar.update(size, sent)
         except OSError as error:
-            raise FailedPrecondition(f"cannot read the archive: {error}", hint="Try again.") from error
+            raise FailedPrecondition(f"cannot read the image archive: {error}", hint="Try again.") from error
 
 
 def _target_nodes(session: Session, refs: Sequence[str]) -> dict[str, str]:
@@ -161,7 +161,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 
 
 def _row(copies: Sequence[images_pb2.Image], *, whole: bool) -> Row:
-    """Return the table row of one image, given its copies on all nodes."""
+    """Return one image's table row, given its copies on all nodes. `whole` keeps the ID untruncated."""
     newest = max(copies, key=lambda each: each.loaded_at.ToNanoseconds())
     id_ = newest.id if whole else newest.id.removeprefix("sha256:")[:_SHORT_ID]
     return {

@@ -207,14 +207,14 @@ class Convergence:
 
 
 class _History:
-    """The starts and failures seen so far in a service's slots, so that printed lines never regress."""
+    """The task starts and failures seen in a service's slots, so that progress output never goes back."""
 
     def __init__(self) -> None:
         self._up: set[_Place] = set()
         self._failed: dict[str, types.Task] = {}
 
     def record_started(self, places: Iterable[_Place]) -> AbstractSet[_Place]:
-        """Record that tasks are running in `places`, and return all slots in which a task has ever run."""
+        """Record that tasks run in the slots `places`, and return all slots in which a task has ever run."""
         self._up.update(places)
         return self._up
 
@@ -241,7 +241,7 @@ def _failures(failed: Sequence[types.Task]) -> str:
 
 
 def _own_reason(task: types.Task) -> str:
-    """Return the task's message, unless it only reports a restart delay. The earlier failure says more."""
+    """Return the task's status message, or "" if the message only reports a restart delay."""
     return "" if task.message == RESTART_DELAY_MESSAGE else task.message
 
 

@@ -96,7 +96,7 @@ def print_logs(
 
 
 def _show(session: Session, request: control_pb2.ServiceLogsRequest, printer: Printer) -> Exception | None:
-    """Print the log stream, advancing `request.since`. Return the error if the connection is lost."""
+    """Print task logs, advancing `request.since` for a retry. Return the error if the connection is lost."""
     try:
         for piece in session.manager.ServiceLogs(request):
             for warning in piece.warnings:

@@ -111,12 +111,12 @@ class Stage:
         return result.stdout
 
     def rows(self, argv: str) -> list[Mapping[str, str]]:
-        """Run a list command without displaying it, and return its rows."""
+        """Run a swarmnet list command, such as `node ls`, without displaying it, and return its rows."""
         output = self.ask(f"{argv} --format json --no-trunc")
         return [json.loads(line) for line in output.splitlines()]
 
     def document(self, argv: str) -> Mapping[str, Any]:
-        """Run an inspect command without displaying it, and return the first object."""
+        """Run a swarmnet `inspect` command without displaying it, and return the first JSON object."""
         found: list[Mapping[str, Any]] = json.loads(self.ask(argv))
         return found[0]
 

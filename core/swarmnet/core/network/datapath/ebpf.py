@@ -89,7 +89,7 @@ _MARK_BY_SOCKET: Final[tuple[Line, ...]] = (
 
 
 def require_bytes(size: int, otherwise: str = "pass") -> tuple[Step, ...]:
-    """Return instructions that jump to `otherwise` unless `size` bytes of the frame are readable.
+    """Return eBPF instructions that jump to `otherwise` unless `size` bytes of the frame are readable.
 
     The verifier requires this check before any direct read.
     """
@@ -111,7 +111,7 @@ def assemble(lines: Iterable[Line]) -> bytes:
 
 
 def program(blocked: tuple[str, ...] = (), owner: str = "", host: int = 0) -> bytes:
-    """Return the port filter of `frames.program` as eBPF bytecode.
+    """Return the packet filter for a sandbox's bridge port (see `frames.lines`) as eBPF bytecode.
 
     If `host` is a link index, accepted frames are redirected to that link's ingress, and marked if they come
     from a raw or packet socket.
@@ -129,9 +129,10 @@ def program(blocked: tuple[str, ...] = (), owner: str = "", host: int = 0) -> by
 
 @lru_cache(maxsize=256)
 def _template(blocked: tuple[str, ...], *, owned: bool, redirect: bool) -> tuple[bytes, dict[str, int]]:
-    """Return the port filter with placeholders for owner and host, and the positions of its labels.
+    """Return the eBPF filter for a sandbox's port, and the positions of its labels, for `program` to patch.
 
-    Each sandbox has its own program, and assembling it from scratch would take 5% of its start time.
+    The sandbox's address and the redirect link are placeholders. Assembling each sandbox's program from
+    scratch would take 5% of its start time.
     """
     lines = frames.lines(blocked, _PLACEHOLDER_MAC if owned else "")
     steps = (
@@ -160,7 +161,7 @@ def _template(blocked: tuple[str, ...], *, owned: bool, redirect: bool) -> tuple
 
 @cache
 def legacy_program() -> bytes:
-    """Return the port filter of release 0.1.0, which read only the linear part of a frame."""
+    """Return release 0.1.0's eBPF filter for a sandbox's port, which read only a frame's linear part."""
     return assemble((*BEGIN, *_translate(frames.lines((), legacy=True), "")))
 
 
@@ -225,7 +226,7 @@ def _end(verdict: int, name: str, *, redirect: bool) -> Iterator[Line]:
 
 
 def _load(at: int, size: int) -> Iterator[Step]:
-    """Yield instructions that load a field. An unaligned word is loaded as two halves."""
+    """Yield eBPF instructions that load `size` bytes at frame offset `at`; an unaligned word in halves."""
     if size == 4 and (at + 2) % 4:
         yield Step(HALF, RESULT, FRAME, at)
         yield Step(HALF, NEXT, FRAME, at + 2)

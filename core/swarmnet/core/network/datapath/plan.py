@@ -217,7 +217,7 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
 
 
 def _filters(wanted: Layout, actual: Layout, rebuilt: Collection[str]) -> Iterator[PutFilter]:
-    """Yield steps for the filters that differ, and for those whose links were `rebuilt`."""
+    """Yield steps that install the BPF filters that differ from the kernel's, or whose link was `rebuilt`."""
     for network, filters in wanted.filters.items():
         present = actual.filters.get(network, {})
         for link, code in filters.items():

@@ -43,7 +43,7 @@ class Chain(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Not:
-    """The negation of a match: none of the values."""
+    """A negated firewall match: the packet's field has none of the values."""
 
     values: Values
 
@@ -136,7 +136,7 @@ class RuleSet:
         """Return the rules for a back end. Raise Unsupported if all rules are for the other one."""
         if rules := [rule for rule in self.rules if rule.only in (None, backend)]:
             return rules
-        raise Unsupported(f"{self.name} has no rules for {backend}")
+        raise Unsupported(f"firewall rule set {self.name} has no rules for {backend}")
 
 
 def values_of(match: Values | Not) -> tuple[str, ...]:
@@ -154,5 +154,5 @@ def require_supported(rule: Rule, renderers: Mapping[str, Callable[..., object]]
     """Return the rule's matches in the order of `renderers`. Raise Unsupported if one has no renderer."""
     matches = rule.matches()
     if missing := matches.keys() - renderers.keys():
-        raise Unsupported(f"cannot match on {', '.join(sorted(missing))}")
+        raise Unsupported(f"this firewall back end cannot match on {', '.join(sorted(missing))}")
     return {name: matches[name] for name in renderers if name in matches}

@@ -158,5 +158,5 @@ def sandbox_udp_timeouts(table_size: int) -> RuleSet:
 
 
 def _rate(flows: int) -> str:
-    """Return a rate limit that admits at most `flows` within one timeout, half of them as a burst."""
+    """Return an nftables limit that admits at most `flows` per UDP idle timeout, half of them as a burst."""
     return f"limit rate {max(flows // 2 // UDP_IDLE_H, 1)}/hour burst {max(flows // 2, 1)} packets"

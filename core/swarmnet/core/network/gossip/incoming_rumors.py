@@ -46,7 +46,7 @@ class IncomingRumors:
 
     @property
     def due(self) -> float:
-        """Return -inf while rumors are queued for `process_backlog`, and inf otherwise."""
+        """Return when to call `process_backlog`: -inf (now) if rumors are queued, else inf (never)."""
         return -inf if self._waiting else inf
 
     def process_backlog(self, now: float) -> None:

@@ -11,7 +11,7 @@ from swarmnet.core.network.gossip.timing import Timing
 
 
 class Joiner:
-    """Contacts seeds and dead members. `start_sync(node id, address)` starts a membership sync."""
+    """Joins gossip by contacting seeds and dead members. `start_sync(id, address)` syncs member lists."""
 
     def __init__(
         self, swim: Swim, timing: Timing, randomness: Randomness, start_sync: Callable[[str, str], None]

@@ -72,10 +72,10 @@ class ProbeMessage(ABC):
 
 
 class Ping(ProbeMessage):
-    """A request for an ack with the same sequence number.
+    """A SWIM ping: a request for an ack with the same sequence number.
 
-    It also carries the sender's digests: `members` for its member list, and `table` for the network whose
-    short tag is `parse_network`. 0 means none.
+    It also carries the sender's digests: `members` of its member list, and `table` of its endpoint table for
+    the network whose short tag is `network`. 0 means none.
     """
 
     def __init__(self, sequence: int, members: int = 0, network: int = 0, table: int = 0) -> None:
@@ -146,7 +146,7 @@ def parse_probe(kind: int, content: bytes) -> ProbeMessage:
 
 
 def pack_frames(frames: Iterable[bytes], room: int) -> Iterator[bytes]:
-    """Concatenate frames into message bodies of at most `room` bytes."""
+    """Concatenate encoded gossip frames into message bodies of at most `room` bytes."""
     parts, size = list[bytes](), 0
     for piece in frames:
         size += len(piece)
@@ -181,7 +181,7 @@ def parse(kind: type[M], body: bytes) -> M:
 
 
 def parse_cluster(body: bytes) -> tuple[ProbeMessage | None, list[Rumor]]:
-    """Parse a body of the membership scope into its probe message, if any, and its rumors."""
+    """Parse a gossip message about cluster membership into its SWIM probe message, if any, and its rumors."""
     probe, rumors = None, []
     for kind, content in split_frames(body):
         if kind == RUMOR:
@@ -189,12 +189,12 @@ def parse_cluster(body: bytes) -> tuple[ProbeMessage | None, list[Rumor]]:
         elif probe is None:
             probe = parse_probe(kind, content)
         else:
-            raise Malformed("two probe messages")
+            raise Malformed("a gossip message has more than one SWIM probe frame")
     return probe, rumors
 
 
 def parse_network(body: bytes) -> tuple[list[bytes], pb.Vector | None]:
-    """Parse a body of a network's scope into its still encoded deltas and its version vector, if any."""
+    """Parse a gossip message about one network into its encoded table deltas and version vector, if any."""
     deltas, vector = [], None
     for kind, content in split_frames(body):
         if kind == DELTA:
@@ -293,10 +293,10 @@ def _parse_entry(network_id: str, owner: str, until: int, since: int, message: p
 
 
 def delta_frames(change: Delta) -> list[tuple[Delta, bytes]]:
-    """Split a delta into consecutive pieces that fit any datagram, and return each with its frame.
+    """Split an endpoint table delta into consecutive pieces that fit any datagram, each with its frame.
 
-    A full row that fits in one piece omits tombstones. One that needs several keeps them, because a receiver
-    may apply a later piece alone, in place of an incremental delta.
+    A delta with all of a node's entries omits tombstones if it then fits in one piece. One that needs several
+    keeps them, because a receiver may apply a later piece alone, in place of an incremental delta.
     """
     if not change.since and any(each.deleted for each in change.entries):
         live = _split_delta(

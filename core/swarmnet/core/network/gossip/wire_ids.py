@@ -26,7 +26,7 @@ def scope_tag(scope: str) -> bytes:
 
 @lru_cache(_CACHE_SIZE)
 def short_tag(scope: str) -> int:
-    """Return the first four bytes of the scope's tag as a nonzero integer."""
+    """Return a nonzero 32-bit id for a gossip scope (a network or the cluster): the start of `scope_tag`."""
     return int.from_bytes(scope_tag(scope)[:4], "big") or 1
 
 

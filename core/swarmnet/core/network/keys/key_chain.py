@@ -68,11 +68,11 @@ class KeyOffer:
         self.public = self._private.public_key().public_bytes_raw()
 
     def workers_end(self, managers_public: bytes) -> KeyChain:
-        """Return the worker's end of the chain. Raise ValueError for an invalid public key."""
+        """Return the worker's end of the key ratchet. Raise ValueError for an invalid public key."""
         return self._chain(managers_public, self.public + managers_public)
 
     def managers_end(self, workers_public: bytes) -> KeyChain:
-        """Return the manager's end of the chain. Raise ValueError for an invalid public key."""
+        """Return the manager's end of the key ratchet. Raise ValueError for an invalid public key."""
         return self._chain(workers_public, workers_public + self.public)
 
     def _chain(self, other: bytes, public_keys: bytes) -> KeyChain:
@@ -101,10 +101,9 @@ class Opener:
         self._blobs[blob.id] = blob.data
 
     def opened(self, assignment: dispatcher.Assignment) -> dispatcher.Assignment:
-        """Complete the assignment in place with its decrypted keys, blob data and unchanged networks, and
-        return it.
+        """Fill in the assignment's decrypted keys, secrets, configs and unchanged networks, and return it.
 
-        Raise Internal if that fails; the session is then unusable.
+        Raise Internal if that fails; the dispatcher session is then unusable.
         """
         self._accept_offer(assignment.key_offer)
         self.fill_unchanged(assignment.networks)
@@ -134,7 +133,7 @@ class Opener:
     def _open(self, sealed: bytes, kind: type[MessageT], what: str) -> MessageT:
         try:
             if self._chain is None:
-                raise ValueError("the manager sent no key offer")
+                raise ValueError("the manager sent no public key for this dispatcher session")
             return kind.FromString(self._chain.open(sealed))
         except (ValueError, DecodeError) as error:
             raise Internal(

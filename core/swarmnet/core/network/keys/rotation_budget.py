@@ -13,18 +13,19 @@ from swarmnet.core.text.timestamps import seconds, stamp
 
 
 def available_at(scope: types.KeyScope, now: float) -> float:
-    """Return the earliest time, not before `now`, at which a worker may cause a rotation."""
+    """Return the earliest time, not before `now`, at which a worker may trigger the scope's key rotation."""
     return max(now, _full_at(scope, now) - (WORKER_ROTATION_BURST - 1) * WORKER_ROTATION_INTERVAL_S)
 
 
 def spend(scope: types.KeyScope, now: float) -> None:
-    """Take one token from the scope's bucket, in place."""
+    """Charge one worker-triggered key rotation to the token bucket in `scope`, which is modified in place."""
     scope.budget_full_at.CopyFrom(stamp(_full_at(scope, now) + WORKER_ROTATION_INTERVAL_S))
 
 
 def request(scope: types.KeyScope, reason: str, now: float) -> None:
-    """Record in `scope` a rotation request that a worker caused. A delayed rotation takes its token when it
-    starts.
+    """Record in `scope` a key rotation that a worker triggered, delayed if the rate limit is exhausted.
+
+    A delayed rotation counts against the limit when it starts.
     """
     if scope.again:
         return

@@ -67,7 +67,7 @@ class LogHandlers(HandlerGroup):
                 await asyncio.sleep(_PAUSE_S)
 
     def _resolve_ref(self, ref: str) -> str:
-        """Resolve a reference to the key for each round's lookup: a service ID, task ID or task name (web.1).
+        """Resolve the argument of `service logs` to a service ID, a task ID or a task name such as web.1.
 
         Raise NotFound if nothing matches.
         """

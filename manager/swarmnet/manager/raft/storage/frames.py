@@ -57,7 +57,7 @@ class Header:
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """A segment's decrypted frames.
+    """The decrypted frames of one Raft journal segment.
 
     The last frame spans the bytes `last_start` to `end`. `used_end` follows the last non-zero byte, and
     exceeds `end` if a frame was torn.

@@ -50,7 +50,7 @@ class Cipher:
 
 
 class DataKey(Cipher):
-    """A data key. `number` identifies it and ascends; `made_at` is the applied index at its creation."""
+    """A key that encrypts Raft data on disk. `number` ascends; `made_at` is the applied index at creation."""
 
     def __init__(self, secret: SecretBytes, number: int = 1, made_at: int = 0) -> None:
         super().__init__(secret)
@@ -75,7 +75,10 @@ KeyWriter = Callable[[Sequence[DataKey]], None]
 
 
 class DataKeys:
-    """A manager's data keys. One thread may change them and any may read. Changes are stored before use."""
+    """The keys that encrypt a manager's Raft data on disk. Changes are stored before use.
+
+    One thread may change the keys, and any may read them.
+    """
 
     def __init__(self, keys: Sequence[DataKey], write: KeyWriter) -> None:
         self._keys = tuple(keys)
@@ -94,7 +97,7 @@ class DataKeys:
         return next((each for each in self._keys if each.number == number), None)
 
     def as_of(self, index: int) -> DataKey:
-        """Return the newest key that may encrypt the state as of `index`.
+        """Return the newest Raft data key that existed at log index `index`, to encrypt the state as of then.
 
         A key created later must not encrypt data that was deleted before its creation.
         """

@@ -110,7 +110,7 @@ class Connection(asyncio.Protocol):
         while not self._close_reason and len(received) - start >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(received, start)
             if length > MAX_FRAME_BYTES:
-                raise ValueError(f"a message of {length} bytes is above the limit of {MAX_FRAME_BYTES}")
+                raise ValueError(f"Raft message of {length} bytes is above the limit of {MAX_FRAME_BYTES}")
             end = start + _LENGTH.size + length
             if len(received) < end:
                 break

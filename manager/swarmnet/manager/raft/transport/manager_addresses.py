@@ -65,11 +65,11 @@ class KnownAddresses:
         return self._reported != before
 
     def best(self, logged: Member) -> Member:
-        """Return the manager's most likely address: from its own message, else the state, else the log."""
+        """Return a manager at its likeliest address: self-announced, else from the state, else `logged`."""
         return self._announced.get(logged.node_id) or self._from_state(logged)
 
     def others(self, logged: Member) -> tuple[Member, ...]:
-        """Return the manager's other addresses, the most likely first."""
+        """Return a manager at each of its known addresses other than `best`, the most likely first."""
         addresses = dict.fromkeys((self._from_state(logged), *self._reported.get(logged.node_id, ()), logged))
         addresses.pop(self.best(logged), None)
         return tuple(addresses)
@@ -104,7 +104,7 @@ class ManagerAddresses:
         self.members: Mapping[str, Member] = self._best(logged)
 
     def view(self, members: Mapping[str, Member], presumed_members: Mapping[str, Member]) -> None:
-        """Set the members according to the log, and the presumed members."""
+        """Set the Raft members in the local log, and the presumed members, which only other managers list."""
         self._logged, self._presumed_members = members, presumed_members
         self._publish()
 
@@ -142,7 +142,7 @@ class ManagerAddresses:
         self._writer.keep((*managers.values(), *chain.from_iterable(elsewhere.values())))
 
     def _peer_addresses(self) -> tuple[dict[str, Member], dict[str, tuple[Member, ...]]]:
-        """Return the best address and the alternative addresses of each member and presumed member."""
+        """Return the best and the alternative addresses of each manager that the log or a peer lists."""
         logged = {**self._presumed_members, **self._logged}
         return self._best(logged), {id_: self._known_addresses.others(each) for id_, each in logged.items()}
 

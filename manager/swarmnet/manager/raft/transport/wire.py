@@ -54,7 +54,10 @@ class Security(Protocol):
         """Return the node ID in a verified certificate (DER) of a manager of this swarm, else None."""
 
     def judge(self, certificate: bytes, established: bool) -> Trust:
-        """Decide whether to trust the key in a manager's certificate (see `trust.Judge`)."""
+        """Decide whether to trust the key in a manager's certificate (DER).
+
+        `established` is true if the connection was accepted provisionally before.
+        """
 
 
 class Events(Protocol):
@@ -62,7 +65,7 @@ class Events(Protocol):
 
     def received(self, node_id: str, term: int, message: Message) -> None: ...
     def read_finished(self) -> None:
-        """Handle the end of a read: all its messages were delivered and can now be processed together."""
+        """Handle the end of a socket read, so that the Raft messages it delivered are processed together."""
 
     def connected(self, node_id: str) -> None: ...
     def disconnected(self, node_id: str, *, refused: bool) -> None:
@@ -95,13 +98,13 @@ class DuplicateTracker:
         self._tried: dict[str, tuple[str, float]] = {}
 
     def note(self, node_id: str, address: str, now: float) -> bool:
-        """Record a connection attempt by a duplicate. Return True if it should be reported as new."""
+        """Record that a second host connected with a manager's identity. Return True to report it."""
         before, tried = self._tried.get(node_id, ("", 0.0))
         self._tried[node_id] = address, now
         return before != address or now > tried + _REPORT_AGAIN_S
 
     def of(self, node_id: str, now: float) -> str:
-        """Return the address of an active duplicate of the manager, or an empty string."""
+        """Return the address of a second host that recently connected with this manager's identity, or ""."""
         address, tried = self._tried.get(node_id, ("", 0.0))
         return address if now <= tried + _GONE_S else ""
 
@@ -143,7 +146,7 @@ class Wire:
     # On the event loop
 
     async def open(self, address: str) -> None:
-        """Listen at host:port. Until `attach` is called, peers are asked to retry later."""
+        """Listen for Raft connections at host:port. Until `attach` is called, peers must retry later."""
         self.thread.start()
         try:
             await self.thread.call(self._listen(address))
@@ -188,7 +191,7 @@ class Wire:
     def set_managers(
         self, managers: Mapping[str, Member], alternatives: Mapping[str, Sequence[Member]] = _NO_ALTERNATIVES
     ) -> None:
-        """Set the members and presumed members, and drop all other connections.
+        """Set the managers to keep Raft connections with, and drop all other connections.
 
         `alternatives` has their other possible addresses. Do nothing once closing has begun, since a new
         connection would never be closed.
@@ -242,8 +245,7 @@ class Wire:
         return reported is not None and requested_version(reported) < self.min_version
 
     def is_listed(self, node_id: str) -> bool:
-        """Report whether that manager is connected in both directions, and has shown a listed key. Any
-        thread."""
+        """Report whether a manager is connected both ways, with a key that the state lists. Thread-safe."""
         session = self._sessions.get(node_id)
         return session is not None and session.listed and self.is_connected(node_id)
 
@@ -395,9 +397,9 @@ class Wire:
         return False
 
     def _original_of(self, node_id: str, hello: raft.RaftHello) -> str:
-        """If `hello` comes from a duplicate of a connected manager, return the original's address, else "".
+        """Return the Raft address of the connected manager whose identity `hello` duplicates, or "" if none.
 
-        The connected host wins. If neither is connected, the one with the greater age does
+        The connected host wins. If neither is connected, the one that has written more does
         (rollback_detection.py).
         """
         known = self._hellos.get(node_id)

@@ -54,7 +54,7 @@ class QuerySockets:
 
 
 def _adopt(descriptors: Iterable[int]) -> Sockets | None:
-    """Return the inherited UDP and TCP sockets, or None if the size-limited store did not keep both."""
+    """Wrap a sandbox's UDP and TCP DNS sockets inherited from systemd. Return None unless it kept both."""
     sockets = {each.type: each for each in (socket.socket(fileno=number) for number in descriptors)}
     for sock in sockets.values():
         sock.setblocking(False)

@@ -86,7 +86,7 @@ def _is_held(pipe: Path) -> bool:
 
 
 def _end_holder(writing: int) -> None:
-    """Ask the holder process to exit through its FIFO, and wait until it has closed its end."""
+    """Stop the process that keeps the ESP-in-UDP socket open, through its FIFO, and wait for it to exit."""
     with open(writing, "wb", buffering=0) as pipe:
         pipe.write(b".")
         ended = select.poll()
@@ -95,10 +95,10 @@ def _end_holder(writing: int) -> None:
 
 
 def _spawn_holder(pipe: Path, sock: socket.socket, address: str) -> int:
-    """Start the process that holds the socket, and return its PID.
+    """Start the idle process that keeps the ESP-in-UDP socket open, and return its PID.
 
-    It has the FIFO and the socket when this returns. It opens the FIFO for reading and writing, so that it
-    sees no end of file when other writers close it.
+    The process has the FIFO and the socket when this returns. It opens the FIFO for reading and writing, so
+    that it sees no end of file when other writers close it.
     """
     command = [sys.executable, "-I", "-S", "-c", _HOLD, f"holds ESP in UDP at {address}"]
     actions = [

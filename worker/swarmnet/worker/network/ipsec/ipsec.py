@@ -80,7 +80,7 @@ class Ipsec:
         self._drop(policies, xfrm.delete_policy, outcome.actual.policies, outcome)
 
     def put_sas(self, steps: Iterable[PutSa], outcome: Outcome) -> None:
-        """Install SAs, after recording their keys in the ledger."""
+        """Install SAs, after recording their keys in the ledger of used keys, which prevents nonce reuse."""
         wanted = [step for step in steps if outcome.owner(step.sa.port) not in outcome.failures]
         replaced = {step.sa.id for step in wanted if step.replaces}
         sas = [step.sa for step in wanted]
@@ -101,8 +101,10 @@ class Ipsec:
         outcome.actual.sas.update((sa.id, sa) for sa in self._execute(sas, encode, outcome))
 
     def drop_sas(self, sas: Iterable[Sa], outcome: Outcome) -> None:
-        """Delete SAs, then record their final counters. After a crash in between, their keys count as
-        lost."""
+        """Delete SAs, then record their final sequence numbers in the ledger of used keys.
+
+        After a crash in between, the ledger treats the sequence numbers of these keys as unknown.
+        """
         gone = list(sas)
         counts = self._counts({sa.id for sa in gone}) if self._ledger.knows(gone) else {}
         self._drop(gone, xfrm.delete_sa, outcome.actual.sas, outcome)
@@ -114,9 +116,10 @@ class Ipsec:
                 outcome.failed(outcome.owner(sa.port), f"cannot write the ledger of used keys: {error}")
 
     def handle_rollback(self, number: int) -> bool:
-        """Delete all SAs, whose counters are outdated, then call `Ledger.handle_rollback`.
+        """Delete all SAs after this host was restored from a snapshot, and record that in the key ledger.
 
-        Raise NetlinkError if an SA remains; the ledger is then unchanged.
+        Return False if this rollback was already handled (see `Ledger.handle_rollback`). Raise NetlinkError
+        if an SA remains; the ledger is then unchanged.
         """
         if self._netlink is not None and (gone := [xfrm.delete_sa(sa) for sa, _ in self.sas()]):
             for refusal in self._netlink.batch(gone):
@@ -125,7 +128,7 @@ class Ipsec:
         return self._ledger.handle_rollback(number)
 
     def _counts(self, ids: set[SaId]) -> dict[str, Count]:
-        """Return the sequence numbers of those of the given SAs that are installed, by key fingerprint."""
+        """Return the current sequence numbers of the installed SAs among `ids`, by key fingerprint."""
         return {sa.fingerprint: use.count for sa, use in self.sas() if sa.id in ids} if ids else {}
 
     def _drop(

@@ -83,7 +83,7 @@ Uses = list[tuple[Sa, SaUse]]
 def peer_probes(
     desired: Desired, network: DesiredNetwork, seen: list[CapturedPacket], before: Uses, after: Uses
 ) -> list[PeerProbes]:
-    """Return the probe results for each peer, from the capture and the SA counters before and after."""
+    """Return each peer's encryption probe counts, from the packet capture and the SA counters."""
     spis = frozenset(sa.spi for sa, _ in after if sa.reqid == network.index)
     counts = count(seen, spis, network.port)
 

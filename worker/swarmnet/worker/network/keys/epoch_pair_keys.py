@@ -44,7 +44,7 @@ def _key(private: bytes) -> _Key:
 
 
 class EpochPairKeys:
-    """Creates, saves and erases this worker's pair keys for each epoch.
+    """Creates, saves and erases this worker's X25519 keys, one for each key epoch of each network.
 
     Without `folder` the keys last as long as the process. Without `boot_key` none are created.
     """
@@ -62,7 +62,7 @@ class EpochPairKeys:
     def assign(
         self, assignment: NetworkAssignment, keys: Mapping[str, Epochs], in_use: Collection[str]
     ) -> dict[str, Epochs]:
-        """Return `keys` with this worker's pair key in each epoch, and erase the keys of all other epochs.
+        """Return `keys` with this worker's X25519 key added to each epoch. Erase those of all other epochs.
 
         `in_use` holds the ids of the networks that already carry traffic on this node.
         """
@@ -75,7 +75,10 @@ class EpochPairKeys:
         return {**keys, **paired}
 
     def add_to(self, report: dispatcher.KeyReport) -> None:
-        """Add spare and unpublished keys. An epoch is not acknowledged until its key is published."""
+        """Add to a key report this worker's public keys for the next epoch, and those not yet published.
+
+        An epoch is not acknowledged until the managers have published this worker's key for it.
+        """
         for scope in report.scopes:
             if scope.scope in self._keys:
                 scope.spare_pair_key = self._keys[scope.scope][_SPARE].pair.public
@@ -144,7 +147,7 @@ def _file_name(scope: str) -> str:
 
 
 def erase(folder: Path, keep: Collection[str] = ()) -> None:
-    """Delete the key files in the folder, except those with these names."""
+    """Delete the files of per-epoch private keys in `folder`, except those named in `keep`."""
     for path in folder.glob("*"):
         if path.name not in keep:
             path.unlink(missing_ok=True)

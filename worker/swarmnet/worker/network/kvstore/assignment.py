@@ -35,7 +35,7 @@ def network_assignment(
 
 
 def sandbox_of(endpoint: shared.SharedEndpoint, *, running: bool = False) -> Sandbox:
-    """Return the sandbox that holds a stored endpoint. `running` marks it as in use and serving."""
+    """Return the sandbox for an endpoint in the cluster store. `running` marks it as in use and serving."""
     endpoints = local_endpoints(endpoint.task.attachments)
     return Sandbox(endpoint.task.meta.id, endpoints, endpoint.name, in_use=running, serving=running)
 

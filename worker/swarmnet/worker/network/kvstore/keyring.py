@@ -77,7 +77,7 @@ class Keyring:
         return keys
 
     async def create_keys(self, network_id: str) -> None:
-        """Store the first epoch of a network that is about to be created."""
+        """Write the first key epoch of a network that is about to be created to the cluster store."""
         scope = rotation.first_epoch(network_id, time.time(), _TERMS.period_s)
         await self._put(scope, {}, create=1, expect=ABSENT)
 
@@ -99,7 +99,10 @@ class Keyring:
         self._wake.set()
 
     async def run(self) -> None:
-        """Advance rotations while this host is the keeper. Return only if it has no --cluster-store-keys."""
+        """Advance key rotations whenever this host holds the lease to drive them.
+
+        Return only if this host has no --cluster-store-keys.
+        """
         while self._sealing:
             wait_s = _LONGEST_WAIT_S
             try:
@@ -176,7 +179,7 @@ class Keyring:
         return _LONGEST_WAIT_S
 
     def holders(self, network_id: str) -> tuple[frozenset[str], dict[str, Ack]]:
-        """Return the ids of the present hosts on a network, and the hosts' acknowledgements of its keys."""
+        """Return the ids of the live hosts on a network, and each host's acknowledgement of its keys."""
         cache = self._registry.cache
         on = {each.task.node_id for each in cache.endpoints.get(network_id, {}).values()}
         reports = {}
@@ -191,9 +194,9 @@ class Keyring:
     async def _put(
         self, scope: types.KeyScope, secrets: dict[int, bytes], *, create: int, expect: int
     ) -> bool:
-        """Write the scope with the secrets of its live epochs, generating one for epoch `create` if not 0.
+        """Write a network's live key epochs to the cluster store, generating epoch `create` unless that is 0.
 
-        Report whether the entry was still at version `expect`.
+        Report whether they were written, which needs the entry to be at version `expect`.
         """
         kept = rotation.kept_secrets(scope, secrets, create, os.urandom(EPOCH_SECRET_BYTES))
         sealed = seal(self._sealing, scope, kept, os.urandom(NONCE_BYTES))

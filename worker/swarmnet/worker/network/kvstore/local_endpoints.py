@@ -44,7 +44,7 @@ PAUSE_S: Final = 0.05
 
 
 class LocalEndpoints:
-    """This host's endpoints and their claims in the store.
+    """This host's endpoints, and their claims on addresses and names in the cluster store.
 
     `changed` is called when the endpoints change. `is_held` reports whether the kernel still has an endpoint,
     and `check` raises an error for a network that this host cannot join.
@@ -96,7 +96,7 @@ class LocalEndpoints:
         self._changed()
 
     def end(self, endpoint_id: str) -> None:
-        """Disconnect a connected process now, or mark a command's endpoint as ending."""
+        """End an endpoint: remove it now for an attached process, or stop its `swarmnet run` command."""
         if (endpoint := self.by_id.get(endpoint_id)) is None:
             return
         if endpoint.pid:
@@ -113,11 +113,11 @@ class LocalEndpoints:
             self.wake()
 
     def wake(self) -> None:
-        """Request a pass, because the endpoints or the store may have changed."""
+        """Request a check of this host's address and name claims in the cluster store."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Keep this host's claims in the store up to date. Never returns."""
+        """Keep this host's address and name claims in the cluster store up to date. Never returns."""
         while True:
             await self._wake.wait()
             await self._registry.connected.wait()
@@ -145,9 +145,9 @@ class LocalEndpoints:
                 await self._registry.release(key)
 
     async def _claim_again(self, key: str, value: bytes, id_: str, since: float | None) -> None:
-        """Restore a claim that is missing, or end the endpoint if another has held the claim for YIELD_S.
+        """Rewrite an endpoint's missing address or name claim in the cluster store.
 
-        `since` is the time at which the conflict was first seen.
+        End the endpoint if another one has held the claim for YIELD_S. `since` is when that was first seen.
         """
         if await self._registry.put(key, value, expect=ABSENT):
             return

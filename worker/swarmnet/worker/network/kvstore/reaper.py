@@ -25,7 +25,7 @@ class Reaper:
         self._registry = registry
 
     async def run(self) -> None:
-        """Periodically release the claims of dead hosts. Never returns."""
+        """Periodically release the addresses and names that dead hosts hold in the store. Never returns."""
         while True:
             await self._registry.connected.wait()
             try:

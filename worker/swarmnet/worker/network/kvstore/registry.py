@@ -121,7 +121,7 @@ class Registry:
                     ) from error
 
     def now(self) -> float:
-        """Return the cache's time in seconds: a monotonic clock that stops while the store is unreachable."""
+        """Return the seconds on a monotonic clock that stops while the cluster store is unreachable."""
         return (self._loop.time() if self.connected.is_set() else self._down_since) - self._downtime_s
 
     async def get(self, key: str) -> Row | None:
@@ -135,7 +135,7 @@ class Registry:
         return version is not None
 
     async def release(self, key: str) -> None:
-        """Delete a key if it is still at the cached version; otherwise another host may hold it by now."""
+        """Delete a cluster store key, unless it changed since it was cached: another host may hold it now."""
         row = self.cache.rows.get(key)
         if row is None or not await self._store.delete(self._root + key, expect=row[1]):
             return
@@ -150,7 +150,7 @@ class Registry:
         self._cache_write(key, None)
 
     async def try_delete(self, key: str) -> None:
-        """Delete a key that is bound to this host's lease, ignoring errors: it expires anyway."""
+        """Delete a cluster store key bound to this host's lease, ignoring errors: the key expires anyway."""
         with suppress(SwarmnetError):
             await self.delete(key)
 
@@ -225,9 +225,9 @@ class Registry:
             await self.put(key, value, expect=version)
 
     def _has_lost_data(self, row: Row | None) -> bool:
-        """Report whether the stored table of networks is missing or older than the cached one.
+        """Report whether the cluster store lost data: its table of networks is missing or older than cached.
 
-        Raise FailedPrecondition if it belongs to another cluster.
+        Raise FailedPrecondition if the table belongs to another cluster.
         """
         known = self.cache.networks
         if not known.cluster_id or row is None:
@@ -243,7 +243,7 @@ class Registry:
         return stored.revision < known.revision
 
     async def _restore(self, row: Row | None) -> None:
-        """Write the cached entries that the store lacks. Hosts may do this concurrently."""
+        """Write back the cached entries that the cluster store has lost. Hosts may do this concurrently."""
         saved = self.cache.persistent_entries()
         log.warning("cluster store lost data; restoring it from the cache", keys=len(saved))
         present = await self.scan("")
@@ -254,7 +254,7 @@ class Registry:
         await self._store.put(self._root + NETWORKS, saved[NETWORKS], expect=version)
 
     async def _initialize(self) -> None:
-        """Initialize an empty store, unless another host restores it first."""
+        """Initialize an empty cluster store, unless another host first restores it from its cache."""
         await asyncio.sleep(INITIALIZE_DELAY_S)
         first = shared.SharedNetworks(cluster_id=make_id(secrets.token_bytes(16)), revision=1)
         if await self._store.put(self._root + NETWORKS, first.SerializeToString(), expect=ABSENT) is not None:
@@ -286,7 +286,10 @@ class Registry:
 
 
 def _read_cache_file(path: Path) -> shared.SharedMemory:
-    """Read the saved cache; empty if it is missing or damaged by a power cut, which no endpoint survives."""
+    """Read the saved cache of the cluster store. Return an empty one if the file is missing or damaged.
+
+    Damage means a power cut, which no local endpoint survives.
+    """
     try:
         return shared.SharedMemory.FromString(path.read_bytes())
     except FileNotFoundError:

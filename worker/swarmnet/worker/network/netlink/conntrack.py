@@ -90,7 +90,7 @@ def set_timeouts() -> None:
 
 
 def extend_half_closed_timeout(memory: Path) -> None:
-    """Raise the host's timeout of half-closed TCP connections to that of established ones.
+    """Raise the host's conntrack timeout of half-closed TCP connections to that of established ones.
 
     The previous value is saved in the file `memory`.
     """

@@ -18,8 +18,11 @@ _EMPTY: Final = "0s"
 
 
 class _Shape(NamedTuple):
-    """The layout of a message. `all` unpacks it, `heads` selects the attribute headers, which must equal
-    `expected`, and `wanted` selects the result."""
+    """The cached attribute layout of netlink messages of one length.
+
+    `all` unpacks a message. From its fields, `heads` selects the attribute headers, which must equal
+    `expected`, and `wanted` selects the values to return.
+    """
 
     all: struct.Struct
     heads: Callable[[tuple[Any, ...]], Any]
@@ -28,15 +31,14 @@ class _Shape(NamedTuple):
 
 
 class Reader:
-    """A decoder that returns the fields of `header`, then the data of each attribute in `kinds`, or b""."""
+    """A netlink message decoder. It returns the fields of `header`, then each attribute in `kinds` or b""."""
 
     def __init__(self, header: struct.Struct, *kinds: int) -> None:
         self._header, self._kinds = header, kinds
         self._shapes: dict[int, _Shape] = {}
 
     def __call__(self, body: memoryview) -> tuple[Any, ...]:
-        """Decode a message. Raise ValueError for a truncated attribute, struct.error for a truncated
-        header."""
+        """Decode a netlink message. Truncation raises struct.error in the header, else ValueError."""
         shape = self._shapes.get(len(body))
         if shape is not None:
             fields = shape.all.unpack_from(body)

@@ -42,8 +42,9 @@ class ContainerFactory:
         self._threads = Threads()
 
     async def provide(self, spec: TaskSpec) -> None:
-        """Pull the task's image and load the holder image if the engine lacks them. Concurrent tasks share
-        one pull.
+        """Pull the task's image and load the namespace holder's image, if the engine lacks them.
+
+        Concurrent tasks share one pull.
         """
         for name, auth in ((holder.IMAGE, ""), (spec.image, spec.service_spec.registry_auth)):
             try:
@@ -81,10 +82,9 @@ class ContainerFactory:
         await container.start()
 
     async def _wait_for_holder(self, net: DockerContainer, namespace: Path) -> None:
-        """Wait until the holder has entered `namespace`; a container that joined earlier would have no
-        network.
+        """Wait until the idle container `net` has entered the network `namespace`, so the task can join it.
 
-        Raise FailedPrecondition if the holder exits.
+        Raise FailedPrecondition if that container exits.
         """
         end = asyncio.get_running_loop().time() + _MOVE_S
         while (state := (await net.show())["State"])["Running"]:

@@ -74,10 +74,13 @@ _HEADERS_BYTES: Final = 64 + 56
 
 
 def program(machine: str) -> bytes:
-    """Return the holder's ELF executable. Raise FailedPrecondition for an unsupported architecture."""
+    """Return the ELF executable of the idle container that holds a task's network namespace.
+
+    Raise FailedPrecondition for an unsupported architecture.
+    """
     if machine not in _MACHINES:
         raise FailedPrecondition(
-            f"containers cannot be connected on {machine} machines",
+            f"cannot connect containers to swarm networks on the {machine} architecture",
             hint=f"Container tasks need {' or '.join(_MACHINES)}. Use `swarmnet image load` on this node.",
         )
     number, code = _MACHINES[machine]
@@ -90,7 +93,7 @@ def program(machine: str) -> bytes:
 
 
 def archive() -> bytes:
-    """Return the holder image as an archive in the format of `docker save`."""
+    """Return the image of the idle container that holds a task's namespace, as a `docker save` archive."""
     machine = platform.machine()
     layer = _tar({PROGRAM.lstrip("/"): program(machine)})
     config = {

@@ -136,7 +136,7 @@ def _mount(mount: types.Mount, hidden: Sequence[Path], volumes: Volumes) -> Iter
 
 
 def _bind(mount: types.Mount, target: str, hidden: Sequence[Path]) -> Iterator[str]:
-    """Yield a recursive bind mount, then empty mounts that cover swarmnet's private directories inside it."""
+    """Yield an encoded recursive bind mount, then tmpfs mounts that mask the `hidden` directories in it."""
     source = Path(mount.source).resolve()
     if not source.exists():
         raise private.missing_source_error(mount.source)
@@ -251,7 +251,7 @@ def pack_files(spec: types.ServiceSpec, blobs: Mapping[str, bytes]) -> tuple[Fie
     try:
         for file in files:
             if file.id not in blobs:
-                raise Internal(f"the managers did not send the data of {file.name}")
+                raise Internal(f"the managers did not send the data of secret or config {file.name}")
             data = blobs[file.id]
             if os.write(memfd, data) != len(data):
                 raise OSError(28, f"not enough memory for the data of {file.name}")

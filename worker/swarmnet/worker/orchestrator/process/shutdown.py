@@ -26,12 +26,12 @@ _POLL_S: Final = 0.01
 
 
 def in_progress(state_dir: Path) -> bool:
-    """Report whether `stop_tasks` has run since the worker started."""
+    """Report whether the host is shutting down: `stop_tasks` has run since the worker started."""
     return (state_dir / _MARKER).exists()
 
 
 def clear(state_dir: Path) -> None:
-    """Let the worker start tasks again."""
+    """Remove the marker of a host shutdown, so that the worker starts tasks again."""
     (state_dir / _MARKER).unlink(missing_ok=True)
 
 

@@ -176,7 +176,7 @@ class TaskDirectory:
             return SavedSpec()
 
     def lock(self) -> int:
-        """Take the lock and return it for the shim. Raise BlockingIOError if the task is alive."""
+        """Lock the task's directory and return the descriptor. Raise BlockingIOError if the task is alive."""
         descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -245,7 +245,7 @@ class TaskDirectory:
         return self.is_alive(), self.status()
 
     def kill(self) -> None:
-        """Kill a task whose status does not name its shim, by killing all that have the lock file open."""
+        """Kill a task whose shim's pid is unknown, by killing every process that has its lock file open."""
         if (stray := self._pid_in_proc()) > 0:
             with suppress(ProcessLookupError):
                 os.kill(stray, signal.SIGKILL)  # the task dies with its shim

@@ -39,7 +39,7 @@ command's exit status.
 
 
 def run() -> NoReturn:
-    """Run the command that the worker requests, and exit with the command's exit status."""
+    """Run the command that the worker requests inside a running task, and exit with its exit status."""
     signal.pthread_sigmask(signal.SIG_BLOCK, _COMMAND_SIGNALS)
     directory, init, number = sys.argv[1:]
     os.set_inheritable(int(number), False)

@@ -244,7 +244,7 @@ def _init_loop(spec: Spec, task: int, checks: Checks | None, server: SyscallServ
 
 
 def _syscall_server(spec: Spec, shim: int) -> SyscallServer | None:
-    """Return init's seccomp notification handler, or None if the task runs without per-task accounting."""
+    """Return the handler of the task's system calls that seccomp intercepts, or None if it has none."""
     if not spec.notify_filter:
         return None
     try:
@@ -256,7 +256,7 @@ def _syscall_server(spec: Spec, shim: int) -> SyscallServer | None:
 
 
 def _checks(spec: Spec, reports: int) -> Checks | None:
-    """Return the task's health check runner. If it has no check, close `reports` and return None."""
+    """Return the task's health check runner. Without a check, close the pipe `reports` and return None."""
     if not spec.check:
         os.close(reports)
         return None

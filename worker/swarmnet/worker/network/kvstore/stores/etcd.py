@@ -162,7 +162,7 @@ class Etcd:
     async def _call(
         self, ask: Callable[[grpc.aio.Channel, Any], Awaitable[T]], *, changes: bool = False
     ) -> T:
-        """Make a call. It is repeated only after an expired auth token, since nothing was applied then."""
+        """Make an etcd call, retrying only if the auth token expired. Set `changes` if the call writes."""
         while True:
             token = ""
             try:
@@ -229,11 +229,11 @@ class Etcd:
 
 
 class _LeaseExpired(Unavailable):
-    """Raised when a lease has expired."""
+    """The etcd lease that a request refers to has expired."""
 
 
 def _is_cancelled() -> bool:
-    """Report whether the current task was cancelled.
+    """Report whether the current asyncio task was really cancelled.
 
     gRPC also raises CancelledError when another call's failure has closed the channel.
     """

@@ -37,7 +37,7 @@ class WatchUpdate(NamedTuple):
 
 
 class KeyValueStore(Protocol):
-    """A client of one store. Its methods may be called concurrently."""
+    """A client of a key-value store, such as etcd or Consul. Its methods may be called concurrently."""
 
     async def get(self, key: str) -> Entry | None:
         """Return the key's entry, or None if it does not exist. The read is never stale."""
@@ -81,7 +81,8 @@ def check_size(kind: str, key: str, value: bytes) -> None:
     """Raise ResourceExhausted if the value is too large for this kind of store."""
     if len(value) > MAX_VALUE_BYTES[kind]:
         raise ResourceExhausted(
-            f"{key} would have {len(value)} bytes; a value in {kind}:// has at most {MAX_VALUE_BYTES[kind]}",
+            f"cluster store key {key} would have {len(value)} bytes; "
+            f"{kind} allows at most {MAX_VALUE_BYTES[kind]}",
             hint="Remove networks that are no longer used, or labels that are long.",
         )
 
@@ -95,7 +96,7 @@ def unreachable(where: str, why: str) -> Unavailable:
 
 
 def timed_out(where: str, within_s: float) -> Unavailable:
-    """Return the error for a read that timed out."""
+    """Return the error for a read from the cluster store at `where` that timed out."""
     return unreachable(where, f"no answer within {within_s:g} s")
 
 
