@@ -101,7 +101,7 @@ def unseal(raw: bytes, key: SecretBytes) -> Backup:
 
 
 def _parse_header(raw: bytes) -> tuple[BackupHeader, bytes]:
-    """Return the parsed header and all bytes before the first frame."""
+    """Return a backup file's parsed header, and its raw bytes up to the first encrypted frame."""
     if len(raw) < _PREAMBLE.size or not raw.startswith(_MAGIC):
         raise InvalidArgument(
             "this file is not a swarm backup", hint="Create one with `swarmnet swarm backup`."

@@ -68,7 +68,7 @@ class LoopLag:
         self._evict_old(now)
 
     def longest_s(self) -> tuple[float, float]:
-        """Return the longest delay of the last ten seconds, and the longest one capped at own CPU time."""
+        """Return the longest event loop delay of the last 10 s, and the longest part due to own CPU use."""
         self._evict_old(self._clock())
         late = max((each[1] for each in self._recent), default=0.0)
         return late, max((each[2] for each in self._recent), default=0.0)

@@ -58,7 +58,7 @@ def test_data_path_address_can_be_advertised_through_nat(tmp_path: Path) -> None
         (("--run-dir", "/proc/no"), "the run directory /proc/no is not writable: "),
         (
             ("--advertise-addr", "0.0.0.0"),
-            "others cannot reach this host at 0.0.0.0\nUse --advertise-addr ADDR.",
+            "other nodes cannot reach this host at 0.0.0.0\nUse --advertise-addr ADDR.",
         ),
         (("--data-path-addr", "w1"), "'w1' is not an IP address\nUse --data-path-addr ADDR."),
         (("--gossip-addr", "x:y"), "invalid address 'x:y'"),

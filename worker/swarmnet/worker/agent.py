@@ -31,7 +31,10 @@ Parts = tuple[NetworkAssignment, TaskAssignment]
 
 
 class Agent:
-    """Runs the two reconcilers. `report` receives all task statuses and key acknowledgements of each pass."""
+    """The worker's loop that reconciles its networks and tasks with its assignment.
+
+    `report` receives all task statuses and key acknowledgements after each pass.
+    """
 
     def __init__(
         self,
@@ -49,26 +52,26 @@ class Agent:
         """The first error of the last pass; empty if the node matches its assignment."""
 
     def assign(self, assignment: dispatcher.Assignment | Parts) -> None:
-        """Replace the assignment with a complete new one, from the managers or already in its two parts."""
+        """Replace this node's whole assignment: the managers' message, or a (network, tasks) pair."""
         self._pending = assignment
         self._wake.set()
 
     def wake(self) -> None:
-        """Request a pass, because an input of a reconciler has changed."""
+        """Request a reconciliation pass, because the desired or the actual state has changed."""
         self._wake.set()
 
     def repair(self) -> None:
-        """Request a pass that lists and repairs the whole kernel state."""
+        """Request a reconciliation pass that rereads and repairs all of the kernel's network state."""
         self._network.request_repair()
         self._wake.set()
 
     async def replace_keys(self) -> None:
-        """Replace the kernel's SAs after a snapshot restore. Raise OSError if the kernel or disk refuses."""
+        """Replace all SAs after a VM snapshot restore. Raise OSError if the kernel or disk refuses."""
         await self._network.replace_keys()
         self._wake.set()
 
     async def run(self) -> None:
-        """Run a pass whenever one is requested or due, retrying errors with backoff. Never returns."""
+        """Reconcile the node whenever requested or due, retrying errors with backoff. Never returns."""
         clock, deadline = asyncio.get_running_loop().time, None
         while True:
             with contextlib.suppress(TimeoutError):
@@ -103,9 +106,9 @@ class Agent:
         return status.error
 
     def _report_started(self) -> None:
-        """Report newly running tasks without waiting for the pass, whose duration grows with the node's load.
+        """Report newly running tasks now, without waiting for a reconciliation pass, which can be slow.
 
-        Their own sandboxes were ready before they started; the pass only leads other sandboxes to them.
+        Their own networking was ready before they started; the pass only lets other sandboxes reach them.
         """
         statuses, keys = self._reported
         if started := self._tasks.started_since(statuses):

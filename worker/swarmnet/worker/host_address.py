@@ -152,7 +152,7 @@ class AddressWatch:
             await self._wait_for_change(_PERIOD_S)
 
     async def _recover(self) -> None:
-        """Wait until the lost address returns or is replaced."""
+        """Wait until the host's lost IP address returns or is replaced."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TIMEOUT_S
         while missing := self._missing_address(now := read_addresses()):
@@ -178,7 +178,7 @@ class AddressWatch:
         return next(iter(sorted(own - now.keys())), "")
 
     def _replacement(self, now: Addresses, *, any_interface: bool) -> str:
-        """Return a replacement for the lost detected address, or an empty string if there is none."""
+        """Return a new IP address to advertise in place of the autodetected one that the host lost, or ""."""
         if not self._config.detected or self._config.advertise in now:
             return ""
         link = self._before.get(self._config.advertise)

@@ -126,7 +126,7 @@ class StoreModeMember:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def start(self) -> None:
-        """Adopt the previous process's endpoints and start all components, even without the store."""
+        """Adopt the previous worker's endpoints and start up, even if the cluster store is unreachable."""
         await self._esp.begin()
         await self._datapath.prepare_egress()
         await self._resolvers.resume()
@@ -199,7 +199,7 @@ class StoreModeMember:
             await asyncio.sleep(PAUSE_S)
 
     def _assign(self) -> None:
-        """Pass the current assignment to the agent, unless this host has no index yet."""
+        """Give the reconcilers this host's networks and tasks, once the store has assigned its node index."""
         endpoints = self.endpoints.by_id
         self._exits.watch({id_: each.pid for id_, each in endpoints.items() if each.pid})
         if not (host := self._presence.host).index:

@@ -35,7 +35,7 @@ class Threads:
 
     @contextmanager
     def _slot(self) -> Iterator[None]:
-        """Release the concurrency slot when the block exits or after _SLOT_S, whichever comes first."""
+        """Free one slot of the thread limit when the block exits or after _SLOT_S, whichever comes first."""
         timer = asyncio.get_running_loop().call_later(_SLOT_S, self._free.release)
         try:
             yield

@@ -32,7 +32,7 @@ class Gauges(TypedDict):
 
 
 class History:
-    """Recent increases of all counters. The first sample of a source is its baseline."""
+    """The recent increases of the dashboard's error counters. A source's first sample is its baseline."""
 
     def __init__(self) -> None:
         self._at: deque[float] = deque(maxlen=MAX_SAMPLES)

@@ -132,9 +132,9 @@ def incomplete_networks(scopes: Sequence[control.KeyView], sums: control.GetEncr
 def with_details(
     sums: control.GetEncryptionResponse, details: control.GetEncryptionResponse, of: Collection[str]
 ) -> control.GetEncryptionResponse:
-    """Merge per-tunnel `details` into `sums` for the networks in `of`, and return `sums`.
+    """Add the per-tunnel IPsec `details` of the networks in `of` to the totals `sums`, and return `sums`.
 
-    The summed epochs of those networks are cleared, because they are unreliable there.
+    The key epochs in those networks' totals are cleared, because they are unreliable there.
     """
     known = {(node.node_id, each.network_id): each for node in details.nodes for each in node.networks}
     for node in sums.nodes:

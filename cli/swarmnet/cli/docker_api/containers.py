@@ -52,7 +52,7 @@ def _has_worker(gateway: Gateway) -> bool:
 async def _create_on(
     request: web.Request, network: types.Network, asked: AttachedContainerRequest
 ) -> web.Response:
-    """Create a container in a network attachment that the worker sets up, and removes along with it."""
+    """Create a container on a swarm network, through an attachment that the local worker removes with it."""
     gateway = gateway_of(request)
     wanted = local.MakePlaceRequest(network=network.meta.id, name=asked.hostname)
     daemon = find_daemon(gateway.worker_dir, "worker")

@@ -1,4 +1,4 @@
-"""The Engine API's /events endpoint, which merges the swarm's and the engine's events."""
+"""The Docker Engine API's /events endpoint, which merges swarm events with the local Docker engine's."""
 
 from __future__ import annotations
 

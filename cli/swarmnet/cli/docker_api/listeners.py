@@ -77,7 +77,7 @@ class ReloadingContext:
 
 
 def _no_password() -> str:
-    raise ValueError("the key is encrypted")
+    raise ValueError("the TLS private key is encrypted with a password")
 
 
 def parse_listen_address(text: str) -> Endpoint:

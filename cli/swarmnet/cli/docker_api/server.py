@@ -98,7 +98,10 @@ def _error_message(request: web.Request, error: SwarmnetError) -> str:
 
 
 async def _finish_response(request: web.Request, response: web.StreamResponse) -> None:
-    """Add the engine's headers and close the connection, because its next request may be for the engine."""
+    """Add Docker's standard response headers, and close the connection afterwards.
+
+    The client's next request may be one to pass through to the Docker engine.
+    """
     response.headers.setdefault("Api-Version", str(NEWEST))
     response.headers.update(
         {

@@ -48,7 +48,7 @@ class Finding:
 
 
 def make_finding(subject: str, message: str, wrong: str, fix: str, state: State = "problem") -> Finding:
-    """Return an "ok" finding with `message` if `wrong` is empty, else one with `wrong` and `fix`."""
+    """Return a health finding: the problem text `wrong` with its `fix`, or "ok" with `message` if none."""
     return Finding(subject, wrong, state, fix) if wrong else Finding(subject, message)
 
 

@@ -147,7 +147,7 @@ def _chains(ip_version: int) -> Iterator[BaseChain]:
 
 
 def _output(*argv: str) -> str:
-    """Return a command's output, or an empty string if it is missing or the kernel lacks that firewall."""
+    """Return a firewall listing command's output, or "" if the command is not installed or fails."""
     try:
         return subprocess.run(argv, capture_output=True, check=True, text=True, errors="replace").stdout
     except (OSError, subprocess.CalledProcessError):

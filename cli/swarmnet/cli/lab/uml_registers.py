@@ -20,7 +20,10 @@ _PROCESSORS: Final = Path("/proc/cpuinfo")
 
 @contextmanager
 def preloaded(folder: Path) -> Iterator[tuple[int, ...]]:
-    """Compile the preload library in `folder` and yield its file descriptor, or nothing without AMX."""
+    """Compile user-mode-linux's AMX workaround library in `folder`, and yield its file descriptor.
+
+    Yield an empty tuple if the processor has no AMX.
+    """
     if "amx_tile" not in _PROCESSORS.read_text().split():
         yield ()
         return

@@ -40,7 +40,7 @@ class Displayable(Protocol):
 
 
 class Operation(Displayable, Protocol):
-    """An operation whose progress `follow` can track and display."""
+    """A long-running swarm operation, such as a service update, whose progress `follow` displays."""
 
     @property
     def kinds(self) -> Sequence[control_pb2.ObjectKind.ValueType]:

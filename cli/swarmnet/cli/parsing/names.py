@@ -21,7 +21,7 @@ _TIMEOUT_S: Final = 2.0
 
 
 def _completer(list_: Callable[[Session], Iterable[str]], suffix: str = "") -> Completer:
-    """Return a completer for the names from `list_`, excluding those already on the command line."""
+    """Return a shell completion callback for the names from `list_` that are not yet on the command line."""
 
     def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
         root_params = ctx.find_root().params

@@ -37,7 +37,7 @@ _UNLISTED: Final = ""
 
 
 class Reader(Protocol):
-    """A State or a Transaction."""
+    """Read access to replicated objects by id, as both State and Transaction provide."""
 
     def peek(self, kind: type[M], id_: str) -> M | None: ...
 
@@ -62,13 +62,13 @@ def clients(transaction: Transaction, now: float) -> list[types.Client]:
 
 
 def _rows(transaction: Transaction) -> list[Row]:
-    """Return the rows of all clients from both tables, without the entry for unlisted clients."""
+    """Return the stored records of all API clients, current and legacy, except the one for unlisted ones."""
     rows: list[Row] = [*transaction.scan(store.ClientRecord), *legacy_rows(transaction)]
     return [row for row in rows if row.client.id != _UNLISTED]
 
 
 def put_client(transaction: Transaction, client: types.Client) -> None:
-    """Add or replace a client. Its previous row becomes a precondition."""
+    """Add or replace an API client's record. The commit is rejected if the record changes first."""
     if not is_enabled(transaction, Feature.CLIENT_TABLE):
         put_legacy_row(transaction, client)
         return
@@ -136,5 +136,5 @@ def _removed(client: types.Client) -> types.Client:
 
 
 def client_conflict_keys(old: Row | None, new: Row) -> list[tuple[str, ...]]:
-    """Return CLIENT_ADDED if the write adds a client."""
+    """Return the conflict key CLIENT_ADDED if a write adds an API client, so concurrent adds conflict."""
     return [(CLIENT_ADDED,)] if old is None and new.HasField("client") else []

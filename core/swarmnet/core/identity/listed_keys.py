@@ -44,7 +44,7 @@ class Credential(NamedTuple):
 
 
 def decode_credential(text: str) -> Credential | None:
-    """Return the credential that `encode` wrote; None for any other text."""
+    """Parse the output of `Credential.encode`. Return None for any other text."""
     try:
         fingerprint, issued_at, expires_at = text.split(":")
         return Credential(fingerprint, int(issued_at), int(expires_at))
@@ -60,14 +60,14 @@ def credential_of(certificate: x509.Certificate) -> Credential:
 
 @lru_cache(maxsize=4096)
 def credential_in(chain_pem: bytes) -> Credential:
-    """Return the credential of the chain's first certificate. ValueError if there is none."""
+    """Return the key fingerprint and validity of the chain's first certificate, or raise ValueError."""
     return credential_of(parse_certificates(chain_pem)[0])
 
 
 def is_listed(
     keys: Iterable[types.ListedKey], credential: Credential | None, role: int = types.ROLE_UNSPECIFIED
 ) -> bool:
-    """Report whether the key is listed in that role. Clients' keys have no role."""
+    """Report whether a certificate's key is in the allowlist `keys` for `role`. Client keys have no role."""
     return credential is not None and any(
         key.fingerprint == credential.fingerprint and key.role == role for key in keys
     )
@@ -87,12 +87,14 @@ def accepts_node(node: types.Node, credential: Credential | None, role: int) -> 
 
 
 def awaits_report(node: types.Node) -> bool:
-    """Report whether the node's list accepts unlisted keys until the node reports its certificate."""
+    """Report whether the node's key allowlist is empty or stale, and so waits for its next certificate."""
     return not node.listed_keys or node.listed_keys_stale
 
 
 def confirm_node_key(node: types.Node, credential: Credential, role: types.Role.ValueType) -> None:
-    """Make an accepted key the node's current one in that role, and drop the keys that it replaces."""
+    """Make a certificate's key the current one in the node's allowlist for `role`, dropping those it
+    replaces.
+    """
     changes_role = bool(node.desired_role) or node.demoted
     if changes_role and awaits_report(node):
         return  # the host's other daemon may hold a key that was never listed
@@ -113,8 +115,7 @@ def add_node_key(node: types.Node, credential: Credential, role: types.Role.Valu
 
 
 def mark_keys_stale(transaction: Transaction) -> None:
-    """Let every node present a newer certificate than the listed one, after a recovery from
-    an older state."""
+    """Mark all nodes' key allowlists stale after a restore, so that their newer certificates are accepted."""
     for node in transaction.scan(types.Node):
         if not awaits_report(node):
             changed = transaction.edit(node)
@@ -132,7 +133,7 @@ def _set_keys(node: types.Node, keys: list[types.ListedKey]) -> None:
 
 
 def predates_listing(cluster: types.Cluster, client: types.Client | None, credential: Credential) -> bool:
-    """Report whether a client's unlisted certificate is from before keys were listed, and still accepted.
+    """Report whether a client certificate is accepted because it is older than the key allowlist.
 
     `client` is None for an id that the state does not have. Such a certificate gets no allowance for clock
     skew, because that is what a restored copy of the swarm issues.

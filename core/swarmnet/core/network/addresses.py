@@ -151,7 +151,7 @@ class TakenAddresses:
         return self._networks.get(network_id) or Taken()
 
     def replace(self, before: list[Lease], after: list[Lease]) -> None:
-        """Replace the leases of one object."""
+        """Mark the overlay addresses in `after` as taken by one object, and release those in `before`."""
         for network_id, address, ended in after:
             if address:
                 self._networks[network_id].count(bare(address), 1, ended=ended)
@@ -163,7 +163,7 @@ class TakenAddresses:
                     del self._networks[network_id]
 
     def replace_stored(self, old: types.NetworkEndpoint | None, new: types.NetworkEndpoint | None) -> None:
-        """Apply a change of a stored endpoint."""
+        """Update the taken addresses after a NetworkEndpoint was created, changed or removed."""
         self.replace(_leases(old), _leases(new))
 
 
@@ -241,8 +241,7 @@ class Taken:
 def free_addresses(
     subnets: Iterable[types.Subnet], used: Iterable[str], stale: Iterable[str]
 ) -> Iterator[tuple[str, ...]]:
-    """Yield free addresses like Taken.free_addresses, given those in use and those of ended tasks
-    (`stale`)."""
+    """Yield the free addresses for successive endpoints. Those of ended tasks (`stale`) come last."""
     taken = Taken()
     for address in used:
         taken.count(address, 1)
@@ -291,7 +290,10 @@ def _as_message(subnet: IPNetwork) -> types.Subnet:
 
 
 def next_index(used: AbstractSet[int], given: int, last: int, what: str) -> int:
-    """Return the first unused index after `given`, wrapping from `last` to 1, or raise ResourceExhausted."""
+    """Return the first unused index after the last one `given`, wrapping from `last` to 1.
+
+    Raise ResourceExhausted if all are used. `what` names the indexed objects, such as networks.
+    """
     given = given or max(used, default=0)
     for index in chain(range(given + 1, last + 1), range(1, last + 1)):
         if index not in used:

@@ -28,10 +28,10 @@ _BACKENDS_PREFIX: Final = "tasks."
 
 @dataclass(frozen=True, slots=True)
 class EndpointGroup:
-    """A named set of endpoints on one network: those whose ids have the same `service_mark` as `id`.
+    """The endpoints on one network that share a DNS name: a service's replicas, or a single container.
 
-    A service's replicas form a group, and so does a single container. `virtual` holds the group's virtual
-    IPs, at most one for each IP version; `ports` are the routing mesh's ports that lead to the group.
+    Their ids end in the same suffix as `id` (`service_mark`). `virtual` holds the group's virtual IPs, at
+    most one for each IP version; `ports` are the routing mesh's ports that lead to the group.
     """
 
     id: str

@@ -59,10 +59,12 @@ MAX_SIGNATURE_BYTES: Final = _ED25519_BYTES + 1 + _LONGEST_PATH * _HASH_BYTES
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """An interface on one network and node, as gossip distributes it. `mac` has the form 02:42:0a:00:01:03.
+    """A container's interface on one overlay network, as gossip distributes it. `mac` is like
+    02:42:0a:00:01:03.
 
     `serving`: it accepts new connections. `superseded`: it still runs, but a replacement takes them. These
-    two are set by its node and are not signed. `number` orders the assignments of its address, and is signed.
+    two are set by its node and are not signed. `number` grows each time its address is reassigned, and is
+    signed.
     """
 
     network_id: str
@@ -123,7 +125,7 @@ def with_ipv6(endpoints: Iterable[Endpoint], subnets: Iterable[str]) -> list[End
 
 
 def latest(endpoints: Iterable[Endpoint]) -> tuple[Endpoint, ...]:
-    """Drop the endpoints whose address was reassigned. Endpoints with equal numbers are all kept."""
+    """Return only the endpoints with the most recent assignment (highest `number`) of each IP address."""
     candidates = tuple(endpoints)
     highest: dict[IPv4Address | IPv6Address, int] = {}
     for endpoint in candidates:
@@ -138,14 +140,17 @@ def public_key(private: SecretBytes) -> bytes:
 
 
 class Claim(NamedTuple):
-    """A message and its unverified Ed25519 signature. All endpoints of a batch have the same claim."""
+    """A message and its unverified Ed25519 signature. Endpoints that were signed together share one."""
 
     message: bytes
     ed25519: bytes
 
 
 def number_of(signature: bytes) -> int:
-    """Return the endpoint number in a signature, or 0. Trust it only after verifying the signature."""
+    """Return the address assignment number (`Endpoint.number`) in an endpoint's signature, or 0.
+
+    Trust it only after verifying the signature.
+    """
     first = signature[_ED25519_BYTES + 1 : _FIRST_END]
     if len(first) < _HASH_BYTES or not first.startswith(_NUMBERED) or signature[_ED25519_BYTES] & 1:
         return 0
@@ -170,9 +175,7 @@ def sign_all(private: SecretBytes, endpoints: Sequence[Endpoint]) -> list[bytes]
 
 
 def claim(endpoint: Endpoint, signature: bytes) -> Claim | None:
-    """Return the claim whose verification proves the endpoint's signature, or None if the signature is
-    malformed.
-    """
+    """Return the message and Ed25519 signature to verify for an endpoint; None if it is malformed."""
     ed25519, start = signature[:_ED25519_BYTES], _ED25519_BYTES + 1
     if len(signature) == _ED25519_BYTES:
         return Claim(endpoint.signed_bytes(), ed25519)

@@ -50,14 +50,14 @@ class EndpointIndex:
             del self._endpoints[network_id]
 
     def replace_stored(self, old: types.NetworkEndpoint | None, new: types.NetworkEndpoint | None) -> None:
-        """Apply a change of a stored endpoint. Its node and network never change."""
+        """Update the index after a NetworkEndpoint was created or removed. Its node and network are fixed."""
         if old is None and new is not None:
             self.add(types.NetworkEndpoint, new.meta.id, new.node_id, new.interface.network_id)
         elif old is not None and new is None:
             self.remove(old.meta.id, old.node_id, old.interface.network_id)
 
     def replace_network(self, old: types.Network | None, new: types.Network | None) -> None:
-        """Forget a network that was removed."""
+        """Drop a network from the index if the change removed it (`new` is None)."""
         if old is not None and new is None:
             self._changed_at.pop(old.meta.id, None)
 
@@ -100,8 +100,7 @@ class EndpointIndex:
         return changed
 
     def take_moves(self) -> dict[str, set[str]]:
-        """Return the networks that each node joined or left since the last call. Only the audit
-        calls this."""
+        """Return the networks that each node joined or left since the last call. For the audit log only."""
         moves, self._moves = self._moves, {}
         return moves
 
@@ -116,5 +115,8 @@ def _toggle(networks: dict[str, set[str]], node_id: str, network_id: str) -> Non
 def endpoint_conflict_keys(
     old: types.NetworkEndpoint | None, new: types.NetworkEndpoint
 ) -> list[tuple[str, ...]]:
-    """Return the conflict keys of a new stored endpoint, which takes an address and may entitle its node."""
+    """Return the keys on which creating an endpoint conflicts with concurrent transactions.
+
+    The endpoint takes an address, and may give its node the right to the network's encryption keys.
+    """
     return [("keys", new.node_id), ("addresses", new.interface.network_id)] if old is None else []

@@ -81,7 +81,7 @@ def _parse_address(text: str, what: str) -> Address:
 
 
 def apply(subnets: Sequence[types.Subnet], details: Iterable[types.Subnet]) -> None:
-    """Copy the options in `details` into the matching subnets. Raise InvalidArgument for invalid options."""
+    """Copy the gateway, IP range and aux addresses in `details` to `subnets`, or raise InvalidArgument."""
     by_cidr = {each.cidr: each for each in subnets}
     has_ipv4 = any(":" not in each.cidr for each in subnets)
     for wanted in details:

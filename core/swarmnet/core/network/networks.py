@@ -125,7 +125,7 @@ def build_network(
 
 
 def is_as_requested(network: types.Network, request: control.CreateNetworkRequest) -> bool:
-    """Report whether this request may have created the network."""
+    """Report whether an existing network matches a create request, so that the request may be a retry."""
     wanted = (request.name, request.internal, request.attachable, request.ingress)
     subnets = {each.cidr for each in network.subnets}
     return (

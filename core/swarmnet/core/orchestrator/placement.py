@@ -72,7 +72,7 @@ class Placement:
     def replace_attachment(
         self, old: types.NetworkEndpoint | None, new: types.NetworkEndpoint | None
     ) -> None:
-        """Apply a change of a stored endpoint. An attachment's endpoint is indexed as its task view."""
+        """Update the index after a NetworkEndpoint changed. A network attachment is indexed like a task."""
         self.replace(None if old is None else self.tasks_of("").get(old.meta.id), task_view(new))
 
     def _replace_of_service(self, old: types.Task | None, new: types.Task | None) -> None:

@@ -41,7 +41,7 @@ def references(service: types.Service) -> set[Reference]:
 
 
 def service_conflict_keys(old: types.Service | None, new: types.Service) -> Iterable[tuple[str, ...]]:
-    """Return the conflict keys of the references and virtual addresses that a write adds to a service."""
+    """Return the keys on which a service write conflicts with others: its new references and virtual IPs."""
     before = references(old) if old is not None else set()
     keys: list[tuple[str, ...]] = [("uses", *each) for each in references(new) - before]
     if old is None or old.virtual_addresses != new.virtual_addresses:
@@ -58,7 +58,7 @@ def services_using(transaction: Transaction, what: ReferenceKind, id_: str) -> l
 
 
 class References:
-    """The services that refer to each object."""
+    """An index of the services that use each network, secret, config or other referenced object."""
 
     def __init__(self) -> None:
         self._services: dict[Reference, dict[str, types.Service]] = {}

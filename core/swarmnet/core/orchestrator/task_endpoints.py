@@ -49,7 +49,7 @@ def _unless_ended(endpoint: types.NetworkEndpoint | None) -> types.NetworkEndpoi
 
 
 def lease_task_addresses(taken: TakenAddresses, old: types.Task | None, new: types.Task | None) -> None:
-    """Apply a change of a task to the taken addresses."""
+    """Update the taken overlay addresses after a task was created, changed or removed."""
     if old is not None and new is not None and _is_ended(old) == _is_ended(new):  # noqa: SIM102
         if old.attachments == new.attachments:  # the usual case, and ten times as fast as reading them
             return
@@ -59,7 +59,7 @@ def lease_task_addresses(taken: TakenAddresses, old: types.Task | None, new: typ
 def lease_virtual_addresses(
     taken: TakenAddresses, old: types.Service | None, new: types.Service | None
 ) -> None:
-    """Apply a change of a service to the taken addresses."""
+    """Update the taken overlay addresses with a service's virtual IPs after the service changed."""
     taken.replace(_service_leases(old), _service_leases(new))
 
 
@@ -80,7 +80,7 @@ def _service_leases(service: types.Service | None) -> list[Lease]:
 
 
 def task_conflict_keys(old: types.Task | None, new: types.Task) -> list[tuple[str, ...]]:
-    """Return the conflict keys of a write that gives a task its addresses or its endpoints."""
+    """Return the keys on which a task write conflicts with others, if it assigns addresses or a node."""
     keys: list[tuple[str, ...]] = []
     if old is None or not old.attachments:
         keys += [("addresses", each.network_id) for each in new.attachments[:]]

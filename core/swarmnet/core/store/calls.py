@@ -44,8 +44,10 @@ handlers compare them with the stored value."""
 
 
 class Call(NamedTuple):
-    """A request id with the digest of its call. `node_id` is set for a worker, whose request ids must not
-    use up those of other callers."""
+    """The identity of an API call, for detecting retries: its request id and a digest of its request.
+
+    `node_id` is set for a worker, so that its request ids cannot collide with those of other callers.
+    """
 
     request_id: str = ""
     digest: bytes = b""
@@ -53,7 +55,7 @@ class Call(NamedTuple):
 
     @property
     def key(self) -> str:
-        """The id under which the state remembers the call."""
+        """The id under which the replicated state records that this API call was applied."""
         return f"{self.node_id}/{self.request_id}" if self.node_id else self.request_id
 
 
@@ -61,7 +63,7 @@ NO_CALL: Final = Call()
 
 
 def call_of(request: Any, node_id: str = "") -> Call:
-    """Return the Call of a request that has a `request_id` field. The message type identifies the rpc."""
+    """Return a request's id and digest, for detecting retries. It must have a `request_id` field."""
     if not request.request_id:
         return NO_CALL
     encoded = ascii((request.DESCRIPTOR.full_name, _canonical(request))).encode()
@@ -102,7 +104,7 @@ def check_same_call(state: State, call: Call) -> None:
 
 
 def first_applied(state: State, call: Call, updated: Object) -> int:
-    """Return the index at which this update of the object took effect, or 0 if it has not."""
+    """Return the Raft index at which an earlier try of this update call was applied, or 0 if none was."""
     first = state.applied(call.key)
     if first > updated.meta.version and not state.request_digest(call.key):
         raise reused(call.request_id)  # an older manager applied it, and not to this object
@@ -118,10 +120,10 @@ def find_created(
     matches: Callable[[M], bool],
     random16: bytes,
 ) -> tuple[str, bool]:
-    """Return the id of the object that the call creates, and whether an earlier try has created it.
+    """Return the id of the object that an API call creates, and whether an earlier try already created it.
 
-    `matches` compares an existing object with the request, as far as no update can change it. Raise
-    InvalidArgument if the request id belongs to a different call.
+    `matches` compares an existing object's immutable fields with the request. Raise InvalidArgument if the
+    request id belongs to a different call.
     """
     to_id = make_attachment_id if kind in (types.Task, types.NetworkEndpoint) else make_id
     if not call.request_id:
@@ -144,8 +146,10 @@ def find_created(
 
 
 def _id_key(transaction: Transaction) -> bytes:
-    """Return the key for object ids, or nothing before cluster version 0.3. The key never changes, so only
-    its absence becomes a precondition."""
+    """Return the HMAC key from which new objects' ids are derived, or b"" before cluster version 0.3.
+
+    The key never changes, so only its absence is checked again at commit.
+    """
     cluster_id = transaction.cluster().meta.id
     held = transaction.peek(store.ClusterSecrets, cluster_id)
     if held is not None and held.id_key:

@@ -170,7 +170,7 @@ calls from evicting other events, such as who took a backup.
 
 
 class _Share:
-    """The events of one source in one category, oldest first."""
+    """The audit events that one worker or client caused in one retention category, oldest first."""
 
     def __init__(self) -> None:
         self.events: deque[LoggedEvent] = deque()
@@ -178,8 +178,10 @@ class _Share:
 
 
 class _Category:
-    """The events of one category. Eviction depends only on the retained events, so a manager that starts from
-    a snapshot evicts the same ones as the others.
+    """The audit events of one retention category.
+
+    Eviction depends only on the retained events, so a manager that starts from a snapshot evicts the same
+    ones.
     """
 
     def __init__(self, name: str) -> None:
@@ -203,7 +205,7 @@ class _Category:
         return len(self.events) > _CAPACITIES[self._name] or self._size > KEPT_EVENT_BYTES
 
     def drop(self) -> LoggedEvent:
-        """Remove and return the oldest event of a source that exceeds its share, or else the oldest one."""
+        """Pop the oldest audit event of a worker or client over its quota, or else the oldest."""
         source = min(self._over_share) if self._over_share else next(iter(self.events)).source
         share = self._shares[source]
         event = share.events.popleft()
@@ -244,7 +246,7 @@ class EventLog:
 
 
 def _source_of(facts: Facts) -> str:
-    """Return the worker or client that can cause such events at will; empty if there is none."""
+    """Return the worker or client whose quota an audit event counts against, or "" if none can provoke it."""
     subject = facts.subjects[0][0] if facts.subjects else ""
     node = facts.nodes[0] if facts.nodes else ""
     if facts.type == types.EVENT_TYPE_SWARM:

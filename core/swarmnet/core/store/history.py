@@ -36,7 +36,7 @@ class History:
         """`ends` is the Raft index of the newest change."""
 
     def add(self, changes: Collection[Event], command_bytes: int) -> None:
-        """Record the changes of one command."""
+        """Record the object changes of one Raft command."""
         if not (kept := [each for each in changes if each.kind in self._kinds]):
             return
         if len(self._fresh) >= _FRESH_CHANGES or self._fresh_bytes >= _FRESH_BYTES:

@@ -19,7 +19,7 @@ _CLOSE_S: Final = 5.0
 
 
 class BackgroundWriter(Generic[T]):
-    """Saves the latest value in the background with the blocking function `write`. Event loop only.
+    """Writes the latest value to a file on a thread, with the blocking `write`. Call it on the event loop.
 
     `saved` is the value that the file already holds.
     """

@@ -25,7 +25,7 @@ class Outbox(Generic[M]):
         self._closed = False
 
     def place(self, size_bytes: int) -> M:
-        """Return the message to which the caller must immediately add an item of this size."""
+        """Return a queued message with room for an item of `size_bytes`, to be added immediately."""
         if not self._messages or size_bytes > self._free_bytes:
             self._messages.append(self._make())
             self._free_bytes = PIPELINE_SHARED_BYTES

@@ -179,7 +179,10 @@ def identity_from_take_over(
     InvalidArgument unless the certificate matches that key and `role`.
     """
     if offered is None:
-        raise FailedPrecondition("no key was offered", hint="Fetch this daemon's signing request first.")
+        raise FailedPrecondition(
+            "cannot take over the node: no key was offered for its new certificate",
+            hint="Fetch this daemon's signing request first.",
+        )
     identity = offered.certified(request.certificate_pem, request.root_certificate_pem)
     if identity is None or identity.role != role:
         raise InvalidArgument(

@@ -24,7 +24,7 @@ def validate(text: str, flag: str) -> str:
     except ValueError:
         raise InvalidArgument(f"{text!r} is not an IP address", hint=f"Use {flag} ADDR.") from None
     if address.is_unspecified or address.is_multicast:
-        raise InvalidArgument(f"others cannot reach this host at {text}", hint=f"Use {flag} ADDR.")
+        raise InvalidArgument(f"other nodes cannot reach this host at {text}", hint=f"Use {flag} ADDR.")
     return str(address)
 
 
@@ -42,7 +42,8 @@ def detect(flag: str) -> str:
     if len(candidates) == 1:
         return candidates[0]
     raise InvalidArgument(
-        f"cannot choose an address of this host: no default route; it has {', '.join(candidates) or 'none'}",
+        "cannot choose an address to advertise: no default route; this host's addresses are: "
+        + (", ".join(candidates) or "none"),
         hint=f"Name one with {flag} ADDR.",
     )
 

@@ -35,7 +35,7 @@ _SWARM_FILES: Final = frozenset(
 
 
 class Sealed:
-    """Encrypts the private key with the newest key-encryption key, and decrypts it with any of them."""
+    """Encrypts this manager's TLS private key with the newest key-encryption key, and decrypts with any."""
 
     def __init__(self, lock: KeyFile) -> None:
         self._lock = lock

@@ -128,5 +128,5 @@ async def join_raft(enrolment: Enrolment, me: Member) -> Joined:
                 raise
         await asyncio.sleep(_PAUSE_S)
     if me.node_id not in {each.node_id for each in answer.members}:
-        raise Internal("the leader's member list does not include this node")
+        raise Internal("cannot join Raft: the leader's member list does not include this node")
     return Joined(tuple(member_of(each) for each in answer.members), end_of(answer.at))

@@ -21,8 +21,9 @@ _REASONS: Final = {
 
 
 class ManagerNotices:
-    """Records Raft's notices as audit events. All managers see the same notices; only the leader records
-    them.
+    """Records audit events about managers that Raft detects as duplicated or restored from a snapshot.
+
+    All managers get the same notices from Raft; only the leader records them.
     """
 
     def __init__(
@@ -34,7 +35,7 @@ class ManagerNotices:
         self._pending = EventWindow("managers", self._deliver_if_leader, window_s)
 
     def note(self, node_id: str, action: str, address: str) -> None:
-        """Queue a notice from Raft (`raft.node.Notice`), if this manager is the leader."""
+        """Queue an audit event about a duplicated or restored manager, if this manager is the leader."""
         if self._leads():
             self._pending.add((node_id, action, address), partial(self._event, node_id, action, address))
 

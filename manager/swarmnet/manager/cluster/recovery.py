@@ -280,7 +280,7 @@ def _state_in(backup: Backup) -> State:
         state = new_state()
     if state.cluster() is None:
         raise InvalidArgument(
-            "the backup opens, but holds no swarm",
+            "the backup was decrypted, but contains no readable swarm state",
             hint="Restore it with the version of swarmnet that made it, or use another backup.",
         )
     check_supported(state, CURRENT, "this manager")

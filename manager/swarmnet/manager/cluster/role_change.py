@@ -27,7 +27,7 @@ class RoleChange:
 
 
 class RoleChangeFile:
-    """The file in a state directory that records a RoleChange."""
+    """The file in a manager's state directory that records a promotion or demotion in progress."""
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / _FILE

@@ -39,7 +39,7 @@ _CERTIFICATE_FIELDS: Final = ("certificate_root", "certificate_expires_at", "tru
 
 
 class Managers(Protocol):
-    """Raft's membership, as the role manager needs it."""
+    """The operations on Raft's members that the loop for promotions and demotions needs."""
 
     def members(self) -> Mapping[str, Member]: ...
     def reachable(self, node_id: str) -> bool: ...

@@ -55,7 +55,7 @@ class EventHandlers(HandlerGroup):
     async def _wait_for_events(
         self, subscription: Subscription, request: control.EventsRequest
     ) -> Iterable[types.Event]:
-        """Wait for new events. Return all retained events after a gap, or none once `until` passes."""
+        """Wait for new audit events. Return all retained ones if some were missed; none after `until`."""
         remaining_s = self._remaining_s(request) if request.HasField("until") else None
         try:
             async with asyncio.timeout(remaining_s):

@@ -66,7 +66,7 @@ class Liveness:
         self._processing: Counter[str] = Counter()
 
     def begin(self, changes: Changes | None = None) -> None:
-        """Reset when this manager becomes the leader. Without `changes`, each pass reads all nodes."""
+        """Forget all workers' heartbeats on becoming leader. Without `changes`, each pass reads all nodes."""
         self._changes = changes or unknown_changes
         self._has_read = False
         self._timeout = HeartbeatTimeout()
@@ -120,15 +120,16 @@ class Liveness:
         return min((each for each in dues if each is not None), default=None)
 
     def _adopt_reconnect_limit(self, limit_s: float, now: float) -> None:
-        """Apply a new reconnect limit. A shorter limit counts from now, unless the old one would expire
-        sooner.
+        """Set how long workers that know no current manager address may stay away before being marked down.
+
+        A shorter limit counts from now, unless the old one would expire sooner.
         """
         if (less_s := self._reconnect_limit_s - limit_s) > 0:
             self._stranded = {node_id: min(now, since + less_s) for node_id, since in self._stranded.items()}
         self._reconnect_limit_s = limit_s
 
     def _catch_up(self, transaction: Transaction, now: float) -> None:
-        """Apply node changes, so that exactly the workers that are not down are tracked."""
+        """Read the nodes' changes, so that heartbeats are expected from exactly the workers not yet down."""
         events = self._changes()
         if events is None or not self._has_read:
             self._has_read = True
@@ -189,15 +190,17 @@ class Liveness:
 
 
 def _end_stranding(transaction: Transaction, cluster: types.Cluster) -> None:
-    """Clear Cluster.stranded, once every stranded node is marked or has reconnected."""
+    """Clear Cluster.stranded, the flag that workers may know no current manager address.
+
+    Call this once each worker has reconnected or is marked as stranded itself.
+    """
     changed = transaction.edit(cluster)
     changed.stranded = False
     transaction.put(changed)
 
 
 class _NodeUpdates:
-    """The node updates of one pass. What exceeds the batch is left to the next pass, which the
-    commit wakes."""
+    """A size-limited batch of node state changes. The rest is left to the next pass of the liveness loop."""
 
     def __init__(self, transaction: Transaction) -> None:
         self.transaction = transaction
@@ -250,7 +253,7 @@ def _is_awaited(node: types.Node) -> bool:
 
 
 def unknown_changes() -> None:
-    """Return None, meaning that the changes are unknown. This is the `Changes` without a subscription."""
+    """Return None, which tells the liveness loop that no change feed exists and it must read all nodes."""
 
 
 class HeartbeatTimeout:
@@ -289,7 +292,7 @@ class HeartbeatTimeout:
             self._reconnects.append(now)
 
     def unknown_at(self, since: float) -> float:
-        """Return when a worker that a new leader has awaited since `since` becomes unknown."""
+        """Return when a worker is marked unknown if a new leader has not heard from it since `since`."""
         return max(since + self.period_s, self._storm_ends_at())
 
     def down_at(self, since: float, workers: int, *, finding_s: float = 0.0) -> float:

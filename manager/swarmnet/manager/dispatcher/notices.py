@@ -29,7 +29,7 @@ class Notices:
         self._of_node: Counter[str] = Counter()
 
     def note(self, node_id: str, notices: Iterable[dispatcher.NodeNotice]) -> None:
-        """Queue the notices that a node sent in its session."""
+        """Queue audit events for a worker's notices of repaired kernel state and path MTU changes."""
         if not len(self._pending):
             self._of_node.clear()
         for notice in notices:

@@ -130,7 +130,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         return self._writer, self._watch, self._pusher, self._notices
 
     def close_sessions(self, error: SwarmnetError) -> None:
-        """End every session with the error, and refuse new ones until `begin` is called."""
+        """End every worker's session with the error, and refuse new ones until `begin` is called."""
         self._refusal = error
         self._subscriptions.close()
         for session in list(self._sessions.values()):
@@ -149,7 +149,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
             self._restored_workers.forget(node_id)
 
     def _plan_nodes(self, transaction: Transaction, now: float) -> float | None:
-        """Plan the nodes' states and status messages. This runs whenever a node changes."""
+        """Update the nodes' states and status messages. Return when to run again, or None."""
         self._addresses.catch_up()
         dues = (self._liveness.plan(transaction, now), self._hosts.plan(transaction, now))
         return min((each for each in dues if each is not None), default=None)
@@ -194,7 +194,9 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
                 log.info("worker session ended", node=node_id)
 
     def _claim_node(self, node_id: str, hello: dispatcher.Hello) -> AbstractContextManager[None]:
-        """Return a context for the session that raises FailedPrecondition if another host has the node."""
+        """Return a context that reserves the node id for a session; FailedPrecondition if another host uses
+        it.
+        """
         state = self._store.state
         node, period_s = state.get(types.Node, node_id), heartbeat_period_s(state.cluster())
         recorded = stored_location(node) if node is not None else None
@@ -202,7 +204,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
 
     @contextmanager
     def _recording_refusal(self, node_id: str) -> Iterator[None]:
-        """Record a refusal in the node's status message, so that operators see more than a silent node."""
+        """Record in the node's status message why the block refused its session, for operators to see."""
         try:
             yield
         except (AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied) as refusal:
@@ -211,12 +213,15 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
             raise
 
     def _probe(self, node_id: str) -> None:
-        """Probe the node with an empty question, which every worker answers."""
+        """Check that a worker is alive by sending it an empty query, which every release answers."""
         if (session := self._sessions.get(node_id)) is not None:
             session.ask(dispatcher.Question())
 
     async def _register(self, node_id: str, hello: dispatcher.Hello, *, put_back: bool) -> bool:
-        """Commit the node's registration. Return False if the swarm has no such worker."""
+        """Commit a worker's registration. Return False if the swarm has no such worker.
+
+        `put_back` means that its host was restored from a snapshot, so its keys are rotated.
+        """
         caller = current_caller()
 
         def decide(transaction: Transaction) -> bool:
@@ -317,7 +322,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
             await self._change(node_id, partial(_leave, now=seconds(self._store.now())), message.leave)
             return False
         elif kind != "heartbeat":
-            raise InvalidArgument(f"unexpected message in a session: {kind}")
+            raise InvalidArgument(f"unexpected message in a worker session: {kind}")
         return True
 
     async def _change(
@@ -333,11 +338,11 @@ async def _first_message(incoming: AsyncIterator[dispatcher.WorkerMessage]) -> d
         async with asyncio.timeout(_HELLO_S):
             message = await anext(incoming)
     except TimeoutError:
-        raise InvalidArgument(f"no hello within {_HELLO_S:g} s") from None
+        raise InvalidArgument(f"the worker sent no Hello message within {_HELLO_S:g} s") from None
     except StopAsyncIteration:
-        raise InvalidArgument("the session ended before its hello") from None
+        raise InvalidArgument("the worker session ended before its hello message") from None
     if message.WhichOneof("message") != "hello":
-        raise InvalidArgument("the first message of a session must be a hello")
+        raise InvalidArgument("the first message of a worker session must be a Hello")
     return message.hello
 
 
@@ -355,7 +360,7 @@ def _update_capabilities(
 
 
 def _leave(transaction: Transaction, node_id: str, leave: dispatcher.Leave, now: float) -> None:
-    """Mark the node down and rotate the gossip key. Its networks rotate when its tasks are orphaned."""
+    """Mark a leaving node down and rotate the gossip key. Network keys rotate once its tasks are orphaned."""
     node = transaction.get(types.Node, node_id)
     if node is not None:
         changed = transaction.edit(node)
@@ -378,7 +383,7 @@ class Statuses:
         self._pending.clear()
 
     def offer(self, node_id: str, statuses: Iterable[dispatcher.TaskStatus]) -> bool:
-        """Queue the node's valid statuses, and report whether any are waiting to be written."""
+        """Queue the valid task statuses that a node reported. Return True if any await being committed."""
         for status in statuses:
             task = find_task(self._state, status.task_id)
             if task is not None and task.node_id == node_id and _is_newer(status, task):
@@ -391,7 +396,7 @@ class Statuses:
         return bool(self._pending)
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
-        """Write the queued statuses. Each stays queued until a later pass finds it in the state."""
+        """Write the queued task statuses. Each stays queued until a later pass finds it committed."""
         batch = Batch()
         for task_id, status in list(self._pending.items()):
             if batch.full:

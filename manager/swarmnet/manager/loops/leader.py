@@ -29,7 +29,7 @@ _RESTART_PAUSE_S: Final = 0.5
 
 
 class Runner(Protocol):
-    """A task that runs while this manager is the leader."""
+    """A control loop that runs while this manager is the leader."""
 
     @property
     def name(self) -> str: ...
@@ -103,7 +103,7 @@ class Leader:
 
 
 async def keep_running(runner: Runner, pause_s: float = _RESTART_PAUSE_S) -> None:
-    """Run the runner, and restart it whenever it ends, until cancelled."""
+    """Run a control loop, and restart it after `pause_s` whenever it ends or fails, until cancelled."""
     while True:
         try:
             await runner.run()

@@ -1,8 +1,9 @@
-"""Publishes the holders' pair keys of each epoch (core/network/keys/epoch_pair_keys.py).
+"""Publishes the workers' X25519 public keys for each key epoch (core/network/keys/epoch_pair_keys.py).
 
-A holder reports a spare key ahead of time, and a new epoch is created with the spare keys of all holders. So
-its keys do not change under traffic, and a rotation needs no further step. A worker that joins a network, or
-has lost its keys in a reboot, asks for keys to be published in the live epochs before it starts a task there.
+A worker reports a spare key ahead of time, and a new epoch is created with the spare keys of the network's
+workers. So its keys do not change under traffic, and a rotation needs no further step. A worker that joins a
+network, or has lost its keys in a reboot, asks for keys to be published in the live epochs before it starts a
+task there.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ _REPLACE_INTERVAL_S: Final = 1.0
 
 
 def first_table(transaction: Transaction, scope_id: str, spares: Mapping[str, bytes], former: bytes) -> bytes:
-    """Return the table of a new epoch. `former` is the table of the epoch before it.
+    """Return the table of X25519 public keys for a new key epoch, from the `spares` that workers reported.
 
-    A holder that has not reported a spare key to this leader keeps its former key for one more epoch.
+    A worker that has reported none to this leader keeps its key from `former`, the previous epoch's table.
     """
     if not (spares or former) or not is_enabled(transaction, Feature.EPOCH_PAIR_KEYS):
         return b""
@@ -42,7 +43,7 @@ def first_table(transaction: Transaction, scope_id: str, spares: Mapping[str, by
 
 
 class Publisher:
-    """Writes the pair keys that holders request into the live epochs."""
+    """Adds the X25519 public keys that workers submit to a network's live key epochs."""
 
     def __init__(self, acks: Acknowledgements) -> None:
         self._acks = acks
@@ -50,7 +51,10 @@ class Publisher:
         """When a holder's key was last replaced, by scope and node, on the monotonic clock."""
 
     def publish(self, transaction: Transaction, scope_id: str, holders: Collection[str], now: float) -> float:
-        """Publish the requested keys of the scope. Return when to try again; infinity if none is delayed."""
+        """Store the public keys that a network's workers submitted. Return when to retry rate-limited ones.
+
+        Return infinity if none was delayed.
+        """
         before = self._replaced_at.pop(scope_id, {})
         recent = {node: at for node, at in before.items() if steady(now) < at + _REPLACE_INTERVAL_S}
         if recent:

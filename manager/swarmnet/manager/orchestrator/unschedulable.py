@@ -40,7 +40,7 @@ def group_of(task: types.Task) -> TaskGroup:
 
 
 class Nodes(Protocol):
-    """The part of a scheduler pass that evaluates nodes."""
+    """The scheduler's checks of whether a task fits on a node, with their budget for one pass."""
 
     def fits(self, task: types.Task, node_id: str) -> bool: ...
 
@@ -51,12 +51,12 @@ class Nodes(Protocol):
 
     @property
     def out_of_budget(self) -> bool:
-        """True once the pass has used up its budget of node evaluations."""
+        """True once this scheduler pass has checked as many nodes as it may."""
 
 
 @dataclass(slots=True)
 class _Unplaced:
-    """An unschedulable group: a sample task, the task count, the reason and its time on the steady clock."""
+    """Equivalent tasks that fit on no node: a sample, their count, the reason and its monotonic time."""
 
     task: types.Task
     count: int
@@ -78,19 +78,19 @@ class Unschedulable:
             each.clear()
 
     def reason(self, group: TaskGroup) -> str:
-        """Return why the group is unschedulable, or "" if it is not known to be."""
+        """Return why the task group fits on no node, or "" if it is not known to be unschedulable."""
         found = self._unplaced.get(group.service_id, {}).get(group)
         return found.reason if found is not None else ""
 
     def is_up_to_date(self, group: TaskGroup) -> bool:
-        """Report whether the group has been checked against all node changes so far."""
+        """Report whether an unschedulable task group has been rechecked against all changed nodes."""
         return group not in self._unchecked
 
     def note(self, group: TaskGroup, task: types.Task, reason: str, now: float) -> None:
         self._unplaced.setdefault(group.service_id, {})[group] = _Unplaced(task, 1, reason, steady(now))
 
     def count(self, service_id: str, groups: dict[TaskGroup, int]) -> None:
-        """Set the number of waiting tasks in each of a service's groups, and drop its other groups."""
+        """Set the sizes of a service's unschedulable task groups, and forget those not in `groups`."""
         reasons = self._unplaced.pop(service_id, {})
         if left := {group: each for group, each in reasons.items() if group in groups}:
             self._unplaced[service_id] = left
@@ -100,7 +100,7 @@ class Unschedulable:
             self._drop(group)
 
     def changed(self, node_ids: Collection[str]) -> None:
-        """Queue the unschedulable groups for a recheck against these changed nodes."""
+        """Queue the unschedulable task groups for a recheck against these changed nodes."""
         for group in (group for groups in self._unplaced.values() for group in groups) if node_ids else ():
             if not group.node_id or group.node_id in node_ids:
                 self._unchecked.setdefault(group, set()).update(node_ids)
@@ -136,7 +136,7 @@ class Unschedulable:
                 yield group.service_id
 
     def rest(self, now: float) -> float | None:
-        """Return when the scheduler should run again for this cache: AGAIN, a time, or None."""
+        """Return when to recheck unschedulable tasks: AGAIN for immediately, a time, or None for no need."""
         if self._unchecked:
             return AGAIN
         return now + _PAUSE_S if self._outdated else None

@@ -90,7 +90,7 @@ class Snapshots(Protocol):
 
 
 class Host(Protocol):
-    """The callbacks that pysyncobj invokes, on the thread that ticks it."""
+    """The callbacks that the pysyncobj Raft library invokes, on the thread that drives it."""
 
     def apply(self, index: int, command: bytes) -> None: ...
     def send(self, node_id: str, message: Message) -> bool: ...
@@ -219,7 +219,7 @@ class Consensus:
         return reasons == [FAIL_REASON.SUCCESS]
 
     def compact(self) -> None:
-        """Request a snapshot and log compaction at a coming tick."""
+        """Make pysyncobj take a snapshot and compact the Raft log in one of its next ticks."""
         self._library.forceLogCompaction()
 
 
@@ -332,7 +332,7 @@ class _HostJournal(LibraryJournal):  # type: ignore[misc]  # untyped
 
 @dataclass(frozen=True, slots=True)
 class _HostSnapshots(os.PathLike[str]):
-    """Passes the snapshot store to pysyncobj in place of the dump file's path."""
+    """A path-like wrapper that passes the Raft snapshot store through pysyncobj's dump file setting."""
 
     snapshots: Snapshots
     host: Host
@@ -388,13 +388,13 @@ class _EntryCodec:
         match value:
             case ["add" | "rem" as verb, str(), Node() as node]:
                 return entries.encode_payload(Change(verb == "rem", _member(node)))
-        raise TypeError("only membership changes can be encoded here")
+        raise TypeError("cannot encode Raft log entry: not a membership change")
 
     @staticmethod
     def loads(payload: bytes) -> object:
         content = entries.decode_payload(payload)
         if isinstance(content, bytes):
-            raise ValueError("not a membership change")  # noqa: TRY004 - every decoding error is a ValueError
+            raise ValueError("Raft log entry is not a membership change")  # noqa: TRY004 - a decoding error
         return ["rem" if content.remove else "add", content.member.node_id, _node(content.member)]
 
 

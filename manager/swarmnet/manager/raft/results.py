@@ -34,7 +34,7 @@ class StateMachine(Protocol):
 
 
 class EngineEvents(Protocol):
-    """The engine's callbacks. All except `transmit` run on the event loop, in the order of the events."""
+    """The Raft engine's callbacks. All except `transmit` run in order on the manager's main event loop."""
 
     def transmit(self, messages: list[tuple[str, raft.RaftMessage]]) -> None:
         """Send the messages now, in order. Runs on the Raft thread."""
@@ -48,16 +48,17 @@ class EngineEvents(Protocol):
     def view(
         self, leader_id: str | None, members: Mapping[str, Member], presumed_members: Mapping[str, Member]
     ) -> None:
-        """Handle a change of the leader, the members or the presumed members (presumed_members.py)."""
+        """Handle a change of the Raft leader or members. `presumed_members` are listed only by peers."""
 
     def on_failure(self, error: Exception) -> None:
-        """Handle a fatal engine error. No further callbacks follow."""
+        """Handle a fatal error in the Raft engine. No further callbacks follow."""
 
 
 class Results:
-    """Collects a step's callbacks and runs them in order on the event loop, scheduled through `hand_over`.
+    """Collects the callbacks of one Raft step and runs them in order on the main event loop.
 
-    A large batch is spread over several loop iterations, so that other tasks are not starved.
+    `hand_over` schedules them there. A large batch is spread over several loop iterations, so that other
+    tasks are not starved.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class Results:
             self._hand_over(partial(self._deliver, actions))
 
     def end_with(self, action: Action) -> None:
-        """Discard the current step's callbacks, and run `action` after those already handed over."""
+        """Discard the current Raft step's callbacks, and run `action` after those of earlier steps."""
         self._actions = [action]
         self.flush()
 

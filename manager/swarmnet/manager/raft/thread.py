@@ -101,7 +101,7 @@ class NullScheduler:
 
 
 class StepBatch:
-    """Collects the calls of one event loop iteration and passes them on together, for a single Raft step."""
+    """Batches the calls to the Raft thread from one event loop iteration, so one Raft step handles them."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, submit: Callable[..., None]) -> None:
         self._loop = loop
@@ -119,7 +119,7 @@ class StepBatch:
 
 
 class Pacer:
-    """Schedules Raft steps: one for all pending work, and the next after the delay that `step` returns."""
+    """Schedules runs of the Raft engine's `step`: when work arrives, or after the delay that it returns."""
 
     def __init__(
         self,
@@ -150,7 +150,7 @@ class Pacer:
             self._thread.loop.call_soon(self._run_if_woken)
 
     def run(self) -> None:
-        """Run a step now. Raft thread only."""
+        """Run one step of the Raft engine now. Raft thread only."""
         self._woken = False
         if (late_s := time.monotonic() - self._due_at) > _STALL_S:
             self._on_stall(late_s)
@@ -170,7 +170,7 @@ class Pacer:
             self.run()
 
     def _set_timer(self) -> None:
-        """Arm the timer. Keep one that fires too early, because re-arming in every step costs more."""
+        """Arm the timer for the next Raft step. Keep one that fires too early, as re-arming costs more."""
         if self._timer is not None and self._due_at < self._timer_for:
             self._timer.cancel()
             self._timer = None

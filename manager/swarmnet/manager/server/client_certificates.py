@@ -121,7 +121,7 @@ class ClientIssuer:
 
 
 def _lifetime_s(client: types.Client, now: float) -> float:
-    """Return a renewal's lifetime: the time remaining, or a full lifetime once less than half remains."""
+    """Return a renewed client certificate's lifetime: the time left, or a full one if under half is left."""
     left_s = seconds(client.expires_at) - now
     return CERTIFICATE_LIFETIME_S if left_s <= CERTIFICATE_LIFETIME_S / 2 else left_s
 

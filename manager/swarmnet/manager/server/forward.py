@@ -80,12 +80,12 @@ class Swarm(Protocol):
         """
 
     def check_known(self, caller: Caller, service: str) -> None:
-        """Raise Unauthenticated if the local state does not accept the caller. For calls that followers serve
-        too.
+        """Raise Unauthenticated unless the caller belongs to the swarm, by this manager's possibly stale
+        state.
         """
 
     def serving(self, service: str) -> AbstractContextManager[None]:
-        """Return a context for serving a stream, which raises Unauthenticated once its caller is removed."""
+        """Return a streaming rpc's context, which raises Unauthenticated once the caller is removed."""
 
 
 class Gateway(grpc.GenericRpcHandler):

@@ -100,7 +100,7 @@ async def make_nodes_server(
 def _with_membership_check(
     admit: Admit, gateway: Callable[[], Swarm], mark_authenticated: Callable[[str], None]
 ) -> Admit:
-    """Extend an admission check with a membership check, for calls that are served without the leader."""
+    """Wrap `admit` to also check that the caller is still in the swarm, for rpcs that bypass the leader."""
 
     def admit_known(path: str, context: PeerContext) -> Caller:
         caller = admit(path, context)

@@ -50,6 +50,6 @@ class StreamContext:
 
 
 def _take_error(first: asyncio.Future[None]) -> None:
-    """Retrieve the send's exception, so that asyncio does not log it if the sender was cancelled."""
+    """Retrieve the exception of a gRPC stream's first send, so that asyncio does not log it as unhandled."""
     if not first.cancelled():
         first.exception()

@@ -35,7 +35,7 @@ def test_detection_fails_without_exactly_one_candidate(
     seen: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(own_address, "addresses", lambda: {"127.0.0.1", *seen})
-    with pytest.raises(InvalidArgument, match=f"it has {', '.join(seen) or 'none'}") as caught:
+    with pytest.raises(InvalidArgument, match=f"addresses are: {', '.join(seen) or 'none'}") as caught:
         own_address.detect(FLAG)
     assert FLAG in caught.value.hint
 

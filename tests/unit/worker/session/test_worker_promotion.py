@@ -241,8 +241,9 @@ def take_over_request(
 
 async def test_takeover_rejects_a_mismatched_certificate(host: Host, manager: StandIn) -> None:
     mismatch = "the certificate is not a worker certificate for the offered key"
+    no_key = "cannot take over the node: no key was offered for its new certificate"
     async with host.up() as stub:
-        async with refused(FailedPrecondition, "no key was offered"):
+        async with refused(FailedPrecondition, no_key):
             await stub.TakeOver(take_over_request(manager, make_request().pem.decode()))
         offered = await stub.PrepareTakeOver(local_pb2.PrepareTakeOverRequest())
         foreign = take_over_request(manager, offered.csr_pem)

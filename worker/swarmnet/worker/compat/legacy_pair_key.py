@@ -18,7 +18,9 @@ class LegacyPairKeyFile:
         self._path = state_dir / "certificates" / "pair.key"
 
     def read(self, boot_id: bytes) -> bytes:
-        """Return the private key and its boot id, or b"". The oldest files lack the id and get `boot_id`."""
+        """Return the X25519 private key followed by its boot id (`boot_id` if it has none), or b"" if no
+        file.
+        """
         content = self._path.read_bytes() if self._path.exists() else b""
         return content + boot_id if len(content) == PAIR_KEY_BYTES else content
 

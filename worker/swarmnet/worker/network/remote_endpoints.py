@@ -38,7 +38,7 @@ UNCONFIRMED_S: Final = 0.5
 
 @dataclass(slots=True)
 class _Retained:
-    """An endpoint that gossip no longer lists."""
+    """A remote endpoint that stays in the data path although gossip no longer lists it."""
 
     endpoint: Endpoint
     missing_since: float | None = None
@@ -47,7 +47,7 @@ class _Retained:
 
 @dataclass(slots=True)
 class _Network:
-    """The endpoints of one network. `effective` combines the other two, and is replaced only on change."""
+    """One network's remote endpoints: `current` from gossip, `retained` ones it dropped, `effective` both."""
 
     current: tuple[Endpoint, ...] = ()
     retained: list[_Retained] = field(default_factory=list)
@@ -72,8 +72,8 @@ class RemoteEndpoints:
         alive: frozenset[str],
         now: float,
     ) -> tuple[Endpoint, ...]:
-        """Return the endpoints to program, given those that gossip lists now and the nodes that it sees
-        alive.
+        """Return a network's remote endpoints: those `listed` by gossip, and missing ones that may still
+        exist.
         """
         network = self._networks[network_id]
         if listed is not network.current:
@@ -97,9 +97,7 @@ class RemoteEndpoints:
         return network.effective
 
     def unconfirmed(self, network_id: str, now: float) -> tuple[Endpoint, ...]:
-        """Return the retained endpoints that may well still exist, because their nodes are or just were
-        silent.
-        """
+        """Return the endpoints that gossip dropped only because their nodes are, or just were, silent."""
         return tuple(
             retained.endpoint
             for retained in self._networks[network_id].retained
@@ -107,12 +105,12 @@ class RemoteEndpoints:
         )
 
     def keep_only(self, network_ids: Iterable[str]) -> None:
-        """Forget every other network."""
+        """Forget the remote endpoints of all networks except `network_ids`."""
         for gone in self._networks.keys() - set(network_ids):
             del self._networks[gone]
 
     def next_deadline(self, now: float) -> float | None:
-        """Return the next time at which a retained endpoint loses its traffic or expires, or None."""
+        """Return when an endpoint that gossip dropped next leaves load balancing or is removed, or None."""
         retained = (each for network in self._networks.values() for each in network.retained)
         since = [each.missing_since for each in retained if each.missing_since is not None]
         return min(
@@ -137,7 +135,7 @@ def _is_taken(taken: Mapping[object, int], endpoint: Endpoint) -> bool:
 
 
 def _should_retain(retained: _Retained, is_alive: bool, now: float) -> bool:
-    """Update the endpoint's timer from its node's liveness, and report whether to keep retaining it."""
+    """Report whether to keep an endpoint that gossip dropped: while its node is silent, and shortly after."""
     retained.missing_since = (retained.missing_since or now) if is_alive else None
     return retained.missing_since is None or now - retained.missing_since < LINGER_S
 
@@ -154,6 +152,6 @@ def load(path: Path) -> RemoteEndpoints:
 
 
 def save(path: Path, endpoints: Iterable[Endpoint]) -> None:
-    """Replace the file, without fsync: like the kernel state it mirrors, it need not survive a reboot."""
+    """Save the remote endpoints, without fsync: like the kernel's state, they need not survive a reboot."""
     rows = [[e.network_id, e.id, str(e.ip), e.mac, e.node_id, e.serving, e.number] for e in endpoints]
     replace_file(path, json.dumps(rows).encode(), durable=False)

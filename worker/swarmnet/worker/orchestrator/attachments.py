@@ -48,11 +48,11 @@ _ENGINE_POLL_S: Final = 0.25
 
 
 class Attachments:
-    """This node's attachments, from the request to the managers until they are detached.
+    """Tracks the `swarmnet run` commands and standalone containers that are attached to networks here.
 
     `ask` calls a manager through the dispatcher stub, and `statuses` returns the status of every local task.
-    `read_container` reads a task's log, or gives None for a process task. `wait_until_unused` waits until the
-    standalone container that uses a holder is gone.
+    `read_container` reads a task's log, or gives None for a process task. `wait_until_unused` waits until a
+    standalone container is gone.
     """
 
     def __init__(
@@ -112,7 +112,7 @@ class Attachments:
             self._detach_abandoned()
 
     async def make_place(self, request: local.MakePlaceRequest, request_id: str) -> local.MakePlaceResponse:
-        """Start a holder on a network for a standalone container to join, and return its task id.
+        """Start a pause container (holder) on a network for a standalone container, and return its task id.
 
         Raise FailedPrecondition if the holder fails, and DeadlineExceeded if it does not start in time.
         """
@@ -153,7 +153,7 @@ class Attachments:
                 ended.set_result(status)
 
     def assigned(self, tasks: Iterable[types.Task]) -> None:
-        """Apply a new assignment: watch new holders, and detach commands that have no client."""
+        """Track the network attachments in a new assignment. Detach `run` commands whose client is gone."""
         attached = {each.meta.id: each for each in tasks if not each.service_id}
         holders = {id_ for id_, task in attached.items() if task.spec.image == holder.IMAGE}
         for task_id in holders - self._holders:
@@ -184,7 +184,7 @@ class Attachments:
         job.add_done_callback(self._jobs.discard)
 
     async def _detach_when_unused(self, task_id: str) -> None:
-        """Detach a holder once its standalone container is gone."""
+        """Remove a network attachment once the standalone container that uses it is gone."""
         await self._wait_until_unused(task_id)
         await self._detach(task_id)
 

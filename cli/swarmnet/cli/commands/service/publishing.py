@@ -41,7 +41,7 @@ def parse_ports(text: str) -> list[types.PublishedPort]:
 
 
 def _step(step: int, match: re.Match[str]) -> str:
-    """Return the port at offset `step` in the matched range."""
+    """Return the port number that is `step` above the first port of the matched range, such as 80-81."""
     return str(int(match[1]) + step)
 
 

@@ -165,7 +165,10 @@ class Plan:
         return [service_spec(name, each, scope, volumes) for name, each in self._stack.services.items()]
 
     def _definition(self, kind: str, key: str, definitions: Mapping[str, Any]) -> Section:
-        """Return the definition of a non-external object, with its `name` and `external` keys consumed."""
+        """Return the stack file's section for a network, volume, secret or config that the stack creates.
+
+        Its `name` and `external` keys are marked as already read.
+        """
         section = Section(definitions[key], f"{kind}.{key}")
         section.take("name")
         section.take("external")  # false

@@ -41,7 +41,7 @@ class MeshPort:
     targets: tuple[str, ...]
 
     def of_version(self, version: int) -> tuple[str, ...]:
-        """Return the target addresses of one IP version."""
+        """Return the backend addresses that are of IP version `version`, 4 or 6."""
         return tuple(each for each in self.targets if (":" in each) == (version == 6))
 
 
@@ -105,7 +105,7 @@ def _targets_by_frontend(balancer: Balancer) -> Mapping[object, frozenset[str]]:
 
 
 def stale_flow_test(balancer: Balancer) -> Callable[[Flow], bool]:
-    """Return a predicate for UDP flows whose translation `balancer` would no longer choose.
+    """Return a predicate for UDP conntrack entries that point to a backend that `balancer` no longer has.
 
     An untranslated flow to a service without targets is not stale: it is refused, like new ones.
     """

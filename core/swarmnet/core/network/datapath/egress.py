@@ -51,11 +51,11 @@ class Gateway:
 
 @dataclass(frozen=True, slots=True)
 class EgressPool:
-    """This host's egress addresses.
+    """The pool of addresses from which this host's sandboxes connect to the outside.
 
     `subnets` has one IPv4 subnet, and one IPv6 subnet if the host has IPv6. `assigned` holds the IPv4
-    addresses in use, by sandbox name. `gated` means that the firewall marks admitted packets, so the bridge
-    can require the mark.
+    addresses in use, by sandbox name. `gated` means that the firewall marks the packets it accepts, so the
+    egress bridge can drop unmarked ones.
     """
 
     subnets: tuple[str, ...]
@@ -178,10 +178,10 @@ def _open_range(subnet: IPv4Network) -> IPv4Network:
 def assign_addresses(
     sandboxes: Mapping[str, Sequence[Interface]], pool: EgressPool, opened: Collection[str] = ()
 ) -> dict[str, tuple[str, ...]]:
-    """Return the egress addresses of each sandbox by name. Raise ResourceExhausted if too few.
+    """Return the egress addresses of each sandbox by name. Raise ResourceExhausted if the pool runs out.
 
-    A sandbox gets an IPv6 address only if it has IPv6 on a network. Those in `opened` get theirs from the
-    open range.
+    A sandbox gets an IPv6 address only if it has IPv6 on a network. Those in `opened` get addresses from the
+    range that is exempt from the egress restrictions.
     """
     ipv6 = next((each for each in map(_parsed, pool.subnets) if isinstance(each, IPv6Network)), None)
     assigned = _addresses(sandboxes, pool, opened)
@@ -210,7 +210,7 @@ def _ipv4(pool: EgressPool) -> IPv4Network:
 
 
 def _addresses(sandboxes: Iterable[str], pool: EgressPool, opened: Collection[str]) -> dict[str, str]:
-    """Return the current or else a free IPv4 address for each sandbox by name, while addresses last."""
+    """Return each sandbox's egress IPv4 address: its current one or a free one. Omit it if none is left."""
     ipv4 = _ipv4(pool)
     part = _open_range(ipv4)
     names = list(sandboxes)

@@ -123,7 +123,7 @@ def _require_owner(owner: str) -> Iterator[Line]:
 
 
 def address_in(mac: str) -> int:
-    """Return the last four bytes of a MAC as a number."""
+    """Return the last four bytes of an overlay MAC, which are those of its IP address, as a number."""
     return int(mac.replace(":", "")[4:], 16)
 
 

@@ -43,17 +43,20 @@ def table(rule_set: model.RuleSet) -> str:
 
 
 def dynamic_set(name: str, key_type: str, *, timeout: bool = True) -> str:
-    """Return the declaration of a set that rules add elements to."""
+    """Return the declaration of an nftables set to which rules add elements as packets match."""
     return f"set {name} {{ type {key_type}; size 65535; flags dynamic{',timeout' * timeout}; }}"
 
 
 def counting_sets(version: int, key_type: str) -> tuple[str, str]:
-    """Return the declarations of the sets that `over_flows` uses."""
+    """Return the declarations of the two nftables sets with which `over_flows` limits connections."""
     return dynamic_set(f"counted{version}", key_type, timeout=False), dynamic_set(f"full{version}", key_type)
 
 
 def over_flows(version: int, key: str, limit: int) -> list[str]:
-    """Return two matches for keys with over `limit` flows: those already blocked, and those found now."""
+    """Return two nftables matches for packets whose `key`, such as the source, has over `limit` connections.
+
+    The first matches keys that are already blocked, and the second detects and blocks new ones.
+    """
     count = f"add @counted{version} {{ {key} ct count over {max(limit // model.SAMPLE_RATE, 1)} }}"
     block = f"add @full{version} {{ {key} timeout 1s }}"
     return [f"{key} @full{version}", f"numgen random mod {model.SAMPLE_RATE} 0 {count} {block}"]
@@ -77,7 +80,7 @@ def _chain(chain: model.Chain, rules: Sequence[Rule]) -> Iterator[str]:
 
 
 def _rule(rule: Rule) -> Iterator[str]:
-    """Yield one line for each combination of the alternatives that the matches and the action render to."""
+    """Render a rule as nft lines: one for each combination of alternatives in its matches and action."""
     parts = [_MATCHES[name](rule, value) for name, value in model.require_supported(rule, _MATCHES).items()]
     if not (rule.source or rule.destination) and (version := rule.ip_version()):
         parts.insert(0, [f"meta nfproto ipv{version}"])
@@ -124,7 +127,7 @@ def _protocol(rule: Rule, protocol: str | Not) -> list[str]:
 
 def _ipsec(rule: Rule, protection: str) -> list[str]:
     if protection != "none":
-        raise Unsupported("cannot match on the IPsec mode")
+        raise Unsupported("nftables rules cannot match on the IPsec mode")
     return ["rt ipsec missing" if rule.chain.hook == "output" else "meta ipsec missing"]
 
 

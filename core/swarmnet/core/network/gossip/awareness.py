@@ -22,7 +22,7 @@ class Awareness:
         self._rtt_s += (seconds - self._rtt_s) / 8
 
     def timeout(self, seconds: float) -> float:
-        """Return the ack timeout: the longer of `seconds` and three round trips, scaled by the score."""
+        """Return a probe's ack timeout: `seconds` or three round trips if longer, times 1 + health score."""
         return self.scale(max(seconds, 3 * self._rtt_s))
 
     def scale(self, seconds: float) -> float:

@@ -58,7 +58,7 @@ class Body(NamedTuple):
 
 
 class _Pack:
-    """Queued updates that share a datagram. `first` is set if any of them has never been sent."""
+    """Queued gossip updates that share a datagram. `first` is set if any of them has never been sent."""
 
     __slots__ = ("bytes", "first", "items")
 
@@ -140,7 +140,7 @@ class Broadcast:
         self.due = inf
 
     def _take_due(self, *, busy: bool, now: float) -> list[tuple[Hashable, _Item]]:
-        """Return the updates that are due. If `busy`, drop retransmissions that other members duplicate."""
+        """Return the gossip updates that are due. If `busy`, do not resend those that others spread."""
         due = [(key, item) for key, item in self._items.items() if item.due <= now + _SLACK_S]
         if not busy:
             return due
@@ -174,7 +174,7 @@ def _packs(items: list[tuple[Hashable, _Item]], room: int) -> list[_Pack]:
 
 
 def rounds_for(members: int) -> int:
-    """Return how often to transmit an update: twice up to about 300 members, three times up to 100,000.
+    """Return how often to gossip an update: twice up to about 300 members, three times up to 100,000.
 
     Anti-entropy repairs whatever these rounds miss.
     """
@@ -227,7 +227,7 @@ class Pace:
         return now if self._tokens >= 1 else now + (1 - self._tokens) * self.period_s
 
     def spend(self, due: float, now: float) -> bool:
-        """Take a token for a round that was scheduled for `due`. Return True if the bucket is now empty.
+        """Take a token for a gossip round scheduled for `due`. Return True if the token bucket is now empty.
 
         A late round lengthens the refill period, and a punctual one shortens it.
         """

@@ -89,7 +89,7 @@ class Network:
         self._broadcast_own(change, now)
 
     def republish(self, now: float) -> None:
-        """Broadcast this node's full row with new times, if it has ever published an endpoint."""
+        """Broadcast all of this node's endpoints with new Lamport times, if it has ever published any."""
         if self._table.known(self._me):
             self._broadcast_own(self._table.reissue(now), now)
 
@@ -108,17 +108,17 @@ class Network:
         return changed
 
     def enqueue_deltas(self, raws: Sequence[bytes], sender: str) -> None:
-        """Queue a sync's deltas for `process_backlog`. If they do not fit, leave them to the next sync."""
+        """Queue endpoint updates from a full state sync. If they do not fit, leave them to the next sync."""
         if len(self._backlog) + len(raws) <= MAX_ENTRIES:
             self._backlog.extend((raw, sender) for raw in raws)
 
     @property
     def due(self) -> float:
-        """Return the time at which the sync backlog or the broadcast queue next needs processing."""
+        """Return when queued endpoint updates next need to be applied or broadcast."""
         return -inf if self._backlog else self.broadcast.due
 
     def process_backlog(self, now: float) -> bool:
-        """Apply one batch of the deltas queued by syncs, or raise Malformed.
+        """Apply one batch of the endpoint updates queued by full state syncs, or raise Malformed.
 
         Return True only after the last batch, and only if endpoints changed, so that a sync causes one event.
         """
@@ -149,7 +149,7 @@ class Network:
         return self._table.digest
 
     def size(self) -> int:
-        """Return the number of table entries, including tombstones."""
+        """Return the number of entries in the endpoint table, including tombstones."""
         return len(self._table)
 
     def keys_changed(self) -> bool:
@@ -159,21 +159,21 @@ class Network:
     # Anti-entropy
 
     def vector(self, room: int) -> pb.Vector:
-        """Return a version vector that requests missing deltas and fits in `room` bytes.
+        """Return a version vector of the endpoint table, to which peers reply with the missing updates.
 
-        If not all rows fit, the most recently changed ones are included.
+        If not all nodes' rows fit in `room` bytes, the most recently changed ones are included.
         """
         rows = sorted(self._rows(), key=lambda row: -row.changed_at)
         limit = max(room // _VECTOR_BYTES, 1)
         return _vector(rows[:limit], answer=True, whole=len(rows) <= limit)
 
     def vector_between(self, node_id: str) -> pb.Vector:
-        """Return a version vector of only the given node's row and this node's, to keep replies small."""
+        """Return a version vector for the endpoints of only `node_id` and this node, for small replies."""
         rows = (self._table.row(each) for each in (node_id, self._me))
         return _vector([row for row in rows if row is not None], answer=True, whole=False)
 
     def lacking(self, vector: pb.Vector) -> pb.Vector | None:
-        """Return this node's times for the rows in which `vector` is ahead, or None if there are none."""
+        """Return a version vector that requests the updates in which a peer's `vector` is ahead, or None."""
         mine = {row.handle: row for row in self._rows()}
         ahead = [
             (owner, mine[owner].known if owner in mine else 0)
@@ -185,7 +185,7 @@ class Network:
         return pb.Vector(owners=[owner for owner, _ in ahead], times=[time for _, time in ahead])
 
     def repairs(self, vector: pb.Vector, limit: int = MAX_REPAIR_DATAGRAMS) -> list[bytes]:
-        """Return at most `limit` frames with the deltas that the sender of `vector` lacks."""
+        """Return up to `limit` gossip frames with the endpoint updates that the sender of `vector` lacks."""
         theirs = dict(zip(vector.owners, vector.times, strict=False))
         frames: list[bytes] = []
         for row in sorted(self._rows(), key=lambda row: -row.changed_at):
@@ -197,7 +197,8 @@ class Network:
         return frames[:limit]
 
     def _frames(self, row: Row, known: int) -> list[bytes]:
-        """Return frames that update a peer's copy of the row from the time `known`.
+        """Return the gossip frames that update a peer's copy of one node's endpoints from Lamport time
+        `known`.
 
         They are the owner's signed deltas if all are available, and otherwise are built from the row.
         """
@@ -208,7 +209,7 @@ class Network:
         return [frame(DELTA, raw) for raw in signed]
 
     def refute_vector(self, vector: pb.Vector, now: float) -> bool:
-        """Republish this node's row if `vector` has a later time for it than this node. Return True if so."""
+        """Republish this node's endpoints if a peer's `vector` claims a newer version. Return True if so."""
         me, known = handle_number(self._me), self._table.known(self._me)
         for owner, time in zip(vector.owners, vector.times, strict=False):
             if owner == me and time > known:
@@ -221,14 +222,14 @@ class Network:
     # Peers
 
     def set_peers(self, peers: frozenset[str]) -> bool:
-        """Set the other nodes on the network, as assigned by the managers. Return True if endpoints went."""
+        """Set the network's other nodes, as the managers list them. Return True if endpoints were dropped."""
         removed, self.peers = self.peers - peers, peers
         for each in removed:
             self._signed_deltas.pop(each, None)
         return self._table.forget(removed)
 
     def targets(self, members: Members) -> list[Member]:
-        """Return the peers that are reachable. The list is cached: do not modify it."""
+        """Return the reachable peers on this network, to gossip to. The list is cached: do not modify it."""
         reachable = members.reachable()
         if self._targets[0] is not reachable or self._targets[1] is not self.peers:
             self._targets = (
@@ -239,7 +240,7 @@ class Network:
         return self._targets[2]
 
     def hides(self, node_id: str) -> bool:
-        """Report whether the table holds a row for the node that is hidden because the node is down."""
+        """Report whether a node's endpoints are kept in the table but hidden, because the node is down."""
         return (row := self._table.row(node_id)) is not None and row.hidden
 
     def update_visibility(self, node_id: str) -> bool:
@@ -247,7 +248,9 @@ class Network:
         return self._table.hide(node_id, hidden=self._is_gone(node_id))
 
     def prune(self, known: Callable[[str], bool], tombstones_before: float) -> bool:
-        """Drop old tombstones and the rows of unknown nodes and non-peers. Return True if endpoints went."""
+        """Drop old tombstones, and endpoints of unknown nodes and non-peers. Return True if endpoints
+        changed.
+        """
         self._table.reap(tombstones_before)
         owners = {row.owner for row in self._table.rows()} - {self._me}
         removed = {each for each in owners if not known(each) or each not in self.peers}
@@ -304,7 +307,7 @@ class Network:
         return True
 
     def _broadcast_own(self, change: Delta, now: float) -> None:
-        """Sign and queue a delta of this node's row.
+        """Sign a change of this node's endpoints and queue it for broadcast.
 
         A full row replaces any queued full row, so a peer cannot fill the queue by provoking refutations.
         """

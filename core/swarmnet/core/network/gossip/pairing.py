@@ -35,7 +35,7 @@ def gossip_cipher(secret: EpochSecret, sender: str) -> AESGCM:
 
 
 class Unpaired(Exception):
-    """Two nodes have no usable cipher: a pair key is missing or invalid, and the common form is refused."""
+    """Two nodes cannot gossip: a node's X25519 key is missing or invalid, and the shared key is refused."""
 
 
 class Pairing:
@@ -58,18 +58,18 @@ class Pairing:
     # Epochs
 
     def set_epochs(self, epochs: Epochs) -> None:
-        """Set the epochs of the scope "gossip", which determine the paired nodes."""
+        """Set the cluster-wide gossip key epochs, which say which nodes use pairwise keys."""
         self._live = tuple(each.secret for each in epochs.live)
         self._current = epochs.current.secret if epochs.current else None
         self._suspended = self._pair_key is not None and self._current is None
 
     @property
     def has_paired_epoch(self) -> bool:
-        """Report whether any live epoch pairs this node, in which case all peers need its public keys."""
+        """Report whether this node uses pairwise keys in any live key epoch, so peers need its public key."""
         return any(each.pairs(self._me) for each in self._live)
 
     def is_paired_with(self, node_id: str) -> bool:
-        """Report whether this node encrypts messages to `node_id` in the paired form."""
+        """Report whether gossip to `node_id` is encrypted with a key that only the two nodes share."""
         return (
             self._pair_key is not None
             and self._current is not None
@@ -77,7 +77,10 @@ class Pairing:
         )
 
     def requires_pair_keys(self, *node_ids: str) -> bool:
-        """Report whether all live epochs pair these nodes, so that unpaired or unsigned input is refused."""
+        """Report whether these nodes use pairwise keys in all live key epochs.
+
+        Their gossip is then refused if it is unsigned or encrypted with the key that all members share.
+        """
         return (
             self._pair_key is not None
             and bool(self._live)
@@ -87,7 +90,7 @@ class Pairing:
     # Peers' keys
 
     def set_peer_key(self, node_id: str, public: bytes) -> bool:
-        """Record a node and, unless empty, its public pair key. Return True if this replaced another key."""
+        """Record a peer and, unless empty, its X25519 public key. Return True if it replaced another key."""
         if (key := handle(node_id)) not in self._names and len(self._names) >= _MAX_NAMES:
             self._public_keys.pop(self._names.pop(next(iter(self._names))), None)
         self._names[key] = node_id
@@ -98,7 +101,10 @@ class Pairing:
         return bool(before)
 
     def outbound(self, secret: EpochSecret, to: bytes) -> tuple[int, Cipher]:
-        """Return the form and cipher for sending to the node with handle `to`, or raise Unpaired."""
+        """Return the key type (PAIRED or COMMON) and cipher for gossip to the node whose id hashes to `to`.
+
+        Raise Unpaired if the two nodes have no usable key.
+        """
         node_id = self._names.get(to, "")
         if self._suspended:
             raise Unpaired(node_id)
@@ -107,9 +113,9 @@ class Pairing:
         return PAIRED, self._cipher(secret, self._me, node_id, self._public_keys.get(node_id, b""))
 
     def inbound(self, form: int, secret: EpochSecret, sender: str, public: bytes = b"") -> Cipher:
-        """Return the cipher for a message from `sender` in the given form, or raise Unpaired.
+        """Return the cipher for gossip from `sender` with key type `form` (PAIRED or COMMON).
 
-        `public`, if given, is used instead of the sender's recorded pair key.
+        `public`, if given, replaces the sender's recorded X25519 key. Raise Unpaired if no key is usable.
         """
         if form == PAIRED:
             return self._cipher(secret, sender, self._me, public or self._public_keys.get(sender, b""))

@@ -16,7 +16,7 @@ from swarmnet.core.network.gossip.wire_ids import handle_number
 
 
 class ProbeOrder:
-    """The probe schedule of node `me`. `started_ms` is the wall-clock time at which `start` is called."""
+    """The SWIM probe schedule of node `me`. `started_ms` is the wall-clock time when `start` is called."""
 
     def __init__(self, me: str, period_s: float, started_ms: int) -> None:
         self._me = me
@@ -54,5 +54,5 @@ class ProbeOrder:
 
 
 def _phase(node_id: str | None) -> float:
-    """Return the fraction of each period at which the node is probed, with margins for clock skew."""
+    """Return when a node is probed within each SWIM period, from 0.05 to 0.95 to allow for clock skew."""
     return 0.05 + 0.9 * (handle_number(node_id) >> 32) / 2**32 if node_id is not None else 0.5

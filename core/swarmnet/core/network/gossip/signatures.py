@@ -83,9 +83,9 @@ class Verifier:
         return len(voucher) == vouchers.VOUCHER_BYTES and self._verify(vouchers.claim(node_id, voucher))
 
     def is_signed_by_member(self, rumor: Rumor) -> bool:
-        """Report whether the rumor carries a valid signature by the member that it is about.
+        """Report whether a SWIM membership update is validly signed by the member that it is about.
 
-        A suspect or dead rumor carries the member's last announcement, which may be either alive or left.
+        A suspect or dead update carries the member's last announcement, which may be either alive or left.
         """
         if not self.vouched(rumor.node_id, rumor.voucher):
             return False
@@ -96,7 +96,7 @@ class Verifier:
         )
 
     def forget_oldest(self, in_use: int) -> None:
-        """Trim the cache to about twice `in_use` signatures. Those of removed endpoints are never reused."""
+        """Trim the cache of verified signatures to about twice `in_use`, dropping the oldest first."""
         for _ in range(len(self._verified) - 2 * in_use - _MIN_CACHED):
             self._verified.popitem(last=False)
 
@@ -115,7 +115,7 @@ class Verifier:
 
 
 class Statements:
-    """Signs this node's rumors and deltas, and verifies those of other members."""
+    """Signs this node's gossip (membership and endpoint updates), and verifies that of other members."""
 
     def __init__(self, pair_key: PairKey | None, sealer: Sealer, verifier: Verifier) -> None:
         self._pair_key = pair_key
@@ -129,16 +129,16 @@ class Statements:
         """A function that returns the latest accepted rumor about a node, or None."""
 
     def set_voucher(self, voucher: bytes) -> None:
-        """Set this node's voucher and schedule an announcement if it changed. An empty voucher is ignored."""
+        """Set this node's manager-signed public keys, unless empty, and announce them if they changed."""
         if voucher and voucher != self._sealer.voucher:
             self._sealer.voucher = voucher
             self._due = True
 
     def epochs_changed(self) -> None:
-        """Schedule an announcement when the first paired epoch arrives.
+        """Schedule a gossip announcement of this node when its first key epoch with pairwise keys arrives.
 
-        All peers need this node's keys before that epoch is used, and a 0.1.0 worker may have stripped them
-        from earlier rumors.
+        All peers need this node's public keys before that epoch is used, and a 0.1.0 worker may have stripped
+        them from earlier rumors.
         """
         has_paired_epoch = self._sealer.pairing.has_paired_epoch
         self._due = self._due or (
@@ -147,16 +147,16 @@ class Statements:
         self._had_paired_epoch = has_paired_epoch
 
     def repeat(self) -> None:
-        """Schedule an announcement, because peers now reject updates signed under the managers' old key."""
+        """Schedule gossiping this node and its endpoints again, after the managers' signing key changed."""
         self._due = bool(self._sealer.voucher)
 
     def take_due(self) -> bool:
-        """Report whether this node must announce itself and its endpoints again, and clear that flag."""
+        """Report whether this node must gossip its membership and endpoints again, and clear that flag."""
         due, self._due = self._due, False
         return due
 
     def sign(self, rumor: Rumor) -> Rumor:
-        """Return this node's own rumor with its voucher and signature, or unchanged if it cannot sign."""
+        """Return this node's membership update with its public keys and signature; unchanged without keys."""
         if self._pair_key is None or not self._sealer.voucher:
             return rumor
         signature = self._pair_key.sign(statement(rumor, left=rumor.state is State.LEFT))
@@ -169,10 +169,9 @@ class Statements:
         return with_signature(raw, self._pair_key.sign(delta_statement(network_id, raw)))
 
     def is_signed_by_owner(self, network_id: str, owner: str, raw: bytes, sender: str) -> bool:
-        """Report whether a delta has its owner's valid signature, or needs none because the owner is
-        unpaired.
+        """Report whether an endpoint update is signed by the node that owns it, or that node need not sign.
 
-        A sender that has delivered too many invalid deltas is refused until `reset_penalties`.
+        A sender that has delivered too many invalid updates is refused until `reset_penalties`.
         """
         content, signature = split_signature(raw)
         known = self.known(owner)
@@ -184,7 +183,7 @@ class Statements:
         return verify_claim(vouchers.signing_key(known.voucher), signed) or self.refuse_delta(sender)
 
     def refuse_delta(self, sender: str) -> bool:
-        """Count a delta with an invalid signature against its sender, and return False."""
+        """Count a wrongly signed endpoint update against its sender, and return False (rejected)."""
         self._invalid_deltas[sender] += 1
         return False
 
@@ -194,9 +193,9 @@ class Statements:
         self._invalid_deltas.clear()
 
     def accepts_rumor(self, rumor: Rumor, sender: str) -> bool:
-        """Report whether a rumor has its member's valid signature, or needs none.
+        """Report whether a SWIM membership update is signed by the member it is about, or needs no signature.
 
-        A sender that has delivered too many invalid rumors is refused until `reset_penalties`, so that a
+        A sender that has delivered too many invalid updates is refused until `reset_penalties`, so that a
         malicious member cannot keep others busy verifying.
         """
         known = self.known(rumor.node_id)

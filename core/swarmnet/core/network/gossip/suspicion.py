@@ -8,11 +8,11 @@ from swarmnet.core.network.gossip.timing import Timing
 
 
 class Suspicion:
-    """A running suspicion of one member at one incarnation.
+    """A running SWIM suspicion of one member at one incarnation.
 
-    `evidence` is set once the member has failed to answer this node too. `verdict_left` is None until the
-    timeout or a rumor says that the member is gone; it is then True for left and False for dead. Swim needs
-    both to declare the member down.
+    `evidence` is set once the member has failed to answer this node's own pings. `verdict_left` is None until
+    the timeout or a rumor says that the member is gone; it is then True for left and False for dead. The
+    member is declared down only when both are set.
     """
 
     __slots__ = (
@@ -41,7 +41,7 @@ class Suspicion:
         return True
 
     def answered(self) -> None:
-        """Clear this node's own evidence, because the member answered."""
+        """Record that the suspected member answered this node's ping, which resets the missed pings."""
         self.evidence = False
         self.silent = 0
 

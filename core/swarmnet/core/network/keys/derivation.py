@@ -45,8 +45,9 @@ _LABEL_GOSSIP_PAIR: Final = b"swarmnet/1 gossip pair"
 
 
 class Derivation(Enum):
-    """The inputs of an epoch's keys: the epoch secret alone, or also the pair secret. Values match
-    types.proto.
+    """The source of a key epoch's keys: the shared secret alone, or also each node pair's X25519 secret.
+
+    The values match types.proto.
     """
 
     EPOCH = 0
@@ -55,9 +56,9 @@ class Derivation(Enum):
 
 @dataclass(frozen=True, slots=True)
 class EpochSecret:
-    """One generation of a scope's secret, as the managers distribute it.
+    """One generation (epoch) of the master secret of a network or of gossip, as the managers distribute it.
 
-    `unpaired` has the ids of the nodes whose pair keys are not used in this epoch.
+    `unpaired` has the ids of the nodes that use no pairwise X25519 keys in this epoch.
     """
 
     scope: str
@@ -71,7 +72,7 @@ class EpochSecret:
             raise ValueError("an epoch's number must be at least 1 and its secret must have 32 bytes")
 
     def pairs(self, *node_ids: str) -> bool:
-        """Report whether keys between these nodes are derived from their pair secret in this epoch."""
+        """Report whether this epoch's keys between these nodes also depend on their X25519 shared secret."""
         return self.derivation is Derivation.PAIRS and self.unpaired.isdisjoint(node_ids)
 
 
@@ -118,7 +119,10 @@ def spi(network_index: int, source_index: int, epoch: int) -> int:
     of range.
     """
     if not 1 <= network_index <= MAX_NETWORKS or not 0 <= source_index <= MAX_NODES or epoch < 1:
-        raise ValueError(f"no SPI for network {network_index}, node {source_index}, epoch {epoch}")
+        raise ValueError(
+            f"cannot build an SPI: network {network_index}, node {source_index} or key epoch {epoch} "
+            "is out of range"
+        )
     return (
         network_index << (NODE_INDEX_BITS + EPOCH_BITS)
         | source_index << EPOCH_BITS

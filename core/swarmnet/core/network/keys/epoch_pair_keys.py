@@ -19,7 +19,7 @@ _ENTRY: Final = struct.Struct(f"!H{PAIR_KEY_BYTES}s")
 
 
 def encode(keys: Mapping[int, bytes]) -> bytes:
-    """Return the table of these public keys, which are given by node index."""
+    """Pack a key epoch's X25519 public keys, given by node index, into a table sorted by index."""
     return b"".join(_ENTRY.pack(index, keys[index]) for index in sorted(keys))
 
 

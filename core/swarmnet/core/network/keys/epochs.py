@@ -23,10 +23,10 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Epoch:
-    """An epoch's secret and role on a worker.
+    """One key generation on a worker: its secret and its role in the rotation (next, current or previous).
 
-    `pair_keys` has the holders' public keys for this epoch by node index, and `own_pair_key` is this node's
-    private one. A node without such a key uses its boot key.
+    `pair_keys` has the nodes' X25519 public keys for this epoch by node index, and `own_pair_key` is this
+    node's private one. A node without such a key uses the one that it generated at boot.
     """
 
     secret: EpochSecret
@@ -49,10 +49,10 @@ class Epochs:
     def __post_init__(self) -> None:
         numbers = [each.number for each in self.live]
         if any(each.secret.scope != self.scope for each in self.live):
-            raise ValueError(f"the epochs of {self.scope} include one of another scope")
+            raise ValueError(f"the key epochs of {self.scope} include one that belongs to another key scope")
         if len(numbers) > MAX_LIVE_EPOCHS or numbers != sorted(set(numbers)):
             raise ValueError(
-                f"{self.scope} has the epochs {numbers}; expected at most {MAX_LIVE_EPOCHS}, ascending"
+                f"{self.scope} has the key epochs {numbers}; expected at most {MAX_LIVE_EPOCHS}, ascending"
             )
         if [each.role for each in self.live].count(Role.CURRENT) > 1:
             raise ValueError(f"{self.scope} has more than one current epoch")
@@ -67,15 +67,15 @@ class Epochs:
 
 
 def epochs(scope: str, live: Iterable[Epoch]) -> Epochs:
-    """Build a scope's Epochs from epochs in any order."""
+    """Build the Epochs of one key scope (a network or gossip) from key epochs in any order."""
     return Epochs(scope, tuple(sorted(live, key=lambda each: each.number)))
 
 
 def without_retired(offered: Epochs, held: Epochs | None, retired: int) -> Epochs:
-    """Return the epochs to use: `offered` itself, unless it has one numbered `retired` or lower.
+    """Return the key epochs to use: `offered`, except those numbered `retired` or lower, which were erased.
 
-    Retired epochs come from a state that was rolled back. The `held` epochs stand in for them, so that
-    traffic continues while the managers rotate to a number that is not retired.
+    Such epochs come from a manager state that was rolled back. The epochs that the node already has (`held`)
+    stand in for them, so that traffic continues while the managers rotate to a higher number.
     """
     fresh = [each for each in offered.live if each.number > retired]
     if len(fresh) == len(offered.live):

@@ -73,9 +73,7 @@ _NO_ACK: Final = Ack()
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """The timing of rotations: their period, the deadline for acknowledgements, and the old epoch's grace
-    period.
-    """
+    """The timing of key rotations: period, deadline for acknowledgements, and the old key's grace period."""
 
     period_s: float
     deadline_s: float
@@ -83,8 +81,9 @@ class Terms:
 
 
 class FinalWait(NamedTuple):
-    """The last wait of a rotation step before fencing. `silent` has the holders that have not acknowledged
-    since it began.
+    """The last wait of a key rotation step, before nodes that have not acknowledged it are cut off (fenced).
+
+    `silent` has the nodes that have not acknowledged since the wait began.
     """
 
     ends_at: float
@@ -93,7 +92,7 @@ class FinalWait(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Timers:
-    """The leader's in-memory timers for the current phase, on the monotonic clock. None means unknown."""
+    """The leader's in-memory timers for a key rotation's phase, on the monotonic clock. None is unknown."""
 
     rotation_began: float | None = None
     phase_began: float | None = None
@@ -106,7 +105,7 @@ class Timers:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The outcome of `advance`. Without a new `scope` or nodes to `fence`, wait until `wake_at`."""
+    """The next action of a key rotation: store a new `scope`, cut off the nodes in `fence`, or else wait."""
 
     wake_at: float
     scope: types.KeyScope | None = None
@@ -136,13 +135,14 @@ class ScopeTimers:
         return Timers(timers.rotation_began if known[0] == phase[0] else None)
 
     def note(self, scope: types.KeyScope, timers: Timers) -> None:
-        """Store the scope's timers. Pass committed scopes only: a failed commit must not restart a final
-        wait.
+        """Store the timers of a scope's key rotation.
+
+        Pass committed scopes only: a failed commit must not restart the wait for acknowledgements.
         """
         self._timers[scope.meta.id] = _phase_id(scope), timers
 
     def keep_only(self, scope_ids: Collection[str]) -> None:
-        """Drop the timers of all other scopes."""
+        """Drop the key rotation timers of all scopes except `scope_ids`."""
         for gone in self._timers.keys() - set(scope_ids):
             del self._timers[gone]
 
@@ -186,7 +186,7 @@ def number_of(scope: types.KeyScope, role: types.EpochRole.ValueType) -> int:
 
 
 def progress(scope: types.KeyScope) -> tuple[int, int]:
-    """Return a value that increases with each rotation step of the scope and never decreases."""
+    """Return (newest key epoch, phase rank), which orders the steps of a scope's key rotations."""
     # A leader older than 0.3.0 may go back from RETIRE to SWITCH.
     return _newest(scope), {PREPARE: 0, SWITCH: 1, RETIRE: 1}.get(scope.phase, 2)
 
@@ -198,17 +198,18 @@ def _newest(scope: types.KeyScope) -> int:
 def kept_secrets(
     scope: types.KeyScope, secrets: Mapping[int, bytes], create: int, fresh: bytes
 ) -> dict[int, bytes]:
-    """Return the secrets of the scope's live epochs by number. `fresh` is the secret of epoch `create`,
-    unless that is 0.
+    """Return the secrets of the scope's live key epochs by number, adding `fresh` for new epoch `create`.
+
+    `create` is 0 if no epoch is new.
     """
     known = {**secrets, create: fresh}
     return {epoch.number: known[epoch.number] for epoch in scope.epochs if epoch.number in known}
 
 
 def waiting_for(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack]) -> frozenset[str]:
-    """Return the holders in `up` that have not acknowledged the step in progress.
+    """Return the nodes in `up` that have not acknowledged the key rotation step in progress.
 
-    A holder that has retired all epochs of the scope cannot acknowledge any; the next rotation serves it.
+    A node that has already retired all of the scope's epochs cannot acknowledge any, and is not waited for.
     """
     if scope.phase == STABLE:
         return frozenset()
@@ -256,7 +257,10 @@ def advance(
 
 
 def _began(known: float | None, by_state: float, now: float) -> float:
-    """Return when something began by the monotonic clock; `by_state` is that time by a wall clock."""
+    """Return when a key rotation or its phase began, on the monotonic clock.
+
+    Use `known` if this leader timed it, and otherwise convert `by_state`, the stored wall-clock time.
+    """
     return steady(now) - max(0.0, now - by_state) if known is None else min(known, steady(now))
 
 
@@ -269,7 +273,7 @@ def _note_lag(timers: Timers, now: float, *, lagging: bool) -> Timers:
 def _wait(
     waiting: frozenset[str], timers: Timers, now: float, deadline_at: float, final_wait_s: float
 ) -> Step | None:
-    """Wait for holders, or fence them. Return None when the step is to be taken."""
+    """Return a Step that waits for nodes to acknowledge a key rotation, or fences them; None to proceed."""
     clock, final_wait = steady(now), timers.final_wait
     if final_wait is None and waiting and clock >= deadline_at - final_wait_s:
         final_wait = FinalWait(clock + final_wait_s, waiting)
@@ -318,10 +322,10 @@ def _asks_to_rotate(ack: Ack, current: int) -> bool:
 
 
 def _epoch_past(retired: int, current: int, now: float) -> int:
-    """Return a number above all epochs that holders can have seen before the state was rolled back.
+    """Return a key epoch number above all that nodes can have seen before the state was rolled back.
 
-    Its low bits, which are in the SPI, differ from those of `current` and of the epochs after `retired`.
-    Holders use these until the switch.
+    Its low bits, which are in the SPI, differ from those of `current` and of the epochs after `retired`,
+    which nodes use until the switch.
     """
     modulus = 1 << EPOCH_BITS
     plausible = min(retired, _epoch_by_clock(now + _MAX_CLOCK_ERROR_S))
@@ -331,7 +335,7 @@ def _epoch_past(retired: int, current: int, now: float) -> int:
 
 
 def _wait_until_due(scope: types.KeyScope, now: float, terms: Terms) -> Step:
-    """Wait for the next scheduled rotation, or bring it forward if the period was shortened."""
+    """Return a Step that waits for the next key rotation, or reschedules it if the period was shortened."""
     latest = stamp(now + terms.period_s)
     # in microseconds, as stored: a float has more digits
     if scope.due_at.ToMicroseconds() <= latest.ToMicroseconds():

@@ -114,5 +114,5 @@ def _failure_message(task: types.Task, reason: str) -> str:
 
 
 def _is_plain(spec: ExecSpec) -> bool:
-    """Report whether an exec spec uses no options beyond those of ExecTask."""
+    """Report whether an exec request has only a task and a command, without options like stdin or a TTY."""
     return spec == ExecSpec(ref=spec.ref, command=spec.command)

@@ -39,8 +39,11 @@ def check_same_credentials(
     request: control.CreateServiceRequest | control.UpdateServiceRequest,
     first_index: int,
 ) -> None:
-    """Raise InvalidArgument if a retry has other credentials than its first try, which the call's digest does
-    not show. `first_index` is 0 unless the request is a retry."""
+    """Raise InvalidArgument if a retried request has other registry credentials than its first try.
+
+    The request's digest does not cover them. `first_index` is the first try's Raft index; 0 if this is no
+    retry.
+    """
     stored = transaction.peek(store.SecretData, spec.registry_auth)
     if not first_index or not request.HasField("registry_auth") or stored is None:
         return

@@ -40,7 +40,7 @@ _INDEX_BITS: Final = 32
 
 @dataclass(slots=True)
 class Storage:
-    """An open Raft directory, locked until `close`. `snapshot` is the one loaded at start, until taken."""
+    """An open Raft directory, locked until `close`. `snapshot` holds the Raft snapshot read at start."""
 
     keys: DataKeys
     journal: Journal
@@ -63,7 +63,7 @@ class Storage:
         self.on_change()
 
     def mark_current(self, term: int) -> None:
-        """Mark the directory as up to date, and as adopted by this manager in `term`."""
+        """Mark the Raft directory as up to date as of `term`, and no longer as a copy or rolled back."""
         began = max(self.since, _adoption_number(LogEnd(term, 0)))
         write_anchor(self._disk, self._directory, began)
         self.since, self.copied = began, False
@@ -133,7 +133,10 @@ def create(
 
 
 def _adoption_number(end: LogEnd) -> int:
-    """Pack a log position into one number. The term is not enough: a manager may rejoin within a term."""
+    """Pack the log position at which this manager took over its Raft directory into one ordered number.
+
+    Peers compare it to detect a rollback. The term is not enough: a manager may rejoin within a term.
+    """
     return (end.term << _INDEX_BITS) + min(end.index, (1 << _INDEX_BITS) - 1)
 
 
@@ -156,7 +159,7 @@ def find_kek(directory: Path, keks: Sequence[SecretBytes], disk: Disk = REAL_DIS
 def open_existing(
     directory: Path, kek: SecretBytes, disk: Disk = REAL_DISK, layout: Layout = LAYOUT
 ) -> Storage:
-    """Open and verify an existing directory. Raise FailedPrecondition for a wrong key or a directory in use.
+    """Open and verify a Raft directory. Raise FailedPrecondition for a wrong key or a directory in use.
 
     Raise Internal for damage: a manager that starts without entries it acknowledged could make the whole
     swarm lose them.
@@ -183,7 +186,7 @@ def open_existing(
 
 
 def create_from(directory: Path, kek: SecretBytes, me: Member, state: bytes, index: int) -> None:
-    """Create a single-member directory whose log starts with `state` at `index` (at least 3).
+    """Create a single-member Raft directory whose log starts with the snapshot `state` at `index` (>= 3).
 
     After a crash in here, start again with an empty directory. Raise FailedPrecondition like `create`.
     """
@@ -196,7 +199,7 @@ def create_from(directory: Path, kek: SecretBytes, me: Member, state: bytes, ind
 
 
 def restart_from(stored: Storage, me: Member, state: bytes, index: int) -> None:
-    """Replace the whole log with `state` at `index`, and make `me` the only member.
+    """Replace the whole Raft log with the snapshot `state` at `index`, and make `me` the only member.
 
     `index` must be at least 2 above the log's end. Replacing the snapshot file makes the change atomic.
     """

@@ -24,7 +24,10 @@ _RETRY_S: Final = 10.0
 
 
 class Erasure:
-    """Rotates the data key and destroys the old one. At most two keys exist. Raft thread only."""
+    """Erases deleted data from disk by rotating the Raft data key and destroying the old one.
+
+    At most two keys exist. Raft thread only.
+    """
 
     def __init__(
         self, keys: DataKeys, journal: Journal, snapshots: Compaction, clock: Callable[[], float]
@@ -45,7 +48,7 @@ class Erasure:
             self._unless_full(lambda: self._keys.renew(applied_index))
 
     def step(self, applied_index: int) -> bool:
-        """Run the rotation's next step. Return True if it needs a snapshot. May raise OSError."""
+        """Advance the Raft data key's rotation. Return True if it needs a snapshot. May raise OSError."""
         if not self._keys.old or self._clock() < self._retry_at:
             return False
         newest = self._keys.newest
@@ -64,7 +67,7 @@ class Erasure:
         return False
 
     def _unless_full(self, write: Callable[[], None]) -> None:
-        """Run `write`. If the disk is full, schedule a retry; the deleted data stays readable until then."""
+        """Run `write`, a step of the Raft data key's rotation. If the disk is full, schedule a retry."""
         try:
             write()
         except OSError as error:

@@ -69,7 +69,7 @@ class Journal:
         *,
         joined_at: LogEnd | None = None,
     ) -> Journal:
-        """Durably create a new log. A joining manager passes `joined_at` (member.Joined)."""
+        """Durably create a Raft log. A joining manager passes the position of the entry that added it."""
         first = raft.RaftJournalRecord(entry=entries.to_proto(FIRST_ENTRY))
         head = raft.RaftJournalFrame(
             commit_index=FIRST_INDEX, members=member.to_proto(members), records=[first]
@@ -118,25 +118,25 @@ class Journal:
 
     @property
     def complete(self) -> bool:
-        """True if the log has reached the entry at which this manager joined or recovered."""
+        """True if the Raft log has caught up to the entry at which this manager joined or recovered."""
         return self.end.is_at_least(self.joined_at)
 
     def join_at(self, end: LogEnd) -> None:
-        """Set the position that the log must reach before this manager campaigns (member.Joined)."""
+        """Set the position that the Raft log must reach before this manager may stand for election."""
         self.joined_at, self._dirty = end, True
 
     def remember(self, ages: Mapping[str, Age]) -> None:
-        """Save the peers' ages with the next write, for rollback detection."""
+        """Save the other managers' write counters with the next sync, to detect a rollback of their disks."""
         self.remembered, self._remembered_changed = ages, True
 
     @property
     def written(self) -> int:
-        """A counter that grows with each durable write (member.Age)."""
+        """A counter of durable writes to the Raft log, by which peers detect a rollback of this disk."""
         return self._segments.written
 
     @property
     def written_at_start(self) -> int:
-        """The value of `written` when the journal was opened."""
+        """The Raft log's counter of durable writes, as it was when the log was opened."""
         return self._segments.written_at_start
 
     @property
@@ -145,7 +145,9 @@ class Journal:
         return self._dirty
 
     def sealed_since(self, key: DataKey) -> int | None:
-        """Return the index below which all entries under older keys lie, or None if `key` is still unused."""
+        """Return the log index from which all entries are encrypted with `key` or a newer one; None if
+        unused.
+        """
         return self._segments.sealed_since(key)
 
     @property
@@ -163,7 +165,7 @@ class Journal:
         return self.entries[max(0, index + 1 - self.first.index) :]
 
     def admission_of(self, node_id: str) -> LogEnd:
-        """Return the position of the entry that last added a member, or else the log's start."""
+        """Return the log position of the entry that last added `node_id` to Raft, or else the log's start."""
         for entry in reversed(self.entries):
             change = entries.change_of(entry)
             if change is not None and not change.remove and change.member.node_id == node_id:
@@ -194,7 +196,7 @@ class Journal:
         return self._segments.has_space(taken + size_bytes + entries * _RECORD_OVERHEAD_BYTES)
 
     def claim(self, size_bytes: int) -> None:
-        """Reserve space for a command until `release`. Raise ResourceExhausted if the disk is full."""
+        """Reserve Raft log space for a command until `release`, or raise ResourceExhausted (disk full)."""
         if not self.has_space(size_bytes):
             free, needed = self._disk.free_bytes(self._folder), self._segments.segment_bytes
             raise ResourceExhausted(
@@ -229,7 +231,7 @@ class Journal:
             self._set_entries(self.entries[offset:])
 
     def install(self, snapshot: raft.RaftSnapshot) -> None:
-        """Restart the log at a durable snapshot's last two entries, keeping later entries that follow on.
+        """Restart the Raft log at a durable snapshot's last two entries, keeping any that directly follow.
 
         The kept entries may differ from the leader's, but they were acknowledged, so only a leader may
         truncate them.
@@ -351,7 +353,7 @@ class Journal:
             case _:
                 entry = entries.from_proto(record.entry)
                 if self._next_index != entry.index:
-                    raise ValueError(f"found entry {entry.index}, expected entry {self._next_index}")
+                    raise ValueError(f"Raft log has entry {entry.index}, expected entry {self._next_index}")
                 self._add(entry)
                 self._next_index = entry.index + 1
 

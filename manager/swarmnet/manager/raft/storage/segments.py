@@ -42,7 +42,7 @@ class Layout:
 
     @property
     def limit(self) -> int:
-        """The offset at which a segment's entries end."""
+        """The offset up to which a Raft log segment may hold entries. The rest is for terms and votes."""
         return self.segment_bytes - self.reserve_bytes
 
     @property
@@ -53,7 +53,7 @@ class Layout:
 
 @dataclass(slots=True)
 class _Segment:
-    """A segment on disk. All live entries of earlier segments have an index below `first`."""
+    """A segment file of the Raft log. All live entries of earlier segments have an index below `first`."""
 
     path: Path
     header: Header
@@ -138,7 +138,7 @@ class Segments:
 
     @property
     def written(self) -> int:
-        """A counter that grows with each frame written."""
+        """A counter that grows with each frame written to the Raft log, also across restarts."""
         last = self._segments[-1]
         return (last.header.sequence << _FRAMES_BITS) + last.frames
 
@@ -148,7 +148,9 @@ class Segments:
         return self._segments[0].key
 
     def sealed_since(self, key: DataKey) -> int | None:
-        """Return the index below which all entries under older keys lie, or None if `key` is still unused."""
+        """Return the log index from which all entries are encrypted with `key` or a newer one; None if
+        unused.
+        """
         return next((each.first for each in self._segments if each.key is key), None)
 
     def has_space(self, size_bytes: int) -> bool:
@@ -212,7 +214,7 @@ class Segments:
         file.close()
 
     def _track_indexes(self, frame: raft.RaftJournalFrame) -> None:
-        """Update the next index and the segments' `first` bounds from a durable frame."""
+        """Update the next log index and each segment's lowest index from a frame written to the Raft log."""
         for record in frame.records:
             match record.WhichOneof("record"):
                 case "truncate_from":
@@ -226,7 +228,7 @@ class Segments:
                 segment.first = min(segment.first, low)
 
     def _add_spare(self) -> bool:
-        """Preallocate a spare segment. Return False if the disk is full."""
+        """Preallocate a spare segment file for the Raft log. Return False if the disk is full."""
         try:
             self._spares.append(_allocate(self._disk, self._folder, next(self._numbers), self._layout))
         except OSError as error:
@@ -236,7 +238,7 @@ class Segments:
         return True
 
     def _recover(self, last: Content, frames: list[list[raft.RaftJournalFrame]]) -> None:
-        """Finish any operation that a crash interrupted.
+        """Finish any write to the Raft log that a crash interrupted.
 
         The last frame may exist only in the page cache, which a failed sync marks as clean. So it is
         rewritten and synced before any peer learns of it.

@@ -40,7 +40,7 @@ _NO_HOST: Final = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno
 
 
 def unreachable(address: str, reason: str) -> FailedPrecondition:
-    """Return the error for an unreachable joiner, which would raise the quorum without voting."""
+    """Return the error that refuses a joining manager which the leader cannot reach."""
     return FailedPrecondition(
         f"the leader cannot reach the new manager at {address}: {reason}",
         hint="Give it an address that other managers reach (--advertise-addr), and open its ports.",
@@ -60,9 +60,9 @@ class LinkEvents(Protocol):
 
 
 class Link:
-    """Sends this manager's messages to one peer, trying each of `addresses` and starting with `hello`.
+    """The outgoing Raft connection to one other manager. It tries each of `addresses`, then sends `hello`.
 
-    `connected` is True once the peer has sent its welcome. `moved` is True once the peer has announced
+    `connected` is True once the peer has answered the hello. `moved` is True once the peer has announced
     another address.
     """
 
@@ -99,7 +99,7 @@ class Link:
         connection.abort("reached")
 
     def update_addresses(self, addresses: Sequence[Member]) -> bool:
-        """Report whether the link can be kept with this new address list.
+        """Report whether this Raft connection can be kept now that the peer has these addresses.
 
         A connected link adopts the list, for use when it next reconnects.
         """
@@ -109,7 +109,7 @@ class Link:
         return self.member == addresses[0] or (self.member in addresses and not self.moved)
 
     def send(self, frames: Iterable[bytes]) -> None:
-        """Send batches encoded by `batches`. Drop them if the link is not connected."""
+        """Send encoded batches of Raft messages to the peer. Drop them if it is not connected."""
         if not self.connected or self._connection is None or not check_trust(self._connection, self._judge):
             return
         for each in frames:
@@ -144,7 +144,7 @@ class Link:
         try:
             welcome = raft.RaftWelcome.FromString(raw)
         except DecodeError as error:
-            raise ValueError("the peer sent a malformed welcome") from error
+            raise ValueError("the Raft peer sent a malformed handshake reply (RaftWelcome)") from error
         self._refused = welcome.refused
         if welcome.rival:
             connection.end(f"the peer accepts another host as this manager, at {welcome.rival}")

@@ -48,7 +48,10 @@ class RaftService(raft_pb2_grpc.RaftServicer):
         participant = self._require_node()
         self._check_self(request.member.node_id)
         if not request.member.address or not request.member.raft_address:
-            raise InvalidArgument("a member needs its addresses", hint="Start it with --advertise-addr.")
+            raise InvalidArgument(
+                "a joining manager needs an API address and a Raft address",
+                hint="Start it with --advertise-addr.",
+            )
         await self._may_join(request.member.node_id, request.cluster_version)
         joined = await participant.admit(member_of(request.member))
         return raft.RaftJoinResponse(members=to_proto(joined.members), at=end_message(joined.at))

@@ -27,7 +27,7 @@ def trust_all(certificate: bytes, established: bool) -> Trust:
 
 
 def check_trust(connection: Connection, judge: Judge) -> bool:
-    """Report whether the connection may be used, and abort it if not."""
+    """Report whether `judge` accepts a Raft peer's certificate key, and abort the connection if not."""
     if connection.listed:
         return True
     trust = judge(connection.peer_certificate, connection.provisional)

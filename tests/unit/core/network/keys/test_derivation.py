@@ -88,7 +88,7 @@ def test_the_live_epochs_of_one_sender_have_different_spis(first: int) -> None:
     ("network", "node", "number"), [(0, 1, 1), (4096, 1, 1), (1, -1, 1), (1, 65536, 1), (1, 1, 0)]
 )
 def test_spi_rejects_values_out_of_range(network: int, node: int, number: int) -> None:
-    with pytest.raises(ValueError, match="no SPI"):
+    with pytest.raises(ValueError, match="cannot build an SPI"):
         spi(network, node, number)
 
 

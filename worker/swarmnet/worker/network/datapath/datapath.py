@@ -136,7 +136,7 @@ class Datapath:
         return replace(report, unpublished=self._ports.unpublished, shadowed=self._gateway.shadowed)
 
     def _without_foreign_parts(self, sandbox: DesiredSandbox) -> DesiredSandbox:
-        """Return the sandbox without egress or the DNS redirect if its adopted namespace has its own."""
+        """Return the sandbox without the egress or DNS that another program set up in its namespace."""
         adoption = self._namespaces.adoption(sandbox_name(sandbox.id))
         if adoption.is_alone and adoption.uses_resolver:
             return sandbox
@@ -149,7 +149,8 @@ class Datapath:
         return await self._run(self._links.underlay_mtu, address)
 
     async def reconcile(self) -> Report:
-        """Reread the kernel and repair any drift from the last `apply`, or before that only the firewall.
+        """Reread the kernel and repair any drift since the last `apply`. Before any, repair only the
+        firewall.
 
         The report also mentions conflicts over published ports.
         """
@@ -181,7 +182,7 @@ class Datapath:
 
     @property
     def firewall(self) -> str:
-        """The name of the firewall back end that holds the guard, or "" if none does."""
+        """The name of the firewall back end whose rules block unencrypted VXLAN, or "" if none does."""
         return self._guard.name if self._guard is not None else ""
 
     def _encrypted(self, network_id: str) -> tuple[Desired, DesiredNetwork]:
@@ -196,20 +197,21 @@ class Datapath:
 
     @property
     def ledger_number(self) -> int:
-        """The sequence number of the last saved change to the ledger of used keys."""
+        """The number of the last saved change to the record of used ESP keys, for detecting its rollback."""
         return self._ledger.number if self._started else 0
 
     async def handle_rollback(self, number: int) -> bool:
-        """Recover from a restored snapshot: delete all SAs, so that no sequence number is reused.
+        """Recover from a restored VM snapshot: delete all SAs, so that no ESP sequence number is reused.
 
-        The ledger continues from `number`. Return False if this rollback was already handled.
+        The record of used keys counts its changes on from `number`. Return False if this rollback was already
+        handled.
         """
         return await self._run(self._handle_rollback, number)
 
     async def remove_all(self, *, comes_back: bool = False) -> None:
         """Remove all of swarmnet's kernel state, including keys. Raise FailedPrecondition if any remains.
 
-        `comes_back` keeps the ledger, for a node that may become a worker again with the same ID and keys.
+        `comes_back` keeps the record of used ESP keys, for a node that may rejoin with the same ID and keys.
         """
         failures = await self._run(self._remove_all)
         if not comes_back:
@@ -248,7 +250,7 @@ class Datapath:
         await self._run(self._namespaces.adopt_namespace, sandbox_name(sandbox_id), pid)
 
     def is_adopted(self, sandbox_id: str, pid: int) -> bool:
-        """Report whether a previous worker adopted the namespace of `pid` for a sandbox, and resume if so."""
+        """Report whether the sandbox already uses the network namespace of `pid`, and keep using it if so."""
         return self._namespaces.resume_adoption(sandbox_name(sandbox_id), pid)
 
     async def run_in_sandbox(self, sandbox_id: str, work: Callable[[], T]) -> T:
@@ -346,8 +348,7 @@ class Datapath:
         return replace(found, repairs=repairs(planned, desired.networks)) if was_settled else found
 
     def _apply(self, desired: Desired, planned: list[Step]) -> Report:
-        """Apply `desired`, and add the first plan's steps to `planned`. They hold keys, so do not keep
-        them."""
+        """Program the kernel, and add the first plan's steps to `planned`. They hold keys: drop them."""
         self._desired = desired = without_stale_peers(desired)
         mtu = self._links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0
         if mtu is None:
@@ -365,8 +366,7 @@ class Datapath:
         return self._report(desired, wanted, failures)
 
     def _allowed(self, desired: Desired, refused: dict[str, str]) -> tuple[Desired, dict[str, str]]:
-        """Return `desired` without the networks and sandboxes that cannot be set up, and the reasons by
-        name."""
+        """Return `desired` without the networks and sandboxes that cannot be set up, and why, by name."""
         encrypted = () if self._capability.esp else [each for each in desired.networks if each.encrypted]
         refused = refused | {network_name(each.id): self._capability.reason for each in encrypted}
         refused |= self._without_encapsulation(desired)
@@ -382,7 +382,7 @@ class Datapath:
         return replace(desired, networks=networks, sandboxes=sandboxes), refused
 
     def _without_encapsulation(self, desired: Desired) -> dict[str, str]:
-        """Open or close the ESP-in-UDP socket. Return an error for each network that lacks it."""
+        """Open the ESP-in-UDP socket if a network needs it, else close it. Return errors by network."""
         needing = [each for each in desired.networks if each.encrypted and needs_encap(desired, each)]
         try:
             if needing and self._capability.esp:
@@ -438,7 +438,7 @@ class Datapath:
         )
 
     def _exhausted(self, desired: Desired, wanted: Layout) -> frozenset[str]:
-        """Return the networks that need a new key: the current one is nearly used up or lost its position."""
+        """Return the networks whose key must rotate: its sequence numbers are nearly used up or were lost."""
         used_up = self._ipsec.exhausted_sas()
         current = {each.id: each.epochs.current.number for each in desired.networks if each.epochs.current}
 

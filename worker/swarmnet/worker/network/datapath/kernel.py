@@ -83,7 +83,7 @@ class Kernel:
         return outcome.summary()
 
     def _execute_batch(self, group: list[Any], outcome: Outcome) -> None:
-        """Execute a batch of steps of the same type."""
+        """Execute planned kernel changes of one type, such as adding SAs, and record results in `outcome`."""
         match group[0]:
             case PutPolicy():
                 self._ipsec.put_policies([step.policy for step in group], outcome)

@@ -52,7 +52,7 @@ class Report:
 
 
 def installed(desired: Desired, network: DesiredNetwork, wanted: Layout, actual: Layout) -> tuple[int, ...]:
-    """Return the epochs whose SAs are installed for every peer; on a plain network, all live epochs."""
+    """Return the key epochs whose SAs are installed for every peer; if unencrypted, all live epochs."""
     if network_name(network.id) not in actual.networks:
         return ()
     if not network.encrypted:
@@ -75,7 +75,7 @@ def installed(desired: Desired, network: DesiredNetwork, wanted: Layout, actual:
 
 
 def sending(desired: Desired, network: DesiredNetwork, actual: Layout, received: tuple[int, ...]) -> int:
-    """Return the epoch that packets to all peers are sent with, or 0 if there is no single one."""
+    """Return the key epoch that encrypts this network's packets to all peers, or 0 if no single one does."""
     current = network.epochs.current
     if current is None or current.number not in received:
         return 0
@@ -96,7 +96,10 @@ def report(
     failures: Mapping[str, str],
     exhausted: frozenset[str],
 ) -> dict[str, NetworkReport]:
-    """Return a report for each network by ID. `failures` is keyed by namespace name, `exhausted` by ID."""
+    """Return each network's installed key epochs and error, by network ID.
+
+    `failures` is keyed by namespace name. `exhausted` has the IDs of the networks that need a new key.
+    """
     reports = {}
     for network in desired.networks:
         received = installed(desired, network, wanted, actual)

@@ -199,7 +199,7 @@ def _reachable(chain: str, rules: Iterable[str]) -> list[str]:
 
 
 def _is_last(rule: str, present: Sequence[str]) -> bool:
-    """Report whether `rule` is reachable and followed only by ACCEPT rules.
+    """Report whether no catch-all DROP or REJECT precedes an iptables rule, and only ACCEPTs follow it.
 
     A firewall that is enabled later appends its rules, and its drops must still apply.
     """
@@ -232,8 +232,11 @@ async def install_guard() -> Firewall:
 async def update(
     current: Firewall | None, rules: RuleSet, other: Firewall | None, *, apart: bool = False
 ) -> Firewall:
-    """Replace the rules of `current`. If that is None, install `rules` as `install_beside` does, or with
-    `apart` preferably in nftables, where no iptables command can flush them."""
+    """Replace the installed rule set `current` with `rules`, or install them if it is None.
+
+    They go where `install_beside` puts them, or with `apart` preferably in nftables, where no iptables
+    command can flush them.
+    """
     if current is not None:
         if current.rules != rules:
             current = replace(current, rules=rules)
@@ -246,7 +249,7 @@ async def update(
 
 
 async def install_beside(other: Firewall | None, rules: RuleSet) -> Firewall:
-    """Install accepting rules beside the host's own: in its default iptables, or else wherever they work.
+    """Install ACCEPT rules in the host's default iptables, next to its own, or else in any working back end.
 
     `other` is an installed rule set, whose back end is known to work. Raise NotSupportedHere.
     """

@@ -26,9 +26,9 @@ _MAX_SCOPES: Final = 2 * MAX_NETWORKS
 
 
 class RetiredEpochs:
-    """Filters the epochs of each assignment. Without `path`, the record lasts as long as the process.
+    """The record of key epochs that this worker has erased, so that it refuses them if they are sent again.
 
-    Raises Internal if the file is damaged.
+    Without `path`, the record lasts as long as the process. Raises Internal if the file is damaged.
     """
 
     def __init__(self, path: Path | None = None) -> None:
@@ -43,7 +43,10 @@ class RetiredEpochs:
     async def admit(
         self, node_id: str, offered: Mapping[str, Epochs], held: Mapping[str, Epochs]
     ) -> dict[str, Epochs]:
-        """Return the epochs to install in place of `held`, and record those that this retires."""
+        """Return the `offered` key epochs that were not erased before, and record older ones as erased.
+
+        `held` has the epochs now in use, which stand in for refused ones. Both are keyed by scope.
+        """
         if node_id != self._node_id:
             self._node_id, self._retired = node_id, {}
         admitted, refused = {}, {}

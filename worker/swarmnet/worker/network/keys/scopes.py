@@ -47,7 +47,7 @@ def key_report(
     *,
     retired: Mapping[str, int] = MappingProxyType({}),
 ) -> dispatcher.KeyReport:
-    """Build the acknowledgement of the epochs that this node can receive and send with in each scope.
+    """Build the report to the managers of the key epochs that this node can receive and send with.
 
     An epoch of an encrypted network counts only if the kernel and gossip agree on it. `gossip_epochs` returns
     gossip's installed epochs and sending epoch (0 = none); `retired` is RetiredEpochs.refused.

@@ -11,7 +11,10 @@ from swarmnet.worker.network.kvstore.registry import Registry
 
 
 class StoreDiscovery:
-    """The Discovery of store mode. Publishing does nothing: local endpoints are already in the store."""
+    """Discovers other hosts' endpoints from the cluster store instead of gossip.
+
+    Publishing does nothing: local endpoints are already in the store.
+    """
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
@@ -32,7 +35,7 @@ class StoreDiscovery:
         self._epochs.pop(scope, None)
 
     def installed(self, scope: str) -> tuple[tuple[int, ...], int]:
-        """Return the scope's epochs and its current epoch as assigned, leaving the verdict to the kernel."""
+        """Return the scope's assigned key epochs and the current one. All count as installed in gossip."""
         if (epochs := self._epochs.get(scope)) is None:
             return (), 0
         return epochs.numbers(), epochs.current.number if epochs.current is not None else 0

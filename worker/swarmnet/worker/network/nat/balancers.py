@@ -1,8 +1,9 @@
 """Load balancers in sandboxes, using whichever NAT back end the kernel has.
 
-The balancer's mark is stored as a chain name, so that a later worker knows what is installed. The rules also
-redirect DNS to the resolver's port, which leaves port 53 free for the container. A sandbox that needs only
-that redirect gets dns_redirect.py instead, and so avoids connection tracking.
+A digest of the balancer's configuration (its mark) is stored as a chain name, so that a later worker knows
+what is installed. The rules also redirect DNS to the resolver's port, which leaves port 53 free for the
+container. A sandbox that needs only that redirect gets dns_redirect.py instead, and so avoids connection
+tracking.
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ class Translation(Protocol):
     name: str
 
     def put(self, balancer: Balancer, mark: str, *, first: bool = False) -> None:
-        """Atomically replace the balancer, keeping open connections.
+        """Atomically replace the load balancer's NAT rules, labelled `mark`, keeping open connections.
 
-        `first` also installs the long UDP timeouts, if this back end supports them.
+        `first` also extends the conntrack timeouts of UDP flows, if this back end can.
         """
 
     def names(self) -> list[str]:
-        """Return the names of the installed chains, which include the balancer's mark."""
+        """Return the names of the installed NAT chains. One holds the balancer's configuration digest."""
 
     def udp_flow_count(self, netlink: Netlink) -> int | None:
         """Return the number of UDP flows opened so far, except DNS queries, or None if they are not
@@ -114,7 +115,7 @@ class Balancers:
         self._installed[sandbox] = balancer
 
     def _has_udp_timeouts(self) -> bool:
-        """Report whether a previous worker installed the long UDP timeouts in this namespace."""
+        """Report whether a previous worker extended the conntrack timeouts of UDP flows in this namespace."""
         netlink = Netlink(NETLINK_NETFILTER)
         exists = has_table(netlink, UDP_TIMEOUT_TABLE)
         self._closing.submit(netlink.close)

@@ -72,9 +72,9 @@ _PROGRAM: Final = assemble(
 
 
 def install(mark: str) -> None:
-    """Attach the redirect under the name `mark` in the calling thread's namespace, unless it is there.
+    """Attach the DNS redirect's BPF program, named `mark`, to loopback in the calling thread's namespace.
 
-    Raise OSError if the kernel rejects the program.
+    Do nothing if it is already there. Raise OSError if the kernel rejects the program.
     """
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
         if mark not in _names(netlink):
@@ -82,7 +82,7 @@ def install(mark: str) -> None:
 
 
 def names() -> list[str]:
-    """Return the names of the programs on the loopback interface of the calling thread's namespace."""
+    """Return the names of the BPF programs on the loopback interface of the calling thread's namespace."""
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
         return _names(netlink)
 
@@ -93,5 +93,5 @@ def _names(netlink: Netlink) -> list[str]:
 
 @cache
 def _loaded() -> int:
-    """Return a descriptor of the loaded program, which all namespaces share."""
+    """Load the DNS redirect's BPF program and return its descriptor, which all namespaces share."""
     return bpf.load(_PROGRAM)

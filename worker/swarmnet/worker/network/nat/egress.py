@@ -50,7 +50,7 @@ def build(underlay: Netlink, wanted: Gateway) -> None:
 
 
 def non_forwarding_links(underlay: Netlink, memory: Path) -> tuple[str, ...]:
-    """Return the links between which the host did not forward before egress turned that on.
+    """Return the interfaces that the host had while IP forwarding was off, before swarmnet turned it on.
 
     The file `memory` stores the list while forwarding is on.
     """
@@ -64,7 +64,7 @@ def non_forwarding_links(underlay: Netlink, memory: Path) -> tuple[str, ...]:
 
 
 def stop_forwarding(underlay: Netlink, memory: Path) -> None:
-    """Turn IP forwarding off again if egress turned it on, unless newer links may depend on it."""
+    """Turn IP forwarding off if swarmnet turned it on, unless interfaces added since may depend on it."""
     if memory.exists():
         if rt.list_links(underlay).keys() <= {"lo", *memory.read_text().split()}:
             for each in filter(Path.exists, _FORWARD.values()):

@@ -39,10 +39,10 @@ class HostState(NamedTuple):
 
 
 class EgressGateway:
-    """The owner of the egress subnets and rules. `read_state` returns the host's current state.
+    """Chooses the subnets from which sandboxes reach the outside, and installs their firewall rules.
 
-    `refusal` says why new sandboxes get no egress, and is empty once egress works. The argument `beside` is
-    an installed rule set, whose back end is known to work.
+    `read_state` returns the host's routes. `refusal` says why new sandboxes get no egress, and is empty once
+    egress works. The argument `beside` is an installed rule set, whose back end is known to work.
     """
 
     def __init__(self, configured: Sequence[str], read_state: Callable[[], Awaitable[HostState]]) -> None:
@@ -64,15 +64,14 @@ class EgressGateway:
         await self._choose_subnets(frozenset(), beside)
 
     async def update(self, desired: Desired, beside: firewall.Firewall | None) -> None:
-        """Set up egress if a sandbox needs it. Move to other subnets if a new network overlaps them."""
+        """Set up egress if a sandbox needs it. Change the egress subnets if a new network overlaps them."""
         if any(sandbox.egress for sandbox in desired.sandboxes):
             networks = frozenset(subnet for each in desired.networks for subnet in each.subnets)
             if networks != self._networks:
                 await self._choose_subnets(networks, beside)
 
     def refusal_for(self, *, has_egress: bool) -> str:
-        """Return the reason why a sandbox cannot get egress, or "". One that `has_egress` already keeps
-        it."""
+        """Return why a sandbox cannot get egress, or "" if it can or it already `has_egress`."""
         return "" if has_egress and self.subnets else self.refusal
 
     async def remove(self) -> None:

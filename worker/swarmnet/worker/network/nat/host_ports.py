@@ -44,7 +44,8 @@ Port = tuple[str, int]
 class HostPorts:
     """The host's published ports. Their firewall rules exist only while there is at least one.
 
-    The file `memory` lists every port that may be published. `run` runs a function on the data path's thread.
+    The file `memory` records them for the next worker process. `run` runs a function on the data path's
+    thread.
     """
 
     def __init__(self, memory: Path, run: Callable[..., Awaitable[Any]]) -> None:
@@ -111,7 +112,7 @@ class HostPorts:
     async def _forwarded_by_others(self, desired: Desired) -> AbstractSet[Port]:
         """Return the newly requested ports that other programs' NAT rules forward.
 
-        Listing rules costs a process, so the result is cached until the next `poll` or a change of ports.
+        Listing rules runs iptables, so the result is cached until the next `poll` or a change of ports.
         """
         new = _ports_of(desired) - set(map(_port, self._known))
         if new and (self._foreign_nat is None or new != self._foreign_nat[0]):
@@ -123,7 +124,7 @@ class HostPorts:
         return self._foreign_nat[1] if new and self._foreign_nat is not None else frozenset()
 
     def _refused(self, desired: Desired, forwarded: AbstractSet[Port]) -> dict[Port, str]:
-        """Return the reason for each requested port that is in use. A published port stays published."""
+        """Return why each requested host port that is in use elsewhere cannot be newly published."""
         published = set(map(_port, self._known))
         refused = {}
         for port in _ports_of(desired):
@@ -163,9 +164,9 @@ class HostPorts:
     async def _publish(
         self, forwards: tuple[PortForward, ...], gateway: EgressGateway, sandboxes: AbstractSet[str]
     ) -> None:
-        """Install `forwards`. `sandboxes` holds the egress addresses in use.
+        """Install the DNAT rules for `forwards`. `sandboxes` holds the egress addresses in use.
 
-        The file is written first, so that after a crash it lists every port that may be published.
+        The ports are saved to disk first, so that a worker that restarts after a crash can unpublish them.
         """
         if self._done != (forwards, gateway.subnets) and (forwards or self._memory.exists()):
             either = {*self._known, *forwards}
@@ -228,8 +229,7 @@ def _delete_stale_flows(
     ends = {(each.number, ":" in each.address): (each.address, each.target) for each in forwards}
 
     def is_stale(flow: Flow) -> bool:
-        """Report whether a flow's target is outdated. On an unpublished port, only untranslated flows
-        stay."""
+        """Report whether a UDP conntrack entry leads elsewhere than its port's current target, if any."""
         reply_source = flow.reply_source, flow.target
         return reply_source != ends.get(
             (flow.number, ":" in flow.destination), (flow.destination, flow.number)

@@ -211,7 +211,7 @@ class Links:
         egress.remove(self._underlay)
 
     def read_egress(self) -> tuple[Gateway | None, NetworkState]:
-        """Return the egress bridge, and its ports in the form of a network's."""
+        """Return the state of the egress bridge, and a NetworkState that holds only its ports."""
         present = rt.list_links(self._underlay)
         if (bridge := present.get(EGRESS)) is None:
             return None, NetworkState(None, {}, {})
@@ -245,7 +245,7 @@ class Links:
             self._namespaces.release(name)
 
     def _named(self, sandbox: str, interfaces: Sequence[Interface]) -> dict[str, Interface]:
-        """Return a sandbox's interfaces by their names inside it."""
+        """Return a sandbox's interfaces by their names in its namespace, such as eth0."""
         first = self._namespaces.adoption(sandbox).first
         return {f"eth{position}": each for position, each in enumerate(interfaces, first)}
 
@@ -287,8 +287,8 @@ class Links:
     def _address(netlink: Netlink, interfaces: Mapping[str, Interface], *, narrow: bool) -> None:
         """Add addresses and routes to the interfaces, and bring them up.
 
-        `narrow` leaves the unused part of IPv6 subnets without a route. That is unsafe in an adopted
-        namespace, where such packets could leave by another program's route.
+        `narrow` routes only the part of an IPv6 subnet that endpoints use. That is unsafe in a namespace that
+        another program created, where packets to the rest could leave by that program's route.
         """
         messages = [rt.set_up(_index(netlink, "lo"))]
         for link, interface in interfaces.items():
@@ -307,8 +307,9 @@ class Links:
     def _links_of(
         self, sandbox: str, interfaces: Mapping[str, Interface], ipv6: Iterable[str]
     ) -> Iterator[tuple[Netlink, str]]:
-        """Yield the links that must be running for a sandbox's packets to pass. Its own ends only for
-        IPv6."""
+        """Yield the links that must be running for a sandbox's traffic: its bridge ports, and those in
+        `ipv6`.
+        """
         for interface in interfaces.values():
             yield self._at(interface.network), sandbox
             if interface.network == EGRESS:
@@ -406,14 +407,17 @@ def _no_link(name: str) -> NetlinkError:
 
 
 def _is_guarded(netlink: Netlink, port: Port, vxlan: rt.Link) -> bool:
-    """Report whether a port has the port filter: outbound or, as in previous releases, on all ingress."""
+    """Report whether a bridge port has the anti-spoofing BPF filter, in its current or previous position.
+
+    It is now on the port's egress hook. Previous releases put it on the ingress of the port and of VXLAN.
+    """
     return port_is_guarded(netlink, port.index, Direction.OUT) or all(
         port_is_guarded(netlink, index, Direction.IN) for index in (port.index, vxlan.index)
     )
 
 
 def _is_bound(netlink: Netlink, port: Port, link: rt.Link) -> bool:
-    """Report whether a port accepts only its sandbox's MAC, and repair it in place if it does not."""
+    """Report whether a bridge port accepts only its sandbox's MAC, after trying to repair it if not."""
     owners = port.macs - {link.mac}  # the bridge adds the port's own MAC
     if link.locked or len(owners) != 1:
         return link.locked
@@ -459,7 +463,10 @@ def _macs_at_ports(macs: Iterable[entries.Neighbour]) -> defaultdict[int, set[st
 def _forwards(
     arp: Iterable[entries.Neighbour], vteps: Mapping[str, str], at_bridge: set[str], vxlan: int
 ) -> dict[str, Forward]:
-    """Return the static ARP entries of the VXLAN device. `vtep` is "" if a forwarding entry is missing."""
+    """Return each remote endpoint's IP, MAC and VTEP, from the VXLAN device's static ARP entries, by IP.
+
+    `vtep` is "" if a forwarding entry is missing.
+    """
     return {
         neighbour.ip: Forward(
             neighbour.ip, neighbour.mac, vteps.get(neighbour.mac, "") if neighbour.mac in at_bridge else ""
@@ -470,7 +477,7 @@ def _forwards(
 
 
 def _put_ingress_filter(netlink: Netlink, link: str, index: int, code: bytes) -> None:
-    """Install the filter of the VXLAN device or of a sandbox's port, and isolate such a port."""
+    """Install an ingress network's BPF filter on its VXLAN device, or on a bridge port, which is isolated."""
     if link == VXLAN:
         put_filter(netlink, index, Direction.IN, code)
     else:
@@ -479,7 +486,7 @@ def _put_ingress_filter(netlink: Netlink, link: str, index: int, code: bytes) ->
 
 
 def _read_ingress_filters(netlink: Netlink, links: Mapping[str, rt.Link]) -> dict[str, bytes]:
-    """Return the filters by link. Only the ingress network has one on its VXLAN device."""
+    """Return the ingress network's BPF filters by link name. The result is empty for other networks."""
     if not (tunnel := read_filter(netlink, links[VXLAN].index, Direction.IN)):
         return {}
     isolated = (link for link in links.values() if link.isolated)

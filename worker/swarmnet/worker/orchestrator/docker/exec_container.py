@@ -58,8 +58,8 @@ class ExecContainer:
                     self._stream._resp.connection.transport.write_eof()  # noqa: SLF001 - aiodocker has no half-close
 
     def leave(self) -> bool:
-        """Handle the client's disconnect. Return False, so the stream is closed as if a docker client had
-        left.
+        """Handle the client's disconnect. Always return False, so that the exec stream is closed as in
+        docker.
         """
         return False
 

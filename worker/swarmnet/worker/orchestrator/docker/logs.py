@@ -123,7 +123,7 @@ class _Log:
 
     @property
     def at_end(self) -> bool:
-        """True if no response is open, so that the engine has no more data for now."""
+        """True if no log response from the Docker engine is open, so there are no more lines for now."""
         return self._response is None
 
     async def read(self, cursor: _Cursor, *, ended: bool, limits: Limits) -> tuple[bytes, bool]:

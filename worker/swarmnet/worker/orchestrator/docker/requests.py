@@ -39,7 +39,7 @@ _SHARED_PROPAGATIONS: Final = ("shared", "rshared")
 
 
 def for_holder(spec: TaskSpec, labels: Mapping[str, str]) -> dict[str, Any]:
-    """Return the ContainerCreate body for a task's holder.
+    """Return the ContainerCreate body for a task's holder: the pause container in its network namespace.
 
     The holder has only the capability to enter a namespace. The task's container shares its /etc/resolv.conf.
     """

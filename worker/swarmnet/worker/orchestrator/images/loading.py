@@ -58,7 +58,7 @@ class Uploads:
 
     async def _begin(self, portion: ImagePortion) -> _Upload:
         if portion.offset:
-            raise FailedPrecondition("the load was interrupted: load it again")
+            raise FailedPrecondition("the image upload was interrupted: load the image again")
         if sum(1 for each in self._loads.values() if not each.is_finished) >= _MAX_CONCURRENT:
             raise ResourceExhausted(
                 f"{_MAX_CONCURRENT} other images are being loaded", hint="Try again later."
@@ -151,7 +151,7 @@ class _Upload:
             self._step = asyncio.create_task(self._finish())
 
     async def _wait_for_step(self) -> bool:
-        """Wait up to _TIMEOUT_S for the background step, and report whether it has finished."""
+        """Wait up to _TIMEOUT_S for the image import's background work, and report whether it is done."""
         if self._step is not None:
             await asyncio.wait({self._step}, timeout=_TIMEOUT_S)
         return self._step is None or self._step.done()

@@ -29,7 +29,7 @@ Hidden = Mapping[str, frozenset[Path] | None]
 
 
 async def run(threads: Threads, state_dir: Path, own: Collection[Path]) -> None:
-    """Hide new private directories from running tasks every few seconds, until cancelled."""
+    """Keep hiding newly found swarmnet key and state directories from running tasks, until cancelled."""
     hidden: Hidden = {}
     while True:
         await asyncio.sleep(_INTERVAL_S)
@@ -40,7 +40,7 @@ async def run(threads: Threads, state_dir: Path, own: Collection[Path]) -> None:
 
 
 def hide_new_directories(state_dir: Path, own: Collection[Path], before: Hidden) -> Hidden:
-    """Hide the private directories that tasks can still see, and return the updated table.
+    """Hide swarmnet's key and state directories from tasks that see them. Return the hidden ones by task.
 
     A task that is still starting is left for the next call.
     """

@@ -46,7 +46,7 @@ Descriptor = tuple[int, int]
 
 
 async def run(threads: Threads, state_dir: Path) -> None:
-    """Check root's inotify limits periodically, until cancelled."""
+    """Periodically kill any task that exhausts root's inotify instances or watches, until cancelled."""
     while True:
         await asyncio.sleep(_INTERVAL_S)
         try:

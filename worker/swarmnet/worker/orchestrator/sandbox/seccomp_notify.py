@@ -224,9 +224,10 @@ def connect_to_init(directory: str) -> _socket.socket | None:
 
 
 def namespaces(directory: str, init: str, names: tuple[str, ...]) -> list[int]:
-    """Open the named namespaces of the task's init.
+    """Open the namespaces `names` of the task's init, whose pid is `init`, and return their descriptors.
 
-    The directory lock excludes the moments when init runs as another user and the kernel denies access.
+    Locking the task's `directory` excludes the moments when init runs as another user and the kernel denies
+    access.
     """
     folder = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:

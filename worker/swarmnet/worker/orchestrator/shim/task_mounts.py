@@ -92,7 +92,7 @@ class TaskMounts:
         self._files = [File(*_decode(each)) for each in files]
 
     def open(self) -> None:
-        """Open the remaining sources, the plain bind mounts, after mount propagation has been turned off."""
+        """Open the sources of non-propagating bind mounts. Call this after turning off mount propagation."""
         for mount in self._mounts:
             mount.open()
 
@@ -109,7 +109,8 @@ class Mount:
     """One mount of a task.
 
     `kind` is "bind", "follow" for a bind mount that receives the host's later mounts, or a file system type.
-    Only a file system has `options`, such as `size=...,mode=...`. For `exact`, see `encode_mount`.
+    Only a file system has `options`, such as `size=...,mode=...`. `exact` forbids symbolic links in the
+    source.
     """
 
     def __init__(
