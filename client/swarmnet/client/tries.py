@@ -1,4 +1,7 @@
-"""Retries, watch resumption and pagination for both clients. No I/O: callers pass the time in seconds."""
+"""Retries, watch resumption and pagination for the asyncio and blocking clients.
+
+There is no I/O here: callers pass the time in seconds.
+"""
 
 from __future__ import annotations
 
@@ -155,7 +158,7 @@ Tries = RetryState
 
 
 class Place(WatchCursor):
-    """`WatchCursor` under its earlier class, parameter and method names."""
+    """A compatibility alias of `WatchCursor`, with the parameter and method names of earlier releases."""
 
     def __init__(
         self, kinds: Sequence[control.ObjectKind.ValueType], after: int, patience_s: float, now: float

@@ -23,5 +23,5 @@ class Moment(float):
 
 
 def steady(now: float) -> float:
-    """Return the monotonic time of a Moment. A plain float, as in simulations, serves as both clocks."""
+    """Return the monotonic clock reading of `now`: its `steady` field for a Moment, else `now` itself."""
     return now.steady if isinstance(now, Moment) else now

@@ -29,6 +29,6 @@ class ResultCache(Generic[P, Result]):
         return known[1]
 
     def keep_only(self, keys: Collection[str]) -> None:
-        """Drop the cached results of all other keys."""
+        """Drop all cached results except those of `keys`."""
         for gone in self._known.keys() - set(keys):
             del self._known[gone]

@@ -471,14 +471,14 @@ async def _remove_from_swarm(active: ActiveManager, *, force: bool) -> None:
 
 
 async def check_no_cluster_store(worker: Path) -> None:
-    """FailedPrecondition, in docker's words, if this host's worker has one. `worker` is its socket."""
+    """Raise FailedPrecondition if the worker at the socket path `worker` uses a cluster store."""
     info = await query_daemon(worker)
     if info is not None and info.cluster_store:
         raise store_in_use()
 
 
 def lock_state_dir(state_dir: Path) -> int:
-    """Takes a lock that is held as long as the process lives: one manager per state directory."""
+    """Lock the state directory against other managers until the process exits. Return the descriptor."""
     descriptor = os.open(state_dir / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -240,7 +240,7 @@ class Membership:
         await self._datapath.close()
 
     async def reconnect(self, addresses: Sequence[str]) -> list[str]:
-        """Save and return those of the addresses at which a manager answers. Raise an error if none does."""
+        """Probe these manager addresses; save and return those that answer. Raise if none does."""
         answered = await probe_managers(addresses, self._connect, self._renewal.explain)
         self.managers.remember(answered)
         self._managers_writer.keep(self.managers.record)
@@ -297,7 +297,7 @@ class Membership:
             self.ended.set_result(removed)
 
     async def _move(self, config: Config) -> None:
-        """Restart gossip and the session on the host's new address. Tasks and their DNS are unaffected."""
+        """Restart gossip and the manager session on the host's new address. Tasks are unaffected."""
         self._config = config
         await self._gossip.stop()
         self._gossip = self._create_gossip(config)
@@ -320,7 +320,7 @@ class Membership:
             self.session.renew()  # the stream may be bound to the lost address too
 
     async def _on_restore(self) -> None:
-        """Replace keys after a snapshot restore, without waiting for the managers to detect it."""
+        """Replace encryption keys after a restore from a VM snapshot, before the managers notice it."""
         self._gossip.restart()
         await self._agent.replace_keys()
         self.session.renew()
@@ -401,7 +401,7 @@ class Membership:
         return await node_queries.answer(question, self._datapath, handlers)
 
     async def reading(self) -> MemberReading:
-        """The values for metrics. OSError when the kernel does not answer."""
+        """Collect the worker's current metric values. Raise OSError if the kernel cannot be queried."""
         states = Counter(types.TaskState.Name(each.state) for each in self.executor.statuses().values())
         return MemberReading(
             session=bool(self.session.manager_id),

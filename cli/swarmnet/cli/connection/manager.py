@@ -90,7 +90,7 @@ class _Dial:
         raise unreachable(",".join(map(str, self.endpoints)), why)
 
     def _switch_to_cluster_store(self) -> bool:
-        """Switch to the local worker if it uses a cluster store, and report whether it does."""
+        """Send later calls to this host's worker if it is in cluster-store mode. Return True if it is."""
         from swarmnet.api.v1.local_pb2 import GetInfoRequest
         from swarmnet.cli.connection.daemons import Daemon
 
@@ -137,7 +137,7 @@ class Manager(Control):
         return self._client.talk(rpc, requests)
 
     def certify(self, csr_pem: str, **another: Any) -> ca_pb2.IssueCertificateResponse:
-        """Request a certificate for a CSR: a renewal, or one for a new client described by `another`."""
+        """Request a client certificate: a renewal, or one for the new client that `another` describes."""
         from swarmnet.api.v1.ca_pb2 import RenewCertificateRequest
         from swarmnet.api.v1.ca_pb2_grpc import CertificateAuthorityStub
 

@@ -26,7 +26,10 @@ _TIMEOUT_S: Final = 60.0
 
 
 class Router:
-    """A protocol factory that routes incoming connections. `handlers` creates aiohttp's protocol."""
+    """An asyncio protocol factory that routes Docker API connections to swarmnet or to the Docker engine.
+
+    `handlers` creates the aiohttp protocol that serves swarmnet's routes.
+    """
 
     def __init__(self, handlers: Callable[[], asyncio.Protocol], engine: Engine, clients: Clients) -> None:
         self.handlers = handlers

@@ -71,7 +71,10 @@ class BaseChain:
 
 
 def _test(field: str, values: Sequence[Any], packet: Packet, *, negated: bool = False) -> bool | None:
-    """Test a field, named as in nftables, against values. Ranges of ports are pairs."""
+    """Report whether the packet's `field`, named as in nftables, matches a value; None if unknown.
+
+    A port range is given as a (first, last) pair.
+    """
     found: bool | None = None
     if field == "l4proto" and packet.protocol:
         found = packet.protocol in (_PROTOCOLS.get(str(each), each) for each in values)

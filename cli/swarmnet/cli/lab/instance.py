@@ -142,7 +142,7 @@ class Lab:
 
     # Paths into the lab, from inside or outside it.
     def root(self) -> str:
-        """Return the prefix that makes a path of the lab's init process valid for the caller."""
+        """Return the path prefix under which the caller sees the lab's file system; "" inside the lab."""
         return "" if self.is_inside() else f"/proc/{self._first_process()}/root"
 
     def _first_process(self) -> str:

@@ -125,7 +125,9 @@ def parse_file(text: str) -> types.FileReference:
         text, "file", ("source", "target", "uid", "gid", "mode"), "source=NAME,target=FILE,mode=0440"
     )
     if not fields.get("source"):
-        raise InvalidArgument(f"invalid file {text!r}: source is required", hint="Write source=NAME.")
+        raise InvalidArgument(
+            f"invalid secret or config {text!r}: source is required", hint="Write source=NAME."
+        )
     reference = types.FileReference(
         name=fields["source"],
         target=fields.get("target", ""),

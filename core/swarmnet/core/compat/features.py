@@ -14,7 +14,7 @@ from swarmnet.core.store.state import State, Transaction
 
 
 class Needs(Enum):
-    """The nodes that must support a feature."""
+    """The kinds of node whose release must support a feature before the swarm enables it."""
 
     ALL_NODES = auto()
     """The feature is enabled by the cluster version alone, and so stays enabled."""
@@ -42,7 +42,7 @@ class Feature(Enum):
 
 
 def is_enabled(view: State | Transaction, feature: Feature) -> bool:
-    """Report whether the swarm may use the feature."""
+    """Report whether the swarm may use the feature, given its cluster version and its managers' releases."""
     if cluster_version(view) >= feature.since:
         return True
     return feature.needs is Needs.MANAGERS and not managers_without(view, feature)

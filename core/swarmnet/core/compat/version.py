@@ -45,7 +45,7 @@ def cluster_version(view: View) -> int:
 
 
 def supported_version(node: types.Node) -> int:
-    """Return the highest version that the node supports, or UNKNOWN if it has not reported in its role yet.
+    """Return the highest cluster version that the node supports; UNKNOWN until it reports in its role.
 
     Releases 0.1.0 and 0.2.0 report no version. Only 0.2.0 reports a key derivation or a pair key.
     """
@@ -61,7 +61,7 @@ def supported_version(node: types.Node) -> int:
 
 
 def requested_version(reported: int) -> int:
-    """Return the version to assume for a request in which 0.1.0 and 0.2.0 look the same."""
+    """Return the cluster version that a request reports, or 0.2 if it has none, as from 0.1.0 and 0.2.0."""
     return reported or V0_2
 
 
@@ -86,7 +86,7 @@ def describe_node(node: types.Node) -> str:
 
 
 def check_supported(view: View, supported: int, who: str) -> None:
-    """Raise FailedPrecondition if a node that supports this version is too old for the swarm."""
+    """Raise FailedPrecondition if `supported`, the version of node `who`, is below the cluster version."""
     required = cluster_version(view)
     if supported < required:
         # The remedy is in the message, because `swarmnet info` of 0.1.0 and 0.2.0 shows no hint.

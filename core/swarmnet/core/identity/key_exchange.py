@@ -23,8 +23,7 @@ _KEY_SHARE: Final = 51
 
 
 def negotiated_group(first_record: bytes) -> str:
-    """Return the group that a server chose in its first record, a ServerHello or HelloRetryRequest; empty if
-    the record names none."""
+    """Return the key exchange group in a TLS ServerHello or HelloRetryRequest, or "" if it names none."""
 
     def number(at: int, size: int = 2) -> int:
         return int.from_bytes(first_record[at : at + size])

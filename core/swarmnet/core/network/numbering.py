@@ -74,7 +74,7 @@ class TakenBlocks:
 
 
 class Numbering:
-    """The network indices, node indices, subnets and underlay addresses that the state uses."""
+    """An index of the network numbers, node numbers, subnets and underlay addresses that are allocated."""
 
     def __init__(self) -> None:
         self.subnets, self.underlay = TakenBlocks(), TakenBlocks()
@@ -96,7 +96,7 @@ class Numbering:
         return self._at.get(address, _NO_NODES)
 
     def replace_network(self, old: types.Network | None, new: types.Network | None) -> None:
-        """Apply the creation, change or removal of a network."""
+        """Update the allocated numbers and subnets for a network that was created, changed or removed."""
         _renumber(self._networks, old, new)
         before = [each.cidr for each in old.subnets] if old is not None else []
         after = [each.cidr for each in new.subnets] if new is not None else []
@@ -104,7 +104,7 @@ class Numbering:
             _recount(self.subnets, before, after)
 
     def replace_node(self, old: types.Node | None, new: types.Node | None) -> None:
-        """Apply the creation, change or removal of a node."""
+        """Update the allocated numbers and addresses for a node that was created, changed or removed."""
         _renumber(self._nodes, old, new)
         before = old.data_path_address if old is not None else ""
         after = new.data_path_address if new is not None else ""

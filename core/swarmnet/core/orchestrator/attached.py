@@ -33,6 +33,6 @@ def task_view(endpoint: object) -> types.Task | None:
 
 
 def owner_of(view: types.Task) -> types.EndpointOwner:
-    """Return the endpoint owner that stores the spec and status of an attachment's task view."""
+    """Pack the spec and status of a network attachment's task into the owner record of its endpoint."""
     fields = {field.name: value for field, value in view.ListFields() if field.name in _WORKLOAD_FIELDS}
     return types.EndpointOwner(kind=_OWNER_KIND, data=types.AttachedWorkload(**fields).SerializeToString())

@@ -73,7 +73,7 @@ NAMES: Final[Mapping[str, Callable[..., str]]] = {
 
 
 class Written(NamedTuple):
-    """One write of a command: an object to put into a table, or to remove from it."""
+    """One write in a Raft command: an object to put into a state table, or to remove from it."""
 
     table: str
     object: Object

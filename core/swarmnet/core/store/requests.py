@@ -35,8 +35,7 @@ class AppliedRequests:
         return self._applied.get(request_id, _UNKNOWN)[0]
 
     def digest_of(self, request_id: str) -> bytes:
-        """Return the digest of the request's call; empty if the id is unknown or its command
-        had no digest."""
+        """Return the hash of the API call applied under this request id, or b"" if none is recorded."""
         return self._applied.get(request_id, _UNKNOWN)[1]
 
     def add(self, request_id: str, index: int, digest: bytes = b"") -> None:

@@ -29,7 +29,7 @@ class Sealing(Protocol):
 
 
 class Plain:
-    """Stores keys without encryption, for hosts whose disk has no other secrets."""
+    """A `Sealing` that stores the private key unencrypted, for hosts whose disk has no other secrets."""
 
     def seal(self, key: SecretBytes) -> bytes:
         return key.reveal()
@@ -56,7 +56,7 @@ class IdentityFiles:
                     return identity
         except (OSError, ValueError) as error:
             raise self._damaged(str(error)) from error
-        raise self._damaged("certificate, key and root do not belong together")
+        raise self._damaged("the certificate does not match the private key or the root CA")
 
     def save(self, identity: Identity) -> None:
         """Write the identity durably."""

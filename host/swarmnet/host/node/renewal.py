@@ -104,12 +104,12 @@ class Renewal:
         )
 
     def observe_roots(self, roots_pem: bytes) -> None:
-        """Contact the managers soon if the roots in an assignment or the local state differ from ours."""
+        """Wake the renewal loop if the swarm's root CAs, `roots_pem`, differ from those this node trusts."""
         if roots_pem and roots_pem != self.identity.root_pem:
             self.wake()
 
     def observe_cluster_version(self, cluster_version: int) -> None:
-        """Report the certificate when the cluster version rises: the managers may list keys from then on."""
+        """Report this node's certificate when the cluster version rises, to have its key allowlisted."""
         if self._cluster_version is not None and cluster_version > self._cluster_version:
             self.wake()
         self._cluster_version = cluster_version
@@ -140,7 +140,7 @@ class Renewal:
             pause_s = min(2 * pause_s, _RETRY_S[1])
 
     async def reconcile(self) -> None:
-        """Renew the certificate if it is due, then report it until its roots match the managers'."""
+        """Renew the certificate if it is due, then update the trusted root CAs to match the managers'."""
         async with self._lock:
             if self._must_replace_key or self._left_s() <= 0:
                 await self._renew()

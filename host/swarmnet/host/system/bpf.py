@@ -31,7 +31,7 @@ def call(command: int, attributes: bytes) -> tuple[int, bytes]:
 
 
 def load(program: bytes, kind: int = _CLASSIFIER) -> int:
-    """Load a program and return its descriptor. Raise OSError if the kernel rejects it.
+    """Load an eBPF program and return its descriptor. Raise OSError if the kernel rejects it.
 
     Once attached, the program stays loaded after the descriptor is closed.
     """
@@ -43,7 +43,7 @@ def load(program: bytes, kind: int = _CLASSIFIER) -> int:
 
 @lru_cache(maxsize=256)
 def tag(program: bytes) -> bytes:
-    """Return the tag under which the kernel lists the program, or b"" if the kernel rejects it."""
+    """Return the kernel's tag (hash) of an eBPF program, or b"" if the kernel rejects the program."""
     try:
         descriptor = load(program)
     except OSError:

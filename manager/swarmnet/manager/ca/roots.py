@@ -96,7 +96,7 @@ def _load_root(root_pem: bytes, key_pem: SecretBytes) -> tuple[x509.Certificate,
         root.verify_directly_issued_by(root)
         key = load_pem_private_key(key_pem.reveal(), None)
     except (ValueError, TypeError, InvalidSignature) as error:
-        raise InvalidArgument("not a root certificate and its key", hint=_HINT) from error
+        raise InvalidArgument("the PEM data is not a root certificate and its key", hint=_HINT) from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
         raise InvalidArgument("the root's key is not an ECDSA P-256 key", hint=_HINT)
     if key.public_key() != root.public_key():

@@ -48,19 +48,19 @@ class Sealed(Protocol):
 
     @property
     def data_key(self) -> DataKey:
-        """The newest data key. Secrets removed before it was created are erased, or being erased."""
+        """The newest Raft data key. Secrets removed before it was created are erased, or being erased."""
 
     def renew_data_key(self) -> None: ...
 
 
 class RaftFiles(Sealed, Protocol):
-    """Raft's encrypted files, whose key-encryption key can be replaced too."""
+    """Raft's encrypted files, whose data key and key-encryption key can both be replaced."""
 
     async def seal_under(self, kek: SecretBytes) -> None: ...
 
 
 class Renewing(Protocol):
-    """The owner of this manager's certificate and private key."""
+    """The component that renews this manager's certificate and can replace its private key."""
 
     async def replace_key(self) -> None:
         """Replace the private key. If that fails, raise SwarmnetError and retry in the background."""
@@ -90,7 +90,7 @@ class AutolockReconciler:
         self._report = report
 
     async def run(self) -> None:
-        """Apply each change of the swarm's lock, logging and retrying failures. Never returns."""
+        """Apply each change of the autolock setting or unlock key, retrying failures. Never returns."""
         with self._store.subscribe(types.Cluster, types.Node) as changes:
             while True:
                 try:
@@ -144,7 +144,7 @@ class AutolockReconciler:
 
 
 async def report_lock(credentials: Callable[[], Identity], address: str, generation: int) -> None:
-    """Report this manager's lock generation to the leader, through its own listener at `address`."""
+    """Report the autolock generation that this manager's files use, via its own listener at `address`."""
     request = control_pb2.ReportLockRequest(generation=generation)
     async with node_channel(credentials(), address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)

@@ -65,8 +65,9 @@ class HostWorker:
             await asyncio.sleep(_POLL_S)
 
     async def poll(self) -> None:
-        """Query the local worker, and report a change. Tasks outlive their daemon, so silence is not a
-        change.
+        """Query the worker on this host, and report to the leader if it differs from the recorded one.
+
+        A worker that is down stays recorded, because its tasks outlive it.
         """
         me = self._store.state.get(types.Node, self._manager_id)
         if me is None or me.role != types.ROLE_MANAGER:  # the leader would still refuse the call

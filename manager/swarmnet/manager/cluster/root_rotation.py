@@ -62,7 +62,7 @@ def begin(transaction: Transaction, new: Authority, now: float) -> None:
 
 
 def has_moved(node: types.Node, root_digest: str) -> bool:
-    """Report whether the node depends only on the root with this digest.
+    """Report whether all of the node's certificates are issued by the root CA with this digest.
 
     A node that is changing roles has a second daemon, which may still hold an older certificate.
     """
@@ -70,7 +70,7 @@ def has_moved(node: types.Node, root_digest: str) -> bool:
 
 
 def plan(transaction: Transaction, now: float) -> float | None:
-    """Finish the root rotation in progress, if every node has rotated."""
+    """Finish the root CA rotation in progress, if every node has a certificate from the new root."""
     cluster = next(iter(transaction.scan(types.Cluster)), None)
     if cluster is None or not cluster.HasField("root_rotation"):
         return None

@@ -128,7 +128,7 @@ class HandlerGroup:
         await self._store.transact(lambda transaction: transaction.add_event(event))
 
     async def _commit_change(self, decide: Callable[[Transaction], Changed], call: Call = NO_CALL) -> Changed:
-        """Commit the transaction that `decide` builds, and return its object with the new version."""
+        """Commit the transaction that `decide` builds, and return the changed object with its new version."""
         decided = await self._store.transact(decide, call)
         return self._store.state.get(type(decided), decided.meta.id) or decided
 
@@ -156,7 +156,7 @@ class HandlerGroup:
     def _find_created(
         self, transaction: Transaction, call: Call, kind: type[Created], matches: Callable[[Created], bool]
     ) -> tuple[str, bool]:
-        """Return the id of the object that the call creates, and whether an earlier try has created it."""
+        """Return the id of the object that a create call makes, and whether an earlier attempt created it."""
         return find_created(
             self._store.state, transaction, call, kind, matches=matches, random16=secrets.token_bytes(16)
         )

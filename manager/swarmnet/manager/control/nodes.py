@@ -125,7 +125,7 @@ class NodeHandlers(HandlerGroup):
     def _apply_trust_decisions(
         self, transaction: Transaction, node: types.Node, request: control.UpdateNodeRequest
     ) -> None:
-        """Apply the operator's decisions to trust the node's name or its next certificate."""
+        """Apply --accept-name (allow a duplicate hostname) and --accept-certificate (reset allowed keys)."""
         subject = (node.meta.id, node.hostname)
         if request.accept_name and node.name_taken:
             node.name_taken = False

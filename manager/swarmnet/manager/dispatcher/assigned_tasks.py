@@ -64,7 +64,7 @@ class AssignedTasks:
         return b"".join([self._made[node_id][each] for each in ids])
 
     def are_alike(self, one: types.Task, other: types.Task) -> bool:
-        """Report whether two versions of a task look the same to its worker."""
+        """Report whether two versions of a task are identical in the form that is sent to the worker."""
         first, second = dispatcher.AssignedTask(), dispatcher.AssignedTask()
         _fill(first, self._state, one)
         _fill(second, self._state, other)

@@ -143,7 +143,7 @@ def _cannot_run(problem: str) -> FailedPrecondition:
 def _create_endpoint(
     transaction: Transaction, task: types.Task, network: types.Network, now: Timestamp
 ) -> None:
-    """Store the attachment as an endpoint, if its node passes the scheduler's filters."""
+    """Store a network attachment as an endpoint. Raise if its node fails the scheduler's filters."""
     node = transaction.get(types.Node, task.node_id)
     needs = Requirements.of(
         task, Usage(transaction.get_index(Placement), seconds(now)), encrypted=network.encrypted
@@ -208,8 +208,8 @@ def _check_quota(transaction: Transaction, task: types.Task, network: types.Netw
     hint = "End some of its commands or containers, or use another node."
     if len(own) >= MAX_ATTACHMENTS or sum(each.ByteSize() for each in (task, *own)) > MAX_ATTACHMENT_BYTES:
         raise ResourceExhausted(
-            f"this node has {len(own)} attachments, and may have {MAX_ATTACHMENTS} with "
-            f"{MAX_ATTACHMENT_BYTES >> 20} MiB of commands and environment in all",
+            f"this node has {len(own)} network attachments; the limit is {MAX_ATTACHMENTS}, with "
+            f"{MAX_ATTACHMENT_BYTES >> 20} MiB of commands and environment in total",
             hint=hint,
         )
     here = [each for each in own if network.meta.id in each.spec.networks]

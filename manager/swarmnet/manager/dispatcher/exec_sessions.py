@@ -40,8 +40,8 @@ class _Session:
 class ExecSessions:
     """The open exec sessions on the leader.
 
-    `ask` sends a question to nodes. `is_worker` reports whether a node is still a worker of this leader;
-    forwarding stops when it is not.
+    `ask` sends a query to workers. `is_worker` reports whether this manager still leads and the node is still
+    a worker; forwarding stops otherwise.
     """
 
     def __init__(self, ask: AskNodes, is_worker: Callable[[str], bool]) -> None:
@@ -62,7 +62,7 @@ class ExecSessions:
             question = dispatcher.Question(exec=dispatcher.ExecQuestion(session_id=id_, spec=spec))
             answer = (await self._ask([node_id], question))[node_id]
             if answer.error == _UNKNOWN_QUESTION:
-                raise NotSupportedHere("its swarmnet-worker is release 0.1.0")
+                raise NotSupportedHere("the task's node runs swarmnet-worker 0.1.0")
             if OLDER_RELEASE_ERROR in answer.error:  # refers to the manager that the worker is connected to
                 message, _, hint = answer.error.partition("\n")
                 raise NotSupportedHere(message, hint=hint)

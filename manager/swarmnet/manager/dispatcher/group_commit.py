@@ -59,7 +59,7 @@ class GroupCommit:
             self._committing = None
 
     def _take_batch(self) -> list[_Waiting]:
-        """Take the waiting transactions that fit into one command, and at least one."""
+        """Dequeue as many waiting transactions as fit into one Raft command, and at least one."""
         taken, size = [self._waiting.popleft()], 0
         while self._waiting and len(taken) < BATCH:
             size += taken[-1].size_bytes
@@ -83,7 +83,7 @@ class GroupCommit:
 
 
 def _decide(decisions: list[_Waiting], transaction: Transaction) -> list[object]:
-    """Run each transaction and return its result or error. One that fails does not affect the others."""
+    """Run each waiting function in the shared transaction, and return the result or error of each."""
     outcomes: list[object] = []
     for waiting in decisions:
         try:

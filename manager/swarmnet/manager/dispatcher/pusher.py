@@ -106,7 +106,7 @@ class Pusher:
                     self._next.clear()
 
     async def _rest(self, changes: Subscription) -> None:
-        """Pause after a round, and wait until there is work for the next."""
+        """Pause after a round of sending assignments, and wait until a worker needs a new one."""
         rest_s, self._worked_s = min(_REST * self._worked_s, _LONGEST_REST_S), 0.0
         if not self._first and not self._next:
             await changes.wait()
@@ -117,9 +117,7 @@ class Pusher:
         return Assignments(self._store.state, self._managers())
 
     async def _caught_up(self, assignments: Assignments, changes: Subscription) -> Assignments:
-        """Apply all pending changes, including those that arrive meanwhile, and return the current
-        assignments.
-        """
+        """Apply all pending store changes to `assignments`, including new arrivals, and return the result."""
         while (new := changes.take()) != []:
             if new is None:
                 assignments = self._rebuild_all()
@@ -142,9 +140,7 @@ class Pusher:
                 (self._first if node_id in own_changes else self._next)[node_id] = None
 
     def _push_some(self, assignments: Assignments) -> None:
-        """Serve the next few nodes without yielding to the event loop, including at least one that is not
-        urgent.
-        """
+        """Send assignments to the next few workers, at least one of them not urgent, without yielding."""
         now = asyncio.get_running_loop().time
         began, parts = now(), 0
         for waiting in self._urgent, self._waiting:
@@ -159,8 +155,9 @@ class Pusher:
         self._worked_s += now() - began
 
     def _push(self, node_id: str, assignments: Assignments) -> int:
-        """Offer the node its assignment, or close its session with the reason. Return the number of tasks and
-        networks.
+        """Queue the node's assignment on its session, or close the session if the node is removed or down.
+
+        Return the number of tasks and networks in the assignment, as a measure of the work done.
         """
         node = assignments.node(node_id)
         if node is None:

@@ -58,7 +58,7 @@ QUIET_S: Final = 60.0
 
 
 class Location(NamedTuple):
-    """A host's name and addresses. A clone must have another address to reach anything."""
+    """A worker's hostname and addresses, which distinguish a host from a clone with the same identity."""
 
     hostname: str
     gossip_address: str
@@ -81,7 +81,10 @@ def stored_location(node: types.Node) -> Location | None:
 
 @dataclass(slots=True)
 class _Duplicate:
-    """A host that was refused because another has the node. `proven`: the other host has answered since."""
+    """A host that was refused because another host is connected with the same node identity.
+
+    `proven` means that the connected host has answered since, so both hosts are running.
+    """
 
     location: Location
     first: float
@@ -113,15 +116,16 @@ class DuplicateDetector:
         self._duplicates: dict[str, _Duplicate] = {}
 
     def begin(self) -> None:
-        """Reset when this manager becomes the leader."""
+        """Forget the known duplicate hosts. Called when this manager becomes the leader."""
         self._duplicates.clear()
 
     @contextmanager
     def occupying(
         self, node_id: str, location: Location, recorded: Location | None, now: float, period_s: float
     ) -> Iterator[None]:
-        """Record the session's location while the context lasts. Raise FailedPrecondition if another host has
-        the node.
+        """Record the host of a node's session for the duration of the context.
+
+        Raise FailedPrecondition if another host is connected with the same node identity.
         """
         holder = self._locations.get(node_id, recorded)
         if recorded is not None and holder is not None and holder != location:
@@ -144,8 +148,10 @@ class DuplicateDetector:
             self._on_proof()
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
-        """Report each duplicate once as an event, and in the node's status message for as long as
-        it retries."""
+        """Report each host that duplicates a node's identity. Return when to run again, or None.
+
+        It is reported once as an event, and in the node's status message for as long as it retries.
+        """
         for node_id in list(self._duplicates):
             if not self._report(transaction, node_id, self._duplicates[node_id], now):
                 del self._duplicates[node_id]
@@ -154,9 +160,7 @@ class DuplicateDetector:
     def _contest(
         self, node_id: str, location: Location, holder: Location, now: float, return_s: float
     ) -> None:
-        """Return if the node has moved to `location`, because its old host stayed silent. Otherwise raise
-        FailedPrecondition.
-        """
+        """Raise FailedPrecondition for a node's new host, unless its old host was silent for `return_s`."""
         other = self._duplicates.setdefault(node_id, _Duplicate(location, now, now))
         other.last = now
         if not other.proven and now >= max(other.first, other.answered_at) + return_s:
@@ -232,7 +236,7 @@ class DataPathAddresses:
         self._claimed[node_id] = wanted
 
     def _candidates(self, wanted: bytes) -> Iterator[str]:
-        """Yield the ids of the nodes whose address may be the same, or of the other IP version."""
+        """Yield the ids of nodes whose address may conflict with `wanted`: equal, or another IP version."""
         others = (ids for length, ids in self._with_length.items() if length != len(wanted))
         return chain(self._claimed, self._at.get(wanted, ()), *others)
 
@@ -251,9 +255,7 @@ class DataPathAddresses:
         )
 
     def catch_up(self) -> None:
-        """Apply pending node changes. Call this regularly, even without registrations, so that they do not
-        pile up.
-        """
+        """Update the address index from pending node changes. Call regularly, so that they do not pile up."""
         events = self._changes()
         if events is None:
             self._read(self._of.keys() | {node.meta.id for node in self._state.all(types.Node)})
@@ -278,8 +280,7 @@ class DataPathAddresses:
 
 
 def _address_of(node: types.Node) -> bytes | None:
-    """Return the address that the node reserves, or None unless it is a registered worker that is
-    not down."""
+    """Return the node's packed data path address, or None unless it is a registered worker and not down."""
     if node.role != types.ROLE_WORKER or node.state == types.NODE_STATE_DOWN or not node.data_path_address:
         return None
     return ip_address(node.data_path_address).packed
@@ -295,10 +296,10 @@ def check_hello(hello: dispatcher.Hello) -> None:
             check_signing_key(hello.signing_key)
     except ValueError as error:
         sizes = f"{len(hello.pair_key)} and {len(hello.signing_key)} bytes"
-        raise InvalidArgument(f"bad pair key or signing key of {sizes}: {error}") from None
+        raise InvalidArgument(f"the worker sent a bad pair key or signing key of {sizes}: {error}") from None
     try:
         if getattr(ip_address(hello.data_path_address), "scope_id", None):
-            raise ValueError("an IPv6 zone is only valid on its own host")
+            raise ValueError("the data path address has an IPv6 zone (%), which other hosts cannot use")
         check_address(hello.gossip_address)
     except (ValueError, Malformed) as error:
         raise InvalidArgument(
@@ -319,9 +320,7 @@ def check_size(description: dispatcher.Hello | types.NodeCapabilities) -> None:
 def register(
     transaction: Transaction, node_id: str, hello: dispatcher.Hello, credential: Credential | None = None
 ) -> bool:
-    """Store the node's description from its hello and mark it ready. Return False if the swarm has no such
-    worker.
-    """
+    """Store the description from a worker's registration and mark it ready. Return False if it is unknown."""
     node = transaction.get(types.Node, node_id)
     if node is None or node.role != types.ROLE_WORKER:
         return False
@@ -350,7 +349,7 @@ def register(
 
 
 def gets_first_key(node: types.Node | None, hello: dispatcher.Hello) -> bool:
-    """Report whether the worker was just upgraded from 0.1.0, which has no pair key."""
+    """Report whether a known worker sends its first X25519 pair key, as after an upgrade from 0.1.0."""
     return node is not None and bool(hello.pair_key and not node.pair_key and node.data_path_address)
 
 

@@ -16,8 +16,10 @@ _LEDGER_MARGIN: Final = 1000
 
 @dataclass(slots=True)
 class _Progress:
-    """A worker's highest counters: `spoken` counts messages of the process `life`, `ledger` counts ledger
-    changes of all its processes, and `session` is its newest session.
+    """The highest counters seen from a worker, which decrease only if its host is restored from a snapshot.
+
+    `spoken` counts the messages of the worker process with the id `life`, `ledger` counts the changes to its
+    ledger of used ESP keys, and `session` is its newest session.
     """
 
     session: object = None
@@ -31,18 +33,18 @@ class RestoredWorkers:
         self._latest: dict[str, _Progress] = {}
 
     def begin(self) -> None:
-        """Reset when this manager becomes the leader, since other leaders may have seen higher counters."""
+        """Forget all workers' counters on becoming the leader, as other leaders may have seen later ones."""
         self._latest.clear()
 
     def forget(self, node_id: str) -> None:
-        """Drop the counters of a removed node."""
+        """Drop the restore-detection counters of a removed node."""
         self._latest.pop(node_id, None)
 
     def check_counters(self, node_id: str, session: object, hello: dispatcher.Hello) -> int:
-        """Check a worker's hello. Return 0, or for a restored host the value from which its ledger must
-        continue.
+        """Detect from the counters in a worker's registration whether its host was restored from a snapshot.
 
-        Every session returns that value until the worker has applied it, because a session may fail first.
+        Return 0 if not, or else the change number from which its ledger of used ESP keys must continue. Every
+        session returns that number until the worker has applied it, because a session may fail first.
         """
         if not hello.life:
             return 0  # 0.1.0 workers omit this field
@@ -55,8 +57,7 @@ class RestoredWorkers:
         return latest.ledger if was_restored else 0
 
     def record_contact(self, node_id: str, session: object, message: dispatcher.WorkerMessage) -> None:
-        """Count a message that follows the hello. Messages of older sessions are covered by the
-        newest hello."""
+        """Update the worker's restore-detection counters for a message, unless its session was replaced."""
         latest = self._latest.get(node_id)
         if latest is not None and latest.session is session:
             latest.spoken += 1

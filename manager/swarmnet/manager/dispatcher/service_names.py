@@ -28,7 +28,7 @@ class ServiceNames:
         return [known[id_] for id_ in sorted(known)]
 
     def replace(self, old: types.Service | None, new: types.Service | None) -> set[str]:
-        """Apply a change of a service. Return the ids of the networks on which its entry changed."""
+        """Update the cache for a changed service. Return the ids of networks whose service list changed."""
         before = _entries(old) if old is not None else {}
         after = _entries(new) if new is not None else {}
         for network_id, known in self._known_of(before.keys() | after.keys()):

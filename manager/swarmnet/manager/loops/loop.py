@@ -1,8 +1,8 @@
-"""The control loop: plan on the state, commit, then wait for a change or for the time that the plan returned.
+"""The leader's control loop: run a plan function, commit its changes, then wait for a change or a timer.
 
-A plan is a function of a transaction, the time and its own memory, which may be lost at any instant. Its
-pending work is in a work queue (workqueue.py). If a pass does only part of the work (see Batch), its own
-commit wakes the loop for the next pass.
+A plan is a function of a transaction, the time and its own memory, which may be lost at any instant. It
+returns when to run again. Its pending work is in a work queue (workqueue.py). If a pass does only part of the
+work (see Batch), its own commit wakes the loop for the next pass.
 """
 
 from __future__ import annotations
@@ -48,8 +48,7 @@ _LONGEST_PAUSE_S: Final = 5.0
 
 
 class Batch:
-    """A count of the objects and bytes that a pass has changed. The last object added may exceed
-    the limit."""
+    """The size limit of one control loop pass, in objects and bytes. The last object may exceed it."""
 
     def __init__(self, max_objects: int = BATCH) -> None:
         self._max_objects = max_objects
@@ -66,7 +65,7 @@ class Batch:
 
 
 class Loop:
-    """Runs a plan whenever an object of `kinds` changes, when `wake` is called, and when the plan is due."""
+    """A control loop that runs `plan` when an object of `kinds` changes, on `wake`, and when it is due."""
 
     def __init__(
         self,

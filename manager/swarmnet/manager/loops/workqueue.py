@@ -48,7 +48,7 @@ _DIGITS: Final = 6
 
 
 class WorkQueue:
-    """The ids that one plan must examine, fed by changes to objects of `kinds`."""
+    """The ids of the objects that a control loop must reconcile, fed by changes to objects of `kinds`."""
 
     def __init__(self, *kinds: type[Object], concerned: Concerned, everything: Everything) -> None:
         self._follower = Follower(kinds)
@@ -64,8 +64,9 @@ class WorkQueue:
         """The clock for `_due`. It never goes backwards."""
 
     def begin(self, transaction: Transaction, now: float) -> bool:
-        """Queue the ids that changed or are due. Return True if all ids were queued; the plan must then reset
-        its memory.
+        """Start a control loop pass by queueing the ids that changed or are due.
+
+        Return True if every id was queued, as in the first pass; the caller must then reset its caches.
         """
         self._advance_clock(now)
         for id_ in self._held:
@@ -114,7 +115,7 @@ class WorkQueue:
         self._due.pop(id_, None)
 
     def rest(self) -> float | None:
-        """Return the plan's result: AGAIN, the time of the next pass, or None if nothing is due."""
+        """Return when the control loop must run next: AGAIN (now), a time, or None if nothing is due."""
         if self._queued:
             return AGAIN
         if self._held:  # the commit, if there is one, wakes the loop

@@ -29,8 +29,9 @@ _SCOPE_BYTES: Final = 256
 def set_derivation(
     transaction: Transaction, scope: types.KeyScope, number: int, before: types.KeyScope | None = None
 ) -> None:
-    """Set the key derivation of the scope's new epoch. `before` is the old scope, if that epoch replaces all
-    others.
+    """Make the new key epoch `number` use per-pair keys, if the scope's nodes support them.
+
+    `before` is the old key scope, if the new epoch replaces all others.
     """
     is_gossip = scope.meta.id == GOSSIP_SCOPE
     unpaired = _workers_without_signing_key(transaction) if is_gossip else []
@@ -61,7 +62,7 @@ def _lacks_signing_key(node: types.Node) -> bool:
 
 
 def list_if_unsigned(transaction: Transaction, node: types.Node) -> None:
-    """List a registering node that has no signing key in the gossip epochs, so that its peers know."""
+    """Record in the gossip key epochs that the node has no signing key, if so, to inform its peers."""
     scope = transaction.get(types.KeyScope, GOSSIP_SCOPE) if _lacks_signing_key(node) else None
     if scope is None or all(
         epoch.derivation != _PAIRS or node.meta.id in epoch.unpaired for epoch in scope.epochs
@@ -75,7 +76,7 @@ def list_if_unsigned(transaction: Transaction, node: types.Node) -> None:
 
 
 def keep_unpaired(transaction: Transaction, node_id: str) -> None:
-    """Keep a node that gets its first pair key on the common keys in the epochs that it already uses."""
+    """Keep a worker upgraded from 0.1.0 on network-wide keys, not per-pair ones, in existing epochs."""
     transaction.require_no_new_endpoint(node_id)
     for network_id in sorted(transaction.get_index(EndpointIndex).networks_on(node_id))[
         :_NETWORKS_PER_COMMAND
@@ -92,5 +93,5 @@ def keep_unpaired(transaction: Transaction, node_id: str) -> None:
 
 
 def size_of_unpaired(state: State, node_id: str) -> int:
-    """Return an upper bound on the bytes that `keep_unpaired` adds to a command."""
+    """Return an upper bound on the bytes that `keep_unpaired` adds to a Raft command for this node."""
     return _SCOPE_BYTES * min(len(state.get_index(EndpointIndex).networks_on(node_id)), _NETWORKS_PER_COMMAND)

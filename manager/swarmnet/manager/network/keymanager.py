@@ -53,7 +53,7 @@ def create_scope(transaction: Transaction, scope_id: str, now: float, period_s: 
 
 
 def replace_keys(transaction: Transaction, scope: types.KeyScope, now: float, period_s: float) -> None:
-    """Replace all epochs of the scope with one new epoch, without a rotation (see rotation.fresh_epoch)."""
+    """Replace all of a scope's key epochs with one new epoch immediately, skipping the rotation steps."""
     fresh = rotation.fresh_epoch(scope, now, period_s)
     _put_scope(transaction, fresh, create=fresh.epochs[0].number, before=scope)
 
@@ -79,7 +79,7 @@ def request_rotation(transaction: Transaction, scope_ids: Iterable[str], reason:
 def request_limited_rotation(
     transaction: Transaction, scope_ids: Iterable[str], reason: str, now: float
 ) -> None:
-    """Request rotations that a worker caused. Each starts as soon as its scope's rate limit allows."""
+    """Request key rotations on a worker's behalf. Each starts as soon as its scope's rate limit allows."""
     for scope_id in scope_ids:
         if (scope := transaction.get(types.KeyScope, scope_id)) is not None:
             changed = transaction.edit(scope)
@@ -89,9 +89,10 @@ def request_limited_rotation(
 
 
 def rekey_for_worker(transaction: Transaction, node_id: str, reason: str, now: float) -> bool:
-    """Request rate-limited rotations of all scopes that a worker holds.
+    """Request a rate-limited rotation of all keys that a worker holds.
 
-    Return False if they do not fit into one command. Only the first ones, including gossip, then rotate.
+    Return False if the requests do not fit into one Raft command. Only the first key scopes, including
+    gossip, then rotate.
     """
     held = sorted(_held_by(transaction, node_id), key=lambda each: (each != GOSSIP_SCOPE, each))
     room = max(1, _REQUESTS_PER_COMMAND - len(transaction.put_objects(types.KeyScope)))
@@ -100,7 +101,7 @@ def rekey_for_worker(transaction: Transaction, node_id: str, reason: str, now: f
 
 
 def _held_by(transaction: Transaction, node_id: str) -> frozenset[str]:
-    """Return the scopes that a worker holds. The command fails if the worker gains another meanwhile."""
+    """Return the key scopes whose keys a worker holds. The commit fails if it gains another meanwhile."""
     transaction.require_no_new_endpoint(node_id)
     transaction.get(types.Node, node_id)
     return scopes_of(transaction, node_id)
@@ -109,8 +110,7 @@ def _held_by(transaction: Transaction, node_id: str) -> frozenset[str]:
 def rekey_without(
     transaction: Transaction, node_id: str, reason: str, *, stays: bool = False
 ) -> tuple[str, ...]:
-    """Request a rotation of every scope whose keys the node holds; a manager holds all. `stays` spares
-    gossip.
+    """Request a rotation of all keys that the node holds; a manager holds all. `stays` exempts gossip keys.
 
     Call this before the node is removed, drained by force or given another role. The commit is rejected if
     the node gets a new endpoint meanwhile. Return the requested scopes, or none if all scopes must rotate,
@@ -130,7 +130,7 @@ def rekey_without(
 
 
 def _rekey_all(transaction: Transaction, reason: str, *, keep_gossip: bool) -> None:
-    """Schedule a rotation of every scope. A schedule that is in progress starts over."""
+    """Schedule a key rotation of every scope, in batches. A schedule that is in progress starts over."""
     cluster = transaction.edit(transaction.cluster())
     keep_gossip &= cluster.rekeying.keep_gossip or not cluster.HasField("rekeying")
     cluster.rekeying.CopyFrom(types.Rekeying(reason=reason, keep_gossip=keep_gossip))
@@ -138,7 +138,7 @@ def _rekey_all(transaction: Transaction, reason: str, *, keep_gossip: bool) -> N
 
 
 def _rekey_some(transaction: Transaction) -> None:
-    """Request the next batch of the rotations that `_rekey_all` scheduled."""
+    """Request the next batch of the key rotations that `_rekey_all` scheduled."""
     cluster = transaction.edit(transaction.cluster())
     asked = cluster.rekeying
     kept = {GOSSIP_SCOPE} if asked.keep_gossip else set()
@@ -159,7 +159,7 @@ def terms_of(cluster: types.Cluster) -> Terms:
 
 
 class KeyManager:
-    """The control loop that rotates keys. Its work queue holds scope ids."""
+    """The control loop that rotates the gossip and network keys. Its work queue holds key scope ids."""
 
     def __init__(self, acks: Acknowledgements) -> None:
         self._acks = acks
@@ -170,7 +170,7 @@ class KeyManager:
         self._endpoints_version = 0
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
-        """Advance a batch of the scopes that changed or are due."""
+        """Advance a batch of the key rotations that changed or are due. Return when to run again."""
         if (cluster := next(iter(transaction.scan(types.Cluster)), None)) is None:
             return None
         if cluster.HasField("rekeying"):
@@ -216,7 +216,7 @@ class KeyManager:
         terms: Terms,
         batch: Batch,
     ) -> Step | None:
-        """Take every rotation step that is possible now, which is several only if the scope has no holders.
+        """Take every key rotation step that is possible now; several only if no node holds the scope's keys.
 
         Return the final Step, which says what to wait for, or None if the scope was removed.
         """
@@ -265,7 +265,7 @@ class KeyManager:
 
 
 def _within_batch(transaction: Transaction, node_ids: Iterable[str], batch: Batch) -> Iterator[str]:
-    """Yield the nodes that still fit into the batch."""
+    """Yield node ids in order, counting each node towards `batch`, until the batch is full."""
     for node_id in sorted(node_ids):
         if batch.full:
             break
@@ -292,7 +292,7 @@ def _concerned(change: Event, transaction: Transaction) -> Iterable[str] | None:
 
 
 def _rights(node: types.Node | None) -> tuple[bool, ...]:
-    """Return whether rotations wait for the node, and whether it may hold gossip keys and network keys."""
+    """Return whether key rotations wait for the node, and whether it may hold gossip and network keys."""
     if node is None:
         return False, False, False
     return is_up(node), may_gossip(node), may_hold_networks(node)
@@ -309,10 +309,10 @@ def _put_scope(
     before: types.KeyScope | None = None,
     spares: Mapping[str, bytes] | None = None,
 ) -> None:
-    """Write the scope, and keep the secrets of exactly its live epochs.
+    """Write a key scope to the transaction, and store the secrets of exactly its live key epochs.
 
     `create` is the number of a new epoch, or 0. `before` is the old scope if that epoch replaces all others,
-    and `spares` has the holders' pair keys for it.
+    and `spares` has the nodes' public pair keys for the new epoch.
     """
     if create:
         set_derivation(transaction, scope, create, before)

@@ -59,13 +59,13 @@ class Requirements:
 
     @property
     def fixed(self) -> tuple[object, ...]:
-        """The requirements that the FIXED filters examine, as a cache key."""
+        """The requirements that do not depend on a node's load, as a cache key for the filter results."""
         constraints = (each.text for each in self.constraints)
         return self.encrypted, self.image, self.task.spec.mesh, self.features, *constraints
 
     @property
     def needs_room(self) -> bool:
-        """True if the task has a requirement that one of the BY_LOAD filters checks."""
+        """True if the task reserves resources or host ports, or limits its replicas per node."""
         limit = self.task.spec.max_replicas_per_node
         return bool(self.nano_cpus or self.memory_bytes or self.generic or self.host_ports or limit)
 
@@ -240,12 +240,12 @@ def apply_filters(filters: Sequence[Filter], needs: Requirements, nodes: Sequenc
 
 
 def has_room(needs: Requirements, node: types.Node) -> bool:
-    """Report whether a node passes the filters that depend on its current tasks."""
+    """Report whether a node has the free resources, host ports and replica allowance that the task needs."""
     return all(each.passes(needs, node) for each in BY_LOAD)
 
 
 def fits(needs: Requirements, node: types.Node) -> bool:
-    """Report whether a node passes all filters for the task."""
+    """Report whether a node passes all scheduler filters for a task's requirements."""
     return all(each.passes(needs, node) for each in FIXED) and has_room(needs, node)
 
 

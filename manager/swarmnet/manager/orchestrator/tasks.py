@@ -27,7 +27,7 @@ def waiting_message(task_id: str) -> str:
 
 def is_lost(node: types.Node | None) -> bool:
     """Report whether a node's tasks must be orphaned: the node was removed, is down, was fenced for missing a
-    rotation, was force-drained, or has become a manager.
+    key rotation, was force-drained, or has become a manager.
     """
     return (
         node is None

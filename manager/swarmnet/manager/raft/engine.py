@@ -156,7 +156,7 @@ class Engine:
             self._pacer.run()
 
     def finish(self) -> None:
-        """Stop taking part and sync the journal. A sync error is reported through `on_failure`."""
+        """Stop taking part in Raft and sync the journal. A sync error is reported through `on_failure`."""
         self._stopping = True
         self._pacer.stop()
         try:
@@ -306,8 +306,9 @@ class Engine:
         self._results.end_with(partial(self._events.on_failure, error))
 
     def _update_waiting(self) -> None:
-        """Decide whether posted work waits for a follower's reply. It waits no longer than deferred appends
-        do.
+        """Decide whether the leader holds queued work until a follower replies, to batch proposals.
+
+        The work waits no longer than the deferred appends do.
         """
         has_uncommitted = self._raft.leads and self._raft.commit_index < self._journal.last.index
         self._is_waiting = has_uncommitted and self._quorum.deferred_until < math.inf
@@ -339,7 +340,7 @@ class Engine:
         self._journal.release()
 
     def _run_posted(self) -> bool:
-        """Run the queued functions. Return False if all were replies that need no further work."""
+        """Run the functions queued for the Raft thread. Return False if all were ignorable replies."""
         taken, self._ignorable = len(self._posted), 0
         for _ in range(taken):
             self._posted.popleft()()
@@ -361,7 +362,7 @@ class Engine:
             self._replication.note_commit(raft_, self._clock())
 
     def _send_deferred(self) -> None:
-        """Send the deferred appends, once they are due, to the followers that the quorum did not need."""
+        """Once they are due, send the log appends held back from followers that the quorum did not need."""
         now = self._clock()
         if self._quorum.deferral_expired(now):
             for node_id in self._outbox.release():
@@ -410,7 +411,7 @@ class Engine:
             self._ignorable += 1
 
     def _can_progress(self) -> bool:
-        """Report whether the replies so far allow a commit or a leadership transfer, which must not wait."""
+        """Report whether the leader can commit entries or is transferring leadership, which cannot wait."""
         return self._raft.can_commit() or self._handover.in_progress(self._clock())
 
     def _installed(self, snapshot: raft.RaftSnapshot) -> None:
@@ -434,7 +435,7 @@ class Engine:
             reader(True)
 
     def _transmit(self) -> None:
-        """Send the queued messages, or raise the error that `broken` recorded."""
+        """Send the queued Raft messages, or raise the fatal error that `broken` recorded."""
         if self._fatal_error is not None:
             raise self._fatal_error
         self._outbox.flush()

@@ -42,7 +42,10 @@ class Position(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The guard's decision: pass `message` to the library, then acknowledge entries up to `acknowledge`."""
+    """The safety filter's decision on an incoming Raft message.
+
+    Pass `message`, if any, to pysyncobj; then acknowledge the log up to the index `acknowledge`, if set.
+    """
 
     message: Message | None
     acknowledge: int | None = None
@@ -62,7 +65,7 @@ def acknowledgement(index: int) -> Message:
 
 
 class Guard:
-    """Filters Raft messages in both directions. It changes only messages, and remembers who has voted."""
+    """Filters the Raft messages to and from pysyncobj, to correct that library's safety faults."""
 
     def __init__(self, journal: Journal, position: Position) -> None:
         self._journal = journal
@@ -72,7 +75,7 @@ class Guard:
         self._installed_index: int | None = None
 
     def outgoing(self, message: Message) -> Message:
-        """Return the message to send, with the next index of an append reply capped to a safe value."""
+        """Return the Raft message to send, with an append reply's next index capped to the verified log."""
         if message["type"] != "next_node_idx":
             return message
         next_index = message["next_node_idx"]
@@ -101,7 +104,7 @@ class Guard:
                 return Verdict(message)
 
     def snapshot_installed(self, index: int) -> None:
-        """Record that the current message installed a snapshot; its reply acknowledges only `index`."""
+        """Record that the Raft message being handled installed a snapshot; its reply confirms `index`."""
         self._installed_index = index
 
     def _first_vote(self, node_id: str, term: int) -> bool:
@@ -134,7 +137,7 @@ class Guard:
         return Verdict({**message, "prevLogIdx": previous, "entries": entries})
 
     def _held(self, entries: list[Entry]) -> list[Entry]:
-        """Return the leading entries that the log already holds."""
+        """Return the prefix of `entries` that the local Raft log already has, by index and term."""
         count = 0
         while count < len(entries) and self._journal.term_at(entries[count][1]) == entries[count][2]:
             count += 1

@@ -67,7 +67,7 @@ class LeadershipTransfer:
         self._taken_over = asyncio.Event()
 
     def on_elected(self) -> None:
-        """Record that this manager was elected."""
+        """Record that this manager became the Raft leader, so that a transfer waits for a new successor."""
         self._taken_over.clear()
 
     def on_new_leader(self, node_id: str) -> None:

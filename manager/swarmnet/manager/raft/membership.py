@@ -40,9 +40,10 @@ class Membership:
         self._finishing: set[asyncio.Task[None]] = set()
 
     async def make(self, change: Change) -> None:
-        """Make a membership change and wait until it is committed.
+        """Add or remove a Raft member, and wait until the change is committed.
 
-        Raise FailedPrecondition if another change takes too long, NotLeader, or OutcomeUnknown.
+        Raise FailedPrecondition if an earlier change takes too long. May also raise NotLeader or
+        OutcomeUnknown.
         """
         await (await self.begin(change))
 

@@ -21,17 +21,17 @@ _ACCEPTED_TYPES: Final = frozenset(("append_entries", "request_vote", "pre_vote_
 
 
 class PresumedMembers:
-    """The managers whose requests are accepted for a while because a member listed them."""
+    """Managers that a Raft peer lists as members, accepted for a while even if the local log lacks them."""
 
     def __init__(self) -> None:
         self._presumed: dict[str, tuple[Member, float]] = {}
 
     def introduced(self, managers: Iterable[Member], now: float) -> None:
-        """Presume the managers in a peer's member list to be members for a while."""
+        """Accept Raft requests from the managers in a peer's member list for a limited time."""
         self._presumed |= {each.node_id: (each, now + _EXPIRY_S) for each in managers}
 
     def excluding(self, members: Mapping[str, Member], now: float) -> dict[str, Member]:
-        """Return the unexpired presumed members that are not in `members`."""
+        """Return the temporarily accepted managers that have not expired and are not in `members`, by id."""
         if not self._presumed:
             return {}
         self._presumed = {node_id: entry for node_id, entry in self._presumed.items() if now < entry[1]}

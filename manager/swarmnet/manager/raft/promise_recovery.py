@@ -35,7 +35,10 @@ _EMPTY_LOG: dict[str, int] = {"last_log_index": 0, "last_log_term": 0}
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """A peer's introduction. `end` is None from a 0.1.0 manager. `recalls`: the peer is recovering too."""
+    """A peer's reply to a manager that is recovering from outdated state: its term, log end and members.
+
+    `end` is None from a 0.1.0 manager. `recalls` is true if the peer is recovering too.
+    """
 
     term: int
     end: LogEnd | None
@@ -48,11 +51,11 @@ class _Answer:
 
 
 class Recovery:
-    """Asks the peers what a manager with outdated state may have promised. Runs on the Raft thread.
+    """The recovery of a manager whose restored state may lack votes and acknowledgements that it has sent.
 
-    `missing`, the members whose replies are awaited, may be read from any thread. `mark_current` is called
-    with the new term when the recovery ends. `duplicate_address` is the address of another host that the
-    peers accept as this manager.
+    It runs on the Raft thread, but `missing`, the members whose replies are awaited, may be read from any
+    thread. `mark_current` is called with the new term when the recovery ends. `duplicate_address` is the
+    address of another host that the peers accept as this manager.
     """
 
     def __init__(
@@ -85,14 +88,14 @@ class Recovery:
             log.info("sole manager is waiting for managers that may have joined since", wait_s=_SOLE_WAIT_S)
 
     def ask(self) -> None:
-        """Request an introduction from every peer that may know more. Called repeatedly."""
+        """Ask every known Raft peer for its term, log end and member list. Called repeatedly."""
         for node_id in sorted(
             {*self._raft.peers, *self.unknown_peers, *(each.node_id for each in self.missing)}
         ):
             self._send(node_id, {"type": codec.PRE_VOTE_REQUEST, **_EMPTY_LOG})
 
     def is_alone(self, now: float) -> bool:
-        """End the recovery and return True if this was the only member and no peer has appeared in time."""
+        """Finish recovery and return True if this is the only Raft member and no peer connected in time."""
         if self._raft.peers or self._answers or self._term:
             return False
         self._alone_at = now + _SOLE_WAIT_S if self._alone_at is None else self._alone_at
@@ -102,7 +105,7 @@ class Recovery:
         return True
 
     def answered(self, node_id: str, term: int, message: Message) -> None:
-        """Process the introduction of a peer that is in `term`, and advance to the next round if possible."""
+        """Record a peer's term, log end and members. With enough replies, start the next round or finish."""
         if term < self._term:
             self._send(node_id, {"type": codec.STALE})
             self._send(node_id, {"type": codec.PRE_VOTE_REQUEST, **_EMPTY_LOG})
@@ -125,7 +128,7 @@ class Recovery:
             self._finish(each.end for each in self._answers.values())
 
     def _has_enough_replies(self) -> bool:
-        """Report whether enough members have replied, according to the membership of the best log seen."""
+        """Report whether enough Raft members have replied, counted by the member list of the newest log."""
         members = max(self._answers.values(), key=lambda each: each.rank).members
         others = members.keys() - {self._node_id}
         self.missing = tuple(members[each] for each in sorted(others - self._answers.keys()))
@@ -133,7 +136,7 @@ class Recovery:
         return not self.missing or len(reliable) >= (len(members) + 1) // 2
 
     def _finish(self, ends: Iterable[LogEnd | None]) -> None:
-        """Record the best log end among the replies and end the recovery.
+        """End the recovery, and record the most recent log end among the peers: voting requires that entry.
 
         0.1.0 managers report no log end. In that case only an entry from a later leader completes the log.
         """

@@ -42,7 +42,7 @@ class Reads:
         self._waiting.append(reader)
 
     def due(self, term: int, commit_index: int | None, now: float) -> list[int]:
-        """Return the round numbers to probe now: a new round for the waiting readers, or all open rounds
+        """Return the ReadIndex rounds to probe now: a new one for the waiting readers, or all open ones
         again.
 
         Probes are repeated because they may be lost or reach a member in an older term. `commit_index` is
@@ -62,7 +62,7 @@ class Reads:
         return numbers
 
     def replied(self, node_id: str, term: int, number: int) -> bool:
-        """Record a member's reply to a probe. Return True if its round is still open.
+        """Record a member's reply to the ReadIndex probe `number`. Return True if that round is still open.
 
         The reply also counts for earlier rounds, whose probes are not repeated while new rounds keep
         starting.
@@ -76,7 +76,7 @@ class Reads:
         return True
 
     def answered(self, term: int, applied_index: int, peers: Collection[str]) -> list[Reader]:
-        """Remove and return the readers whose round has a quorum and whose commit index is applied."""
+        """Remove and return the linearizable reads that a quorum has confirmed and whose index is applied."""
         done: list[Reader] = []
         for number, round_ in list(self._rounds.items()):
             majority = 2 * (1 + len(round_.replied.intersection(peers))) > 1 + len(peers)
@@ -85,7 +85,7 @@ class Reads:
         return done
 
     def refused(self, term: int | None) -> list[Reader]:
-        """Remove and return the readers that must fail: those of other terms, or all if `term` is None."""
+        """Remove and return the linearizable reads to fail: those of other Raft terms, or all for None."""
         gone: list[Reader] = []
         if term is None:
             gone, self._waiting = self._waiting, []

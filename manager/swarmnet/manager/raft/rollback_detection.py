@@ -1,10 +1,10 @@
-"""Rollback detection: managers remember each other's ages (member.Age) and notice when one decreases.
+"""Rollback detection: managers remember each other's ages, or disk write counters, and notice a decrease.
 
 A manager restored from a whole-machine snapshot cannot tell that its directory is a copy (anchor.py), and has
-lost its later votes and acknowledgements. So each manager sends its age to all peers, first on each
-connection and then once a second while it grows. A peer that remembers a greater age ignores the manager's
-messages and reminds it of that age. The manager then recovers (promise_recovery.py), which makes its age
-greater than any earlier one.
+lost its later votes and acknowledgements. So each manager sends its age (member.Age) to all peers, first on
+each connection and then once a second while it grows. A peer that remembers a greater age ignores the
+manager's messages and reminds it of that age. The manager then recovers (promise_recovery.py), which makes
+its age greater than any earlier one.
 
 Promises made while none of the currently reachable peers was present cannot be detected.
 """
@@ -31,7 +31,10 @@ _HARMLESS: Final = frozenset((codec.STALE, codec.INTRODUCTION))
 
 
 class Ages:
-    """The ages that a manager remembers of its peers. Pure; times are monotonic seconds."""
+    """The highest write counter (`Age`) seen from each Raft peer, to detect a rollback of its disk.
+
+    Pure; times are monotonic seconds.
+    """
 
     def __init__(self, remembered: Mapping[str, Age]) -> None:
         self.remembered = dict(remembered)
@@ -41,7 +44,7 @@ class Ages:
         self._changed = False
 
     def record(self, node_id: str, age: Age) -> None:
-        """Record the age that a peer reports, or mark the peer as rolled back if its age has decreased."""
+        """Record the write counter that a peer reports, or mark the peer as rolled back if it fell."""
         known = self.remembered.get(node_id)
         if known is not None and age.is_before(known):
             self._rolled_back.add(node_id)
@@ -51,24 +54,24 @@ class Ages:
             self._changed |= age != known
 
     def reminder(self, node_id: str) -> Age | None:
-        """Return the remembered age of a peer that was rolled back, or None for any other peer."""
+        """Return the highest write counter seen from a peer whose disk was rolled back, or else None."""
         return self.remembered[node_id] if node_id in self._rolled_back else None
 
     def retain(self, members: Collection[str]) -> None:
-        """Forget all peers except `members`, so that a removed manager can rejoin with a fresh age."""
+        """Forget the write counters of all peers except `members`, so that a removed manager can rejoin."""
         for node_id in self.remembered.keys() - members:
             del self.remembered[node_id]
             self._rolled_back.discard(node_id)
 
     def should_send(self, own_age: Age, now: float) -> bool:
-        """Report whether to send this manager's age to all peers now, and if so record it as sent."""
+        """Report whether to send this manager's write counter to all peers now; if so, record it as sent."""
         if own_age == self._last_sent or (now < self._send_at and own_age.since == self._last_sent.since):
             return False
         self._last_sent, self._send_at = own_age, now + _INTERVAL_S
         return True
 
     def should_save(self, now: float) -> bool:
-        """Report whether to add the remembered ages to the next journal write, and if so record that."""
+        """Report whether to save the peers' write counters in the journal now; if so, mark them saved."""
         if not self._changed or now < self._save_at:
             return False
         self._changed, self._save_at = False, now + _INTERVAL_S
@@ -76,7 +79,10 @@ class Ages:
 
 
 class AgeExchange:
-    """Exchanges ages with peers on the Raft thread. Calls `on_rollback` if this manager was rolled back."""
+    """Exchanges disk write counters (`Age`) with Raft peers, to detect a manager restored from a snapshot.
+
+    Runs on the Raft thread. Calls `on_rollback` if this manager's own disk was rolled back.
+    """
 
     def __init__(
         self,
@@ -100,7 +106,7 @@ class AgeExchange:
         return Age(self._storage.since, journal.written, journal.written_at_start, self._process)
 
     def remembers_more(self, node_id: str, than: Age) -> bool:
-        """Report whether the remembered age of a peer is greater than `than`."""
+        """Report whether a higher write counter than `than` was seen from the peer earlier."""
         known = self._ages.remembered.get(node_id)
         return known is not None and than.is_before(known)
 
@@ -112,8 +118,9 @@ class AgeExchange:
         self._connected.discard(node_id)
 
     def intercept(self, node_id: str, message: Message) -> bool:
-        """Report whether Raft must ignore a message: an age report, or one from an unrecovered rolled-back
-        peer.
+        """Process a peer's message for rollback detection, and report whether Raft must ignore it.
+
+        Raft ignores write counter reports, and most messages of a rolled-back peer until it has recovered.
         """
         if message["type"] == codec.AGE:
             if node_id in self._raft.peers:
@@ -128,7 +135,7 @@ class AgeExchange:
         return message["type"] not in _HARMLESS or message.get("recalls") is False
 
     def advance(self, now: float) -> None:
-        """Send this manager's age and save the peers' ages, when each is due."""
+        """Send this manager's write counter to its peers, and save theirs, when each is due."""
         peers = self._raft.peers
         if peers is not self._members:
             self._members = peers
@@ -144,7 +151,7 @@ class AgeExchange:
         self._send(node_id, {"type": codec.AGE, "age": self.age, "remembered": remembered})
 
     def _compare(self, node_id: str, age: Age, remembered: Age | None) -> None:
-        """Process a peer's age, and the greater age that the peer may remember of this manager."""
+        """Record a peer's write counter. Call `on_rollback` if it `remembered` a higher one of this node."""
         self._ages.record(node_id, age)
         if self._ages.reminder(node_id) is not None:
             self._send_age(node_id)

@@ -1,8 +1,9 @@
-"""The check that a caller's key is listed (core/identity/listed_keys.py), for gRPC, Raft and `docker-api`.
+"""The check that a caller's public key is on the certificate allowlist, for gRPC, Raft and `docker-api`.
 
-The leader decides for every call that it answers, so a follower's lag refuses nobody. Raft cannot ask the
-leader: a manager that was away has to accept its peers' new keys in order to learn them. So a manager that
-has had no leader for some seconds accepts any key that the root certifies, until its state is current.
+core/identity/listed_keys.py describes the list. The leader decides for every call that it answers, so a
+follower's lag refuses nobody. Raft cannot ask the leader: a manager that was away has to accept its peers'
+new keys in order to learn them. So a manager that has had no leader for some seconds accepts any key that the
+root certifies, until its state is current.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ _TICK_S: Final = 0.25
 
 
 def check_key(view: State | Transaction, caller: Caller) -> None:
-    """Raise UnlistedKey unless the state accepts the keys of the caller and of any forwarding manager.
+    """Raise UnlistedKey unless the certificates of the caller and any forwarding manager are allowlisted.
 
     role_check.py checks whether they are still members.
     """
@@ -95,8 +96,7 @@ def _accepts_client(view: State | Transaction, caller: Caller) -> bool:
 
 
 async def list_older_client(store: Store, caller: Caller) -> None:
-    """Add an accepted client and its key to the list, if 0.1.0 or 0.2.0 issued its
-    certificate. Leader only."""
+    """Add a client to the certificate allowlist if 0.1.0 or 0.2.0 issued its certificate. Leader only."""
     if not caller.is_client or not caller.node_id or not _lacks_entry(store.state, caller):
         return
 
@@ -129,7 +129,7 @@ def _lacks_entry(view: State | Transaction, caller: Caller) -> bool:
 
 
 async def list_own_key(store: Store, node_id: str, credential: Credential) -> None:
-    """Add the leader's own key to its node's list, in case it reissued its certificate (own_identity.py)."""
+    """Allowlist the leader's own public key, in case it reissued its certificate (own_identity.py)."""
 
     def decide(transaction: Transaction) -> None:
         node = transaction.get(types.Node, node_id)
@@ -165,14 +165,14 @@ class LocalKeyCheck:
         """None while the state has no cluster."""
 
     async def run(self) -> None:
-        """Call `refresh` periodically. Never returns."""
+        """Periodically refresh the cached values for checking Raft peers' certificates. Never returns."""
         self._current_at = self._clock()
         while True:
             self.refresh()
             await asyncio.sleep(_TICK_S)
 
     def refresh(self) -> None:
-        """Cache the values that `judge` needs but cannot read from Raft's thread."""
+        """Cache the state that `judge` needs to check peer certificates but cannot read on Raft's thread."""
         if self._state.cluster() is not None:
             self._enabled = is_enabled(self._state, Feature.LISTED_KEYS)
         self._current = self._is_current()
@@ -180,14 +180,12 @@ class LocalKeyCheck:
             self._current_at = self._clock()
 
     def check(self, caller: Caller) -> None:
-        """Raise UnlistedKey as `check_key` does, unless this manager's state may be out of date."""
+        """Raise UnlistedKey if the caller's key is not allowlisted, unless the local state may be stale."""
         if not self._is_behind():
             check_key(self._state, caller)
 
     def judge(self, certificate: bytes, established: bool) -> Trust:
-        """Return how far Raft may trust a peer manager's DER certificate (raft/transport/trust.py).
-        Thread-safe.
-        """
+        """Classify a Raft peer's DER certificate as allowlisted, provisional or refused. Thread-safe."""
         if self._enabled is False:
             return Trust.LISTED
         node_id, credential = _peer_of(certificate)

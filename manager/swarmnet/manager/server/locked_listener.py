@@ -43,9 +43,7 @@ class LockedListener:
             self._server = None
 
     async def _send_alert(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Send the alert after reading the first bytes, because closing with unread data would reset the
-        connection.
-        """
+        """Send the "locked" TLS alert. Read first, because closing with unread data resets the connection."""
         self._open += 1
         try:
             with suppress(OSError, TimeoutError):

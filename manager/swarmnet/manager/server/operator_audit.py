@@ -9,8 +9,10 @@ from swarmnet.manager.server.identity import Caller, current_caller
 
 
 def operator_name(state: State, caller: Caller, node_id: str) -> str:
-    """Return the caller's client name or id, or `root@HOST` for the unix socket. `node_id`
-    is this manager's."""
+    """Return the caller's name for audit events: its client name or id, or `root@HOST` for the unix socket.
+
+    `node_id` is this manager's id.
+    """
     if caller.node_id:
         known = known_client(state, caller.node_id)
         return known.name if known is not None else caller.node_id

@@ -165,7 +165,7 @@ class _Stream:
         self._ended = asyncio.Event()
 
     async def stop(self, grace_s: float) -> None:
-        """Drain the stream, and wait until it has ended, which is at most shortly after `grace_s`."""
+        """Stop the pipeline stream, giving running calls `grace_s` to finish, and wait until it ends."""
         self._grace_s = grace_s
         self._stop.set()
         await self._ended.wait()
@@ -195,7 +195,7 @@ class _Stream:
             self._ended.set()
 
     async def _drain(self) -> None:
-        """Give running calls the grace period, then cancel the rest, which sends them error responses."""
+        """Wait for the grace period, then cancel the calls still running, which return an error."""
         if self._tasks:
             await asyncio.wait(tuple(self._tasks.values()), timeout=self._grace_s)
         rest = tuple(self._tasks.values())
@@ -206,9 +206,7 @@ class _Stream:
         self._outbox.close()
 
     async def _work(self) -> None:
-        """Read calls until the stream ends or a message is invalid, then wait for the earlier calls to
-        finish.
-        """
+        """Start the stream's calls until it ends or a message is invalid, then wait for them to finish."""
         invalid = None
         try:
             await self._read_calls()

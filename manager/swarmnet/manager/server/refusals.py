@@ -81,8 +81,7 @@ def _refusal(
 
 
 def sanitize_refusals(events: Iterable[types.Event]) -> list[types.Event]:
-    """Rebuild events from another manager as refusals of bounded number and size, dropping
-    all other fields."""
+    """Copy another manager's audit events for refused calls, keeping known fields and limiting their size."""
     return [
         types.Event(
             type=types.EVENT_TYPE_KEY,

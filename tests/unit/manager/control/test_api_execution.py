@@ -110,7 +110,7 @@ async def test_session_runs_on_the_tasks_node_and_its_event_omits_arguments() ->
     async def talk(node_id: str, spec: ExecSpec, inputs: object) -> AsyncGenerator[ExecOutput]:
         sessions.append((node_id, spec.ref, *spec.command))
         if spec.user == "old":
-            raise NotSupportedHere("its swarmnet-worker is release 0.1.0")
+            raise NotSupportedHere("the task's node runs swarmnet-worker 0.1.0")
         if spec.user == "nobody":
             raise FailedPrecondition("cannot run as nobody")
         yield ExecOutput(exit_code=3)
@@ -143,7 +143,7 @@ async def test_session_without_options_falls_back_on_an_older_worker() -> None:
     put(swarm.state, types.Task(meta=meta, service_id="svc-web", slot=1, node_id="node-w1", state=state))
 
     async def talk(node_id: str, spec: ExecSpec, inputs: object) -> AsyncGenerator[ExecOutput]:
-        raise NotSupportedHere("its swarmnet-worker is release 0.1.0")
+        raise NotSupportedHere("the task's node runs swarmnet-worker 0.1.0")
         yield
 
     async def requests() -> AsyncGenerator[ExecInput]:

@@ -9,7 +9,7 @@ from swarmnet.core.network.firewall.model import RuleSet
 
 
 def untagged_rules(rule_set: RuleSet, version: int, listed: Iterable[str]) -> set[str]:
-    """Return the `listed` iptables rules that release 0.1.0 installed for the purpose of `rule_set`."""
+    """Return those of the `listed` iptables rules that are release 0.1.0's untagged form of `rule_set`."""
     known = {
         each.text for each in iptables.render((*rule_set.rules_for("iptables"), *rule_set.replaces), version)
     }

@@ -117,7 +117,7 @@ async def _join(call: Any, session_id: str, address: str) -> None:
 
 
 class _Relay:
-    """Relays input and output between a program and a stream."""
+    """Relays input and output between an exec session's program and its gRPC stream to the manager."""
 
     def __init__(self, call: Any, program: Program) -> None:
         self._call, self._program = call, program

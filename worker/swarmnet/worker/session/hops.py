@@ -24,9 +24,7 @@ _RESOLVER: Final = (RESOLVER_ADDRESS, 53)
 
 
 async def try_hops(sandboxes: SandboxRunner, question: health.HopsQuestion) -> health.NodeHops:
-    """Check each hop by a DNS lookup or TCP connection, and return the hops with their results. Takes
-    seconds.
-    """
+    """Test each hop to a service by DNS lookup or TCP connection, and return the results. Takes seconds."""
     limit = asyncio.Semaphore(_MAX_CONCURRENT)
 
     async def one(hop: health.Hop) -> health.Hop:

@@ -401,7 +401,7 @@ def _reserve_generic(spec: types.ServiceSpec, added: Sequence[str], removed: Seq
         kind = text.partition("=")[0]
         if kind not in spec.reservations.generic:
             raise InvalidArgument(
-                f"service {spec.name} reserves no {kind}",
+                f"service {spec.name} reserves no generic resource {kind}",
                 hint="Run `swarmnet service inspect` to see its reservations.",
             )
         del spec.reservations.generic[kind]

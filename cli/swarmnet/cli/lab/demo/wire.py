@@ -155,7 +155,7 @@ def inject(namespace: str, target: Target, count: int, *, spoofed_source: str = 
 
 
 def encapsulated(target: Target) -> bytes:
-    """Build a VXLAN payload (RFC 7348, section 5) containing a forged ping from the task's neighbour."""
+    """Build a VXLAN payload (RFC 7348, section 5) with a ping to the target, forged as from another task."""
     return struct.pack("!II", 0x08 << 24, target.vni << 8) + _inner_frame(target)
 
 

@@ -51,7 +51,7 @@ class Section:
         return [self.where(name) for name in self._values if not name.startswith("x-")]
 
     def end(self) -> None:
-        """Raise InvalidArgument if any key is still unconsumed, and therefore unsupported."""
+        """Raise InvalidArgument if this stack file section has unsupported keys, which no parser read."""
         if unknown := self.unread():
             raise InvalidArgument(
                 f"unsupported keys: {', '.join(unknown)}",

@@ -98,9 +98,9 @@ def egress_rules(subnets: Sequence[str], non_forwarding: Sequence[str] = ()) -> 
 
 
 def _restrict(base: Rule, open_range: str = "") -> Iterator[Rule]:
-    """Yield a copy of `base` for each restricted destination.
+    """Yield a copy of `base` for each destination closed to tasks: link-local, metadata and daemon ports.
 
-    With an `open_range`, the rules cover its IP version only and exempt the sources in it.
+    With an `open_range`, the rules cover its IP version only and exempt the source addresses in it.
     """
     versions = (version_of(open_range),) if open_range else (4, 6)
     closed = base._replace(source=Not(open_range)) if open_range else base

@@ -40,7 +40,7 @@ def render(rules: Iterable[Rule], version: int, comment: str = "") -> Iterator[L
     tag = f"-m comment --comment {comment}" if comment else ""
     for rule in rules:
         if not rule.chain.hook:
-            raise Unsupported("cannot create a chain without a hook")
+            raise Unsupported("cannot render an iptables rule for a chain without a netfilter hook")
         if rule.ip_version() in (0, version):
             parts = [
                 _MATCHES[name](rule, value) for name, value in model.require_supported(rule, _MATCHES).items()
@@ -66,7 +66,7 @@ def _option(flag: str, match: Values | Not, spell: Callable[[str], object] = str
     """Return one option for each value of the match, because an iptables rule takes only one."""
     values = values_of(match)
     if isinstance(match, Not) and len(values) > 1:
-        raise Unsupported(f"cannot negate several values of {flag}")
+        raise Unsupported(f"an iptables rule cannot negate several values of {flag}")
     return [f"{'! ' * isinstance(match, Not)}{flag} {spell(each)}" for each in values]
 
 

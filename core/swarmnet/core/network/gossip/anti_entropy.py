@@ -123,7 +123,10 @@ class AntiEntropy:
             self._out.send(network.id, member, messages.vector_frame(network.vector_between(node_id)))
 
     def answer_vector(self, network: Network, member: Member, vector: pb.Vector, now: float) -> None:
-        """Send a peer the deltas that its vector lacks and, if asked, a vector of those this node lacks."""
+        """Send a peer the endpoint updates that it lacks, according to its version vector.
+
+        If the peer asks for an answer, also send a version vector that shows the updates this node lacks.
+        """
         if member.node_id not in network.peers or network.refute_vector(vector, now):
             return
         for body in pack_frames(network.repairs(vector), self._out.room):

@@ -18,7 +18,7 @@ _NO_BOOT: Final = -1
 
 
 class Sender:
-    """A peer's current boot id, and its replay windows by boot id. `boot` is -1 for a removed member."""
+    """A gossip peer's boot id, and its replay windows by boot id. `boot` is -1 for a removed member."""
 
     __slots__ = ("_windows", "binding", "boot", "node_id", "window")
 
@@ -50,7 +50,7 @@ class Sender:
 
 
 class Channel:
-    """One sender in one scope.
+    """The cached ciphers for gossip datagrams from one sender in one key scope.
 
     `ciphers` is keyed by a message's first two bytes: its form and kind, and the low 8 bits of the epoch.
     """
@@ -64,7 +64,7 @@ class Channel:
 
 
 class Channels:
-    """A cache of channels, keyed by the scope tag and sender handle in a message's header."""
+    """The gossip receive state of each sender and key scope, keyed by the ids in a datagram's header."""
 
     def __init__(self) -> None:
         self._senders: dict[bytes, Sender] = {}
@@ -85,7 +85,7 @@ class Channels:
             sender.boot = _NO_BOOT
 
     def make(self, key: bytes, scope: str) -> Channel | None:
-        """Create the channel for a header's scope tag and handle. Return None if the sender is unknown."""
+        """Create the receive state for the scope and sender in the header bytes `key`; None if unknown."""
         sender = self._senders.get(key[SCOPE_TAG_BYTES : SCOPE_TAG_BYTES + HANDLE_BYTES])
         if sender is None or sender.boot == _NO_BOOT:
             return None
@@ -95,10 +95,10 @@ class Channels:
         return channel
 
     def is_key_reused(self, node_id: str, boot: int, counter: int) -> bool:
-        """Report whether another node must have sent datagrams with this sender's key.
+        """Report whether an impostor must have sent gossip datagrams with this sender's key.
 
-        `counter` is known to be the sender's current one. If the replay window is far ahead of it, the
-        sender's own datagrams would be dropped for a long time.
+        `counter` is the sender's true message counter. If the replay window is far ahead of it, the sender's
+        own datagrams would be dropped for a long time.
         """
         sender = self._senders.get(handle(node_id))
         return sender is not None and sender.has_window(boot) and sender.window_of(boot).is_too_old(counter)

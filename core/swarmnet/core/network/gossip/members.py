@@ -78,7 +78,7 @@ class Member:
 
 
 class Members:
-    """All other members, including dead and departed ones until they are forgotten."""
+    """The SWIM member list without this node. Dead and departed members stay until they are forgotten."""
 
     def __init__(self) -> None:
         self._members: dict[str, Member] = {}
@@ -97,9 +97,9 @@ class Members:
         return node_id in self._members
 
     def put(self, rumor: Rumor, now: float) -> Member:
-        """Add or update a member from a rumor, and return the member.
+        """Add or update a member from a SWIM membership update, and return the member.
 
-        A running suspicion is kept only if the member stays suspect at the same incarnation.
+        A running suspicion timer is kept only if the member stays suspect at the same incarnation.
         """
         member = self._members.get(rumor.node_id)
         if member is None:
@@ -151,6 +151,6 @@ class Members:
         return expired
 
     def _toggle_digest(self, member: Member) -> None:
-        """Toggle a reachable member in the digest. Call this before and after changing the member."""
+        """XOR a reachable member into or out of the membership digest. Call before and after changing it."""
         if member.reachable:
             self.digest ^= hash_version(handle_number(member.node_id), member.rumor.incarnation)

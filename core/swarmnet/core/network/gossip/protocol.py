@@ -212,7 +212,7 @@ class Gossip:
     # Commands
 
     def set_epochs(self, epochs: Epochs) -> None:
-        """Replace a scope's keys. The first keys that allow sending start a sync in that scope."""
+        """Replace the gossip keys of a scope (membership or a network). Its first send key starts a sync."""
         had_no_keys = not self._sealer.can_seal(epochs.scope)
         self._sealer.set_epochs(epochs)
         self._statements.epochs_changed()
@@ -309,7 +309,7 @@ class Gossip:
         }
 
     def installed(self, scope: str) -> tuple[tuple[int, ...], int]:
-        """Return the scope's epochs that are accepted, and the epoch used for sending, or 0 if none is."""
+        """Return a key scope's accepted key epochs, and the epoch used for sending, or 0 if none is."""
         return self._sealer.installed(scope)
 
     # Incoming messages
@@ -360,7 +360,7 @@ class Gossip:
         self._out.emit(EndpointsChanged(network.id))
 
     def _on_sync_from(self, sender: str, now: float) -> None:
-        """Handle a sync that proved `sender` alive.
+        """Record that `sender` is alive, because a TCP state sync with it succeeded.
 
         If the sync also revealed that another node used the sender's key, change this node's boot id, which
         resets the replay windows.
@@ -376,7 +376,7 @@ class Gossip:
         return self._anti_entropy.ping(target, sequence, self._sealer.can_seal)
 
     def _send_cluster(self, member: Member, body: bytes) -> None:
-        """Send a body in the membership scope, with as many queued rumors piggybacked as fit."""
+        """Send a SWIM message to a member, with as many queued membership updates piggybacked as fit."""
         self._out.send(GOSSIP_SCOPE, member, body + self._swim.rumors.frames(self._out.room - len(body)))
 
     def _send_deltas(self, network: Network, now: float) -> None:

@@ -88,7 +88,7 @@ class Refused(Exception):
 
 
 class Opened:
-    """A decrypted and authenticated message. `to` is the receiver to which a reply must be bound."""
+    """A decrypted and authenticated gossip message. `to` identifies its sender, for sealing a reply."""
 
     __slots__ = ("body", "scope", "sender", "to")
 
@@ -100,7 +100,7 @@ class Opened:
 
 
 def receiver(node_id: str, boot: int) -> bytes:
-    """Return the bytes that bind a message to its receiver. They are authenticated but not sent."""
+    """Return the AEAD associated data that binds a gossip message to its receiver and that node's boot id."""
     return handle(node_id) + boot.to_bytes(4, "big")
 
 
@@ -144,7 +144,7 @@ class Sealer:
     # Keys and members
 
     def set_epochs(self, epochs: Epochs) -> None:
-        """Replace the live epochs of a scope."""
+        """Replace the gossip keys of one key scope with those in `epochs`."""
         tag = scope_tag(epochs.scope)
         self._scopes[tag] = epochs
         self._outbound_ciphers.pop(epochs.scope, None)
@@ -189,7 +189,7 @@ class Sealer:
         self._channels.remove_member(node_id)
 
     def rebind(self, boot: int) -> None:
-        """Switch to a new boot id and reset the replay windows. Messages bound to the old id are rejected."""
+        """Give this node a new boot id and reset the replay windows. Messages sealed for the old id fail."""
         self._boot = boot
         self._me = receiver(self._node_id, boot)
         self._channels.forget_windows()
@@ -262,7 +262,10 @@ class Sealer:
     def _seal_stream(
         self, scope: str, kind: Kind, body: bytes, to: bytes, binding: bytes
     ) -> tuple[bytes, bytes]:
-        """Return the header and ciphertext of a sync message. A paired request also gets the voucher."""
+        """Return the header and ciphertext of a TCP sync message.
+
+        The header of a request under a per-pair key also has this node's signed public keys (`voucher`).
+        """
         head, cipher = self._outbound_ciphers[scope].get(to) or self._outbound(scope, to)
         self._counter += 1
         nonce = _NONCE.pack(self._boot, self._counter)
@@ -307,7 +310,7 @@ class Sealer:
         return epochs
 
     def _channel(self, message: bytes) -> Channel:
-        """Create the channel for a sender's first datagram in a scope, or raise Refused."""
+        """Create the receive state for a sender's first gossip datagram in a key scope, or raise Refused."""
         epochs = self._epochs(message)
         if message[8:16] == self._handle:
             raise Refused(Refusal.REFLECTED)
@@ -341,7 +344,7 @@ class Sealer:
         return head, cipher
 
     def _drop_ciphers(self) -> None:
-        """Drop the cached ciphers of all scopes, after a change in pairing or in a pair key."""
+        """Drop all cached gossip ciphers, after the key derivation scheme or a peer's public key changed."""
         for ciphers in self._outbound_ciphers.values():
             ciphers.clear()
         self._channels.drop_ciphers()

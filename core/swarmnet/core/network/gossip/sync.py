@@ -45,7 +45,7 @@ _ROOM: Final = MAX_SYNC_BYTES - 256
 
 @dataclass(slots=True)
 class Ticket:
-    """An outgoing sync with `node_id` that awaits its reply.
+    """An outgoing gossip state sync with `node_id` that awaits its reply.
 
     `frames` is the payload of a follow-up sync, and None for a first one. `digest` is the membership digest
     that the request carried.
@@ -90,7 +90,7 @@ class Syncer:
         return len(self._tickets)
 
     def in_progress(self, scope: str) -> bool:
-        """Report whether an outgoing sync of the scope is in progress."""
+        """Report whether this node has an outgoing TCP state sync in progress for the key scope."""
         return any(each.scope == scope for each in self._tickets.values())
 
     # Caller
@@ -113,7 +113,7 @@ class Syncer:
             self._out.request_sync(SyncRequest(self._last_ticket, address))
 
     def build_request(self, number: int, challenge: bytes) -> bytes | None:
-        """Return the sealed request for a ticket and the listener's challenge, or None to abort the sync."""
+        """Return the encrypted request of sync `number` for the peer's challenge, or None to abort it."""
         ticket = self._tickets.get(number)
         if ticket is None or not self._sealer.can_seal(ticket.scope):
             return None
@@ -134,9 +134,10 @@ class Syncer:
             return None
 
     def _introduction(self, node_id: str) -> list[bytes]:
-        """Return this node's rumor, and the rumor about the peer unless it is alive, so it can refute it.
+        """Return the SWIM updates that open a sync: this node's state, and the peer's unless it is alive.
 
-        A node that was partitioned has declared all others dead, and has no other way to inform them.
+        The peer can then refute that state. A node that was partitioned has declared all others dead, and has
+        no other way to inform them.
         """
         member = self._swim.members.get(node_id)
         accused = [] if member is None or member.state is State.ALIVE else [rumor_frame(member.rumor)]
@@ -153,7 +154,7 @@ class Syncer:
             return None
         opened = self._sealer.open_reply(reply, ticket.node_id, ticket.challenge)
         if opened.scope != ticket.scope:
-            raise Malformed("reply for another scope")
+            raise Malformed("gossip sync reply is for another key scope than its request")
         if opened.scope == GOSSIP_SCOPE:
             self._apply_cluster_reply(opened, ticket, now)
         else:
@@ -186,7 +187,7 @@ class Syncer:
             self._send_missing(ticket, lacking)
 
     def _send_missing(self, ticket: Ticket, lacking: Sequence[bytes]) -> None:
-        """Send the sync's peer the frames that it lacks: in datagrams, or in a second sync if many."""
+        """Send a state sync's peer the updates that it lacks: in datagrams, or in a second sync if many."""
         bodies = list(pack_frames(lacking, MIN_DATAGRAM_BYTES - OVERHEAD_BYTES))
         member = self._swim.members.get(ticket.node_id)
         if len(bodies) > MAX_REPAIR_DATAGRAMS:
@@ -201,7 +202,7 @@ class Syncer:
         """Apply a sync request. Return the caller's id and the reply, or raise Refused or Malformed."""
         opened = self._sealer.open_request(request, challenge)
         if not self._sealer.can_seal(opened.scope):
-            raise Malformed("no current key for the scope")
+            raise Malformed("cannot answer a gossip sync: its key scope has no current key")
         if opened.scope == GOSSIP_SCOPE:
             reply = self._cluster_reply(opened, now)
         else:
@@ -222,7 +223,7 @@ class Syncer:
         head, frames = parse_body(pb.NetworkSync, opened.body)
         network = self._networks.get(opened.scope)
         if network is None:
-            raise Malformed("not on the requested network")
+            raise Malformed("gossip sync request is for a network that this node is not on")
         deltas, _ = messages.parse_network(frames)
         network.enqueue_deltas(deltas, opened.sender)
         network.refute_vector(head.vector, now)
@@ -232,16 +233,16 @@ class Syncer:
 
 def _check_ticket(number: int, ticket: Ticket) -> None:
     if number != ticket.number:
-        raise Malformed("reply to another request")
+        raise Malformed("gossip sync reply belongs to another request")
 
 
 def cluster_body(ticket: int, digest: int, rumors: Iterable[bytes]) -> bytes:
-    """Encode the body of a membership sync, with as many of the rumor frames as fit."""
+    """Encode the body of a member list sync, with as many of the encoded SWIM updates as fit."""
     return _body(pb.ClusterSync(ticket=ticket, members=digest), rumors)
 
 
 def network_body(ticket: int, vector: pb.Vector | None, deltas: Iterable[bytes] = ()) -> bytes:
-    """Encode the body of a table sync, with as many of the delta frames as fit."""
+    """Encode the body of an endpoint table sync, with as many of the encoded deltas as fit."""
     return _body(pb.NetworkSync(ticket=ticket, vector=vector), deltas)
 
 

@@ -99,10 +99,11 @@ class LamportClock:
 
 
 class Row:
-    """One owner's entries, by endpoint id.
+    """The entries that one node owns in a network's endpoint table, by endpoint id.
 
-    The row is complete up to the Lamport time `known`. Tombstones up to `reaped` may be missing. `awaited`
-    holds earlier entries that later pieces of a full row may renew, until `known` reaches `full_at`.
+    The row is complete up to the Lamport time `known`. Tombstones up to `reaped` may be missing. When a full
+    row arrives in pieces, `awaited` holds the old entries that later pieces may renew, until `known` reaches
+    `full_at`.
     """
 
     __slots__ = (
@@ -162,7 +163,7 @@ class Row:
         return [each for held in (self.entries, self.awaited) for each in held.values() if not each.deleted]
 
     def since(self, time: int) -> Delta:
-        """Return the delta of all changes after `time`, or the full row if tombstones since then are gone."""
+        """Return this row's changes after the Lamport `time`, or all entries if tombstones were dropped."""
         if time < self.reaped:
             time = 0
         changed = (e for e in self.entries.values() if time < e.time <= self.known)
@@ -181,7 +182,7 @@ class Row:
         return len(old)
 
     def drop_out_of_order(self) -> int:
-        """Drop the entries that arrived ahead of a gap and return their count. Anti-entropy resends them."""
+        """Drop the entries received ahead of a missing delta, and return their count. Peers resend them."""
         ahead = [endpoint_id for endpoint_id, entry in self.entries.items() if entry.time > self.known]
         for endpoint_id in ahead:
             del self.entries[endpoint_id]
@@ -190,7 +191,7 @@ class Row:
         return len(ahead)
 
     def _drop_unlisted(self, delta: Delta) -> None:
-        """Delete the entries within the delta's time span that the delta does not list."""
+        """Delete the entries whose Lamport time is in the delta's range but that the delta does not list."""
         listed = {entry.endpoint_id for entry in delta.entries}
         lost = [
             endpoint_id
@@ -237,10 +238,9 @@ class Table:
         return row.known if row is not None else 0
 
     def publish(self, wanted: Mapping[str, tuple[Endpoint, bytes]], now: float) -> Delta | None:
-        """Replace this node's entries with `wanted`, keyed by endpoint id. Return the delta, or None if
-        equal.
+        """Replace this node's endpoints with `wanted`, by id. Return the delta to gossip, or None if equal.
 
-        The first delta is a full row, which removes whatever an earlier boot left on other nodes. A node
+        The first delta lists all of them, which removes whatever an earlier boot left on other nodes. A node
         without endpoints sends nothing; stale entries that peers report back are then refuted.
         """
         held = self._rows[self._me].entries if self._me in self._rows else {}
@@ -258,7 +258,7 @@ class Table:
         return self._put(Delta(self._me, since, changed[-1].time, tuple(changed)), now)
 
     def reissue(self, now: float) -> Delta:
-        """Give all of this node's entries new times, above every time seen, and return them as a full row."""
+        """Give this node's endpoints new, higher Lamport times, and return a delta that lists them all."""
         row = self._rows.get(self._me)
         live = [entry for entry in row.entries.values() if not entry.deleted] if row else []
         renewed = [Entry(e.owner, e.endpoint_id, self._clock.tick(), e.endpoint, e.signature) for e in live]
@@ -298,9 +298,9 @@ class Table:
                 self._size -= row.reap(before)
 
     def drop_unless(self, is_valid: Callable[[Endpoint, bytes], bool]) -> bool:
-        """Drop other nodes' endpoints that fail `is_valid`. Return True if any were dropped.
+        """Drop other nodes' endpoints whose signature fails `is_valid`. Return True if any were dropped.
 
-        Their owners publish them again once the managers have signed them with the new key.
+        Their owners publish them again once the managers have signed them with the new endpoint signing key.
         """
         lost = 0
         for row in self._rows.values():
@@ -318,7 +318,7 @@ class Table:
         return lost > 0
 
     def forget(self, owners: Iterable[str]) -> bool:
-        """Drop the rows of these owners. Return True if any of their entries was visible."""
+        """Drop all endpoint entries of these nodes. Return True if that changes the visible endpoints."""
         was_visible = False
         for owner in owners:
             if (row := self._rows.pop(owner, None)) is not None:
@@ -339,7 +339,7 @@ class Table:
         return delta
 
     def _has_room(self, row: Row | None, delta: Delta) -> bool:
-        """Report whether a delta fits the limits. An in-order delta may evict out-of-order entries to fit."""
+        """Report whether a delta fits the table's size limits. May evict out-of-order entries to fit it."""
         more = len(delta.entries)
         if row is None:
             return len(self._rows) < MAX_OWNERS and self._size + more <= MAX_ENTRIES
@@ -354,14 +354,14 @@ class Table:
         return len(row.entries) + more <= MAX_ENTRIES_PER_OWNER and self._size + more <= MAX_ENTRIES
 
     def _toggle_digest(self, row: Row) -> None:
-        """Toggle a visible row in the digest. Call this before and after changing the row."""
+        """XOR a visible row into or out of the table's digest. Call before and after changing the row."""
         self.changes += 1
         if row.known and not row.hidden:
             self.digest ^= hash_version(row.handle, row.known)
 
 
 class SignedDeltas:
-    """One owner's signed deltas as received: (since, until, encoded delta)."""
+    """One node's signed endpoint table deltas, kept as received: (since, until, encoded delta)."""
 
     __slots__ = ("_deltas",)
 
@@ -376,7 +376,7 @@ class SignedDeltas:
         insort(self._deltas, (since, until, raw))
 
     def between(self, known: int, end: int) -> list[bytes] | None:
-        """Return the encoded deltas that lead from the time `known` to `end`, or None if one is missing."""
+        """Return the encoded deltas from the Lamport time `known` to `end`, or None if one is missing."""
         deltas = []
         for since, until, raw in self._deltas:
             if known < until and known < end:

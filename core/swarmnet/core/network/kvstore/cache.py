@@ -110,7 +110,7 @@ class StoreCache:
         ]
 
     def claims_of(self, host_id: str) -> dict[str, str]:
-        """Return the endpoint id for each key that a host has claimed, addresses before names."""
+        """Return the store keys that reserve a host's addresses, then its names, with their endpoint ids."""
         return dict(sorted(self._claims.get(host_id, {}).items()))
 
     def persistent_entries(self) -> dict[str, bytes]:
@@ -122,9 +122,9 @@ class StoreCache:
         }
 
     def _newer_row(self, key: str, row: Row | None) -> Row | None:
-        """Return the row to cache, keeping the known one if `row` would roll back a network's keys.
+        """Return the store entry to cache: `row`, or the cached one if `row` has older encryption keys.
 
-        That happens after a store is restored. Reusing an old key would repeat its sequence numbers.
+        That happens after a store is restored. Reusing an old key would repeat its ESP sequence numbers.
         """
         self.outdated.discard(key)
         known = self.rows.get(key)

@@ -48,7 +48,7 @@ def with_network(
     underlay: Iterable[str],
     now: float,
 ) -> shared.SharedNetworks:
-    """Return the table with a new, fully allocated network. Its subnet avoids the `underlay` addresses.
+    """Return `stored` plus a new, fully allocated network, whose subnet avoids the `underlay` addresses.
 
     Raise AlreadyExists, InvalidArgument for an overlapping subnet, or ResourceExhausted.
     """
@@ -70,7 +70,7 @@ def with_network(
 def with_leaving_mark(
     stored: shared.SharedNetworks, network: types.Network, *, leaving: bool
 ) -> shared.SharedNetworks | None:
-    """Return the table with the network's leaving mark set or cleared, or None if nothing changes."""
+    """Return `stored` with the network marked or unmarked as being removed, or None if nothing changes."""
     if (network.meta.id in stored.leaving) is leaving:
         return None
     changed = _next_revision(stored)
@@ -82,7 +82,7 @@ def with_leaving_mark(
 
 
 def without_network(stored: shared.SharedNetworks, network: types.Network) -> shared.SharedNetworks:
-    """Return the table without the network and its leaving mark."""
+    """Return a copy of `stored` without the network, which is also no longer marked as being removed."""
     changed = _next_revision(stored)
     kept = [each for each in stored.networks if each.meta.id != network.meta.id]
     del changed.networks[:], changed.leaving[:]

@@ -81,7 +81,7 @@ def _fields(spec: types.ServiceSpec) -> dict[int, Any]:
 def record_sent_network(
     transaction: Transaction, network: types.Network, request: control.CreateNetworkRequest
 ) -> None:
-    """Record the fields of a creation request that the network does not store verbatim.
+    """Save the driver, subnets and details of a creation request, as sent, in the network's `sent_spec`.
 
     Skipped while there is a 0.1.0 manager, which would return only these fields to clients.
     """

@@ -79,7 +79,8 @@ def check_task(spec: types.ServiceSpec) -> None:
         limit, reserved = getattr(spec.limits, name), getattr(spec.reservations, name)
         if limit and reserved > limit:
             raise InvalidArgument(
-                f"more {what} reserved than the limit allows", hint="Reserve at most as much as the limit."
+                f"cannot reserve more {what} than the task's limit",
+                hint="Reserve at most as much as the limit.",
             )
     _check_swap(spec.limits)
     _check_oom_and_logging(spec)
@@ -102,7 +103,7 @@ def _check_resources(resources: types.Resources, what: str) -> None:
         raise InvalidArgument(f"negative resource {what} is not allowed", hint="Use 0 for none.")
     if 0 < resources.memory_bytes < _MIN_MEMORY_BYTES:
         raise InvalidArgument(
-            f"a memory {what} of {resources.memory_bytes} bytes: must be at least 4MiB",
+            f"invalid memory {what} of {resources.memory_bytes} bytes: must be at least 4MiB",
             hint="Write it with a unit, for example 64M.",
         )
 

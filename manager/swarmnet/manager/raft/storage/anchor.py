@@ -22,7 +22,7 @@ _INVALID: Final = b"?"
 
 
 def is_copy(disk: Disk, directory: Path) -> bool:
-    """Report whether the directory is a copy. A 0.1.0 directory has no anchor and counts as the original."""
+    """Report whether the Raft directory is a copy, such as a restored backup. False if 0.1.0 wrote it."""
     birth, *_ = _read_anchor(disk, directory)
     return birth not in {"", _UNKNOWN} and birth != disk.birth(directory / _NAME)
 
@@ -34,13 +34,13 @@ def has_rebooted(disk: Disk, directory: Path) -> bool:
 
 
 def since(disk: Disk, directory: Path) -> int:
-    """Return the increasing number that marks when the manager adopted this directory or its original."""
+    """Return the Raft directory's generation, which grows each time a manager adopts it or a copy of it."""
     _, began, _ = _read_anchor(disk, directory)
     return int(began) if began.isascii() and began.isdigit() else 0
 
 
 def renew(disk: Disk, directory: Path) -> None:
-    """Recreate the anchor at shutdown, unless the directory may be a copy.
+    """Recreate the Raft directory's copy-detection file at shutdown, unless the directory may be a copy.
 
     A copy taken while the manager ran is then detected even if it is written over the original files.
     """
@@ -49,7 +49,7 @@ def renew(disk: Disk, directory: Path) -> None:
 
 
 def invalidate(disk: Disk, directory: Path) -> None:
-    """Mark the directory as a copy, durably. This overwrites in place, so it works on a full disk."""
+    """Durably mark the Raft directory as an outdated copy. Writing in place works on a full disk."""
     try:
         file = disk.open(directory / _NAME)
     except FileNotFoundError:
@@ -62,7 +62,7 @@ def invalidate(disk: Disk, directory: Path) -> None:
 
 
 def _read_anchor(disk: Disk, directory: Path) -> tuple[str, str, str]:
-    """Return the anchor's fields: its file identity, the adoption number and the boot ID."""
+    """Return the copy-detection file's fields: its identity, the directory's generation and the boot ID."""
     try:
         fields = disk.read(directory / _NAME).decode(errors="replace").split("\n")
     except FileNotFoundError:
@@ -72,7 +72,7 @@ def _read_anchor(disk: Disk, directory: Path) -> tuple[str, str, str]:
 
 
 def write_anchor(disk: Disk, directory: Path, began: int) -> None:
-    """Write a new anchor with the adoption number `began`. On a full disk, keep the existing anchor."""
+    """Replace the Raft directory's copy-detection file, with generation `began`, unless the disk is full."""
     path, temporary = directory / _NAME, directory / f"{_NAME}.new"
     try:
         file = disk.create(temporary)

@@ -186,9 +186,7 @@ class Compaction:
             return False
 
     def _reseal(self) -> None:
-        """Rewrite the snapshot under the newest allowed key. On a full disk, keep the old one and retry
-        later.
-        """
+        """Re-encrypt the snapshot file with the newest allowed Raft data key. On a full disk, retry later."""
         try:
             with self._writing:
                 if (snapshot := self._file.read()) is not None:

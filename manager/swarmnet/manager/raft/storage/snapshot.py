@@ -144,8 +144,8 @@ def _parse(encoded: bytes) -> raft.RaftSnapshot:
     try:
         snapshot = raft.RaftSnapshot.FromString(encoded)
     except DecodeError as error:
-        raise ValueError("not a snapshot") from error
+        raise ValueError("data is not an encoded Raft snapshot") from error
     previous, last = entries.from_proto(snapshot.previous), entries.from_proto(snapshot.last)
     if previous.index + 1 != last.index:
-        raise ValueError("a snapshot whose last two entries are not consecutive")
+        raise ValueError("Raft snapshot's last two log entries are not consecutive")
     return snapshot

@@ -55,7 +55,7 @@ def decode(encoded: raft.RaftMessage) -> Message:
         case "append_reply":
             reply = encoded.append_reply
             if reply.next_index < entries.FIRST_INDEX:
-                raise ValueError("an append reply before the first index")
+                raise ValueError("Raft append reply has a next index before the start of the log")
             return {
                 "type": "next_node_idx",
                 "next_node_idx": reply.next_index,
@@ -105,7 +105,7 @@ def _encode_own(message: Message, encoded: raft.RaftMessage) -> None:
             encoded.introduction.end.CopyFrom(end_message(message["end"]))
             encoded.introduction.recalls = message["recalls"]
         case other:
-            raise ValueError(f"a message of type {other!r} cannot be sent")
+            raise ValueError(f"a Raft message of type {other!r} cannot be sent")
 
 
 def _decode_own(encoded: raft.RaftMessage) -> Message:
@@ -132,16 +132,16 @@ def _decode_own(encoded: raft.RaftMessage) -> Message:
             introduction = encoded.introduction
             members = list(from_proto(introduction.members).values())
             if any(not each.node_id for each in members):
-                raise ValueError("an introduction without a node id")
+                raise ValueError("Raft peer's member list has a member without a node id")
             end = end_of(introduction.end) if introduction.HasField("end") else None  # 0.1.0 omits this field
             return {"type": INTRODUCTION, "members": members, "end": end, "recalls": introduction.recalls}
         case _:
-            raise ValueError("a message without a body")
+            raise ValueError("Raft message has no body")
 
 
 def _encode_append(message: Message, append: raft.RaftAppend) -> None:
     if "transmission" in message or message["prevLogIdx"] is None:
-        raise ValueError("an entry above the limit, or before the start of the log")
+        raise ValueError("Raft entry is above the limit on size, or precedes the start of the log")
     append.commit_index = message["commit_index"]
     append.previous_index = message["prevLogIdx"]
     append.previous_term = message["prevLogTerm"]
@@ -153,9 +153,9 @@ def _decode_append(append: raft.RaftAppend, term: int) -> Message:
     appended = [entries.from_proto(each) for each in append.entries]
     expected = range(append.previous_index + 1, append.previous_index + 1 + len(appended))
     if append.previous_index < entries.FIRST_INDEX or [each.index for each in appended] != list(expected):
-        raise ValueError("entries that do not follow each other")
+        raise ValueError("Raft append has entries whose indexes are invalid or not consecutive")
     if any(each.term > term for each in appended):
-        raise ValueError("an entry of a later term than its leader's")
+        raise ValueError("Raft append has an entry with a later term than its sender's")
     return {
         "type": "append_entries",
         "term": term,

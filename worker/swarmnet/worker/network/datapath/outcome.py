@@ -1,4 +1,4 @@
-"""The progress and failures of a plan during its execution."""
+"""The progress and failures of applying a plan of data path changes to the kernel."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class Outcome:
-    """The result of a plan so far: the `actual` state, and the first failure of each network or sandbox.
+    """The result of data path changes: the `actual` state, and each network's or sandbox's first error.
 
     `owners` maps UDP ports to network names. After a failure, dependent steps are skipped: no device is built
-    without guards, no policy without SAs, and no sandbox without its networks.
+    without its plaintext-drop rules, no policy without SAs, and no sandbox without its networks.
     """
 
     actual: Layout
@@ -38,7 +38,7 @@ class Outcome:
         self._refused[name] += 1
 
     def summary(self) -> dict[str, str]:
-        """Return `failures`, each with the number of further failures of the same network or sandbox."""
+        """Return the first error of each failed network or sandbox, with a count of its other errors."""
         more = {name: count - 1 for name, count in self._refused.items()}
         return {
             name: f"{reason} (and {more[name]} more)" if more[name] else reason

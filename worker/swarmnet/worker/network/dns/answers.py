@@ -1,4 +1,4 @@
-"""Pure construction of DNS responses (RFC 1035) from a sandbox's view.
+"""Pure construction of DNS responses (RFC 1035) from the names that a sandbox can resolve.
 
 A known name without a record of the requested type gets an empty answer, never NXDOMAIN (RFC 2308).
 """

@@ -19,7 +19,7 @@ def build_zone(
     confirmed: tuple[Endpoint, ...],
     unconfirmed: tuple[Endpoint, ...],
 ) -> Zone:
-    """Build a network's DNS zone. `unconfirmed` endpoints belong to nodes that have gone silent."""
+    """Build a network's DNS zone. `unconfirmed` endpoints are on nodes that have stopped responding."""
     known, stale = (tuple(with_ipv6(each, subnets)) for each in (confirmed, unconfirmed))
     return make_zone(network, subnets, groups, (*known, *stale), select_backends(known, stale))
 

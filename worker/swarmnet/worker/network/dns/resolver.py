@@ -59,7 +59,7 @@ def listen() -> Sockets:
 
 
 class Resolvers:
-    """Runs a DNS server in each sandbox. The views are saved in `views_file` for the next process."""
+    """Runs a DNS server in each sandbox, and saves their DNS records in `views_file` for the next process."""
 
     def __init__(self, open_sockets: OpenSockets, upstream: UpstreamResolvers, views_file: Path) -> None:
         self._open_sockets = open_sockets
@@ -72,7 +72,7 @@ class Resolvers:
         """
 
     async def resume(self) -> None:
-        """Serve the views that the previous process saved, until `serve` provides newer ones."""
+        """Serve the DNS records that the previous worker process saved, until `serve` provides newer ones."""
         known = await asyncio.to_thread(load, self._path)
         self._writer = BackgroundWriter[Mapping[str, View]](partial(save, self._path), known)
         await self._run(known)
@@ -101,7 +101,7 @@ class Resolvers:
             await resolver.start()
 
     async def close(self) -> None:
-        """Stop all servers and finish saving the views."""
+        """Stop all DNS servers, and finish writing their records to disk."""
         await self._run({})
         await self._writer.close()
 

@@ -13,7 +13,7 @@ from swarmnet.host.system.files import replace_file
 
 
 def load(path: Path) -> dict[str, View]:
-    """Return the saved views by sandbox id; none if the file is missing or unreadable."""
+    """Return each sandbox's saved DNS view, by sandbox id; none if the file is missing or unreadable."""
     try:
         stored = json.loads(path.read_bytes())
         zones = [_zone(*each) for each in stored["zones"]]
@@ -32,7 +32,7 @@ def load(path: Path) -> dict[str, View]:
 
 
 def save(path: Path, views: Mapping[str, View]) -> None:
-    """Replace the file. A zone that several sandboxes share is written once."""
+    """Write the sandboxes' DNS views to `path` atomically. A zone that several share is written once."""
     zones = list({id(zone): zone for view in views.values() for zone in view.zones}.values())
     numbers = {id(zone): number for number, zone in enumerate(zones)}
     tasks = {

@@ -68,8 +68,10 @@ class NftablesNat:
         run(rules)
 
     def names(self) -> list[str]:
-        """Return the names of all inet chains, the mark's first, because release 0.1.0 may have left
-        another."""
+        """Return the names of all inet chains, starting with the one that identifies the installed balancer.
+
+        The order matters because release 0.1.0 may have left another chain with such a name.
+        """
         try:
             with closing(Netlink(NETLINK_NETFILTER)) as netlink:
                 chains = [attributes(each[4:]) for each in netlink.dump(_GET_CHAIN, _INET)]
@@ -141,7 +143,7 @@ def _unshare_descriptors() -> None:
 
 
 def balancer_transaction(balancer: Balancer, mark: str) -> str:
-    """Return the nft commands that replace a sandbox's balancer, and record `mark` as a chain's name."""
+    """Return the nft commands that replace a sandbox's load balancer and name a chain after its `mark`."""
     table = f"table inet {_MARK_TABLE}"
     marker = f"add {table}\ndelete {table}\nadd {table}\nadd chain inet {_MARK_TABLE} {mark}\n"
     return transaction(UDP_COUNTER) + marker + transaction(balancer_rules(balancer))

@@ -147,7 +147,7 @@ def encode(rules: Iterable[Rule]) -> dict[int, list[bytes]]:
         matches = require_supported(rule, _MATCHES)
         plain = all(isinstance(value, _MATCHES[name]) for name, value in matches.items())
         if not plain or rule.chain.table != "nat" or rule.ip_version() == 6:
-            raise Unsupported(f"cannot encode {rule}")
+            raise Unsupported(f"cannot encode {rule} as an IPv4 NAT rule for iptables-legacy")
         encoded = (_entry(target, sample, **matches) for sample, target in _targets(rule.action))
         entries.setdefault(_HOOK_NUMBERS[rule.chain.hook], []).extend(encoded)
     return entries

@@ -57,7 +57,11 @@ class Count(NamedTuple):
 
 @dataclass(slots=True)
 class _Use:
-    """A key's record. An SA starts after sequence number `begin`; `open` means that one may be installed."""
+    """The usage record of one ESP key.
+
+    Its next SA starts after sequence number `begin`. `open` means that an SA with the key may be in the
+    kernel.
+    """
 
     begin: int = 0
     open: bool = False
@@ -65,7 +69,7 @@ class _Use:
 
 
 class Ledger:
-    """The usage record of each key, by scope, epoch and fingerprint, stored in one file."""
+    """The ESP sequence numbers used with each key, kept in one file by scope, epoch and key fingerprint."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -107,9 +111,10 @@ class Ledger:
         return begins
 
     def handle_rollback(self, number: int) -> bool:
-        """Mark the position of all current keys as unknown after the host was restored from a snapshot.
+        """Mark the ESP sequence numbers of all current keys as unknown, after a restore from a snapshot.
 
-        Changes are numbered from `number` on. Return False if this rollback was already handled.
+        The ledger's change counter continues from `number`. Return False if this rollback was already
+        handled.
         """
         if number <= self.number:
             return False
@@ -124,15 +129,17 @@ class Ledger:
             use.open = use.lost = True
 
     def _distrust(self, epochs: Iterable[tuple[str, int]]) -> None:
-        """Distrust the current epochs of scopes not yet seen since the rollback. Later epochs are safe."""
+        """After a rollback, mark each scope's key epochs as possibly used, up to its first current one."""
         newest: dict[str, int] = {}
         for scope, epoch in epochs:
             newest[scope] = max(newest.get(scope, 0), epoch)
         self._distrusted = newest | self._distrusted
 
     def _trust(self, live: Mapping[str, frozenset[int]]) -> None:
-        """Leave the rollback state once no live network uses a distrusted epoch. Absent scopes stay
-        distrusted."""
+        """End the rollback state once no live network uses a key epoch that may predate the rollback.
+
+        Scopes that are not in `live` stay distrusted.
+        """
         distrusted = self._distrusted.items()
         late = {scope: last for scope, last in distrusted if min(live.get(scope, ()), default=0) <= last}
         if self._is_copy and self._distrusted and late.keys().isdisjoint(live):
@@ -155,7 +162,7 @@ class Ledger:
             self._save()
 
     def _evict(self) -> None:
-        """Evict half of the ended keys if there are too many, starting with networks no longer present."""
+        """If too many keys have no SA, evict their records to half the limit, unused epochs first."""
         if len(self._by_key) <= _MAX_ENDED_KEYS:
             return
         ended = {
@@ -179,12 +186,12 @@ class Ledger:
                 del self._uses[scope]
 
     def lost(self, sa: Sa) -> bool:
-        """Report whether the position of this SA's key was lost, so that the key must be rotated."""
+        """Report whether this SA's key must be rotated because its last sequence number is unknown."""
         use = self._by_key.get(sa.fingerprint)
         return use is not None and use.lost
 
     def forget(self, live: Mapping[str, frozenset[int]]) -> None:
-        """Drop the records of each scope in `live` that are older than its oldest live epoch."""
+        """Drop the sequence number records of key epochs older than their scope's oldest epoch in `live`."""
         if self._is_copy:  # its SAs may already exist from before a restart
             here = live.keys() & self._uses.keys()
             self._distrust((scope, epoch) for scope in here for epoch in live[scope])

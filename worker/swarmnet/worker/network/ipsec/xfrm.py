@@ -160,7 +160,7 @@ def _selector(source: str, destination: str, port: int) -> bytes:
 
 @lru_cache
 def _lifetime(packets: int = _NO_LIMIT, octets: int = _NO_LIMIT) -> bytes:
-    """Encode the lifetime of a new SA or policy. All limits are soft, so traffic outlasts the managers."""
+    """Encode the lifetime of a new SA or policy. Limits are soft, so traffic continues without managers."""
     limits = _LIMITS.pack(octets, _NO_LIMIT, packets, _NO_LIMIT, 0, 0, 0, 0)
     return limits + _CURRENT.pack(0, 0, 0, 0)
 
@@ -188,7 +188,7 @@ def new_sa(sa: Sa, begin: int = 0) -> Message:
 
 @lru_cache(_CACHED_PEERS)
 def _common_parts(source: str, destination: str, port: int, reqid: int) -> tuple[bytes, bytes, bytes]:
-    """Return the encoded parts common to all SAs of one direction: before the SPI, the limits and the key."""
+    """Return the encoded parts that all SAs of one direction share, which precede the SPI, limits and key."""
     mode = _SA_TAIL.pack(0, 0, 0, 0, reqid, family_of(destination), _TRANSPORT, 0, _FLAG_ESN)
     return (
         _selector(source, destination, port) + _raw(destination),
@@ -212,7 +212,7 @@ def delete_sa(sa: Sa) -> Message:
 
 
 def is_acquire(netlink: Netlink, sa: Sa) -> bool:
-    """Report whether the SA's ID is free or held only by an acquire placeholder, which has no key."""
+    """Report whether the kernel has no keyed SA with this SA's ID: none, or only an XFRM acquire state."""
     try:
         answers = netlink.ask(GET_SA, _id(sa))
     except NetlinkError as error:

@@ -27,7 +27,7 @@ BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class PairKeyFile:
-    """Loads, creates and erases the boot key. All methods block on disk I/O."""
+    """The file with the worker's private key for the current boot. All methods block on disk I/O."""
 
     def __init__(self, run_dir: Path, state_dir: Path) -> None:
         self._path = run_dir / "pair.key"

@@ -65,7 +65,7 @@ class Presence:
                 await asyncio.sleep(_RETRY_S)
 
     async def _register(self) -> None:
-        """Write this host's record, allocating an index if it has none."""
+        """Write this host's record to the cluster store, allocating a host index if it has none."""
         while True:
             stored = await self._registry.read_prefix(HOSTS)
             await self._replace_predecessor(list(stored.hosts.values()))
@@ -84,9 +84,9 @@ class Presence:
                 return
 
     async def _replace_predecessor(self, hosts: Iterable[shared.SharedHost]) -> None:
-        """Release the claims and record of an earlier host with this address, as after a reinstallation.
+        """Remove an earlier host with this address from the cluster store, with its endpoints' reservations.
 
-        Raise FailedPrecondition if that host is still present.
+        This happens after a reinstallation. Raise FailedPrecondition if that host still holds its lease.
         """
         for other in hosts:
             if other.id == self.host.id or other.data_path_address != self.host.data_path_address:
@@ -103,7 +103,7 @@ class Presence:
             await self._registry.delete(f"{HOSTS}{other.index}")
 
     async def _hold_lease(self) -> None:
-        """Take a lease and renew it. Return when it has expired."""
+        """Take this host's cluster store lease and keep renewing it. Return when it has expired."""
         self.lease = await self._store.grant(self._ttl_s)
         try:
             await self._publish()

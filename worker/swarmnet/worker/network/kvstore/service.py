@@ -50,7 +50,7 @@ class StoreModeService:
         adopt_namespace: Callable[[str, int], Awaitable[None]],
         no_encryption_reason: str,
     ) -> None:
-        """`no_encryption_reason` is the reason that this host cannot encrypt networks, or empty if it can."""
+        """Create the service. `no_encryption_reason` says why this host cannot encrypt; empty if it can."""
         self._registry, self._local, self._keyring = registry, endpoints, keyring
         self._adopt_namespace = adopt_namespace
         self._no_encryption_reason = no_encryption_reason
@@ -139,7 +139,9 @@ class StoreModeService:
     async def watch(self, request: control.WatchRequest) -> AsyncGenerator[control.WatchEvent]:
         """Yield an event for each change of a key scope. Raise InvalidArgument for other kinds of object."""
         if set(request.kinds) - {control.OBJECT_KIND_KEY_SCOPE}:
-            raise InvalidArgument("only keys can be watched in a cluster store", hint="`swarmnet key rotate`")
+            raise InvalidArgument(
+                "only keys can be watched in a cluster store", hint="Watch only OBJECT_KIND_KEY_SCOPE."
+            )
         known = self._scopes()
         yield control.WatchEvent()  # signals that the watch has started
         while True:

@@ -140,7 +140,10 @@ def _info(kind: str, data: dict[str, Any]) -> dict[str, Any]:
 
 
 def new_bridge(name: str, mtu: int, mac: str = "") -> Message:
-    """Return the message that creates a bridge: up, without multicast snooping, by default a port's MAC."""
+    """Return the message that creates a bridge, up and without multicast snooping.
+
+    Without `mac`, the bridge takes the MAC of one of its ports.
+    """
     info = _info("bridge", _nested("IFLA_BR_", MCAST_SNOOPING=0))
     bridge = _link_message(up=True, IFNAME=name, MTU=mtu, LINKINFO=info)
     if mac:
@@ -256,9 +259,9 @@ def new_route(index: int, subnet: str) -> Message:
 
 @lru_cache(_CACHED_LINKS)
 def new_neighbours_route(index: int, subnet: str) -> Message:
-    """Return the message that adds an IPv6 on-link route in place of an address's own.
+    """Return the message that adds an IPv6 on-link route, in place of an address's automatic prefix route.
 
-    Like the kernel's own route, it is not returned by `list_routes`.
+    Like that route, it is not returned by `list_routes`.
     """
     to = IPv6Network(subnet)
     attrs = {"DST": str(to.network_address), "OIF": index}
@@ -319,7 +322,7 @@ def index_of(netlink: Netlink, name: str) -> int:
 
 
 def is_running(netlink: Netlink, name: str) -> bool:
-    """Report whether the kernel has processed a link's carrier. Recent kernels do so on this request."""
+    """Report whether a link is IFF_RUNNING. Recent kernels apply a pending carrier change on this query."""
     answer = _ask(netlink, _named(name))
     return bool(int.from_bytes(answer[_FLAGS], sys.byteorder) & _RUNNING)
 

@@ -71,7 +71,7 @@ _PLAIN: Final = Guard()
 def guard_port(
     netlink: Netlink, index: int, direction: Direction, guard: Guard = _PLAIN, replaced: int = 0
 ) -> None:
-    """Attach the port filter to a link, replacing the filter with the handle `replaced` if that is set.
+    """Attach the anti-spoofing BPF filter to a link, replacing the one with the handle `replaced`, if set.
 
     Raise NetlinkError, which names the required kernel modules.
     """
@@ -89,7 +89,7 @@ def guard_port(
 
 @cache
 def _loaded() -> int:
-    """Return a descriptor of the port filter without parameters, which all sandboxes share."""
+    """Return a descriptor of the default anti-spoofing eBPF filter, shared by the sandboxes' bridge ports."""
     return bpf.load(ebpf.program())
 
 

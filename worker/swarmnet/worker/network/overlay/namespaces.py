@@ -33,7 +33,7 @@ def _thread_namespace() -> int:
 
 
 class Adoption(NamedTuple):
-    """The division of an adopted namespace between swarmnet and the program that created it."""
+    """The interfaces, egress and DNS that swarmnet provides in another program's network namespace."""
 
     first: int = 0
     """swarmnet's first interface is eth<first>."""

@@ -302,7 +302,7 @@ def _health(check: Mapping[str, Any]) -> types.HealthCheck:
     health = types.HealthCheck(test=check.get("Test") or (), retries=check.get("Retries") or 0)
     for name, key in times.items():
         if (ns := check.get(key) or 0) < 0:
-            raise ValueError(f"its health check has a negative {key}")
+            raise ValueError(f"the image's health check has a negative {key}")
         if ns:
             getattr(health, name).FromNanoseconds(ns)
     return health

@@ -53,7 +53,7 @@ class DiskQuota:
             raise ValueError(f"{self._what} is larger than {self._max_bytes / (1 << 30):g} GiB")
         free_bytes, kept, _ = disk.room(self._folder)
         if needed + kept > free_bytes:
-            raise ValueError(f"not enough disk space: {kept >> 20} MiB must stay free")
+            raise ValueError(f"not enough disk space for {self._what}: {kept >> 20} MiB must stay free")
 
 
 class Tree:

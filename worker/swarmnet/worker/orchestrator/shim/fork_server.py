@@ -43,7 +43,7 @@ _ARGUMENTS_BEGIN, _ARGUMENTS_END = 45, 46
 
 
 def run() -> NoReturn:
-    """Fork a shim for each request, and exit when the worker closes the socket."""
+    """Run the fork server: fork a task's shim for each request, until the worker closes the socket."""
     shim.close_above(SOCKET_FD)
     os.chdir("/")
     begin, end = _command_line()

@@ -144,6 +144,7 @@ def _ttl(given: Mapping[str, str], kind: str) -> float:
     text, shortest = given.get(_TTL, str(round(_TTL_S))), SHORTEST_TTL_S[kind]
     if not (text.isascii() and text.isdecimal() and shortest <= int(text) <= _LONGEST_TTL_S):
         raise InvalidArgument(
-            f"{_TTL} cannot be {text!r}", hint=f"Give seconds from {shortest} to {_LONGEST_TTL_S}."
+            f"invalid {_TTL} {text!r} for the cluster store",
+            hint=f"Give seconds from {shortest} to {_LONGEST_TTL_S}.",
         )
     return float(text)
