@@ -372,7 +372,7 @@ class ActiveManager:
             "this state directory is a copy, or this machine was restored from a snapshot, so it may lack "
             "committed changes. Start the managers at "
             f"{' and '.join(each.address for each in missing)}, which have them. If they are permanently "
-            f'lost, see {page("operating-managers.md")}, "A lost majority"'
+            f'lost, see {page("recovery.md")}, "Lost quorum"'
         )
 
     def move(self, settings: Settings) -> None:
