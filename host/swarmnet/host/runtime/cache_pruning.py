@@ -40,13 +40,13 @@ class CachePruner:
             self._working_set = None
 
 
-async def prune_caches_forever(pause_s: float = _PAUSE_S) -> None:
+async def prune_caches_forever() -> None:
     """Prune all caches periodically, forever. Take one cache at a time, to spread out the recomputation."""
     known: dict[int, CachePruner] = {}
     while True:
-        await asyncio.sleep(_PAUSES_PER_ROUND * pause_s)
+        await asyncio.sleep(_PAUSES_PER_ROUND * _PAUSE_S)
         for cache in caches():  # modules may be imported after start-up
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(_PAUSE_S)
             known.setdefault(id(cache), CachePruner(cache)).prune()
         trim_heap()
 

@@ -64,10 +64,6 @@ class Runner(Protocol):
     async def close(self) -> None: ...
 
 
-class Processes(Runner, Protocol):
-    def log_folder(self, task_id: str) -> Path | None: ...
-
-
 class Containers(Runner, Protocol):
     async def read_logs(self, question: dispatcher.LogQuestion) -> dispatcher.LogAnswer: ...
     async def wait_until_unused(self, task_id: str) -> None: ...
@@ -90,7 +86,7 @@ class Executors:
 
     def __init__(
         self,
-        processes: Processes,
+        processes: Executor,
         store: ImageStore,
         changed: Callable[[], None],
         containers: Containers | None = None,

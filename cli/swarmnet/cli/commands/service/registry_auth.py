@@ -24,8 +24,8 @@ _NOT_FOUND: Final = "credentials not found"
 _HELPER_TIMEOUT_S: Final = 30.0
 
 
-def config_file(environment: Mapping[str, str] = os.environ) -> Path:
-    folder = environment.get("DOCKER_CONFIG")
+def config_file() -> Path:
+    folder = os.environ.get("DOCKER_CONFIG")
     return (Path(folder) if folder else Path.home() / ".docker") / "config.json"
 
 

@@ -28,7 +28,6 @@ from swarmnet.core.secret import SecretBytes
 
 MessageT = TypeVar("MessageT", dispatcher.Keys, dispatcher.AssignedBlob)
 
-PUBLIC_KEY_BYTES: Final = 32
 _LABEL: Final = b"swarmnet/1 key chain"
 _NONCE: Final = bytes(12)
 
