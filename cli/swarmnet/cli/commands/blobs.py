@@ -85,9 +85,6 @@ def blob_document(blob: Blob, **more: str) -> Mapping[str, Any]:
     }
 
 
-pretty = click.option("--pretty", is_flag=True, help="Print in a human-friendly format.")
-
-
 def print_blobs(refs: Iterable[str], find: Callable[[str], Blob]) -> None:
     """Print secrets or configs for `inspect --pretty`. Only configs include their data."""
     found, errors = collect_results(refs, find)

@@ -15,13 +15,20 @@ from swarmnet.cli.commands.blobs import (
     FILTERS,
     blob_document,
     blob_row,
-    pretty,
     print_blobs,
     read_content,
     template_driver,
 )
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.printing import act_on_each, check_pretty, echo, inspect_each, list_options
+from swarmnet.cli.output.printing import (
+    act_on_each,
+    check_pretty,
+    echo,
+    inspect_each,
+    inspect_format_option,
+    list_options,
+    pretty_option,
+)
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import FILE, parse_pairs
 from swarmnet.cli.parsing.filters import Filter
@@ -74,10 +81,8 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 
 @config.command()
 @click.argument("configs", nargs=-1, required=True, metavar="CONFIG...", shell_complete=names.configs)
-@click.option(
-    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
-)
-@pretty
+@inspect_format_option
+@pretty_option
 @click.pass_obj
 def inspect(session: Session, configs: tuple[str, ...], pretty: bool, format_: str) -> None:
     """Display detailed information on one or more configs. The data is base64-encoded.

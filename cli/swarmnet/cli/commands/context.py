@@ -10,7 +10,16 @@ import click
 from swarmnet.cli.connection.contexts import DEFAULT, Context
 from swarmnet.cli.connection.endpoint import credentials_in, parse_endpoints
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.printing import Listing, Row, act_on_each, collect_results, echo, inspect_each
+from swarmnet.cli.output.printing import (
+    Listing,
+    Row,
+    act_on_each,
+    collect_results,
+    echo,
+    inspect_each,
+    inspect_format_option,
+    table_format_option,
+)
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import FOLDER
 from swarmnet.cli.parsing.groups import CommandGroup
@@ -108,9 +117,7 @@ def _with_changes(
 
 
 @context.command()
-@click.option(
-    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
-)
+@table_format_option
 @click.option("-q", "--quiet", is_flag=True, help="Only display context names.")
 @click.pass_obj
 def ls(session: Session, format_: str, quiet: bool) -> None:
@@ -137,9 +144,7 @@ def _row(session: Session, name: str) -> Row:
 
 @context.command()
 @click.argument("contexts", nargs=-1, metavar="[CONTEXT...]", shell_complete=names.contexts)
-@click.option(
-    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
-)
+@inspect_format_option
 @click.pass_obj
 def inspect(session: Session, contexts: tuple[str, ...], format_: str) -> None:
     """Display detailed information on one or more contexts, by default the current one.

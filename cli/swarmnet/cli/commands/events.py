@@ -16,7 +16,7 @@ from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import parse_time
 from swarmnet.cli.output.formatting import print_line
-from swarmnet.cli.output.printing import Document
+from swarmnet.cli.output.printing import Document, json_format_option
 from swarmnet.cli.output.progress import RETRY_DELAYS_S
 from swarmnet.cli.parsing.filters import Filter, Matcher
 from swarmnet.cli.parsing.groups import DockerCommand
@@ -40,9 +40,7 @@ _TYPES: Final = {
 @click.option("-f", "--filter", "filters", multiple=True, metavar="KEY=VALUE",
               help="Filter output. Keys: type, event, scope, network, service, config, "
               "secret, node, name.")  # fmt: skip
-@click.option(
-    "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
-)
+@json_format_option
 @click.pass_obj
 def events(
     session: Session, since: str | None, until: str | None, filters: tuple[str, ...], format_: str

@@ -11,7 +11,7 @@ from swarmnet.cli.connection.daemons import Kind, find_daemon
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor import quorum
 from swarmnet.cli.output.formatting import print_line
-from swarmnet.cli.output.printing import first_few, print_pairs
+from swarmnet.cli.output.printing import first_few, json_format_option, print_pairs
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.compat.version import format_version
 from swarmnet.core.errors import SwarmnetError, Unavailable
@@ -23,9 +23,7 @@ _ROLES: Final = {types_pb2.ROLE_MANAGER: "manager", types_pb2.ROLE_WORKER: "work
 @click.option("--manager", "kind", flag_value="manager", help="Select the manager if both daemons run.")
 @click.option("--worker", "kind", flag_value="worker", help="Select the worker if both daemons run.")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing; only set the exit status.")
-@click.option(
-    "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
-)
+@json_format_option
 @click.pass_obj
 def info(session: Session, *, kind: Kind | None, quiet: bool, format_: str) -> None:
     """Display the role, swarm and health of this host's daemon.

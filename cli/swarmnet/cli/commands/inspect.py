@@ -16,7 +16,7 @@ from swarmnet.cli.commands.node import document as node_document
 from swarmnet.cli.commands.service.document import service_document
 from swarmnet.cli.commands.service.show import find_service
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.printing import Document, inspect_each
+from swarmnet.cli.output.printing import Document, inspect_each, inspect_format_option
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.docker.tasks import task_document
@@ -54,9 +54,7 @@ _KINDS: Final[Mapping[str, LookUp]] = {
 
 @click.command(cls=DockerCommand)
 @click.argument("refs", nargs=-1, required=True, metavar="NAME|ID...", shell_complete=names.objects)
-@click.option(
-    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
-)
+@inspect_format_option
 @click.option("--type", "kind", type=click.Choice(list(_KINDS)), help="Only look for objects of this type.")
 @click.pass_obj
 def inspect(session: Session, *, refs: tuple[str, ...], format_: str, kind: str | None) -> None:

@@ -21,8 +21,10 @@ from swarmnet.cli.output.printing import (
     echo,
     exit_on_errors,
     inspect_each,
+    inspect_format_option,
     labels_text,
     list_options,
+    pretty_option,
     print_pairs,
     sorted_map,
 )
@@ -166,10 +168,8 @@ def ps(session: Session, *, nodes: tuple[str, ...], format_: str, quiet: bool, f
 
 @node.command()
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=names.nodes)
-@click.option("--pretty", is_flag=True, help="Print in a human-friendly format.")
-@click.option(
-    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
-)
+@pretty_option
+@inspect_format_option
 @click.pass_obj
 def inspect(session: Session, nodes: tuple[str, ...], pretty: bool, format_: str) -> None:
     """Display detailed information on one or more nodes. `self` is the current manager.

@@ -9,7 +9,7 @@ import click
 from swarmnet.api.v1 import control_pb2
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.formatting import print_line
-from swarmnet.cli.output.printing import Listing, Row, echo, print_pairs
+from swarmnet.cli.output.printing import Listing, Row, echo, json_format_option, print_pairs
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import CommandGroup
 
@@ -36,9 +36,7 @@ def raft() -> None:
 
 
 @raft.command()
-@click.option(
-    "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
-)
+@json_format_option
 @click.pass_obj
 def status(session: Session, format_: str) -> None:
     """Show the Raft status as seen by the current manager (*). Works without a leader.

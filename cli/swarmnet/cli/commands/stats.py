@@ -13,7 +13,7 @@ import click
 from swarmnet.api.v1 import control_pb2, usage_pb2
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor.findings import EXIT_DEGRADED
-from swarmnet.cli.output.printing import Listing, Row, echo
+from swarmnet.cli.output.printing import Listing, Row, echo, table_format_option
 from swarmnet.cli.output.progress import Screen
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import DockerCommand
@@ -46,9 +46,7 @@ _SHORTEST_NAME: Final = 8
 @click.argument("tasks", nargs=-1, metavar="[TASK|SERVICE...]", shell_complete=names.services)
 @click.option("--no-stream", is_flag=True, help="Print one sample and exit.")
 @click.option("--no-trunc", is_flag=True, help="Do not truncate output.")
-@click.option(
-    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
-)
+@table_format_option
 @click.pass_obj
 def stats(session: Session, tasks: Sequence[str], *, no_stream: bool, no_trunc: bool, format_: str) -> None:
     """Display a live stream of the resource usage of tasks.

@@ -8,14 +8,12 @@ from swarmnet.api.v1.local_pb2 import GetInfoRequest
 from swarmnet.cli.connection.daemons import find_daemon, running_daemons
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.formatting import print_line
-from swarmnet.cli.output.printing import print_pairs
+from swarmnet.cli.output.printing import inspect_format_option, print_pairs
 from swarmnet.cli.parsing.groups import DockerCommand
 
 
 @click.command(cls=DockerCommand)
-@click.option(
-    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
-)
+@inspect_format_option
 @click.pass_obj
 def version(session: Session, *, format_: str) -> None:
     """Show the versions of the CLI and of this host's daemons.

@@ -15,6 +15,7 @@ from swarmnet.cli.output.printing import (
     act_on_each,
     echo,
     inspect_each,
+    inspect_format_option,
     labels_text,
     list_options,
     sorted_map,
@@ -89,9 +90,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 @volume.command()
 @click.argument("volumes", nargs=-1, required=True, metavar="VOLUME...")
 @_node
-@click.option(
-    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
-)
+@inspect_format_option
 @click.pass_obj
 def inspect(session: Session, volumes: tuple[str, ...], node: str, format_: str) -> None:
     """Display detailed information on one or more volumes.

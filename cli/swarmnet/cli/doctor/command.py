@@ -11,6 +11,7 @@ from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor import host_checks, swarm_health
 from swarmnet.cli.doctor.findings import EXIT_DEGRADED, Finding, is_degraded, print_findings
 from swarmnet.cli.output.durations import now_s
+from swarmnet.cli.output.printing import table_format_option
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import FailedPrecondition, SwarmLocked, Unavailable
 
@@ -19,9 +20,7 @@ STATE_DIR = "/var/lib/swarmnet"
 
 @click.command(cls=DockerCommand)
 @click.option("--host-only", is_flag=True, help="Only check this host, not the swarm.")
-@click.option(
-    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
-)
+@table_format_option
 @click.pass_obj
 def doctor(session: Session, *, host_only: bool, format_: str) -> None:
     """Diagnose problems with this host and, if a manager is reachable, with the swarm.

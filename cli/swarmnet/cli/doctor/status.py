@@ -11,6 +11,7 @@ from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor import swarm_health
 from swarmnet.cli.doctor.findings import EXIT_DEGRADED, Finding, is_degraded, print_findings
 from swarmnet.cli.output.durations import now_s, parse_duration_ns
+from swarmnet.cli.output.printing import table_format_option
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 
@@ -23,9 +24,7 @@ _POLL_INTERVAL_S: Final = 0.5
 @click.option(
     "--wait-duration", default="5m", metavar="TIME", show_default=True, help="Maximum time to wait."
 )
-@click.option(
-    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
-)
+@table_format_option
 @click.pass_obj
 def status(session: Session, *, wait: bool, wait_duration: str, format_: str) -> None:
     """Show the health of the swarm: managers, workers, encryption, keys, services and certificates.

@@ -109,13 +109,23 @@ def labels_text(labels: Mapping[str, str]) -> str:
     return ",".join(f"{key}={value}" for key, value in sorted(labels.items()))
 
 
+def _format_option(*flags: str, formats: str) -> Callable[[F], F]:
+    text = f"Output format: {formats} or a Go template."
+    return click.option(*flags, "format_", default="", metavar="FORMAT", help=text)
+
+
+table_format_option = _format_option("--format", formats="json, table")
+json_format_option = _format_option("--format", formats="json")
+inspect_format_option = _format_option("-f", "--format", formats="json")
+pretty_option = click.option("--pretty", is_flag=True, help="Print in a human-friendly format.")
+
+
 def list_options(keys: str) -> Callable[[F], F]:
     """Return a decorator that adds --format, --quiet, --filter and --no-trunc. `keys` are the filter keys."""
     options = (
         click.option("--no-trunc", is_flag=True, help="Do not truncate output."),
         click.option("-q", "--quiet", is_flag=True, help="Only display IDs."),
-        click.option("--format", "format_", default="", metavar="FORMAT",
-                     help="Output format: json, table or a Go template."),
+        table_format_option,
         click.option("-f", "--filter", "filters", multiple=True, metavar="KEY=VALUE",
                      help=f"Filter output. Keys: {keys}."),
     )  # fmt: skip

@@ -22,6 +22,7 @@ from swarmnet.cli.output.printing import (
     act_on_each,
     echo,
     inspect_each,
+    inspect_format_option,
     labels_text,
     list_options,
     shorten,
@@ -194,9 +195,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 
 @network.command()
 @click.argument("networks", nargs=-1, required=True, metavar="NETWORK...", shell_complete=names.networks)
-@click.option(
-    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
-)
+@inspect_format_option
 @click.pass_obj
 def inspect(session: Session, networks: tuple[str, ...], format_: str) -> None:
     """Display detailed information on one or more networks.

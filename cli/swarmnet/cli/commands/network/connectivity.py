@@ -10,7 +10,7 @@ from swarmnet.api.v1 import control_pb2, health_pb2
 from swarmnet.cli.commands.network.service_path import check_service_path
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor.findings import EXIT_DEGRADED
-from swarmnet.cli.output.printing import Listing, Row, echo, pluralize
+from swarmnet.cli.output.printing import Listing, Row, echo, pluralize, table_format_option
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InvalidArgument
@@ -53,9 +53,7 @@ def connectivity() -> None:
     type=click.IntRange(1, 65535),
     help="With --service: TCP port of the tasks.  [default: the published target ports]",
 )
-@click.option(
-    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
-)
+@table_format_option
 @click.pass_obj
 def test(
     session: Session, *, networks: tuple[str, ...], service: str, ports: tuple[int, ...], format_: str

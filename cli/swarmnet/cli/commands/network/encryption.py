@@ -12,7 +12,7 @@ from swarmnet.api.v1 import control_pb2, encryption_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import ago
-from swarmnet.cli.output.printing import Listing, Row, echo
+from swarmnet.cli.output.printing import Listing, Row, echo, table_format_option
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.network.tunnel_totals import sums_in
@@ -106,9 +106,7 @@ def encryption() -> None:
 @encryption.command()
 @click.argument("networks", nargs=-1, metavar="[NETWORK...]", shell_complete=names.networks)
 @click.option("--per-node", is_flag=True, help="Show one line per node instead of per tunnel.")
-@click.option(
-    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
-)
+@table_format_option
 @click.pass_obj
 def status(session: Session, networks: tuple[str, ...], per_node: bool, format_: str) -> None:
     """Show the IPsec tunnels of encrypted networks, as read from each node's kernel.
@@ -146,9 +144,7 @@ def status(session: Session, networks: tuple[str, ...], per_node: bool, format_:
 
 @encryption.command()
 @click.argument("network", shell_complete=names.networks)
-@click.option(
-    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
-)
+@table_format_option
 @click.pass_obj
 def verify(session: Session, network: str, format_: str) -> None:
     """Verify that traffic between all nodes of a network is encrypted in both directions.

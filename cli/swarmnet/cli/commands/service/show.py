@@ -26,7 +26,9 @@ from swarmnet.cli.output.printing import (
     echo,
     exit_on_errors,
     inspect_each,
+    inspect_format_option,
     list_options,
+    pretty_option,
     print_pairs,
 )
 from swarmnet.cli.parsing import names
@@ -96,10 +98,8 @@ def fetch_task_rows(session: Session, answers: Iterable[control_pb2.ListTasksRes
 
 @click.command(cls=DockerCommand)
 @click.argument("services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=names.services)
-@click.option("--pretty", is_flag=True, help="Print in a human-friendly format.")
-@click.option(
-    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
-)
+@pretty_option
+@inspect_format_option
 @click.pass_obj
 def inspect(session: Session, services: tuple[str, ...], pretty: bool, format_: str) -> None:
     """Display detailed information on one or more services.

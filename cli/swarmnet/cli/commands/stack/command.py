@@ -13,7 +13,7 @@ from swarmnet.cli.commands.service.show import fetch_task_rows, print_tasks
 from swarmnet.cli.commands.service.view import SERVICE_FILTERS, SERVICES, TASK_FILTERS, service_row
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.formatting import print_line
-from swarmnet.cli.output.printing import Listing, act_on_each, echo, list_options
+from swarmnet.cli.output.printing import Listing, act_on_each, echo, list_options, table_format_option
 from swarmnet.cli.parsing.arguments import FILE
 from swarmnet.cli.parsing.filters import Filter
 from swarmnet.cli.parsing.groups import CommandGroup
@@ -85,9 +85,7 @@ def config(files: tuple[str, ...]) -> None:
 
 
 @stack.command()
-@click.option(
-    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
-)
+@table_format_option
 @click.pass_obj
 def ls(session: Session, format_: str) -> None:
     """List stacks, including those deployed with docker.
