@@ -11,7 +11,6 @@ from functools import partial
 from typing import TypeAlias
 
 import grpc.aio
-import structlog
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, dispatcher_pb2, raft_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
@@ -20,6 +19,7 @@ from swarmnet.core.compat.version import CURRENT, check_supported, requested_ver
 from swarmnet.core.errors import NoLeader, Unauthenticated, Unavailable
 from swarmnet.core.identity.listed_keys import credential_in
 from swarmnet.core.schema import new_state
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.daemon.manual import page
 from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node.channel import await_response
@@ -71,7 +71,6 @@ from swarmnet.manager.server.server import (
 from swarmnet.manager.settings import Settings
 from swarmnet.manager.store import Store
 
-log = structlog.get_logger()
 Join: TypeAlias = Callable[[], Awaitable[Joined]]
 """A function that asks the leader to add this manager to Raft, and returns the members."""
 
@@ -343,9 +342,7 @@ class ActiveManager:
         """
         if self._raft is not None:
             await self._raft.hand_over()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         await self._pipelines.end(STOP_GRACE_S)
         await asyncio.gather(*(close(server, STOP_GRACE_S) for server in self._servers))
         await self.peers.close()

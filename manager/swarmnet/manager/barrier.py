@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from swarmnet.host.aio.cancellation import discard_exception
+
 
 class SharedBarrier:
     """Lets all callers that arrive during one Raft read barrier share the next one.
@@ -22,7 +24,7 @@ class SharedBarrier:
         """Wait for a read barrier that starts after this call, and raise its error if it fails."""
         if self._next is None:
             self._next = asyncio.create_task(self._begin(self._running))
-            self._next.add_done_callback(_consume_exception)
+            self._next.add_done_callback(discard_exception)  # all callers may be cancelled
         await asyncio.shield(self._next)
 
     async def _begin(self, running: asyncio.Task[None] | None) -> None:
@@ -30,10 +32,3 @@ class SharedBarrier:
             await asyncio.wait((running,))
         self._running, self._next = self._next, None
         await self._read_barrier()
-
-
-def _consume_exception(done: asyncio.Task[None]) -> None:
-    """Retrieve a failed barrier's exception, so that asyncio does not log it if all
-    callers were cancelled."""
-    if not done.cancelled():
-        done.exception()

@@ -8,6 +8,8 @@ from typing import Any
 
 import structlog
 
+from swarmnet.host.aio.cancellation import cancel_and_wait
+
 log = structlog.get_logger()
 
 
@@ -27,9 +29,7 @@ class Jobs:
         await asyncio.gather(*self._running)
 
     async def cancel(self) -> None:
-        for job in self._running:
-            job.cancel()
-        await asyncio.gather(*self._running, return_exceptions=True)
+        await cancel_and_wait(*self._running)
 
     def _done(self, job: asyncio.Task[None]) -> None:
         self._running.discard(job)

@@ -26,6 +26,7 @@ from swarmnet.core.errors import (
     Unavailable,
 )
 from swarmnet.core.identity.tokens import parse_token
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.node.enrol import Enrolment, Preparation, enrol, identity_from_take_over, prepare
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
 from swarmnet.host.node.identity_files import IdentityFiles
@@ -384,8 +385,7 @@ class Worker:
 
     async def _stop_watching(self) -> None:
         if self._watcher is not None:
-            self._watcher.cancel()
-            await asyncio.gather(self._watcher, return_exceptions=True)
+            await cancel_and_wait(self._watcher)
             self._watcher = None
 
 

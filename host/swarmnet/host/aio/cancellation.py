@@ -1,10 +1,23 @@
-"""Cancellation of a block of asyncio code with a specific exception."""
+"""Cancellation of asyncio tasks, and of a block of code with a specific exception."""
 
 from __future__ import annotations
 
 import asyncio
 from types import TracebackType
 from typing import Any, Self
+
+
+async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
+    """Cancel the tasks and wait until all have ended. Their results and exceptions are discarded."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def discard_exception(done: asyncio.Future[Any]) -> None:
+    """Retrieve a finished task's exception, so that asyncio does not log it if nothing awaits the task."""
+    if not done.cancelled():
+        done.exception()
 
 
 class Cancellable:

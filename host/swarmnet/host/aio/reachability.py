@@ -14,6 +14,7 @@ from typing import Final
 
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text import hostport
+from swarmnet.host.aio.cancellation import cancel_and_wait
 
 STAGGER_S: Final = 0.25
 """The delay after which, if a probe is still unanswered, the remaining addresses are probed too."""
@@ -55,9 +56,7 @@ async def probe_addresses(addresses: Iterable[str]) -> AsyncGenerator[tuple[str,
         for address in silent:
             yield address, Port.SILENT
     finally:
-        for task in probes.values():
-            task.cancel()
-        await asyncio.gather(*probes.values(), return_exceptions=True)
+        await cancel_and_wait(*probes.values())
 
 
 async def _probe(address: str) -> Port:

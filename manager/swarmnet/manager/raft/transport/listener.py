@@ -11,6 +11,7 @@ from typing import Final
 
 import structlog
 
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.manager.raft.member import host_and_port
 from swarmnet.manager.raft.transport.connection import Connection, Handler
 
@@ -49,9 +50,7 @@ class Listener:
     async def close(self) -> None:
         self._loop.remove_reader(self._socket)
         self._closed = True
-        for task in self._handshakes:
-            task.cancel()
-        await asyncio.gather(*self._handshakes, return_exceptions=True)
+        await cancel_and_wait(*self._handshakes)
         for each in (self._socket, *self._unstarted):
             each.close()
 

@@ -18,6 +18,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec, TerminalSize
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition
 from swarmnet.core.limits import EXECUTION_BYTES, EXECUTION_TIMEOUT_S
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.orchestrator.images.images import user_in
 from swarmnet.worker.orchestrator.process.launch_fields import check_environment, check_strings
 from swarmnet.worker.orchestrator.process.programs import program
@@ -220,8 +221,7 @@ async def _until_readable(descriptor: int, ended: asyncio.Future[int]) -> bool:
         )
         return reading.done()
     finally:
-        reading.cancel()
-        await asyncio.gather(reading, return_exceptions=True)
+        await cancel_and_wait(reading)
 
 
 async def _write(descriptor: int, data: bytes) -> None:
