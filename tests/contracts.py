@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from abc import abstractmethod
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -15,8 +16,9 @@ from importlinter import Contract, ContractCheck, fields, output
 class _ListingContract(Contract):
     """A contract that is broken if `violations` yields a line."""
 
+    @abstractmethod
     def violations(self, graph: Any) -> Iterator[str]:
-        raise NotImplementedError
+        """Yield one line for each violation."""
 
     def check(self, graph: Any, verbose: bool) -> ContractCheck:
         found = list(self.violations(graph))

@@ -30,6 +30,7 @@ from swarmnet.core.identity.tokens import parse_token
 from swarmnet.core.network.kvstore.exclusion import store_in_use
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.daemon.metrics import MetricsServer
 from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node.enrol import identity_from_take_over
@@ -174,8 +175,7 @@ class Daemon:
 
     async def _end_background(self) -> None:
         if self._background is not None:
-            self._background.cancel()
-            await asyncio.gather(self._background, return_exceptions=True)
+            await cancel_and_wait(self._background)
             self._background = None
 
     def _propagate_failure(self, failed: asyncio.Future[None]) -> None:

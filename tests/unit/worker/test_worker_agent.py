@@ -468,7 +468,7 @@ async def test_running_task_has_a_hint_while_its_network_fails(
     bench.kernel.failures = {where: "no room in the kernel"}
     statuses, _ = await bench.after(assigned(task(NET)))
     assert statuses[TASK].state == types.TASK_STATE_RUNNING
-    assert statuses[TASK].hint == "not connected as it should be: no room in the kernel"
+    assert statuses[TASK].hint == "network setup is incomplete: no room in the kernel"
     bench.kernel.failures = {}
     while (await bench.next_report())[0][TASK].hint:
         pass
@@ -489,7 +489,7 @@ async def test_a_running_task_whose_ports_are_not_published_stays_on_its_network
     await bench.after(assigned(task(NET)))
     bench.kernel.unpublished = {TASK: "port 80/tcp not published here"}
     statuses, _ = await bench.after(assigned(task(NET)))
-    assert statuses[TASK].hint == "not connected as it should be: port 80/tcp not published here"
+    assert statuses[TASK].hint == "network setup is incomplete: port 80/tcp not published here"
     assert [endpoint.id for endpoint, _ in bench.gossip.published[NET]] == [TASK]
 
 

@@ -79,7 +79,7 @@ class Config:
 
     @property
     def epoch_pair_keys(self) -> Path:
-        """The directory of this worker's private pair keys for the live epochs."""
+        """The directory of this worker's X25519 private keys, one for each network key that is in use."""
         return self.run_dir / "epoch-pair-keys"
 
     @property

@@ -26,6 +26,7 @@ from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.orchestrator.generic_resources import parse_owned
 from swarmnet.core.orchestrator.node_features import FEATURES
 from swarmnet.host.aio.background_writer import BackgroundWriter
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
@@ -124,7 +125,6 @@ class Membership:
             lambda _: managers.save(), managers.record
         )
         self._datapath = datapath
-        self._rng = rng
         self._make_gossip = make_gossip
         self._gossip = self._create_gossip(config)
         self._address_watch = AddressWatch(config, self._move, self._set_unreachable)
@@ -274,9 +274,7 @@ class Membership:
             await self._datapath.close()
 
     async def _stop_jobs(self) -> None:
-        for job in self._jobs:
-            job.cancel()
-        await asyncio.gather(*self._jobs, return_exceptions=True)
+        await cancel_and_wait(*self._jobs)
         self._jobs.clear()
         await self._network.close()
         await self._managers_writer.close()

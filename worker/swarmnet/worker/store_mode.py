@@ -24,6 +24,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import ImagesQuestion, NodeImages
 from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
 from swarmnet.core.network.kvstore.exclusion import store_in_use, swarm_in_use
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.worker import saved_state
@@ -151,9 +152,7 @@ class StoreModeMember:
 
     async def stop(self) -> None:
         """Stop all components. Tasks and traffic continue, and the host's lease expires."""
-        for job in self._jobs:
-            job.cancel()
-        await asyncio.gather(*self._jobs, return_exceptions=True)
+        await cancel_and_wait(*self._jobs)
         await self.attachments.close()
         await self._resolvers.close()
         self._exits.watch({})

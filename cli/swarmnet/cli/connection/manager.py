@@ -148,7 +148,7 @@ class Manager(Control):
     def certificate_to_renew(self) -> Credentials | None:
         """Return the client's credentials if they need renewal, or None.
 
-        They do if a manager said so in this session, or if they were issued during a root rotation and still
+        They do if a response to this command said so, or if they were issued during a root rotation and still
         trust the old root.
         """
         credentials = self._credentials

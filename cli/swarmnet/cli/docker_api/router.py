@@ -18,6 +18,7 @@ from swarmnet.core.docker.http_errors import status_of, with_docker_commands
 from swarmnet.core.docker.routing import MAX_HEAD_BYTES, Head, read_head
 from swarmnet.core.docker.streams import stream_error_trailer
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unauthenticated
+from swarmnet.host.aio.cancellation import cancel_and_wait
 
 _PIECE_BYTES: Final = 1 << 16
 _ROLES: Final = "swarmnet-"
@@ -50,9 +51,7 @@ class Router:
         task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
 
 class _Connection(asyncio.Protocol):

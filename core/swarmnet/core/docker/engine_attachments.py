@@ -15,7 +15,9 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.privileges import DEFAULT_CAPABILITIES, OPTIONAL_CAPABILITIES, capability_name
 
 LABEL: Final = "swarmnet.place"
+"""The label on a standalone container that holds the task id of its attachment."""
 TASK_LABEL: Final = "swarmnet.task"
+"""The label with the task's id, set on both of its containers."""
 _UNSUPPORTED_HOST_CONFIG: Final = {
     "PortBindings": "-p: only services publish ports",
     "PublishAllPorts": "-P: only services publish ports",

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from ipaddress import ip_network
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
 
 Numbered: TypeAlias = types.Network | types.Node
-_NO_NODES: Final[Mapping[str, types.Node]] = {}
 
 
 class Ranges:
@@ -80,7 +79,6 @@ class Numbering:
         self.subnets, self.underlay = TakenBlocks(), TakenBlocks()
         self._networks: dict[int, str] = {}
         self._nodes: dict[int, str] = {}
-        self._at: dict[str, dict[str, types.Node]] = {}
 
     @property
     def networks(self) -> AbstractSet[int]:
@@ -90,10 +88,6 @@ class Numbering:
     @property
     def nodes(self) -> AbstractSet[int]:
         return self._nodes.keys()
-
-    def nodes_at(self, address: str) -> Mapping[str, types.Node]:
-        """Return the nodes with this data path address, by id."""
-        return self._at.get(address, _NO_NODES)
 
     def replace_network(self, old: types.Network | None, new: types.Network | None) -> None:
         """Update the allocated numbers and subnets for a network that was created, changed or removed."""
@@ -108,12 +102,6 @@ class Numbering:
         _renumber(self._nodes, old, new)
         before = old.data_path_address if old is not None else ""
         after = new.data_path_address if new is not None else ""
-        if old is not None and before:
-            del self._at[before][old.meta.id]
-            if not self._at[before]:
-                del self._at[before]
-        if new is not None and after:
-            self._at.setdefault(after, {})[new.meta.id] = new
         if before != after:
             _recount(self.underlay, filter(None, (before,)), filter(None, (after,)))
 

@@ -35,7 +35,7 @@ class ManagerNotices:
         self._pending = EventWindow("managers", self._deliver_if_leader, window_s)
 
     def note(self, node_id: str, action: str, address: str) -> None:
-        """Queue an audit event about a duplicated or restored manager, if this manager is the leader."""
+        """On the leader, queue an audit event about a manager that was cloned or reverted to a snapshot."""
         if self._leads():
             self._pending.add((node_id, action, address), partial(self._event, node_id, action, address))
 

@@ -11,6 +11,7 @@ import structlog
 
 from swarmnet.core.errors import NotLeader
 from swarmnet.core.schema import ENDPOINT_KINDS
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.daemon.tracing import TRACING
 from swarmnet.manager.cluster import cluster_version, root_rotation
 from swarmnet.manager.cluster.role_manager import RoleManager
@@ -68,9 +69,7 @@ class Leader:
     async def stop(self) -> None:
         """Stop all loops and close the workers' sessions, so that the workers look for the new leader."""
         running, self._running = self._running, []
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await cancel_and_wait(*running)
         self._dispatcher.acks.on_change = lambda: None  # release the key manager and its memory
         if running:
             log.info("no longer leading", loops="stopped")

@@ -16,6 +16,7 @@ import grpc.aio
 import structlog
 
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
+from swarmnet.host.aio.cancellation import discard_exception
 from swarmnet.manager.raft.engine import Engine
 from swarmnet.manager.raft.entries import Change
 from swarmnet.manager.raft.member import Member
@@ -87,8 +88,7 @@ class Membership:
 
     def _finished(self, task: asyncio.Task[None]) -> None:
         self._finishing.discard(task)
-        if not task.cancelled():
-            task.exception()  # mark it as retrieved: it is already logged
+        discard_exception(task)  # it is already logged
 
 
 async def check_reachable(channel: grpc.aio.Channel, member: Member) -> None:

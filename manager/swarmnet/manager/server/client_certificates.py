@@ -134,9 +134,7 @@ def _record_certificate(client: types.Client, certificate_pem: str, now: float) 
     add_client_key(client, credential_in(certificate_pem.encode()))
 
 
-def renewal_due(
-    current: Callable[[], Identity], now: Callable[[], datetime] = lambda: datetime.now(UTC)
-) -> Callable[[Caller, PeerContext], bool]:
+def renewal_due(current: Callable[[], Identity]) -> Callable[[Caller, PeerContext], bool]:
     """Return a check of whether a client should renew: its certificate is past half its life, or is from an
     old root.
     """
@@ -145,7 +143,7 @@ def renewal_due(
         if not caller.is_client or caller.via:
             return False
         pem = b"".join(context.auth_context().get("x509_pem_cert", ()))
-        return not _is_from_issuing_root(pem, current().root_pem) or _half_life_at(pem) <= now()
+        return not _is_from_issuing_root(pem, current().root_pem) or _half_life_at(pem) <= datetime.now(UTC)
 
     return due
 

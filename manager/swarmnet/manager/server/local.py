@@ -108,7 +108,7 @@ class LocalService(local_pb2_grpc.LocalServicer):
     ) -> AsyncIterator[local_pb2.AttachEvent]:
         raise FailedPrecondition(
             "a manager's local API cannot attach to networks",
-            hint=f"Run `swarmnet run --network {request.network}` against the manager.",
+            hint=f"Run `swarmnet run --network {request.network}` on a host that runs swarmnet-worker.",
         )
 
     AttachWith = Attach

@@ -26,6 +26,7 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.limits import PIPELINE_ANSWER_BYTES, PIPELINE_CALL_BYTES, PIPELINE_CALLS
 from swarmnet.core.status import encode
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.aio.deadlines import Deadlines
 from swarmnet.host.aio.outbox import Outbox
 from swarmnet.host.daemon.tracing import TRACEPARENT, TRACING
@@ -187,9 +188,7 @@ class _Stream:
             await work
         finally:
             tasks = (work, writer, stop, *self._tasks.values())
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
             self._release(len(self._releases))
             self._deadlines.close()
             self._ended.set()

@@ -27,6 +27,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, SwarmnetError
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.orchestrator.docker import holder
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.process.executor import has_ended
@@ -164,9 +165,7 @@ class Attachments:
         self._detach_abandoned()
 
     async def close(self) -> None:
-        for job in self._jobs:
-            job.cancel()
-        await asyncio.gather(*self._jobs, return_exceptions=True)
+        await cancel_and_wait(*self._jobs)
 
     def _detach_abandoned(self) -> None:
         """Detach the commands that have no client. Do nothing while an Attach call is pending, because its

@@ -140,6 +140,6 @@ def _task_status(assigned: AssignedTask, known: TaskStatus | None, network_error
         )
     if not network_error or not _is_running(known):
         return known
-    hinted = TaskStatus(hint=f"not connected as it should be: {network_error}")
+    hinted = TaskStatus(hint=f"network setup is incomplete: {network_error}")
     hinted.MergeFrom(known)
     return hinted

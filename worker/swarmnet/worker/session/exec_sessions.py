@@ -18,6 +18,7 @@ from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.errors import ResourceExhausted, SwarmnetError, Unavailable
 from swarmnet.core.limits import MAX_EXEC_SESSIONS, NODE_QUERY_TIMEOUT_S
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.aio.streams import preserve_status
 from swarmnet.host.node.channel import translate_rpc_error
 from swarmnet.worker.jobs import Jobs
@@ -139,9 +140,7 @@ class _Relay:
                 await over
         finally:
             self._has_reader = False
-            for each in (listening, over):
-                each.cancel()
-            await asyncio.gather(listening, over, return_exceptions=True)
+            await cancel_and_wait(listening, over)
 
     async def wait_detached(self) -> None:
         """Wait for the program to exit if it survives the client's disconnection, as one without a terminal
@@ -151,8 +150,7 @@ class _Relay:
             await asyncio.wait((self._running,))
 
     async def close(self) -> None:
-        self._running.cancel()
-        await asyncio.gather(self._running, return_exceptions=True)
+        await cancel_and_wait(self._running)
         await self._program.close()
 
     async def _send(self, output: ExecOutput) -> None:

@@ -20,9 +20,6 @@ class State(IntEnum):
     LEFT = 4
 
 
-GONE = (State.DEAD, State.LEFT)
-
-
 class Rumor(NamedTuple):
     """A SWIM membership update: the state of one member at one incarnation.
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import MutableSequence, Sequence
-from typing import Any, Protocol, TypeVar
+from collections.abc import Sequence
+from typing import Protocol, TypeVar
 
 T = TypeVar("T")
 
@@ -12,8 +12,6 @@ class Randomness(Protocol):
     """The subset of `random.Random` that gossip uses. It spreads load and need not be cryptographic."""
 
     def random(self) -> float: ...
-
-    def shuffle(self, x: MutableSequence[Any]) -> None: ...
 
     def sample(self, population: Sequence[T], k: int) -> list[T]: ...
 

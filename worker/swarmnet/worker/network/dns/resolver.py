@@ -20,6 +20,7 @@ import structlog
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.dns_names import View
 from swarmnet.host.aio.background_writer import BackgroundWriter
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.network.dns.answers import ForwardQuery, answer, server_failure
 from swarmnet.worker.network.dns.saved_views import load, save
 from swarmnet.worker.network.dns.upstream import UpstreamResolvers, framed, read_framed
@@ -130,9 +131,7 @@ class _Resolver:
             self._pause.cancel()
         if self._server is not None:
             self._server.close()
-        for job in self._jobs:
-            job.cancel()
-        await asyncio.gather(*self._jobs, return_exceptions=True)
+        await cancel_and_wait(*self._jobs)
         self._udp.close()
 
     def set_view(self, view: View) -> None:

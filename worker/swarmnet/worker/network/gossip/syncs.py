@@ -21,6 +21,7 @@ from swarmnet.core.network.gossip.limits import (
     SYNC_TIMEOUT_S,
 )
 from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.network.gossip.datagrams import split_address
 
 Answer: TypeAlias = Callable[[bytes, bytes], bytes | None]
@@ -50,9 +51,7 @@ class Listener:
         self._closed = True
         self._loop.remove_reader(self._socket)
         self._socket.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def _listen(self) -> None:
         if not self._closed:

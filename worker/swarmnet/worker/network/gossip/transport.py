@@ -31,6 +31,7 @@ from swarmnet.core.network.gossip.outbox import (
 )
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.network.gossip.datagrams import DatagramSocket, split_address
 from swarmnet.worker.network.gossip.syncs import Listener, request_sync
 
@@ -96,9 +97,7 @@ class Gossip:
             self._timer.cancel()
         if self._tcp is not None:
             await self._tcp.close()
-        for task in self._syncs:
-            task.cancel()
-        await asyncio.gather(*self._syncs, return_exceptions=True)
+        await cancel_and_wait(*self._syncs)
         if self._udp is not None:
             asyncio.get_running_loop().remove_reader(self._udp)
             self._udp.close()

@@ -229,7 +229,7 @@ def _delete_stale_flows(
     ends = {(each.number, ":" in each.address): (each.address, each.target) for each in forwards}
 
     def is_stale(flow: Flow) -> bool:
-        """Report whether a UDP conntrack entry leads elsewhere than its port's current target, if any."""
+        """Report whether a UDP flow's NAT translation differs from the one that a new flow would get."""
         reply_source = flow.reply_source, flow.target
         return reply_source != ends.get(
             (flow.number, ":" in flow.destination), (flow.destination, flow.number)

@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.network.nat.egress import HAS_IPV6
 
 log = structlog.get_logger()
@@ -73,9 +74,7 @@ class _Relay:
     async def close(self) -> None:
         if self._server is not None:
             self._server.close()
-        for each in self._connections:
-            each.cancel()
-        await asyncio.gather(*self._connections, return_exceptions=True)
+        await cancel_and_wait(*self._connections)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()

@@ -14,8 +14,8 @@ from typing import Final
 from aiodocker import Docker, DockerError
 from aiohttp import ClientError
 
-LABEL: Final = "swarmnet.place"
-"""The label on a standalone container that holds the task id of its attachment."""
+from swarmnet.core.docker.engine_attachments import LABEL
+
 _APPEAR_TIMEOUT_S: Final = 20.0
 _POLL_S: Final = 1.0
 _WAIT_S: Final = 10.0

@@ -23,7 +23,6 @@ from swarmnet.host.system.files import make_folder
 from swarmnet.worker.orchestrator.process.programs import program
 from swarmnet.worker.threads import Threads
 
-PORTION_BYTES: Final = 1 << 20
 _PREFIX: Final = ".loading-"
 _MAX_CONCURRENT: Final = 4
 _TIMEOUT_S: Final = 3.5
