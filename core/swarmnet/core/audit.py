@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network import policy
 from swarmnet.core.network.entitlement import entitled, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
@@ -202,6 +203,9 @@ def _service_changed(old: types.Service, new: types.Service) -> Mapping[str, str
     )
     if old.spec.replicas != new.spec.replicas:
         attributes |= {"replicas.old": str(old.spec.replicas), "replicas.new": str(new.spec.replicas)}
+    if old.spec.allow_from != new.spec.allow_from:
+        attributes["allow-from.old"] = policy.to_label(old.spec.allow_from, "")
+        attributes["allow-from.new"] = policy.to_label(new.spec.allow_from, "")
     return None if old.spec == new.spec and not attributes else attributes
 
 
@@ -216,8 +220,9 @@ def _maps_equal(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
     return len(old) == len(new) and all(key in new and old[key] == new[key] for key in old)
 
 
-def _no_change(old: object, new: object) -> None:
-    """Return None, which means no audit event, for objects whose updates are only internal bookkeeping."""
+def _network_changed(old: types.Network, new: types.Network) -> Mapping[str, str] | None:
+    before, after = policy.mode_of(old.options).value, policy.mode_of(new.options).value
+    return None if before == after else {"policy.old": before, "policy.new": after}
 
 
 def _add_token_events(events: CollectedEvents, old: Any, new: Any) -> None:
@@ -242,7 +247,7 @@ _NAMED: Final[Mapping[type[Message], tuple[types.EventType.ValueType, Callable[[
 }
 _CHANGED: Final[Mapping[type[Message], Callable[[Any, Any], Mapping[str, str] | None]]] = {
     types.Node: _node_changed,
-    types.Network: _no_change,
+    types.Network: _network_changed,
     types.Service: _service_changed,
     types.Config: _labels_changed,
     types.Secret: _labels_changed,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -35,6 +35,7 @@ class MemberReading:
     kernel: Mapping[str, int]
     tunnels: tuple[NetworkTunnels, ...]
     certificate_end_s: float
+    dns_limits: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +91,9 @@ def _member_metrics(member: MemberReading) -> Iterator[Metric]:
     errors = {(name,): count for name, count in member.kernel.items() if name.startswith("Xfrm")}
     help_ = "Packets that IPsec dropped, by kernel counter name."
     yield labelled(CounterMetricFamily, "swarmnet_xfrm_errors", help_, ("name",), errors)
+    hits = {(name,): count for name, count in member.dns_limits.items()}
+    help_ = "Times that a task's DNS queries hit a limit."
+    yield labelled(CounterMetricFamily, "swarmnet_dns_limit_hits", help_, ("limit",), hits)
     yield from _tunnel_metrics(member.tunnels)
 
 

@@ -33,6 +33,13 @@ class Feature(Enum):
     EPOCH_PAIR_KEYS = V0_3, Needs.ALL_NODES, "ESP keys are derived from pair keys that last for one epoch"
     CLIENT_TABLE = V0_3, Needs.ALL_NODES, "clients are stored in their own table"
     STORED_ENDPOINTS = V0_3, Needs.ALL_NODES, "attachments are stored as endpoints, not as tasks"
+    NETWORK_POLICY = V0_3, Needs.ALL_NODES, "network policy"
+    ROUTING_OPTIONS = V0_3, Needs.ALL_NODES, "a port's host address or client address, or endpoint locality"
+    PLACEMENT_KEYS = (
+        V0_3,
+        Needs.MANAGERS,
+        "constraint keys in any letter case, node.ip, and spreading by any key",
+    )
     STATE_FORMAT_2 = V0_3, Needs.ALL_NODES, "0.1.0 and 0.2.0 refuse managers' directories and backups"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:

@@ -83,6 +83,10 @@ class EndpointIndex:
         """Return the ids of the networks on which the node has an endpoint."""
         return frozenset(self._networks.get(node_id, _EMPTY))
 
+    def ids_on(self, network_id: str, node_id: str) -> Iterable[str]:
+        """Return the ids of the node's endpoints on the network."""
+        return self._endpoints.get(network_id, {}).get(node_id, {}).keys()
+
     def objects_on(self, network_id: str) -> dict[str, type[Object]]:
         """Return the kind of each object that has an endpoint on the network, by the object's id."""
         found: dict[str, type[Object]] = {}

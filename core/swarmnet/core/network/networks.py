@@ -17,7 +17,7 @@ from swarmnet.core.limits import (
     MIN_TASK_MTU_V6,
     PLAIN_VXLAN_PORT,
 )
-from swarmnet.core.network import ipam
+from swarmnet.core.network import ipam, policy
 from swarmnet.core.network.addresses import check_subnets
 
 ENCRYPTED: Final = "encrypted"
@@ -25,7 +25,7 @@ MTU: Final = "mtu"
 OPEN_EGRESS: Final = "open-egress"
 """The option that lets a network's tasks reach link-local addresses and the swarm's own ports by egress."""
 _DOCKERS_MTU: Final = "com.docker.network.driver.mtu"
-_OPTIONS: Final = (ENCRYPTED, MTU, OPEN_EGRESS, _DOCKERS_MTU)
+_OPTIONS: Final = (ENCRYPTED, MTU, OPEN_EGRESS, policy.OPTION, _DOCKERS_MTU)
 _BOOLEANS: Final = {"": True, "true": True, "false": False}
 
 
@@ -87,6 +87,23 @@ def check_request(request: control.CreateNetworkRequest) -> None:
     check_options(request.options)
     is_encrypted(request.options, by_default=False)
     has_open_egress(request.options)
+    policy.mode_of(request.options)
+
+
+def check_policy_applies(network: types.Network) -> None:
+    """Raise InvalidArgument if the network has a policy, but is of a kind that cannot have one."""
+    if policy.mode_of(network.options) is policy.Mode.OFF:
+        return
+    if network.ingress:
+        raise InvalidArgument(
+            "the ingress network cannot have a policy: it already admits only published ports",
+            hint="Set a policy on the services' other networks.",
+        )
+    if network.scope != "swarm":
+        raise InvalidArgument(
+            "a network in a cluster store cannot have a policy, because rules name services",
+            hint=f"Omit the option {policy.OPTION}, or use a swarm.",
+        )
 
 
 def build_network(
@@ -108,7 +125,7 @@ def build_network(
         )
     subnets = check_subnets(request.subnets, existing)
     ipam.apply(subnets, request.details)
-    return types.Network(
+    network = types.Network(
         meta=types.Meta(id=network_id),
         name=request.name,
         driver="overlay",
@@ -122,6 +139,8 @@ def build_network(
         attachable=request.attachable,
         scope=scope,
     )
+    check_policy_applies(network)
+    return network
 
 
 def is_as_requested(network: types.Network, request: control.CreateNetworkRequest) -> bool:

@@ -102,7 +102,7 @@ B = TypeVar("B", bound=Callable[..., object])
 Created = TypeVar("Created", types.Config, types.Network, types.Secret, types.Service)
 Listed = TypeVar("Listed", types.Config, types.Network, types.Node, types.Secret, types.Service)
 R = TypeVar("R", bound=Message)
-Changed = TypeVar("Changed", types.Node, types.Service)
+Changed = TypeVar("Changed", types.Network, types.Node, types.Service)
 
 
 def confirms_itself(handler: B) -> B:
@@ -176,7 +176,9 @@ def new_id() -> str:
 
 
 def check_version(
-    obj: types.Cluster | types.Config | types.Node | types.Secret | types.Service, expected: int, name: str
+    obj: types.Cluster | types.Config | types.Network | types.Node | types.Secret | types.Service,
+    expected: int,
+    name: str,
 ) -> None:
     """Raise Conflict unless the object has the version that the caller read, so that no change is lost.
 

@@ -19,6 +19,7 @@ from swarmnet.manager.control.node_queries.service_path import ServicePathHandle
 from swarmnet.manager.control.node_queries.usage import UsageHandlers
 from swarmnet.manager.control.node_queries.volumes import VolumeHandlers
 from swarmnet.manager.control.nodes import NodeHandlers
+from swarmnet.manager.control.policy import PolicyHandlers
 from swarmnet.manager.control.raft import RaftHandlers
 from swarmnet.manager.control.secrets import SecretHandlers
 from swarmnet.manager.control.services import ServiceHandlers
@@ -31,6 +32,7 @@ class Control(
     ClusterHandlers,
     NodeHandlers,
     NetworkHandlers,
+    PolicyHandlers,
     ConfigHandlers,
     SecretHandlers,
     ServiceHandlers,

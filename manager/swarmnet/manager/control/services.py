@@ -16,6 +16,7 @@ from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.paging import list_page
+from swarmnet.manager.control.policy import check_rules
 from swarmnet.manager.control.specs.ports import keep_allocated_ports, resolve_ports
 from swarmnet.manager.control.specs.registry_auth import check_same_credentials, store_credentials
 from swarmnet.manager.control.specs.releases import check_managers
@@ -226,6 +227,7 @@ def _resolve_references(transaction: Transaction, spec: types.ServiceSpec) -> No
         transaction.get(types.Network, network_id)
     spec.networks[:] = dict.fromkeys(ids)
     _resolve_aliases(transaction, spec)
+    check_rules(transaction, spec)
     resolve_files(transaction, spec)
 
 

@@ -14,7 +14,9 @@ from typing import Final, NamedTuple, cast
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.ids import service_mark
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S
+from swarmnet.core.network import policy
 from swarmnet.core.network.entitlement import entitled, holders, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
@@ -87,6 +89,8 @@ class Assignments:
         self._state = state
         self.managers = managers
         self._networks: dict[str, dispatcher.AssignedNetwork | None] = {}
+        self._marks: dict[str, dict[str, set[str]]] = {}
+        """The service marks in the cached networks that have a policy, by network and node."""
         self._keys: dict[str, SecretBytes] = {}
         self._cached: dict[str, _Cached] = {}
         self._bases: dict[str, dispatcher.Assignment] = {}
@@ -113,7 +117,7 @@ class Assignments:
             elif event.kind in (types.KeyScope, store.ScopeSecrets):
                 node_ids |= self._note_key(event)
             else:
-                concerned = self._note(event)
+                concerned = {*self._note(event), *self._note_marks(_changed(event))}
                 for node_id in concerned:
                     self._cached.pop(node_id, None)
                 node_ids.update(concerned)
@@ -129,6 +133,25 @@ class Assignments:
         for node_id in node_ids:
             self._cached.pop(node_id, None)
         return node_ids
+
+    def _note_marks(self, changed: Object) -> Iterator[str]:
+        """Invalidate each network with a policy on which the object's node gained or lost a service.
+
+        Yield the ids of the nodes on those networks.
+        """
+        if isinstance(changed, types.Task):
+            network_ids: Sequence[str] = changed.spec.networks
+        elif isinstance(changed, types.NetworkEndpoint):
+            network_ids = [changed.interface.network_id]
+        else:
+            return
+        for network_id in network_ids:
+            sent = self._marks.get(network_id, {}).get(changed.node_id)
+            if sent is not None and sent != self._marks_of(network_id, changed.node_id):
+                yield from self._invalidate_network(network_id)
+
+    def _marks_of(self, network_id: str, node_id: str) -> set[str]:
+        return set(map(service_mark, self._state.get_index(EndpointIndex).ids_on(network_id, node_id)))
 
     def _note_key(self, event: Event) -> frozenset[str]:
         """Handle a key scope's change. Return the nodes entitled to its keys, if the keys changed."""
@@ -164,6 +187,7 @@ class Assignments:
     def _invalidate_network(self, network_id: str) -> set[str]:
         """Invalidate the cached network, and return the ids of the nodes on it."""
         self._networks.pop(network_id, None)
+        self._marks.pop(network_id, None)
         return set(self._state.get_index(EndpointIndex).nodes_on(network_id))
 
     def _invalidate_bases(self, node_ids: Iterable[str]) -> None:
@@ -314,7 +338,12 @@ class Assignments:
     def _with_all_holders(self, network_id: str) -> dispatcher.AssignedNetwork | None:
         if (network := self._state.get(types.Network, network_id)) is None:
             return None
-        peers = map(_peer, sorted(holders(self._state, network_id), key=lambda node: node.index))
+        peers = list(map(_peer, sorted(holders(self._state, network_id), key=lambda node: node.index)))
+        if policy.mode_of(network.options) is not policy.Mode.OFF:
+            marks = self._marks[network_id] = {}
+            for peer in peers:
+                marks[peer.node_id] = self._marks_of(network_id, peer.node_id)
+                peer.service_marks.extend(sorted(marks[peer.node_id]))
         return dispatcher.AssignedNetwork(network=network, peers=peers, services=self._names.on(network_id))
 
     def _keys_of(self, scope_id: str) -> SecretBytes:

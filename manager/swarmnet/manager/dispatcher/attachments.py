@@ -145,9 +145,7 @@ def _create_endpoint(
 ) -> None:
     """Store a network attachment as an endpoint. Raise if its node fails the scheduler's filters."""
     node = transaction.get(types.Node, task.node_id)
-    needs = Requirements.of(
-        task, Usage(transaction.get_index(Placement), seconds(now)), encrypted=network.encrypted
-    )
+    needs = Requirements.of(task, Usage(transaction.get_index(Placement), seconds(now)), [network])
     fitting, reasons = apply_filters(
         FIXED, needs, [node] if node is not None and node.role == types.ROLE_WORKER else []
     )

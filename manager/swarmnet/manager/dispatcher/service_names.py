@@ -54,6 +54,8 @@ def _entry(service: types.Service, network_id: str) -> dispatcher.NetworkService
         aliases=next((each.names for each in service.spec.aliases if each.network == network_id), ()),
         addresses=_bare_addresses(service, network_id),
         ports=[each for each in ports if each.mode == types.PUBLISH_MODE_INGRESS],
+        prefer_local=service.spec.endpoint.prefer_local,
+        allow_from=service.spec.allow_from,
     )
 
 

@@ -90,6 +90,10 @@ class Scheduler:
                 return (task.service_id,) if task.state < types.TASK_STATE_ASSIGNED else ()
             case (_, types.Node() as node) | (types.Node() as node, None):
                 self._changed.add(node.meta.id)
+            case types.Network() as before, types.Network() as after if before.options != after.options:
+                self._changed.update(
+                    each.meta.id for each in transaction.scan(types.Node)
+                )  # a new policy mode
         return ()
 
     def _schedule_service(self, service_id: str, work: _Pass, unexplained: list[_Unexplained]) -> None:
@@ -302,8 +306,7 @@ class _Pass:
     def _requirements_of(self, task: types.Task, group: TaskGroup) -> Requirements:
         if group not in self._requirements:
             networks = (self._transaction.peek(types.Network, each) for each in task.spec.networks)
-            encrypted = any(network is not None and network.encrypted for network in networks)
-            self._requirements[group] = Requirements.of(task, self._usage, encrypted=encrypted)
+            self._requirements[group] = Requirements.of(task, self._usage, list(filter(None, networks)))
         return self._requirements[group]
 
     def _find_candidates(self, needs: Requirements) -> _Candidates:

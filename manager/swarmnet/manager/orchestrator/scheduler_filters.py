@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network import policy
 from swarmnet.core.orchestrator import generic_resources
 from swarmnet.core.orchestrator.image_names import untagged
 from swarmnet.core.orchestrator.node_features import required_features
@@ -30,6 +31,7 @@ class Requirements:
 
     task: types.Task
     encrypted: bool
+    has_policy: bool
     constraints: tuple[Constraint, ...]
     usage: Usage
     nano_cpus: int
@@ -38,13 +40,14 @@ class Requirements:
     features: AbstractSet[str]
 
     @classmethod
-    def of(cls, task: types.Task, usage: Usage, *, encrypted: bool) -> Requirements:
+    def of(cls, task: types.Task, usage: Usage, networks: Sequence[types.Network]) -> Requirements:
         spec = task.spec
         constraints = parse_constraints(spec.constraints)
         reserved = spec.reservations
         return cls(
             task,
-            encrypted,
+            any(each.encrypted for each in networks),
+            any(policy.mode_of(each.options) is not policy.Mode.OFF for each in networks),
             constraints,
             usage,
             reserved.nano_cpus,
@@ -61,7 +64,7 @@ class Requirements:
     def fixed(self) -> tuple[object, ...]:
         """The requirements that do not depend on a node's load, as a cache key for the filter results."""
         constraints = (each.text for each in self.constraints)
-        return self.encrypted, self.image, self.task.spec.mesh, self.features, *constraints
+        return self.encrypted, self.has_policy, self.image, self.task.spec.mesh, self.features, *constraints
 
     @property
     def needs_room(self) -> bool:
@@ -190,6 +193,10 @@ ESP: Final = Filter(
     lambda needs, node: node.capabilities.esp or not needs.encrypted,
     lambda _, nodes: f"{_count(nodes)} without ESP: {_format_nodes(nodes, _without_esp)}",
 )
+POLICY: Final = Filter(
+    lambda needs, node: not needs.has_policy or policy.NODE_FEATURE in node.capabilities.features,
+    lambda _, nodes: f"{_count(nodes)} unable to enforce policy: {_format_nodes(nodes)}. {policy.NODE_NEEDS}",
+)
 IMAGE: Final = Filter(
     lambda needs, node: has_image(node.capabilities, needs.image),
     lambda needs, nodes: (
@@ -222,7 +229,7 @@ HOST_PORTS: Final = Filter(
     lambda needs, node: not needs.host_ports or not needs.host_ports & needs.usage.host_ports[node.meta.id],
     lambda _, nodes: f"host-mode port already in use on {_count(nodes)}",
 )
-FIXED: Final = (FENCED, READY, AVAILABLE, ROLE, CONSTRAINTS, ESP, FEATURES, IMAGE)
+FIXED: Final = (FENCED, READY, AVAILABLE, ROLE, CONSTRAINTS, ESP, POLICY, FEATURES, IMAGE)
 """The filters that do not depend on load. Tasks with equal `Requirements.fixed` get equal results."""
 BY_LOAD: Final = (RESOURCES, MAX_REPLICAS, HOST_PORTS)
 

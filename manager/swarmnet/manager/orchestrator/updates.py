@@ -106,11 +106,12 @@ _SERVICE_FIELDS: Final = (
     "rollback",
     "endpoint",
     "aliases",
+    "allow_from",
     "registry_auth",
     "as_given",
     "sent",
 )
-_PLACEMENT_FIELDS: Final = ("constraints", "placement_preferences", "max_replicas_per_node")
+_PLACEMENT_FIELDS: Final = ("constraints", "placement_preferences", "max_replicas_per_node", "platforms")
 
 
 def needs_update(old: types.ServiceSpec, new: types.ServiceSpec) -> bool:

@@ -11,6 +11,7 @@ from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from swarmnet.api.v1 import encryption_pb2 as _encryption_pb2
+from swarmnet.api.v1 import flows_pb2 as _flows_pb2
 from swarmnet.api.v1 import health_pb2 as _health_pb2
 from swarmnet.api.v1 import images_pb2 as _images_pb2
 from swarmnet.api.v1 import types_pb2 as _types_pb2
@@ -1025,6 +1026,230 @@ class CreateNetworkRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CreateNetworkRequest: _TypeAlias = CreateNetworkRequest  # noqa: Y015
+
+@_typing.final
+class CheckChangesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedChange]: ...
+    def __init__(
+        self,
+        *,
+        changes: _abc.Iterable[Global___PlannedChange] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckChangesRequest: _TypeAlias = CheckChangesRequest  # noqa: Y015
+
+@_typing.final
+class CheckChangesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckChangesResponse: _TypeAlias = CheckChangesResponse  # noqa: Y015
+
+@_typing.final
+class PlannedChange(_message.Message):
+    """A request to the RPC that the field is named after. Its `request_id` must be empty."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREATE_NETWORK_FIELD_NUMBER: _builtins.int
+    CREATE_SECRET_FIELD_NUMBER: _builtins.int
+    UPDATE_SECRET_FIELD_NUMBER: _builtins.int
+    CREATE_CONFIG_FIELD_NUMBER: _builtins.int
+    UPDATE_CONFIG_FIELD_NUMBER: _builtins.int
+    CREATE_SERVICE_FIELD_NUMBER: _builtins.int
+    UPDATE_SERVICE_FIELD_NUMBER: _builtins.int
+    REMOVE_SERVICE_FIELD_NUMBER: _builtins.int
+    UPDATE_NETWORK_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def create_network(self) -> Global___CreateNetworkRequest: ...
+    @_builtins.property
+    def create_secret(self) -> Global___CreateSecretRequest: ...
+    @_builtins.property
+    def update_secret(self) -> Global___UpdateSecretRequest: ...
+    @_builtins.property
+    def create_config(self) -> Global___CreateConfigRequest: ...
+    @_builtins.property
+    def update_config(self) -> Global___UpdateConfigRequest: ...
+    @_builtins.property
+    def create_service(self) -> Global___CreateServiceRequest: ...
+    @_builtins.property
+    def update_service(self) -> Global___UpdateServiceRequest: ...
+    @_builtins.property
+    def remove_service(self) -> Global___GetRequest: ...
+    @_builtins.property
+    def update_network(self) -> Global___UpdateNetworkRequest: ...
+    def __init__(
+        self,
+        *,
+        create_network: Global___CreateNetworkRequest | None = ...,
+        create_secret: Global___CreateSecretRequest | None = ...,
+        update_secret: Global___UpdateSecretRequest | None = ...,
+        create_config: Global___CreateConfigRequest | None = ...,
+        update_config: Global___UpdateConfigRequest | None = ...,
+        create_service: Global___CreateServiceRequest | None = ...,
+        update_service: Global___UpdateServiceRequest | None = ...,
+        remove_service: Global___GetRequest | None = ...,
+        update_network: Global___UpdateNetworkRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_config", b"create_config", "create_network", b"create_network", "create_secret", b"create_secret", "create_service", b"create_service", "remove_service", b"remove_service", "request", b"request", "update_config", b"update_config", "update_network", b"update_network", "update_secret", b"update_secret", "update_service", b"update_service"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_config", b"create_config", "create_network", b"create_network", "create_secret", b"create_secret", "create_service", b"create_service", "remove_service", b"remove_service", "request", b"request", "update_config", b"update_config", "update_network", b"update_network", "update_secret", b"update_secret", "update_service", b"update_service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["create_network", "create_secret", "update_secret", "create_config", "update_config", "create_service", "update_service", "remove_service", "update_network"]  # noqa: Y015
+    _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
+
+Global___PlannedChange: _TypeAlias = PlannedChange  # noqa: Y015
+
+@_typing.final
+class UpdateNetworkRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REF_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    ref: _builtins.str
+    version: _builtins.int
+    """the expected Meta.version; 0 = any"""
+    policy: _builtins.str
+    """"off", "learn" or "enforce" """
+    def __init__(
+        self,
+        *,
+        ref: _builtins.str = ...,
+        version: _builtins.int = ...,
+        policy: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy", "ref", b"ref", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateNetworkRequest: _TypeAlias = UpdateNetworkRequest  # noqa: Y015
+
+@_typing.final
+class ListFlowsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FLOWS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def flows(self) -> _containers.RepeatedCompositeFieldContainer[_flows_pb2.Flow]:
+        """summed over the nodes"""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        flows: _abc.Iterable[_flows_pb2.Flow] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["flows", b"flows", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListFlowsResponse: _TypeAlias = ListFlowsResponse  # noqa: Y015
+
+@_typing.final
+class CheckPolicyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
+    """a service, or "@attached" """
+    destination: _builtins.str
+    """a service"""
+    protocol: _types_pb2.RuleProtocol.ValueType
+    """TCP, UDP or ICMP"""
+    port: _builtins.int
+    def __init__(
+        self,
+        *,
+        source: _builtins.str = ...,
+        destination: _builtins.str = ...,
+        protocol: _types_pb2.RuleProtocol.ValueType = ...,
+        port: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "port", b"port", "protocol", b"protocol", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckPolicyRequest: _TypeAlias = CheckPolicyRequest  # noqa: Y015
+
+@_typing.final
+class CheckPolicyResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERDICTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___PolicyVerdict]: ...
+    def __init__(
+        self,
+        *,
+        verdicts: _abc.Iterable[Global___PolicyVerdict] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["verdicts", b"verdicts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckPolicyResponse: _TypeAlias = CheckPolicyResponse  # noqa: Y015
+
+@_typing.final
+class PolicyVerdict(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORK_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
+    RULE_FIELD_NUMBER: _builtins.int
+    network: _builtins.str
+    """its name"""
+    verdict: _flows_pb2.Verdict.ValueType
+    @_builtins.property
+    def rule(self) -> _types_pb2.AllowRule:
+        """the first rule that allows the connection; unset if the policy is off"""
+
+    def __init__(
+        self,
+        *,
+        network: _builtins.str = ...,
+        verdict: _flows_pb2.Verdict.ValueType = ...,
+        rule: _types_pb2.AllowRule | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["rule", b"rule"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["network", b"network", "rule", b"rule", "verdict", b"verdict"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PolicyVerdict: _TypeAlias = PolicyVerdict  # noqa: Y015
 
 @_typing.final
 class CreateNetworkResponse(_message.Message):
@@ -2842,7 +3067,9 @@ class WatchRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     BOOKMARK_FIELD_NUMBER: _builtins.int
     after: _builtins.int
-    """resume after this index, the last non-zero WatchEvent.index received; 0 = start now"""
+    """Resume after this index, the last non-zero WatchEvent.index received; 0 = start now. The call fails with
+    reason MISSED_CHANGES if the swarm no longer has this index, or never had it.
+    """
     bookmark: _builtins.bool
     """first send the current index in an event without an object, unless missed changes are replayed"""
     @_builtins.property

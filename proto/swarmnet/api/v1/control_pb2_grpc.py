@@ -144,6 +144,21 @@ class ControlStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_types__pb2.Network.FromString,
                 _registered_method=True)
+        self.UpdateNetwork = channel.unary_unary(
+                '/swarmnet.api.v1.Control/UpdateNetwork',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateNetworkRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_types__pb2.Network.FromString,
+                _registered_method=True)
+        self.ListFlows = channel.unary_unary(
+                '/swarmnet.api.v1.Control/ListFlows',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ListFlowsResponse.FromString,
+                _registered_method=True)
+        self.CheckPolicy = channel.unary_unary(
+                '/swarmnet.api.v1.Control/CheckPolicy',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyResponse.FromString,
+                _registered_method=True)
         self.RemoveNetwork = channel.unary_unary(
                 '/swarmnet.api.v1.Control/RemoveNetwork',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
@@ -223,6 +238,11 @@ class ControlStub:
                 '/swarmnet.api.v1.Control/UpdateService',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.FromString,
+                _registered_method=True)
+        self.CheckChanges = channel.unary_unary(
+                '/swarmnet.api.v1.Control/CheckChanges',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckChangesRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckChangesResponse.FromString,
                 _registered_method=True)
         self.RollbackService = channel.unary_unary(
                 '/swarmnet.api.v1.Control/RollbackService',
@@ -550,6 +570,31 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def UpdateNetwork(self, request, context):
+        """Sets a network's option "policy", without restarting tasks. The rules are in ServiceSpec.allow_from.
+
+        Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
+        version 0.3 or if a node on the network cannot enforce policy.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListFlows(self, request, context):
+        """Queries a network's nodes for its recent flows. Each node that does not respond, or has skipped packets,
+        adds a warning. Fails with FAILED_PRECONDITION if the network's policy is off.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckPolicy(self, request, context):
+        """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RemoveNetwork(self, request, context):
         """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
         call's deadline, or 8 seconds without one.
@@ -671,6 +716,14 @@ class ControlServicer:
 
         Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if the name or
         mode differs.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckChanges(self, request, context):
+        """Checks a sequence of changes without making them. Each change sees the effect of the earlier ones. Fails
+        with the error that the first invalid change would get from its own RPC.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1026,6 +1079,21 @@ def add_ControlServicer_to_server(servicer, server):
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_types__pb2.Network.SerializeToString,
             ),
+            'UpdateNetwork': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateNetwork,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateNetworkRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_types__pb2.Network.SerializeToString,
+            ),
+            'ListFlows': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListFlows,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ListFlowsResponse.SerializeToString,
+            ),
+            'CheckPolicy': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckPolicy,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyResponse.SerializeToString,
+            ),
             'RemoveNetwork': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveNetwork,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.FromString,
@@ -1105,6 +1173,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.UpdateService,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.SerializeToString,
+            ),
+            'CheckChanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckChanges,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckChangesRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckChangesResponse.SerializeToString,
             ),
             'RollbackService': grpc.unary_unary_rpc_method_handler(
                     servicer.RollbackService,
@@ -1793,6 +1866,87 @@ class Control:
             _registered_method=True)
 
     @staticmethod
+    def UpdateNetwork(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/UpdateNetwork',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateNetworkRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_types__pb2.Network.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListFlows(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/ListFlows',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ListFlowsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckPolicy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/CheckPolicy',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def RemoveNetwork(request,
             target,
             options=(),
@@ -2214,6 +2368,33 @@ class Control:
             '/swarmnet.api.v1.Control/UpdateService',
             swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckChanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/CheckChanges',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.CheckChangesRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.CheckChangesResponse.FromString,
             options,
             channel_credentials,
             insecure,

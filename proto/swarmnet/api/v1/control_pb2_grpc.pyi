@@ -122,6 +122,18 @@ class ControlStub:
     """Lists networks with their subnets and options, in order of creation."""
     GetNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Network]
     """Returns one network, as in ListNetworks."""
+    UpdateNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateNetworkRequest, _types_pb2.Network]
+    """Sets a network's option "policy", without restarting tasks. The rules are in ServiceSpec.allow_from.
+
+    Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
+    version 0.3 or if a node on the network cannot enforce policy.
+    """
+    ListFlows: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ListFlowsResponse]
+    """Queries a network's nodes for its recent flows. Each node that does not respond, or has skipped packets,
+    adds a warning. Fails with FAILED_PRECONDITION if the network's policy is off.
+    """
+    CheckPolicy: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckPolicyRequest, _control_pb2.CheckPolicyResponse]
+    """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic."""
     RemoveNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]
     """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
     call's deadline, or 8 seconds without one.
@@ -174,6 +186,10 @@ class ControlStub:
 
     Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if the name or
     mode differs.
+    """
+    CheckChanges: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckChangesRequest, _control_pb2.CheckChangesResponse]
+    """Checks a sequence of changes without making them. Each change sees the effect of the earlier ones. Fails
+    with the error that the first invalid change would get from its own RPC.
     """
     RollbackService: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ServiceView]
     """Rolls a service back, according to `spec.rollback`, to the last spec whose update completed. A second
@@ -387,6 +403,18 @@ class ControlAsyncStub(ControlStub):
     """Lists networks with their subnets and options, in order of creation."""
     GetNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Network]  # type: ignore[assignment]
     """Returns one network, as in ListNetworks."""
+    UpdateNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateNetworkRequest, _types_pb2.Network]  # type: ignore[assignment]
+    """Sets a network's option "policy", without restarting tasks. The rules are in ServiceSpec.allow_from.
+
+    Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
+    version 0.3 or if a node on the network cannot enforce policy.
+    """
+    ListFlows: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ListFlowsResponse]  # type: ignore[assignment]
+    """Queries a network's nodes for its recent flows. Each node that does not respond, or has skipped packets,
+    adds a warning. Fails with FAILED_PRECONDITION if the network's policy is off.
+    """
+    CheckPolicy: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckPolicyRequest, _control_pb2.CheckPolicyResponse]  # type: ignore[assignment]
+    """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic."""
     RemoveNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
     """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
     call's deadline, or 8 seconds without one.
@@ -439,6 +467,10 @@ class ControlAsyncStub(ControlStub):
 
     Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if the name or
     mode differs.
+    """
+    CheckChanges: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckChangesRequest, _control_pb2.CheckChangesResponse]  # type: ignore[assignment]
+    """Checks a sequence of changes without making them. Each change sees the effect of the earlier ones. Fails
+    with the error that the first invalid change would get from its own RPC.
     """
     RollbackService: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ServiceView]  # type: ignore[assignment]
     """Rolls a service back, according to `spec.rollback`, to the last spec whose update completed. A second
@@ -765,6 +797,36 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         """Returns one network, as in ListNetworks."""
 
     @_abc_1.abstractmethod
+    def UpdateNetwork(
+        self,
+        request: _control_pb2.UpdateNetworkRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_types_pb2.Network, _abc.Awaitable[_types_pb2.Network]]:
+        """Sets a network's option "policy", without restarting tasks. The rules are in ServiceSpec.allow_from.
+
+        Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
+        version 0.3 or if a node on the network cannot enforce policy.
+        """
+
+    @_abc_1.abstractmethod
+    def ListFlows(
+        self,
+        request: _control_pb2.GetRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListFlowsResponse, _abc.Awaitable[_control_pb2.ListFlowsResponse]]:
+        """Queries a network's nodes for its recent flows. Each node that does not respond, or has skipped packets,
+        adds a warning. Fails with FAILED_PRECONDITION if the network's policy is off.
+        """
+
+    @_abc_1.abstractmethod
+    def CheckPolicy(
+        self,
+        request: _control_pb2.CheckPolicyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CheckPolicyResponse, _abc.Awaitable[_control_pb2.CheckPolicyResponse]]:
+        """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic."""
+
+    @_abc_1.abstractmethod
     def RemoveNetwork(
         self,
         request: _control_pb2.GetRequest,
@@ -911,6 +973,16 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
 
         Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if the name or
         mode differs.
+        """
+
+    @_abc_1.abstractmethod
+    def CheckChanges(
+        self,
+        request: _control_pb2.CheckChangesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CheckChangesResponse, _abc.Awaitable[_control_pb2.CheckChangesResponse]]:
+        """Checks a sequence of changes without making them. Each change sees the effect of the earlier ones. Fails
+        with the error that the first invalid change would get from its own RPC.
         """
 
     @_abc_1.abstractmethod

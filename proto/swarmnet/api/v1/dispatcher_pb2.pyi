@@ -10,6 +10,7 @@ from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from swarmnet.api.v1 import encryption_pb2 as _encryption_pb2
 from swarmnet.api.v1 import execution_pb2 as _execution_pb2
+from swarmnet.api.v1 import flows_pb2 as _flows_pb2
 from swarmnet.api.v1 import health_pb2 as _health_pb2
 from swarmnet.api.v1 import images_pb2 as _images_pb2
 from swarmnet.api.v1 import types_pb2 as _types_pb2
@@ -329,12 +330,15 @@ class TaskStatus(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     HINT_FIELD_NUMBER: _builtins.int
+    CONTAINER_ID_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     state: _types_pb2.TaskState.ValueType
     message: _builtins.str
     exit_code: _builtins.int
     hint: _builtins.str
     """why a running task may be unreachable; shown to operators, never stored"""
+    container_id: _builtins.str
+    """as in Task"""
     def __init__(
         self,
         *,
@@ -343,10 +347,11 @@ class TaskStatus(_message.Message):
         message: _builtins.str = ...,
         exit_code: _builtins.int = ...,
         hint: _builtins.str = ...,
+        container_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exit_code", b"exit_code", "hint", b"hint", "message", b"message", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "message", b"message", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -551,6 +556,7 @@ class Question(_message.Message):
     HEALTH_FIELD_NUMBER: _builtins.int
     REACH_FIELD_NUMBER: _builtins.int
     HOPS_FIELD_NUMBER: _builtins.int
+    FLOWS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """copied into the Answer"""
     @_builtins.property
@@ -575,6 +581,8 @@ class Question(_message.Message):
     def reach(self) -> _health_pb2.ReachQuestion: ...
     @_builtins.property
     def hops(self) -> _health_pb2.HopsQuestion: ...
+    @_builtins.property
+    def flows(self) -> _flows_pb2.FlowsQuestion: ...
     def __init__(
         self,
         *,
@@ -590,12 +598,13 @@ class Question(_message.Message):
         health: _health_pb2.HealthQuestion | None = ...,
         reach: _health_pb2.ReachQuestion | None = ...,
         hops: _health_pb2.HopsQuestion | None = ...,
+        flows: _flows_pb2.FlowsQuestion | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "exec", b"exec", "execution", b"execution", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "exec", b"exec", "execution", b"execution", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_question: _TypeAlias = _typing.Literal["encryption", "probe", "logs", "execution", "usage", "volumes", "images", "exec", "health", "reach", "hops"]  # noqa: Y015
+    _WhichOneofReturnType_question: _TypeAlias = _typing.Literal["encryption", "probe", "logs", "execution", "usage", "volumes", "images", "exec", "health", "reach", "hops", "flows"]  # noqa: Y015
     _WhichOneofArgType_question: _TypeAlias = _typing.Literal["question", b"question"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_question) -> _WhichOneofReturnType_question | None: ...
 
@@ -617,6 +626,7 @@ class Answer(_message.Message):
     USAGE_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
     IMAGES_FIELD_NUMBER: _builtins.int
+    FLOWS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     error: _builtins.str
     """why the question could not be answered"""
@@ -640,6 +650,8 @@ class Answer(_message.Message):
     def volumes(self) -> _volumes_pb2.NodeVolumes: ...
     @_builtins.property
     def images(self) -> _images_pb2.NodeImages: ...
+    @_builtins.property
+    def flows(self) -> _flows_pb2.NodeFlows: ...
     def __init__(
         self,
         *,
@@ -655,10 +667,11 @@ class Answer(_message.Message):
         usage: _usage_pb2.NodeUsage | None = ...,
         volumes: _volumes_pb2.NodeVolumes | None = ...,
         images: _images_pb2.NodeImages | None = ...,
+        flows: _flows_pb2.NodeFlows | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "execution", b"execution", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "error", b"error", "execution", b"execution", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "error", b"error", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1082,8 +1095,15 @@ class NetworkService(_message.Message):
     ALIASES_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
+    PREFER_LOCAL_FIELD_NUMBER: _builtins.int
+    ALLOW_FROM_FIELD_NUMBER: _builtins.int
+    STACK_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
+    prefer_local: _builtins.bool
+    """as in EndpointSpec"""
+    stack: _builtins.str
+    """its stack, whose tasks prefer it when several services share a name"""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1094,6 +1114,10 @@ class NetworkService(_message.Message):
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.PublishedPort]:
         """ports published on every node through the routing mesh"""
 
+    @_builtins.property
+    def allow_from(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.AllowRule]:
+        """all of its rules, including those for its other networks"""
+
     def __init__(
         self,
         *,
@@ -1102,10 +1126,13 @@ class NetworkService(_message.Message):
         aliases: _abc.Iterable[_builtins.str] | None = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         ports: _abc.Iterable[_types_pb2.PublishedPort] | None = ...,
+        prefer_local: _builtins.bool = ...,
+        allow_from: _abc.Iterable[_types_pb2.AllowRule] | None = ...,
+        stack: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "id", b"id", "name", b"name", "ports", b"ports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "allow_from", b"allow_from", "id", b"id", "name", b"name", "ports", b"ports", "prefer_local", b"prefer_local", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1120,12 +1147,19 @@ class NetworkPeer(_message.Message):
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
     DATA_PATH_UDP_FIELD_NUMBER: _builtins.int
     PAIR_KEY_FIELD_NUMBER: _builtins.int
+    SERVICE_MARKS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
     data_path_address: _builtins.str
     data_path_udp: _builtins.bool
     pair_key: _builtins.bytes
     """X25519 public key; empty from a 0.1.0 worker"""
+    @_builtins.property
+    def service_marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """On a network with a policy: the service marks (core/ids.py) of the endpoints that the node has there now.
+        An endpoint's signature does not expire, so it proves a service's identity only together with this list.
+        """
+
     def __init__(
         self,
         *,
@@ -1134,10 +1168,11 @@ class NetworkPeer(_message.Message):
         data_path_address: _builtins.str = ...,
         data_path_udp: _builtins.bool = ...,
         pair_key: _builtins.bytes = ...,
+        service_marks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key", "service_marks", b"service_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

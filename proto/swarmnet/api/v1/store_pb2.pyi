@@ -389,11 +389,32 @@ class Snapshot(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class IndexesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     INDEX_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
     REQUESTS_FIELD_NUMBER: _builtins.int
     TABLE_VERSIONS_FIELD_NUMBER: _builtins.int
     ERASED_INDEX_FIELD_NUMBER: _builtins.int
+    INDEXES_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     erased_index: _builtins.int
     """index of the last command that removed secret data from the state"""
@@ -403,6 +424,10 @@ class Snapshot(_message.Message):
     def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___AppliedRequest]: ...
     @_builtins.property
     def table_versions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def indexes(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """by index name: what an index cannot derive from the objects"""
+
     def __init__(
         self,
         *,
@@ -411,10 +436,11 @@ class Snapshot(_message.Message):
         requests: _abc.Iterable[Global___AppliedRequest] | None = ...,
         table_versions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         erased_index: _builtins.int = ...,
+        indexes: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["erased_index", b"erased_index", "index", b"index", "objects", b"objects", "requests", b"requests", "table_versions", b"table_versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["erased_index", b"erased_index", "index", b"index", "indexes", b"indexes", "objects", b"objects", "requests", b"requests", "table_versions", b"table_versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

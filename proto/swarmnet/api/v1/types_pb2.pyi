@@ -232,6 +232,29 @@ PUBLISH_MODE_HOST: PublishMode.ValueType  # 1
 """on the nodes that run a task of the service"""
 Global___PublishMode: _TypeAlias = PublishMode  # noqa: Y015
 
+class _RuleProtocol:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RuleProtocolEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RuleProtocol.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    RULE_PROTOCOL_ANY: _RuleProtocol.ValueType  # 0
+    """in a rule: TCP, UDP and ICMP; in a flow: any other protocol"""
+    RULE_PROTOCOL_TCP: _RuleProtocol.ValueType  # 1
+    RULE_PROTOCOL_UDP: _RuleProtocol.ValueType  # 2
+    RULE_PROTOCOL_ICMP: _RuleProtocol.ValueType  # 3
+    """echo requests, over IPv4 and IPv6"""
+
+class RuleProtocol(_RuleProtocol, metaclass=_RuleProtocolEnumTypeWrapper): ...
+
+RULE_PROTOCOL_ANY: RuleProtocol.ValueType  # 0
+"""in a rule: TCP, UDP and ICMP; in a flow: any other protocol"""
+RULE_PROTOCOL_TCP: RuleProtocol.ValueType  # 1
+RULE_PROTOCOL_UDP: RuleProtocol.ValueType  # 2
+RULE_PROTOCOL_ICMP: RuleProtocol.ValueType  # 3
+"""echo requests, over IPv4 and IPv6"""
+Global___RuleProtocol: _TypeAlias = RuleProtocol  # noqa: Y015
+
 class _UpdateState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1786,11 +1809,17 @@ class PublishedPort(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
+    HOST_IP_FIELD_NUMBER: _builtins.int
+    KEEP_CLIENT_ADDRESS_FIELD_NUMBER: _builtins.int
     published: _builtins.int
     """0 in a request = the managers choose one"""
     target: _builtins.int
     protocol: Global___PortProtocol.ValueType
     mode: Global___PublishMode.ValueType
+    host_ip: _builtins.str
+    """The host address to publish on, or a CIDR that selects each node's own addresses; empty = all addresses."""
+    keep_client_address: _builtins.bool
+    """ingress mode: tasks see the client's address, not the routing mesh's"""
     def __init__(
         self,
         *,
@@ -1798,10 +1827,12 @@ class PublishedPort(_message.Message):
         target: _builtins.int = ...,
         protocol: Global___PortProtocol.ValueType = ...,
         mode: Global___PublishMode.ValueType = ...,
+        host_ip: _builtins.str = ...,
+        keep_client_address: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "protocol", b"protocol", "published", b"published", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_ip", b"host_ip", "keep_client_address", b"keep_client_address", "mode", b"mode", "protocol", b"protocol", "published", b"published", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1813,7 +1844,10 @@ class EndpointSpec(_message.Message):
 
     MODE_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
+    PREFER_LOCAL_FIELD_NUMBER: _builtins.int
     mode: Global___EndpointMode.ValueType
+    prefer_local: _builtins.bool
+    """balance over the tasks on the client's node, if any of them is serving"""
     @_builtins.property
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___PublishedPort]: ...
     def __init__(
@@ -1821,14 +1855,52 @@ class EndpointSpec(_message.Message):
         *,
         mode: Global___EndpointMode.ValueType = ...,
         ports: _abc.Iterable[Global___PublishedPort] | None = ...,
+        prefer_local: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "ports", b"ports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "ports", b"ports", "prefer_local", b"prefer_local"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___EndpointSpec: _TypeAlias = EndpointSpec  # noqa: Y015
+
+@_typing.final
+class AllowRule(_message.Message):
+    """A rule of network policy: it allows connections to the service that has it. Replies need no rule."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    FIRST_PORT_FIELD_NUMBER: _builtins.int
+    LAST_PORT_FIELD_NUMBER: _builtins.int
+    NETWORK_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
+    """A service's name, which need not exist yet; "*" for any service; or "@attached" for attached containers."""
+    protocol: Global___RuleProtocol.ValueType
+    first_port: _builtins.int
+    """TCP and UDP only; 0 = all ports"""
+    last_port: _builtins.int
+    """0 = first_port alone"""
+    network: _builtins.str
+    """the name of one of the service's networks; empty = all of them"""
+    def __init__(
+        self,
+        *,
+        source: _builtins.str = ...,
+        protocol: Global___RuleProtocol.ValueType = ...,
+        first_port: _builtins.int = ...,
+        last_port: _builtins.int = ...,
+        network: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_port", b"first_port", "last_port", b"last_port", "network", b"network", "protocol", b"protocol", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AllowRule: _TypeAlias = AllowRule  # noqa: Y015
 
 @_typing.final
 class NetworkAliases(_message.Message):
@@ -1999,6 +2071,8 @@ class ServiceSpec(_message.Message):
     LOG_DRIVER_FIELD_NUMBER: _builtins.int
     SENT_FIELD_NUMBER: _builtins.int
     OPEN_STDIN_FIELD_NUMBER: _builtins.int
+    ALLOW_FROM_FIELD_NUMBER: _builtins.int
+    PLATFORMS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     image: _builtins.str
     """"host" = run the host's own programs"""
@@ -2121,6 +2195,14 @@ class ServiceSpec(_message.Message):
     def sent(self) -> Global___SentFields:
         """stored only: the data from which Service.sent_spec is rebuilt"""
 
+    @_builtins.property
+    def allow_from(self) -> _containers.RepeatedCompositeFieldContainer[Global___AllowRule]:
+        """The connections that the service accepts on networks with a policy. Changing them replaces no tasks."""
+
+    @_builtins.property
+    def platforms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """OS/ARCHITECTURE, e.g. linux/amd64, of which a node must match one; an empty part matches any"""
+
     def __init__(
         self,
         *,
@@ -2171,10 +2253,12 @@ class ServiceSpec(_message.Message):
         log_driver: Global___LogDriver | None = ...,
         sent: Global___SentFields | None = ...,
         open_stdin: _builtins.bool = ...,
+        allow_from: _abc.Iterable[Global___AllowRule] | None = ...,
+        platforms: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["dns", b"dns", "endpoint", b"endpoint", "health", b"health", "limits", b"limits", "log_driver", b"log_driver", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2473,6 +2557,7 @@ class Attachment(_message.Message):
     SIGNATURE_FIELD_NUMBER: _builtins.int
     ADDRESS_V6_FIELD_NUMBER: _builtins.int
     SIGNED_BY_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     address: _builtins.str
     """CIDR, e.g. 10.0.1.3/24; IPv6 only on a network without IPv4"""
@@ -2484,6 +2569,10 @@ class Attachment(_message.Message):
     """CIDR, on a dual-stack network; ends in the IPv4 address"""
     signed_by: _builtins.int
     """EndpointKeys.number + 1; 0 = signed by a release without endpoint numbers"""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the endpoint's DNS names, hostname first; covered by the signature"""
+
     def __init__(
         self,
         *,
@@ -2493,10 +2582,11 @@ class Attachment(_message.Message):
         signature: _builtins.bytes = ...,
         address_v6: _builtins.str = ...,
         signed_by: _builtins.int = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address_v6", b"address_v6", "mac", b"mac", "network_id", b"network_id", "signature", b"signature", "signed_by", b"signed_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address_v6", b"address_v6", "mac", b"mac", "names", b"names", "network_id", b"network_id", "signature", b"signature", "signed_by", b"signed_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2632,6 +2722,7 @@ class Task(_message.Message):
     KEPT_FIELD_NUMBER: _builtins.int
     SUPERSEDED_FIELD_NUMBER: _builtins.int
     GENERIC_RESOURCES_FIELD_NUMBER: _builtins.int
+    CONTAINER_ID_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """empty for an attachment: a command or container started on the node itself"""
     slot: _builtins.int
@@ -2650,6 +2741,8 @@ class Task(_message.Message):
     """it was given a newer spec in place, because the change did not affect it"""
     superseded: _builtins.bool
     """it is being stopped because its replacement is already running"""
+    container_id: _builtins.str
+    """its container in the node's Docker engine; empty for a process"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -2693,10 +2786,11 @@ class Task(_message.Message):
         kept: _builtins.bool = ...,
         superseded: _builtins.bool = ...,
         generic_resources: _abc.Iterable[Global___GenericResource] | None = ...,
+        container_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "desired_state", b"desired_state", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "kept", b"kept", "message", b"message", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "container_id", b"container_id", "desired_state", b"desired_state", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "kept", b"kept", "message", b"message", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

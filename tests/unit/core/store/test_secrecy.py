@@ -33,7 +33,7 @@ PUBLIC = {
         "limits reservations placement_preferences max_replicas_per_node mounts health stop_signal "
         "hostname user workdir secrets configs endpoint force_update cap_add cap_drop read_only ulimits "
         "sysctls dns init groups container_labels aliases registry_auth mesh max_concurrent tty "
-        "oom_score_adj log_driver sent open_stdin"
+        "oom_score_adj log_driver sent open_stdin allow_from platforms"
     ),
     "Config": "meta name labels template_driver",
     "Secret": "meta name labels template_driver",
@@ -50,7 +50,7 @@ PUBLIC = {
     ),
     "HealthCheck": "interval timeout retries start_period start_interval",
     "FileReference": "id name target uid gid mode",
-    "EndpointSpec": "mode ports",
+    "EndpointSpec": "mode ports prefer_local",
     "Ulimit": "name soft hard",
     "DnsConfig": "servers search options hosts",
     "NetworkAliases": "network names",
@@ -59,7 +59,8 @@ PUBLIC = {
     "Meta": "id version created_at updated_at",
     "Subnet": "cidr gateway ip_range aux_addresses",
     "NetworkSpec": "name driver options subnets labels internal attachable ingress details",
-    "PublishedPort": "published target protocol mode",
+    "PublishedPort": "published target protocol mode host_ip keep_client_address",
+    "AllowRule": "source protocol first_port last_port network",
 }
 """The fields that read-only clients see. A secret field has `[debug_redact = true]` in its .proto instead."""
 MARK = "hunter2"

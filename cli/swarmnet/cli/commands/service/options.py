@@ -31,6 +31,7 @@ from swarmnet.cli.parsing.values import (
     parse_ulimit,
 )
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.network import policy
 from swarmnet.core.orchestrator.attached import RUN_SPEC_FIELDS
 from swarmnet.core.orchestrator.generic_resources import parse_wanted
 from swarmnet.core.orchestrator.modes import endless_job_error, is_job
@@ -381,6 +382,13 @@ SETTINGS: Final[Sequence[Setting]] = (
         "Resolve the service name to a virtual IP, or to the task addresses.  [default: vip]",
         choices=ENDPOINTS,
     ),
+    Setting(
+        "--endpoint-locality",
+        "endpoint.prefer_local",
+        "",
+        "Balance over all tasks, or over those on the client's node if it has any.  [default: any]",
+        choices={"any": False, "prefer-node": True},
+    ),
 )
 
 
@@ -394,6 +402,12 @@ _SECRETS: Final = "/run/secrets"
 def _target(folder: str, file: types.FileReference) -> str:
     """Return the path of a secret or config inside a task."""
     return posixpath.join(folder, file.target or file.name)
+
+
+def _is_rule_named(rule: types.AllowRule, text: str) -> bool:
+    """Report whether `text` is this policy rule, or its source alone."""
+    named = policy.format_rule(policy.parse_rule(text)).lower()
+    return named in (rule.source.lower(), policy.format_rule(rule).lower())
 
 
 def _reserve_generic(spec: types.ServiceSpec, added: Sequence[str], removed: Sequence[str]) -> None:
@@ -441,6 +455,9 @@ COLLECTIONS: Final[Sequence[Collection]] = (
                lambda each: each.partition("=")[0]),
     Collection("generic-resource", "reservations.generic", "KIND=NUMBER",
                "Reserve generic resources, e.g. gpu=1.", list, change=_reserve_generic),
+    Collection("allow-from", "allow_from", "SOURCE[:PORTS]",
+               "Allow connections on networks with a policy, e.g. api:5432 or '*:53/udp'.",
+               policy.parse_rules, policy.format_rule, is_named=_is_rule_named),
     Collection("publish", "endpoint.ports", "PORT",
                "Publish 8080:80[/udp] or published=8080,target=80,mode=host.",
                list, str, "-p", change_ports),

@@ -1,4 +1,4 @@
-"""Rejection of service and network options that a 0.1.0 manager would misread, while the swarm has one."""
+"""Rejection of service and network options that a node of an older release would misread."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled, managers_without
 from swarmnet.core.compat.version import describe_node, format_version
 from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.network import policy
 from swarmnet.core.network.ipam import allocatable_range
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.modes import is_job
@@ -22,12 +23,29 @@ _KEYS: Final = ("node.id", "node.hostname", "node.role", "node.labels.")
 
 
 def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
-    """Raise FailedPrecondition, naming the manager, if a manager's release lacks an option in the spec."""
+    """Raise FailedPrecondition, if a node's release lacks an option in the spec."""
     _check(transaction, _newer_options(transaction, spec))
+    if spec.allow_from:
+        require_feature(transaction, Feature.NETWORK_POLICY)
+    if spec.endpoint.prefer_local or any(
+        each.host_ip or each.keep_client_address for each in spec.endpoint.ports
+    ):
+        require_feature(transaction, Feature.ROUTING_OPTIONS)
+
+
+def require_feature(transaction: Transaction, feature: Feature) -> None:
+    """Raise FailedPrecondition if the cluster version is too low for the feature."""
+    if not is_enabled(transaction, feature):
+        raise FailedPrecondition(
+            f"{feature.summary} needs release {format_version(feature.since)}.0 or later on every node",
+            hint="Run `swarmnet doctor` to find the older nodes, and upgrade or remove them.",
+        )
 
 
 def check_managers_of_network(transaction: Transaction, network: types.Network) -> None:
-    """Raise FailedPrecondition if the network reserves addresses that an older manager would allocate."""
+    """Raise FailedPrecondition if the network has an option that an older node would ignore."""
+    if policy.mode_of(network.options) is not policy.Mode.OFF:
+        require_feature(transaction, Feature.NETWORK_POLICY)
     if any(
         allocatable_range(each) != allocatable_range(types.Subnet(cidr=each.cidr)) for each in network.subnets
     ):

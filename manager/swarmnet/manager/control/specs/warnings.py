@@ -2,16 +2,42 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network import policy
 from swarmnet.core.network.networks import ENCRYPTED
+from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.specs.ports import INGRESS
 
 
 def warnings_of(transaction: Transaction, spec: types.ServiceSpec) -> list[str]:
-    """Return a warning for each encrypted network in the spec if no worker's kernel supports ESP."""
     networks = [lookup.network(transaction, ref) for ref in spec.networks]
+    return [*_esp_warnings(transaction, spec, networks), *_rule_warnings(transaction, spec, networks)]
+
+
+def _rule_warnings(
+    transaction: Transaction, spec: types.ServiceSpec, networks: Sequence[types.Network]
+) -> Iterator[str]:
+    """Yield warnings about policy rules that have no effect yet."""
+    if spec.allow_from and all(policy.mode_of(each.options) is policy.Mode.OFF for each in networks):
+        yield (
+            f"the rules of service {spec.name} restrict nothing until one of its networks has a policy: "
+            "`swarmnet network update --policy enforce NETWORK`"
+        )
+    for source in sorted(
+        {rule.source for rule in spec.allow_from} - {policy.ANY_SERVICE, policy.ATTACHED, spec.name}
+    ):
+        if not any(services_using(transaction, "name", name_entry(source))):
+            yield f"a rule of service {spec.name} names service {source}, which does not exist yet"
+
+
+def _esp_warnings(
+    transaction: Transaction, spec: types.ServiceSpec, networks: Sequence[types.Network]
+) -> list[str]:
+    """Return a warning for each encrypted network in the spec if no worker's kernel supports ESP."""
     encrypted = [each for each in networks if each.encrypted]
     workers = [each for each in transaction.scan(types.Node) if each.role == types.ROLE_WORKER]
     if not encrypted or any(each.capabilities.esp for each in workers):

@@ -1,0 +1,154 @@
+"""Network policy RPCs, and the validation of a service's rules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import flows_pb2 as flows
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.ids import check_name
+from swarmnet.core.network import policy
+from swarmnet.core.network.entitlement import holders
+from swarmnet.core.network.index import EndpointIndex
+from swarmnet.core.network.networks import check_policy_applies
+from swarmnet.core.store.state import Transaction
+from swarmnet.manager.control import lookup
+from swarmnet.manager.control.context import HandlerGroup, check_version
+from swarmnet.manager.control.specs.releases import check_managers_of_network
+from swarmnet.manager.control.specs.sent_specs import export_network
+from swarmnet.manager.loops.slices import in_slices
+
+MAX_FLOWS: Final = 10_000
+"""The number of flows in one response."""
+
+
+class PolicyHandlers(HandlerGroup):
+    async def UpdateNetwork(self, request: control.UpdateNetworkRequest, context: object) -> types.Network:
+        mode = policy.mode_of({policy.OPTION: request.policy})
+
+        def decide(transaction: Transaction) -> types.Network:
+            network = transaction.edit(lookup.network(transaction, request.ref))
+            check_version(network, request.version, f"network {network.name}")
+            if policy.mode_of(network.options) is not mode:
+                network.options[policy.OPTION] = mode.value
+                check_policy_applies(network)
+                check_managers_of_network(transaction, network)
+                if mode is not policy.Mode.OFF:
+                    _check_nodes_enforce(transaction, network)
+                transaction.put(network)
+            return network
+
+        response = types.Network()
+        response.CopyFrom(await self._commit_change(decide))
+        export_network(response)
+        return response
+
+    async def CheckPolicy(
+        self, request: control.CheckPolicyRequest, context: object
+    ) -> control.CheckPolicyResponse:
+        ports = range(1) if request.protocol == types.RULE_PROTOCOL_ICMP else range(1, 1 << 16)
+        if request.protocol not in policy.PROTOCOLS.values() or request.port not in ports:
+            raise InvalidArgument("cannot check this connection", hint="Give one TCP or UDP port, or ICMP.")
+        state = self._store.state
+        destination = lookup.service(state, request.destination).spec
+        source = None if request.source == policy.ATTACHED else lookup.service(state, request.source).spec
+        name = policy.ATTACHED if source is None else source.name
+        response = control.CheckPolicyResponse()
+        for network in (lookup.network(state, each) for each in destination.networks):
+            shared = network.attachable if source is None else network.meta.id in source.networks
+            if shared and not network.ingress:
+                rules = policy.rules_on(destination.allow_from, network.name)
+                rule = policy.allowing_rule(rules, name, request.protocol, request.port)
+                response.verdicts.append(_verdict(network, rule))
+        return response
+
+    async def ListFlows(self, request: control.GetRequest, context: object) -> control.ListFlowsResponse:
+        state = self._store.state
+        network = lookup.network(state, request.ref)
+        if policy.mode_of(network.options) is policy.Mode.OFF:
+            raise FailedPrecondition(
+                f"network {network.name} records no flows, because its policy is off",
+                hint=f"Run `swarmnet network update --policy learn {network.name}`, which blocks nothing.",
+            )
+        nodes = sorted(holders(state, network.meta.id), key=lambda node: node.hostname)
+        question = dispatcher.Question(flows=flows.FlowsQuestion(network_id=network.meta.id))
+        answers = await self._context.ask([node.meta.id for node in nodes], question)
+        totals: dict[tuple[str, str, int, int, int], flows.Flow] = {}
+        warnings = []
+        async for node in in_slices(nodes):
+            answer = answers[node.meta.id]
+            if answer.error:
+                warnings.append(f"the flows to node {node.hostname} are missing: {answer.error}")
+            if skipped := answer.flows.skipped_packets + _add_flows(totals, answer.flows.flows):
+                warnings.append(f"{skipped} packets to node {node.hostname} are not listed: too many flows")
+        return control.ListFlowsResponse(flows=[totals[key] for key in sorted(totals)], warnings=warnings)
+
+
+def _verdict(network: types.Network, rule: types.AllowRule | None) -> control.PolicyVerdict:
+    mode = policy.mode_of(network.options)
+    if mode is policy.Mode.OFF:
+        return control.PolicyVerdict(network=network.name, verdict=flows.VERDICT_ALLOWED)
+    default = flows.VERDICT_DENIED if mode is policy.Mode.ENFORCE else flows.VERDICT_WOULD_DENY
+    return control.PolicyVerdict(
+        network=network.name, verdict=default if rule is None else flows.VERDICT_ALLOWED, rule=rule
+    )
+
+
+def _add_flows(
+    totals: dict[tuple[str, str, int, int, int], flows.Flow], reported: Iterable[flows.Flow]
+) -> int:
+    """Add one node's flows to the totals, and return the number of packets that were left out."""
+    skipped = 0
+    for flow in reported:
+        key = flow.destination, flow.source, flow.protocol, flow.port, flow.verdict
+        if not _is_valid(flow) or (key not in totals and len(totals) >= MAX_FLOWS):
+            skipped += flow.packets
+        elif (total := totals.setdefault(key, flow)) is not flow:
+            total.packets = min(total.packets + flow.packets, (1 << 64) - 1)
+            total.last_seen.seconds = max(total.last_seen.seconds, flow.last_seen.seconds)
+    return skipped
+
+
+def _is_valid(flow: flows.Flow) -> bool:
+    """Report whether a worker's flow is safe to print, and to turn into a suggested rule."""
+    try:
+        for name in {flow.source, flow.destination} - {policy.ATTACHED, policy.UNKNOWN}:
+            check_name(name, "service")
+    except InvalidArgument:
+        return False
+    return flow.port < 1 << 16 and 0 <= flow.last_seen.seconds < 1 << 35 and 0 <= flow.last_seen.nanos < 10**9
+
+
+def _check_nodes_enforce(transaction: Transaction, network: types.Network) -> None:
+    """Raise FailedPrecondition if a node with an endpoint on the network cannot enforce policy."""
+    for node_id in sorted(transaction.get_index(EndpointIndex).nodes_on(network.meta.id)):
+        node = transaction.peek(types.Node, node_id)
+        if node is not None and policy.NODE_FEATURE not in node.capabilities.features:
+            raise FailedPrecondition(
+                f"node {node.hostname} is on network {network.name} and cannot enforce policy",
+                hint=f"{policy.NODE_NEEDS} Or move its tasks: "
+                f"`swarmnet node update --availability drain {node_id}`.",
+            )
+
+
+def check_rules(transaction: Transaction, spec: types.ServiceSpec) -> None:
+    """Raise InvalidArgument if the spec's policy rules are invalid. Its networks must be given by ID."""
+    if policy.LABEL in spec.labels:
+        raise InvalidArgument(
+            f"the label {policy.LABEL} works only in stack files and in the Docker API",
+            hint="Use --allow-from, or the field ServiceSpec.allow_from.",
+        )
+    policy.check_count(len(spec.allow_from))
+    for position, rule in enumerate(spec.allow_from, 1):
+        with policy.at_position(position):
+            policy.check_rule(rule)
+            names = (lookup.network(transaction, each).name for each in spec.networks)
+            if rule.network and rule.network not in names:
+                raise InvalidArgument(
+                    f"service {spec.name} is not on network {rule.network}",
+                    hint="Remove the rule, or attach the service to that network.",
+                )
