@@ -49,6 +49,9 @@ TYPE_MASK: Final = 0x3FFF
 _MESSAGES_PER_CALL: Final = 128
 """The error replies to this many messages fit into the default receive buffer."""
 _MAX_DUMPS: Final = 8
+_SO_SNDBUFFORCE: Final = 32
+_SAFE_SEND_BYTES: Final = 200_000
+"""The size of a datagram that fits into the default send buffer."""
 
 
 class NetlinkError(OSError):
@@ -173,6 +176,12 @@ class Netlink:
             if answer is not None:
                 raise answer
 
+    def transact(self, messages: Sequence[Message]) -> None:
+        """Send a netfilter batch, including its begin and end messages, and raise its first error."""
+        for answer in self._call(messages, unanswered=1):
+            if answer is not None:
+                raise answer
+
     def ask(self, kind: int, body: bytes) -> list[memoryview]:
         """Send one request and return the bodies of the replies. Raise NetlinkError if it is rejected."""
         self._sequence += 1
@@ -184,7 +193,8 @@ class Netlink:
                     if (error := _parse_error(flags, payload)) is not None:
                         raise error
                     return answers
-                answers.append(payload)
+                if answer != _MESSAGE_ERROR:
+                    answers.append(payload)
 
     def dump(self, kind: int, body: bytes) -> list[memoryview]:
         """Return the bodies of all objects of a kind, and retry if a concurrent change interrupts the
@@ -195,23 +205,25 @@ class Netlink:
                 return objects
         raise NetlinkError(_errno.EBUSY, "cannot list kernel objects: they kept changing during the dump")
 
-    def _call(self, messages: Sequence[Message]) -> list[NetlinkError | None]:
+    def _call(self, messages: Sequence[Message], unanswered: int = 0) -> list[NetlinkError | None]:
         """Send messages in one system call, and return None or the error for each.
 
         The kernel replies in order and always reports errors, so only the last message requests an
-        acknowledgement.
+        acknowledgement, not counting the final `unanswered` ones, which end a transaction.
         """
         first = self._sequence + 1
-        last = self._sequence + len(messages)
+        last = self._sequence + len(messages) - unanswered
         parts: list[bytes] = []
         for sequence, message in enumerate(messages, first):
             body, flags = message.body, REQUEST | message.flags | (ACK if sequence == last else 0)
             head = _HEADER.pack(16 + len(body), message.type, flags, sequence, 0)
             parts += (head, body, _PADDING[len(body) & 3])
-        self._sequence = last
-        self._socket.send(b"".join(parts))
+        self._sequence = last + unanswered
+        if len(datagram := b"".join(parts)) > _SAFE_SEND_BYTES and unanswered:
+            self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, len(datagram))
+        self._socket.send(datagram)
         answers: dict[int, NetlinkError | None] = {}
-        while last not in answers:
+        while last not in answers and not (unanswered and first in answers):  # or rejected as a whole
             for kind, flags, sequence, _, answer in self._receive():
                 if kind == _MESSAGE_ERROR and sequence >= first:
                     answers[sequence] = _parse_error(flags, answer)
