@@ -10,7 +10,7 @@ Stored messages are replaced, never modified. So a reader may keep one, and a sn
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol, TypeVar, cast
@@ -76,6 +76,11 @@ class Schema:
     """For each table, the conflict keys that a write adds to (conflicts.py). Unique names need no entry."""
     audit: Callable[[State, Sequence[Written]], Auditor]
     """Called with a command's writes before they are applied."""
+    saved: Mapping[str, type[Any]] = field(default_factory=dict)
+    """The indexes with state that the objects do not imply, by their name in a snapshot.
+
+    Each has `freeze()`, which returns an encoder, and `restore(encoded)`, which runs after all objects.
+    """
 
 
 class State:
@@ -257,6 +262,7 @@ class State:
             dict(self._rows),
             self._event_log.all(),
             self._requests.freeze(),
+            {name: self._indexes[kind].freeze() for name, kind in self.schema.saved.items()},
         )
         return partial(frozen.encoded, join)
 
@@ -278,6 +284,9 @@ class State:
             else:
                 # Copied, because a submessage would keep the whole snapshot in memory.
                 self._replace(written.table, None, copy_of(written.object))
+        for name, kind in self.schema.saved.items():
+            if name in snapshot.indexes:
+                self._indexes[kind].restore(snapshot.indexes[name])
 
 
 def _written(change: store.Change) -> Written:
@@ -440,6 +449,7 @@ class FrozenState:
     rows: dict[str, int]
     events: list[LoggedEvent]
     requests: Callable[[], list[bytes]]
+    indexes: dict[str, Callable[[], bytes]]
 
     def encoded(self, join: Callable[[Iterable[bytes]], bytes]) -> bytes:
         return join(self._parts())
@@ -459,6 +469,8 @@ class FrozenState:
         for event in self.events:
             yield _part("event", event.message())
         yield from self.requests()
+        for name, encode in self.indexes.items():
+            yield store.Snapshot(indexes={name: encode()}).SerializeToString()
 
 
 def _part(table: str, obj: Object) -> bytes:
