@@ -23,7 +23,7 @@ from typing import Final
 
 import structlog
 from bench.datapath_manual import make_tunnel
-from tests.kernel.hosts import Lab, desired, task_id, task_ip
+from tests.kernel.hosts import Host, Lab, desired, task_id, task_ip
 
 from swarmnet.core.network.datapath.layout import endpoint_mtu
 from swarmnet.worker.network.overlay.namespaces import Namespaces
@@ -49,6 +49,11 @@ Location = tuple[Namespaces, str, str]
 """A task's location: its namespace directory, its namespace name and its IP address."""
 
 
+def location(host: Host, slot: int = 1) -> Location:
+    path = host.datapath.sandbox_namespace(task_id(host, slot))
+    return Namespaces(path.parent), path.name, task_ip(host, slot)
+
+
 @contextmanager
 def tunnels(lab: Lab, *, encrypted: bool) -> Iterator[dict[str, tuple[Location, Location]]]:
     """Create all tunnels, and yield the two tasks of each by tunnel name."""
@@ -56,13 +61,7 @@ def tunnels(lab: Lab, *, encrypted: bool) -> Iterator[dict[str, tuple[Location, 
     for host, other in ((one, two), (two, one)):
         report = host.apply(desired(host, other, encrypted=encrypted))
         assert not report.sandboxes, report
-    locations = {
-        OURS: tuple(
-            (Namespaces(path.parent), path.name, task_ip(host))
-            for host in (one, two)
-            for path in (host.datapath.sandbox_namespace(task_id(host)),)
-        )
-    }
+    locations = {OURS: tuple(map(location, (one, two)))}
     for shape in ("bridged", "direct"):
         hosts = (lab.bare(f"{shape[0]}1"), lab.bare(f"{shape[0]}2"))
         ends = make_tunnel(lab, hosts, shape, encrypted=encrypted)

@@ -18,8 +18,9 @@ from swarmnet.worker.network.overlay.links import Links
 
 def not_running(netlink) -> set[str]:
     """Return the links without IFF_RUNNING. Use a dump: querying one link would update its state."""
-    described = rt._dump(netlink, rt.GET_LINK, rt._link_message())
-    return {each.get_attr("IFLA_IFNAME") for each in described if not each["flags"] & rt._RUNNING}
+    request = rt._numbered(0)
+    described = map(bytes, netlink.dump(request.type, request.body))
+    return {rt._link(each).name for each in described if not each[rt._FLAGS][0] & rt._RUNNING}
 
 
 def test_links_are_running_even_when_the_kernel_defers_carrier_events(

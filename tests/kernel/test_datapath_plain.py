@@ -407,3 +407,14 @@ def test_only_the_network_with_an_oversized_mtu_is_refused(lab: Lab, pair: tuple
     assert one.apply(replace(state, networks=(replace(network, mtu=1400),))).sandboxes == {}
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
         assert exchange(a, b, task_ip(two)) == b"hello back"
+
+
+@pytest.mark.parametrize("change", ["address flush dev eth0", "link set eth0 down", "link set eth0 mtu 1300"])
+def test_drift_in_a_sandbox_that_was_already_checked_is_repaired(lab: Lab, change: str) -> None:
+    host = lab.host("w1")
+    host.apply(desired(host, encrypted=False))
+    namespace = f"--net={host.datapath.sandbox_namespace(task_id(host))}"
+    assert host.run(host.datapath.reconcile()).repairs == {}
+    subprocess.run(["nsenter", namespace, "ip", *change.split()], check=True)
+    assert "container" in host.run(host.datapath.reconcile()).repairs[""]
+    assert host.run(host.datapath.reconcile()).repairs == {}

@@ -38,13 +38,15 @@ class LocalEndpoint:
     """A local sandbox's interface on one network. `addresses` are CIDRs, at most one per IP version.
 
     `mac` must derive from the IPv4 address, if there is one (`endpoints.mac_of`), or ARP is dropped.
-    `signature` is the managers' signature, which gossip needs and the data path ignores.
+    `signature` is the managers' signature, and `names` are the DNS names that it covers. Only gossip needs
+    them.
     """
 
     network_id: str
     addresses: tuple[str, ...]
     mac: str
     signature: bytes = b""
+    names: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

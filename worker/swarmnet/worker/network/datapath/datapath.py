@@ -28,11 +28,13 @@ from swarmnet.core.network.datapath.desired import (
     without_stale_peers,
 )
 from swarmnet.core.network.datapath.egress import EGRESS, EgressPool
+from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.datapath.layout import Layout, LayoutCache, fit_mtu
-from swarmnet.core.network.datapath.plan import Step, plan
+from swarmnet.core.network.datapath.plan import BuildSandbox, Step, plan
 from swarmnet.core.network.datapath.repairs import repairs
 from swarmnet.core.network.datapath.xfrm import Sa
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
 from swarmnet.worker.network.datapath.report import Report, all_failed, report
 from swarmnet.worker.network.firewall import firewall
@@ -60,6 +62,8 @@ T = TypeVar("T")
 _RETRIES: Final = "swarmnet-worker checks again every few seconds."
 _ATTEMPTS: Final = 2
 """A step can fail because the cached state is outdated. The second attempt rereads the kernel."""
+_SETTLE_S: Final = 1.5
+"""The time after which the kernel has sent its last notification about a new link."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +105,9 @@ class Datapath:
         self._actual: Layout | None = None
         self._desired: Desired | None = None
         self._layouts = LayoutCache(release_gil)
+        self._egress_of: dict[str, tuple[Interface, ...]] = {}
+        self._egress_addresses: dict[str, tuple[str, ...]] = {}
+        self._readers: set[asyncio.Task[None]] = set()
 
     async def start(self) -> Capability:
         """Open the netlink sockets, test ESP support and install the firewall guard, without disturbing
@@ -130,10 +137,21 @@ class Datapath:
         rest."""
         desired = replace(desired, sandboxes=tuple(map(self._without_foreign_parts, desired.sandboxes)))
         await self._gateway.update(desired, beside=self._guard)
-        report = await self._run(self._apply, desired, [])
+        planned: list[Step] = []
+        report = await self._run(self._apply, desired, planned)
+        if built := [step.sandbox for step in planned if isinstance(step, BuildSandbox)]:
+            self._readers.add(reader := asyncio.create_task(self._read_ahead(built)))
+            reader.add_done_callback(self._readers.discard)
         await self._ports.update(desired, report.egress, self._gateway)
         self.on_applied(desired)
         return replace(report, unpublished=self._ports.unpublished, shadowed=self._gateway.shadowed)
+
+    async def _read_ahead(self, sandboxes: Sequence[str]) -> None:
+        """Read new sandboxes one at a time, so that the next `reconcile` need not read them all at once."""
+        await asyncio.sleep(_SETTLE_S)
+        for name in sandboxes:
+            with suppress(OSError):  # it was removed, or `reconcile` will report the error
+                await self._run(self._links.read_ahead, name)
 
     def _without_foreign_parts(self, sandbox: DesiredSandbox) -> DesiredSandbox:
         """Return the sandbox without the egress or DNS that another program set up in its namespace."""
@@ -234,6 +252,7 @@ class Datapath:
         if self._expiries is not None:
             self._expiries.close()
             self._expiries = None
+        await cancel_and_wait(*self._readers)
         await self._ports.close()
         await self._run(self._close)
         self._writer.shutdown()
@@ -415,12 +434,16 @@ class Datapath:
 
     def _egress(self) -> dict[str, tuple[str, ...]]:
         """Return the egress addresses of each sandbox by namespace name, IPv4 first."""
-        return {
-            name: tuple(address.partition("/")[0] for address in interface.addresses)
-            for name, interfaces in self._cached_layout().sandboxes.items()
-            for interface in interfaces
-            if interface.network == EGRESS
-        }
+        sandboxes = self._cached_layout().sandboxes
+        if sandboxes != self._egress_of:
+            self._egress_addresses = {
+                name: tuple(address.partition("/")[0] for address in interface.addresses)
+                for name, interfaces in sandboxes.items()
+                for interface in interfaces
+                if interface.network == EGRESS
+            }
+        self._egress_of = dict(sandboxes)
+        return self._egress_addresses
 
     def _cached_layout(self) -> Layout:
         if self._actual is None:

@@ -60,16 +60,15 @@ class Kernel:
         seen = {name: self._links.read_network(name) for name in self._links.names(NETWORK_PREFIX)}
         gateway, ports = self._links.read_egress()
         everywhere = seen | {EGRESS: ports}
+        sandboxes = self._links.names(SANDBOX_PREFIX)
         return Layout(
             sas={sa.id: sa for sa, _ in self._ipsec.sas()},
             policies={policy.id: policy for policy in self._ipsec.policies()},
             networks={name: each.links or _BROKEN for name, each in seen.items()},
             forwards={name: each.forwards for name, each in seen.items()},
-            sandboxes={
-                name: self._links.read_sandbox(name, everywhere) for name in self._links.names(SANDBOX_PREFIX)
-            },
+            sandboxes={name: self._links.read_sandbox(name, everywhere) for name in sandboxes},
             egress=gateway,
-            balancers=self._balancers.read(self._links.names(SANDBOX_PREFIX)),
+            balancers=self._balancers.read(sandboxes),
             filters={name: each.filters for name, each in seen.items() if each.filters},
         )
 

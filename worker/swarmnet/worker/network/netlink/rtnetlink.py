@@ -1,16 +1,17 @@
-"""Links, addresses and routes as rtnetlink messages, using pyroute2's message classes.
+"""Links, addresses and routes as rtnetlink messages, encoded with pyroute2's message classes.
 
-Neighbour entries, of which there are thousands, are packed by hand in entries.py.
+The periodic check lists hundreds of them, so replies are decoded with the much faster reader.py. Neighbour
+entries, of which there are thousands, are in entries.py.
 """
 
 from __future__ import annotations
 
+import struct
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import lru_cache
 from importlib.util import find_spec
-from ipaddress import IPv6Network, ip_address, ip_interface, ip_network
+from ipaddress import IPv6Network, ip_interface, ip_network
 from typing import Any, Final
 
 from swarmnet.host.runtime.imports import lazy_module
@@ -23,8 +24,10 @@ from swarmnet.worker.network.netlink.netlink import (
     Message,
     Netlink,
     NetlinkError,
+    address_text,
     family_of,
 )
+from swarmnet.worker.network.netlink.reader import Reader
 
 _PYROUTE2: Final = find_spec("pyroute2")
 assert _PYROUTE2 is not None
@@ -70,6 +73,21 @@ _SCOPE_LINK: Final = 253
 _TABLE_MAIN, _BY_KERNEL, _BY_BOOT, _UNICAST = 254, 2, 3, 1
 _ON_LINK: Final = 4
 """The route flag for a gateway that is a neighbour although it is outside the link's subnets."""
+
+_NO_HEADER: Final = struct.Struct("=")
+_READ_LINK: Final = Reader(struct.Struct("=4xiI4x"), 1, 3, 4, 5, 10, 18)
+"""The index and flags, then IFLA_ADDRESS, IFNAME, MTU, LINK, MASTER and LINKINFO (linux/if_link.h)."""
+_READ_INFO: Final = Reader(_NO_HEADER, 1, 2, 4, 5)
+"""IFLA_INFO_KIND, DATA, SLAVE_KIND and SLAVE_DATA."""
+_READ_PORT: Final = Reader(_NO_HEADER, 33, 39)
+"""IFLA_BRPORT_ISOLATED and LOCKED."""
+_READ_VXLAN: Final = Reader(_NO_HEADER, 1, 4, 7, 15, 17, 18, 19)
+"""IFLA_VXLAN_ID, LOCAL, LEARNING, PORT, LOCAL6, UDP_CSUM and UDP_ZERO_CSUM6_TX."""
+_READ_ADDRESS: Final = Reader(struct.Struct("=BBxBi"), 1, 2)
+"""The family, prefix length, scope and link index, then IFA_ADDRESS and LOCAL."""
+_ROUTE_HEADER: Final = struct.Struct("=BB2xBBxB4x")
+_READ_ROUTE: Final = Reader(_ROUTE_HEADER, 1, 4, 5)
+"""The family, prefix length, table, protocol and type, then RTA_DST, OIF and GATEWAY."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,25 +301,20 @@ def _route(family: int, attrs: dict[str, Any], **fields: int) -> Message:
     return _message(NEW_ROUTE, message, CREATE | REPLACE)
 
 
-def _dump(netlink: Netlink, kind: int, request: Any) -> Iterator[Any]:
-    """Return all kernel objects of a kind, decoded with the class of the request."""
-    encoded = _message(kind, request)
-    return (_read(body, type(request)) for body in netlink.dump(encoded.type, encoded.body))
+def _ip(raw: bytes) -> str:
+    return address_text(raw) if raw else ""
 
 
-def _read(body: bytes | memoryview, of: Any) -> Any:
-    message = of((_HEADER_BYTES + len(body)).to_bytes(4, sys.byteorder) + bytes(12) + bytes(body))
-    message.decode()
-    return message
+def _number(raw: bytes) -> int:
+    return int.from_bytes(raw, sys.byteorder)
 
 
-def _ip(text: str | None) -> str:
-    """Normalise an address as `ipaddress` does; libc formats IPv4-in-IPv6 addresses differently."""
-    return str(ip_address(text)) if text else ""
+def _text(raw: bytes) -> str:
+    return raw.rstrip(b"\0").decode(errors="replace")
 
 
 def list_links(netlink: Netlink) -> dict[str, Link]:
-    encoded = _message(GET_LINK, _link_message(EXT_MASK=_NO_STATISTICS))
+    encoded = _numbered(0)
     links = (_link(bytes(body)) for body in netlink.dump(encoded.type, encoded.body))
     return {link.name: link for link in links}
 
@@ -356,79 +369,52 @@ def _ask(netlink: Netlink, request: Message) -> bytes:
 @lru_cache(_CACHED_LINKS)
 def _link(body: bytes) -> Link:
     """Decode a link. Cached, because without statistics its description rarely changes."""
-    link = _read(body, ifinfmsg)
-    info = link.get_attr("IFLA_LINKINFO") or ifinfmsg.ifinfo()
-    kind = info.get_attr("IFLA_INFO_KIND", "")
-    at_bridge = info.get_attr("IFLA_INFO_SLAVE_KIND") == "bridge"
+    index, flags, mac, name, mtu, peer, master, info = _READ_LINK(memoryview(body))
+    kind, data, master_kind, port = _READ_INFO(info)
+    isolated, locked = _READ_PORT(port) if _text(master_kind) == "bridge" else (b"", b"")
     return Link(
-        index=link["index"],
-        name=link.get_attr("IFLA_IFNAME"),
-        kind=kind,
-        up=bool(link["flags"] & _UP),
-        mac=link.get_attr("IFLA_ADDRESS", ""),
-        mtu=link.get_attr("IFLA_MTU", 0),
-        master=link.get_attr("IFLA_MASTER", 0),
-        peer=link.get_attr("IFLA_LINK", 0),
-        locked=at_bridge and bool(info.get_attr("IFLA_INFO_SLAVE_DATA").get_attr(_LOCKED)),
-        isolated=at_bridge and bool(info.get_attr("IFLA_INFO_SLAVE_DATA").get_attr("IFLA_BRPORT_ISOLATED")),
-        **_vxlan(info.get_attr("IFLA_INFO_DATA")) if kind == "vxlan" else {},
+        index=index,
+        name=_text(name),
+        kind=_text(kind),
+        up=bool(flags & _UP),
+        mac=mac.hex(":"),
+        mtu=_number(mtu),
+        master=_number(master),
+        peer=_number(peer),
+        locked=any(locked),
+        isolated=any(isolated),
+        **_vxlan(data) if _text(kind) == "vxlan" else {},
     )
 
 
-def _vxlan(data: Any) -> dict[str, Any]:
+def _vxlan(data: bytes) -> dict[str, Any]:
     """Return the VXLAN fields of a `Link`. IPv4 and IPv6 have separate checksum options."""
-    if local := data.get_attr("IFLA_VXLAN_LOCAL6"):
-        checksum = not data.get_attr("IFLA_VXLAN_UDP_ZERO_CSUM6_TX")
-    else:
-        local, checksum = data.get_attr("IFLA_VXLAN_LOCAL"), bool(data.get_attr("IFLA_VXLAN_UDP_CSUM"))
+    vni, local, learning, port, local_v6, checksum, no_checksum_v6 = _READ_VXLAN(memoryview(data))
     return {
-        "vni": data.get_attr("IFLA_VXLAN_ID"),
-        "local": _ip(local),
-        "port": data.get_attr("IFLA_VXLAN_PORT"),
-        "checksum": checksum,
-        "learning": bool(data.get_attr("IFLA_VXLAN_LEARNING")),
+        "vni": _number(vni),
+        "local": _ip(local_v6 or local),
+        "port": int.from_bytes(port, "big"),
+        "checksum": not any(no_checksum_v6) if local_v6 else any(checksum),
+        "learning": any(learning),
     }
 
 
 def list_addresses(netlink: Netlink) -> list[Address]:
     """Return all IPv4 and IPv6 addresses as CIDRs, except link-local ones."""
-    encoded = _all_addresses()
-    found = (_decode_address(bytes(body)) for body in netlink.dump(encoded.type, encoded.body))
-    return [each for each in found if each is not None]
-
-
-@cache
-def _all_addresses() -> Message:
-    return _message(GET_ADDRESS, ifaddrmsg())
-
-
-@lru_cache(_CACHED_LINKS)
-def _decode_address(body: bytes) -> Address | None:
-    """Decode an address, or return None for a link-local one."""
-    message = _read(body, ifaddrmsg)
-    local = message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS")
-    if not local or message["scope"] == _SCOPE_LINK:
-        return None
-    return Address(message["index"], f"{_ip(local)}/{message['prefixlen']}")
+    found = map(_READ_ADDRESS, netlink.dump(GET_ADDRESS, bytes(8)))
+    return [
+        Address(index, f"{_ip(local or address)}/{length}")
+        for family, length, scope, index, address, local in found
+        if family in (AF_INET, AF_INET6) and (local or address) and scope != _SCOPE_LINK
+    ]
 
 
 def list_routes(netlink: Netlink) -> list[Route]:
     """Return the routes that `new_route` and `new_default_route` created."""
-    routes = (
-        Route(message.get_attr("RTA_OIF", 0), _destination(message), _ip(message.get_attr("RTA_GATEWAY")))
-        for message in _routes(netlink)
-        if (message["table"], message["proto"], message["type"]) == (_TABLE_MAIN, _BY_BOOT, _UNICAST)
-    )
-    return [route for route in routes if bool(route.to) != bool(route.gateway)]
-
-
-def _routes(netlink: Netlink) -> Iterator[Any]:
-    for family in (AF_INET, AF_INET6):
-        request = rtmsg()
-        request["family"] = family
-        yield from _dump(netlink, GET_ROUTE, request)
-
-
-def _destination(route: Any) -> str:
-    subnet = _ip(route.get_attr("RTA_DST"))
-    return f"{subnet}/{route['dst_len']}" if subnet else ""
+    requests = (_ROUTE_HEADER.pack(family, 0, 0, _BY_BOOT, _UNICAST) for family in (AF_INET, AF_INET6))
+    found = (_READ_ROUTE(body) for request in requests for body in netlink.dump(GET_ROUTE, request))
+    return [
+        Route(_number(link), f"{_ip(to)}/{length}" if to else "", _ip(gateway))
+        for _, length, table, protocol, kind, to, link, gateway in found
+        if (table, protocol, kind) == (_TABLE_MAIN, _BY_BOOT, _UNICAST) and bool(to) != bool(gateway)
+    ]

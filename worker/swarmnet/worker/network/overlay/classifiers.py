@@ -6,12 +6,13 @@ have one further classic BPF filter in each direction, which is replaced as a wh
 
 from __future__ import annotations
 
+import hashlib
 import os
 import socket
 import struct
 from collections.abc import Iterator
 from enum import IntEnum
-from functools import cache
+from functools import cache, lru_cache
 from typing import Final, NamedTuple
 
 from swarmnet.core.network.datapath import ebpf, frames
@@ -111,12 +112,11 @@ def port_is_guarded(netlink: Netlink, index: int, direction: Direction, guard: G
 
     A previous release's filter is replaced in place, so that an upgrade does not disconnect containers.
     """
-    current = _programs(guard)
-    legacy = {frames.program(legacy=True), bpf.tag(ebpf.legacy_program())}
     for handle, options in _programs_with_handles(netlink, index, direction):
         installed = bytes(options[_OPS] if _OPS in options else options.get(_TAG, b""))
-        if installed and installed in current:
+        if installed and _is_current(installed, guard):
             return True
+        legacy = {frames.program(legacy=True), bpf.tag(ebpf.legacy_program())}
         is_managed = _OPS in options or bytes(options.get(NAME, b"")) == b"swarmnet\0"
         if installed and (
             installed in legacy or (guard.host and is_managed)
@@ -126,9 +126,20 @@ def port_is_guarded(netlink: Netlink, index: int, direction: Direction, guard: G
     return False
 
 
-def _programs(guard: Guard) -> set[bytes]:
-    """Return the forms in which the kernel lists a port filter: its classic bytecode and its eBPF tag."""
-    return {frames.program(guard.blocked, guard.owner), bpf.tag(ebpf.program(*guard))}
+def _is_current(installed: bytes, guard: Guard) -> bool:
+    """Report whether the eBPF tag or classic bytecode that the kernel lists is that of this port filter."""
+    return (
+        installed in _likely_tags(guard)
+        or installed == frames.program(guard.blocked, guard.owner)
+        or installed == bpf.tag(ebpf.program(*guard))
+    )
+
+
+@lru_cache(4096)
+def _likely_tags(guard: Guard) -> tuple[bytes, ...]:
+    """Return a port filter's tags before and since Linux 6.18. Asking the kernel takes a millisecond."""
+    code = ebpf.program(*guard)
+    return tuple(hashlib.new(name, code, usedforsecurity=False).digest()[:8] for name in ("sha1", "sha256"))
 
 
 def attach(netlink: Netlink, index: int, direction: Direction, program: bytes, replaced: int = 0) -> None:
@@ -176,7 +187,12 @@ def _programs_with_handles(
     netlink: Netlink, index: int, direction: Direction, priority: int = _PRIORITY
 ) -> Iterator[tuple[int, dict[int, memoryview]]]:
     for body in netlink.dump(GET_FILTER, _HEADER.pack(0, index, 0, direction, priority << 16)):
-        found = attributes(body[_HEADER.size :])
-        options = attributes(found[_OPTIONS]) if _OPTIONS in found else {}
+        options = _options(bytes(body[_HEADER.size :]))
         if bytes(options.get(_FLAGS, b"")) == struct.pack("=I", _DIRECT):
             yield _HEADER.unpack_from(body)[2], options
+
+
+@lru_cache(4096)
+def _options(described: bytes) -> dict[int, memoryview]:
+    found = attributes(memoryview(described))
+    return attributes(found[_OPTIONS]) if _OPTIONS in found else {}

@@ -57,6 +57,7 @@ class Port:
 
     index: int
     peer: int
+    bridge: int
     macs: frozenset[str]
 
 
@@ -360,13 +361,13 @@ class Links:
         forwards = _forwards(entries.list_arp(netlink), vteps, at_ports[vxlan.index], vxlan.index)
         return NetworkState(links, forwards, ports, _read_ingress_filters(netlink, present))
 
+    def read_ahead(self, sandbox: str) -> None:
+        """Read a sandbox's namespace now, so that `read_sandbox` need not unless it changes."""
+        self._namespaces.cached(sandbox, _read_namespace)
+
     def read_sandbox(self, name: str, networks: dict[str, NetworkState]) -> tuple[Interface, ...]:
         """Return a sandbox's interfaces in order, up to the first one that is incomplete."""
-        netlink = self._namespaces.netlink(name)
-        present = rt.list_links(netlink)
-        addresses = _by_link((each.index, each.address) for each in rt.list_addresses(netlink))
-        routes = rt.list_routes(netlink)
-        self._namespaces.release(name)
+        present, addresses, routes = self._namespaces.cached(name, _read_namespace)
         interfaces: list[Interface] = []
         first = self._namespaces.adoption(name).first
         while (link := present.get(f"eth{first + len(interfaces)}")) is not None and link.up:
@@ -386,8 +387,14 @@ class Links:
         return tuple(interfaces)
 
     def _has_egress_filter(self, port: Port, others: Sequence[Interface], mac: str) -> bool:
-        guard = Guard(blocked_subnets(others), mac, self._index(EGRESS, EGRESS))
+        guard = Guard(blocked_subnets(others), mac, port.bridge)
         return port_is_guarded(self._underlay, port.index, Direction.IN, guard)
+
+
+def _read_namespace(netlink: Netlink) -> tuple[dict[str, rt.Link], dict[int, list[str]], list[rt.Route]]:
+    """Return a namespace's links by name, its addresses by link index, and its routes."""
+    addresses = _by_link((each.index, each.address) for each in rt.list_addresses(netlink))
+    return rt.list_links(netlink), addresses, rt.list_routes(netlink)
 
 
 def _link(netlink: Netlink, name: str) -> rt.Link:
@@ -433,7 +440,7 @@ def _is_bound(netlink: Netlink, port: Port, link: rt.Link) -> bool:
 def _ports(present: Mapping[str, rt.Link], bridge: rt.Link, macs: Mapping[int, set[str]]) -> dict[str, Port]:
     """Return the veth ports of a bridge that are up, by name. `macs` is keyed by port index."""
     return {
-        link.name: Port(link.index, link.peer, frozenset(macs.get(link.index, ())))
+        link.name: Port(link.index, link.peer, bridge.index, frozenset(macs.get(link.index, ())))
         for link in present.values()
         if link.kind == "veth" and link.up and link.master == bridge.index
     }

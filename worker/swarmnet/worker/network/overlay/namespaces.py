@@ -10,17 +10,19 @@ import json
 import os
 import socket
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar, cast
 
 from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.host.system.libc import MNT_DETACH, check, libc
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.worker.network.netlink.route_cache import RouteCache
 
+T = TypeVar("T")
 _CLONE_NEWNET: Final = 0x40000000
 _MS_BIND: Final = 0x1000
 _IPV6_SETTINGS: Final = (("accept_ra", "0"), ("addr_gen_mode", "1"), ("disable_ipv6", "0"))
@@ -52,6 +54,7 @@ class Namespaces:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._sockets: dict[str, Netlink] = {}
+        self._caches: dict[str, RouteCache] = {}
         self._adopted_pids: dict[str, int] = {}
         self._adoptions = {
             each.stem: Adoption(*json.loads(each.read_text())) for each in directory.glob("*.lent")
@@ -71,7 +74,12 @@ class Namespaces:
     def names(self) -> list[str]:
         """Return the names of the mounted namespaces."""
         self._directory.mkdir(parents=True, exist_ok=True)
-        return sorted(path.name for path in self._directory.iterdir() if self._mounted(path))
+        nsfs = _nsfs_device()
+        with os.scandir(self._directory) as files:
+            mounted = sorted(each.name for each in files if each.stat().st_dev == nsfs)
+        for name in self._caches.keys() - mounted:  # another program unmounted it
+            self._drop_cache(name)
+        return mounted
 
     def create(self, name: str) -> bool:
         """Create a namespace with forwarding and IPv6 off, or mount an adopted one. Return False if it
@@ -80,6 +88,7 @@ class Namespaces:
         self._directory.mkdir(parents=True, exist_ok=True)
         if path.exists() and self._mounted(path):
             return False
+        self._drop_cache(name)
         path.touch(mode=0o600)
         with _restoring_namespace():
             if name in self._adopted_pids:
@@ -145,6 +154,7 @@ class Namespaces:
     def remove(self, name: str) -> None:
         """Unmount and delete a namespace's file. The namespace exists as long as a process is in it."""
         self.release(name)
+        self._drop_cache(name)
         self._adopted_pids.pop(name, None)
         path = self.path(name)
         if path.exists() and self._mounted(path):
@@ -175,6 +185,24 @@ class Namespaces:
                 self._sockets[name] = Netlink(NETLINK_ROUTE)
         return self._sockets[name]
 
+    def cached(self, name: str, read: Callable[[Netlink], T]) -> T:
+        """Call `read` with a routing socket in a namespace, or return its previous result.
+
+        The result is reused until a link, address, route or tc filter of the namespace changes.
+        """
+        if name in self._caches and self._caches[name].is_stale():
+            self._drop_cache(name)
+        if name not in self._caches or read not in self._caches[name].results:
+            with self.entered(name), closing(Netlink(NETLINK_ROUTE)) as netlink:
+                if name not in self._caches:
+                    self._caches[name] = RouteCache()
+                self._caches[name].results[read] = read(netlink)
+        return cast("T", self._caches[name].results[read])
+
+    def _drop_cache(self, name: str) -> None:
+        if name in self._caches:
+            self._caches.pop(name).close()
+
     def enable_ipv6(self, name: str, links: Iterable[str]) -> None:
         """Turn on IPv6 for links in a namespace, without autoconfiguration. Raise OSError without IPv6."""
         with self.entered(name):
@@ -199,11 +227,17 @@ class Namespaces:
     def close(self) -> None:
         for name in list(self._sockets):
             self.release(name)
+        for name in list(self._caches):
+            self._drop_cache(name)
 
     @staticmethod
     def _mounted(path: Path) -> bool:
         """Report whether nsfs is mounted on `path`. A file left by a crash is on the directory's device."""
-        return path.stat().st_dev == Path("/proc/self/ns/net").stat().st_dev
+        return path.stat().st_dev == _nsfs_device()
+
+
+def _nsfs_device() -> int:
+    return os.stat("/proc/self/ns/net").st_dev
 
 
 @contextmanager

@@ -1,0 +1,35 @@
+"""Reuse of what was read from a network namespace, until the kernel reports a change there."""
+
+from __future__ import annotations
+
+import select
+import socket
+from collections.abc import Callable
+from typing import Any, Final
+
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
+
+_GROUPS: Final = 0x1 | 0x8 | 0x10 | 0x40 | 0x100 | 0x400
+"""RTMGRP_LINK and TC, and IFADDR and ROUTE of both IP versions (linux/rtnetlink.h)."""
+
+
+class RouteCache:
+    """Results of reading the links, addresses, routes and tc filters of the creating thread's namespace.
+
+    The subscription precedes every read, so no change is missed. Notifications are never received: the first
+    one makes the cache stale for good.
+    """
+
+    def __init__(self) -> None:
+        self.results: dict[Callable[[Netlink], Any], Any] = {}
+        self._events = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_ROUTE)
+        self._events.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 0)
+        self._events.bind((0, _GROUPS))
+        self._poll = select.poll()
+        self._poll.register(self._events, select.POLLIN)
+
+    def is_stale(self) -> bool:
+        return bool(self._poll.poll(0))
+
+    def close(self) -> None:
+        self._events.close()
