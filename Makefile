@@ -8,7 +8,7 @@ BIN := .venv/bin
 LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 python3 python3-venv user-mode-linux
 # On a processor with AMX the lab compiles a small library for user-mode-linux.
 AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
-TEST_PACKAGES := busybox-static chromium-headless-shell docker.io etcd-server fish gcc nftables python3-dev spin strongswan-charon tcpdump zookeeper zsh zstd
+TEST_PACKAGES := busybox-static chromium-headless-shell dnsmasq-base docker-registry docker.io etcd-server fish gcc nftables python3-dev spin strongswan-charon tcpdump zookeeper zsh zstd
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 UML := .venv/uml
 RUN_KERNEL := $(BIN)/swarmnet lab kernel --
@@ -18,7 +18,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH)
 
-.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-compose test-docker-tools product demo bench-cli bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-idle-connections bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-applications test-compose test-docker-tools product demo bench-cli bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-idle-connections bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use:
@@ -41,6 +41,7 @@ Test (ARGS="FILE -k NAME" selects tests for test-host and test-kernel):
   test-host               Run the tests that work on any kernel
   test-kernel             Run the tests that need ESP
   test-vm                 Test the Debian package on two VMs [FROM_DEB=FILE to upgrade from it]
+  test-applications       Run nginx, PostgreSQL and etcd from a local registry on an encrypted network
   test-compose            Test compose.yaml with Compose 1.29 and v2
   test-docker-tools       Test three Docker clients, the SDK, Traefik and Ansible
   fresh                   Run the demo on a fresh Debian [RELEASE=trixie TARGETS="check test"]
@@ -229,7 +230,7 @@ CORE := $(addprefix tests/,unit/core scenarios sim)
 UNITS := $(filter-out $(MANAGER) $(CORE),$(filter tests/unit/%,$(FOLDERS)))
 LONG := $(addprefix tests/,attack chaos drills engine soak)
 OTHERS := $(filter-out tests/e2e $(MANAGER) $(CORE) $(UNITS) $(LONG),$(FOLDERS))
-ON_HOST := not kernel and not compose and not vm
+ON_HOST := not kernel and not compose and not vm and not applications
 
 # The ESP kernel has one CPU and takes longest, so it has the highest priority. Tests with daemons often wait and come next.
 # Simulations and unit tests fill the gaps, and keep both CPUs busy at the end.
@@ -262,7 +263,7 @@ test-host: setup
 
 # The ESP kernel has one slow CPU, so it collects only the files that have such tests.
 test-kernel: setup
-	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m "kernel and not tools" --durations=10 $(or $(ARGS),$$(grep -rl --include='*.py' 'mark\.kernel' tests))
+	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m "kernel and not tools and not applications" --durations=10 $(or $(ARGS),$$(grep -rl --include='*.py' 'mark\.kernel' tests))
 
 out/vm/image/root.img: tests/vm/build-image
 	@$(INSTALL) debootstrap e2fsprogs
@@ -272,6 +273,13 @@ test-vm: setup out/vm/image/root.img
 	@$(INSTALL) qemu-system-x86
 	packaging/build --no-trials
 	$(PYTEST) -m vm -v -s -x --durations=0 tests/vm $(ARGS)
+
+out/applications/built: tests/applications/build-images
+	@$(INSTALL) debootstrap
+	tests/applications/build-images $(@D)
+
+test-applications: setup out/applications/built
+	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m applications tests/applications $(ARGS)
 
 test-compose: setup .venv/bin/docker-compose-v2
 	@$(INSTALL) debootstrap docker-compose

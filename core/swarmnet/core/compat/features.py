@@ -40,6 +40,7 @@ class Feature(Enum):
         Needs.MANAGERS,
         "constraint keys in any letter case, node.ip, and spreading by any key",
     )
+    IMAGE_PULLS = V0_3, Needs.ALL_NODES, "workers pull an image by the digest that the managers record"
     STATE_FORMAT_2 = V0_3, Needs.ALL_NODES, "0.1.0 and 0.2.0 refuse managers' directories and backups"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:

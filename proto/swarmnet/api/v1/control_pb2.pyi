@@ -1794,6 +1794,7 @@ class UpdateServiceRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     REGISTRY_AUTH_FIELD_NUMBER: _builtins.int
     AS_GIVEN_FIELD_NUMBER: _builtins.int
+    RESOLVE_IMAGE_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
@@ -1801,6 +1802,8 @@ class UpdateServiceRequest(_message.Message):
     """as in CreateNetworkRequest"""
     as_given: _builtins.bytes
     """as in CreateServiceRequest"""
+    resolve_image: _builtins.bool
+    """look up the digest of the image's tag again, even if the image is unchanged"""
     @_builtins.property
     def spec(self) -> _types_pb2.ServiceSpec: ...
     @_builtins.property
@@ -1816,10 +1819,11 @@ class UpdateServiceRequest(_message.Message):
         request_id: _builtins.str = ...,
         registry_auth: _types_pb2.RegistryAuth | None = ...,
         as_given: _builtins.bytes = ...,
+        resolve_image: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["registry_auth", b"registry_auth", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "ref", b"ref", "registry_auth", b"registry_auth", "request_id", b"request_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "ref", b"ref", "registry_auth", b"registry_auth", "request_id", b"request_id", "resolve_image", b"resolve_image", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -293,7 +293,7 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     """addresses allocated, no node yet; message says why"""
     TASK_STATE_ASSIGNED: _TaskState.ValueType  # 2
     TASK_STATE_PREPARING: _TaskState.ValueType  # 3
-    """networks being connected on the node"""
+    """networks, image or first health check pending on the node"""
     TASK_STATE_RUNNING: _TaskState.ValueType  # 4
     TASK_STATE_COMPLETE: _TaskState.ValueType  # 5
     """ended with status 0"""
@@ -315,7 +315,7 @@ TASK_STATE_PENDING: TaskState.ValueType  # 1
 """addresses allocated, no node yet; message says why"""
 TASK_STATE_ASSIGNED: TaskState.ValueType  # 2
 TASK_STATE_PREPARING: TaskState.ValueType  # 3
-"""networks being connected on the node"""
+"""networks, image or first health check pending on the node"""
 TASK_STATE_RUNNING: TaskState.ValueType  # 4
 TASK_STATE_COMPLETE: TaskState.ValueType  # 5
 """ended with status 0"""
@@ -2073,6 +2073,7 @@ class ServiceSpec(_message.Message):
     OPEN_STDIN_FIELD_NUMBER: _builtins.int
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
     PLATFORMS_FIELD_NUMBER: _builtins.int
+    IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     image: _builtins.str
     """"host" = run the host's own programs"""
@@ -2092,7 +2093,7 @@ class ServiceSpec(_message.Message):
     force_update: _builtins.int
     """increment to replace every task"""
     read_only: _builtins.bool
-    """read-only root file system; always so with the process executor"""
+    """read-only root file system; always so for the image "host" """
     init: _builtins.bool
     """run an init process that reaps zombies; the process executor always does"""
     registry_auth: _builtins.str
@@ -2111,6 +2112,10 @@ class ServiceSpec(_message.Message):
     """-1000 to 1000; higher is killed first when the host runs out of memory"""
     open_stdin: _builtins.bool
     """containers only: keep stdin open, without input"""
+    image_digest: _builtins.str
+    """Set by the managers: the digest that the image's tag had in its registry, which all tasks run. Empty for a
+    loaded image.
+    """
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """argv; empty = the image's own"""
@@ -2255,10 +2260,11 @@ class ServiceSpec(_message.Message):
         open_stdin: _builtins.bool = ...,
         allow_from: _abc.Iterable[Global___AllowRule] | None = ...,
         platforms: _abc.Iterable[_builtins.str] | None = ...,
+        image_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["dns", b"dns", "endpoint", b"endpoint", "health", b"health", "limits", b"limits", "log_driver", b"log_driver", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

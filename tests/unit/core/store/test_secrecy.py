@@ -33,7 +33,7 @@ PUBLIC = {
         "limits reservations placement_preferences max_replicas_per_node mounts health stop_signal "
         "hostname user workdir secrets configs endpoint force_update cap_add cap_drop read_only ulimits "
         "sysctls dns init groups container_labels aliases registry_auth mesh max_concurrent tty "
-        "oom_score_adj log_driver sent open_stdin allow_from platforms"
+        "oom_score_adj log_driver sent open_stdin allow_from platforms image_digest"
     ),
     "Config": "meta name labels template_driver",
     "Secret": "meta name labels template_driver",
