@@ -16,10 +16,18 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self, cast
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.client.control import A, BidiStream, Control, Q, Rpc, Stream
-from swarmnet.client.failures import Lost, RpcFailure, manager_error, no_manager, unreachable
+from swarmnet.client.failures import (
+    RpcFailure,
+    TimedOut,
+    check_request_size,
+    manager_error,
+    no_manager,
+    translate_error,
+    unreachable,
+)
 from swarmnet.client.nearest import first_reachable
 from swarmnet.client.tries import TIMEOUT_S, Pages, RetryState, WatchCursor
-from swarmnet.core.errors import Conflict, DeadlineExceeded, SwarmnetError, Unavailable
+from swarmnet.core.errors import Conflict, SwarmnetError, Unavailable
 
 if TYPE_CHECKING:
     import grpc
@@ -99,6 +107,8 @@ class BlockingClient(Control):
             try:
                 return self._attempt(retry)
             except SwarmnetError as error:
+                if isinstance(error, TimedOut):  # never retried, but the next call must avoid this manager
+                    self.leave()
                 pause_s = self._pause_after(retry, error, time.monotonic())
             self.leave()
             time.sleep(pause_s)
@@ -109,8 +119,8 @@ class BlockingClient(Control):
         while True:
             try:
                 for event in self.Watch(cursor.request):
-                    cursor.advance(event, time.monotonic())
-                    yield event
+                    if cursor.advance(event, time.monotonic()):
+                        yield event
                 raise Unavailable("the manager ended the watch", hint="Watch again.")
             except SwarmnetError as error:
                 pause_s = cursor.pause_after(error, time.monotonic())
@@ -145,6 +155,7 @@ class BlockingClient(Control):
 
     def _attempt(self, retry: RetryState) -> bytes:
         """Make one attempt at one manager and return the encoded response."""
+        check_request_size(retry.request)
         channel = self.channel()
         import grpc
 
@@ -197,11 +208,9 @@ class _ByAddress:
 
     def explain(self, error: grpc.RpcError) -> SwarmnetError:
         failure = cast("RpcFailure", error)  # every error of a call also implements grpc.Call
-        if (reported := manager_error(failure)) is not None:
-            return reported
         if failure.code().name == "DEADLINE_EXCEEDED":
-            return DeadlineExceeded("the manager did not answer in time", hint="Try again.")
-        return Lost(f"the connection to the manager broke during the call ({failure.details()})")
+            return manager_error(failure) or TimedOut()
+        return translate_error(failure)
 
 
 def _is_ready(channel: grpc.Channel) -> bool:

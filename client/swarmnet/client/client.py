@@ -81,16 +81,16 @@ class Client(Control):
         the manager fails, the watch resumes on another one without losing or repeating events, except that a
         change of several objects may be replayed from its start.
 
-        Raise MissedChanges if the interruption was too long (list again), and Unavailable if no manager
-        responds within the client's timeout.
+        Raise MissedChanges if the swarm does not have the position (list again), and Unavailable if no
+        manager responds within the client's timeout.
         """
         loop = asyncio.get_running_loop()
         cursor = WatchCursor(kinds, after, self._timeout_s, loop.time())
         while True:
             try:
                 async for event in self.Watch(cursor.request):
-                    cursor.advance(event, loop.time())
-                    yield event
+                    if cursor.advance(event, loop.time()):
+                        yield event
                 raise Unavailable("the manager ended the watch", hint="Watch again.")
             except SwarmnetError as error:
                 pause_s = cursor.pause_after(error, loop.time())

@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Protocol
 
-from swarmnet.core.errors import InvalidArgument, OutcomeUnknown, SwarmnetError, Unavailable
+from swarmnet.core.errors import (
+    InvalidArgument,
+    OutcomeUnknown,
+    ResourceExhausted,
+    SwarmnetError,
+    Unavailable,
+)
+from swarmnet.core.limits import PIPELINE_CALL_BYTES
 
 
 class NotSent(Unavailable):
@@ -14,6 +21,22 @@ class NotSent(Unavailable):
 
 class Lost(OutcomeUnknown):
     """The connection to a manager broke, or the call timed out, so the call may or may not have run."""
+
+
+class TimedOut(Lost):
+    """The manager did not answer before the call's deadline."""
+
+    def __init__(self, message: str = "the manager did not answer in time", *, hint: str = "") -> None:
+        super().__init__(message, hint=hint)
+
+
+def check_request_size(request: bytes) -> None:
+    """Raise ResourceExhausted if an encoded request is larger than managers accept."""
+    if len(request) > PIPELINE_CALL_BYTES:
+        raise ResourceExhausted(
+            f"a request of {len(request)} bytes is above the limit of {PIPELINE_CALL_BYTES}",
+            hint="Split it into smaller requests.",
+        )
 
 
 def no_manager() -> InvalidArgument:

@@ -14,16 +14,14 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.client.failures import Lost, NotSent, translate_error
+from swarmnet.client.failures import Lost, NotSent, TimedOut, check_request_size, translate_error
 from swarmnet.core.errors import (
     Internal,
     PermissionDenied,
-    ResourceExhausted,
     SwarmnetError,
     Unauthenticated,
     Unavailable,
 )
-from swarmnet.core.limits import PIPELINE_CALL_BYTES
 from swarmnet.core.status import decode
 from swarmnet.host.aio.deadlines import Deadlines
 from swarmnet.host.aio.outbox import Outbox
@@ -63,11 +61,7 @@ class Pipe:
         """
         if self.ended is not None or self._closing:
             raise NotSent("the connection to the manager is closed", hint="Try again.")
-        if len(request) > PIPELINE_CALL_BYTES:
-            raise ResourceExhausted(
-                f"a request of {len(request)} bytes is above the limit of {PIPELINE_CALL_BYTES}",
-                hint="Split it into smaller requests.",
-            )
+        check_request_size(request)
         number, answer = self._expect()
         self._add(number, method, request, timeout_s, forwarded)
         if timeout_s is None:
@@ -108,7 +102,7 @@ class Pipe:
     def _time_out(self, number: int) -> None:
         """Fail a call that timed out. The manager knows the deadline, so it must be down or hung."""
         if (answer := self._waiting.pop(number, None)) is not None and not answer.done():
-            answer.set_exception(Lost("the manager did not answer in time"))
+            answer.set_exception(TimedOut())
 
     async def _write(self) -> None:
         try:

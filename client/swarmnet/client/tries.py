@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.client.control import A, Q, Rpc
-from swarmnet.client.failures import NotSent
+from swarmnet.client.failures import NotSent, TimedOut
 from swarmnet.core.errors import (
     Conflict,
     DeadlineExceeded,
@@ -55,9 +55,13 @@ class RetryState:
     def pause_after(self, error: SwarmnetError, now: float) -> float:
         """Return the delay before the next attempt, or raise the final error if the call is not retried.
 
-        The final error is OutcomeUnknown if a write may have taken effect, Unavailable if no manager was
-        reachable, and otherwise the manager's error.
+        The final error is OutcomeUnknown if a write may have taken effect, DeadlineExceeded if a read timed
+        out, Unavailable if no manager was reachable, and otherwise the manager's error.
         """
+        if isinstance(error, TimedOut):
+            error = DeadlineExceeded(error.message, hint="Try again.")
+        elif self.rpc.reads and isinstance(error, OutcomeUnknown):  # a read has no effect to be unsure of
+            error = Unavailable(error.message, hint="Retry, or try another manager.")
         if not self.rpc.reads and isinstance(error, TRANSIENT) and not isinstance(error, NOT_APPLIED):
             self._unresolved = error
         repeatable = isinstance(error, NOT_APPLIED) or (self.rpc.repeatable and isinstance(error, TRANSIENT))
@@ -94,16 +98,22 @@ class WatchCursor:
     ) -> None:
         self.request = control.WatchRequest(kinds=kinds, after=after, bookmark=True)
         self._timeout_s = timeout_s
-        self._last_event_at, self._pause_s = now, _FIRST_PAUSE_S
+        self._pause_s = _FIRST_PAUSE_S
+        self._interrupted_at: float | None = now
+        self._has_started = False
 
-    def advance(self, event: control.WatchEvent, now: float) -> None:
-        self._last_event_at, self._pause_s = now, _FIRST_PAUSE_S
+    def advance(self, event: control.WatchEvent, now: float) -> bool:
+        """Move past an event. Return False for the bookmark of a resumed watch, which callers do not get."""
+        self._interrupted_at, self._pause_s = None, _FIRST_PAUSE_S
         self.request.after = event.index or self.request.after
-        self.request.bookmark = False
+        is_first, self._has_started = not self._has_started, True
+        return is_first or event.WhichOneof("object") is not None
 
     def pause_after(self, error: SwarmnetError, now: float) -> float:
-        """Return the delay before reconnecting. Raise `error` if it is permanent or on timeout."""
-        if not isinstance(error, TRANSIENT) or now + self._pause_s > self._last_event_at + self._timeout_s:
+        """Return the delay before reconnecting. Raise `error` if it is permanent or lasts for the timeout."""
+        if self._interrupted_at is None:
+            self._interrupted_at = now
+        if not isinstance(error, TRANSIENT) or now + self._pause_s > self._interrupted_at + self._timeout_s:
             raise error
         pause_s, self._pause_s = self._pause_s, min(2 * self._pause_s, _LONGEST_PAUSE_S)
         return pause_s
