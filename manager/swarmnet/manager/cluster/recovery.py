@@ -85,6 +85,15 @@ def become_only_manager(
     assert isinstance(outcome, Applied), "no concurrent writer exists"
 
 
+def _unused_index(last_index: int) -> int:
+    """Return the Raft index at which a recovered swarm continues: the Unix time in milliseconds.
+
+    Clients may hold watch positions and object versions from the lost end of the log. Skipping those indexes
+    makes them fail instead of matching other changes.
+    """
+    return max(last_index + 2, time.time_ns() // 10**6)
+
+
 def other_managers(state: State, node_id: str) -> tuple[str, ...]:
     """Return the hostnames of all managers except this one."""
     return tuple(
@@ -164,7 +173,7 @@ def force_new_cluster(settings: Settings, node_id: str, kek: SecretBytes) -> For
     try:
         state = _state_of(stored)
         removed, last_index = other_managers(state, node_id), stored.journal.last.index
-        become_only_manager(state, _this_manager(settings, node_id), time.time(), last_index + 2)
+        become_only_manager(state, _this_manager(settings, node_id), time.time(), _unused_index(last_index))
         directory.restart_from(stored, settings.member(node_id), state.freeze()(), state.index)
     finally:
         stored.close()
@@ -267,7 +276,7 @@ def _write_log(
     change: Callable[[Transaction], None],
 ) -> None:
     me = _this_manager(settings, node_id)
-    become_only_manager(state, me, time.time(), state.index + 2, change)
+    become_only_manager(state, me, time.time(), _unused_index(state.index), change)
     member = settings.member(node_id)
     directory.create_from(settings.raft_dir, files.lock.keks()[-1], member, state.freeze()(), state.index)
 

@@ -21,6 +21,7 @@ _KINDS: Final[dict[int, type[Object]]] = {
     control.ObjectKind.Value(f"OBJECT_KIND_{TABLES[kind].upper()}"): kind
     for kind in WATCHABLE - {types.NetworkEndpoint}
 }
+_RESTART: Final = "List the objects again, then start a new watch."
 
 
 class WatchHandlers(HandlerGroup):
@@ -36,25 +37,28 @@ class WatchHandlers(HandlerGroup):
         if types.Task in kinds:
             kinds |= {types.NetworkEndpoint}  # attachments are shown as tasks
         with self._store.subscribe(*kinds, indices=True) as subscription:
-            missed = self._store.since(request.after, kinds) if request.after else []
-            if missed is None:
-                raise MissedChanges(
-                    f"the changes since index {request.after} are no longer retained",
-                    hint="List the objects again, then start a new watch.",
-                )
+            missed = self._changes_since(request.after, kinds) if request.after else []
             bookmark = control.WatchEvent(index=self._store.state.index)
             await context.send_initial_metadata(())
-            if request.bookmark and not missed:
-                yield bookmark
+            replayed = False
             for change in self._watch_events(missed):
+                replayed = True
                 yield change
+            if request.bookmark and not replayed:
+                yield bookmark
             while (events := await subscription.next()) is not None:
                 for change in self._watch_events(events):
                     yield change
-        raise Unavailable(
-            "the watch was interrupted, and some changes were missed",
-            hint="List the objects again, then start a new watch.",
-        )
+        raise Unavailable("the watch was interrupted, and some changes were missed", hint=_RESTART)
+
+    def _changes_since(self, index: int, kinds: frozenset[type[Object]]) -> list[Event]:
+        """Return the changes after a Raft index. Raise MissedChanges if the swarm does not have it."""
+        latest = self._store.state.index  # current, because the call has passed a read barrier
+        if index > latest:
+            raise MissedChanges(f"index {index} is beyond the swarm's last change, {latest}", hint=_RESTART)
+        if (changes := self._store.since(index, kinds)) is None:
+            raise MissedChanges(f"the changes since index {index} are no longer retained", hint=_RESTART)
+        return changes
 
     def _watch_events(self, events: Sequence[Event]) -> Iterator[control.WatchEvent]:
         """Convert the store events of whole commits. Only the last event of each commit carries its index."""
