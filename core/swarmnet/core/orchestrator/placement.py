@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import chain
@@ -19,6 +20,11 @@ def host_ports(task: types.Task) -> set[tuple[int, int]]:
     """Return the (protocol, port) pairs that the task publishes in host mode."""
     ports = task.spec.endpoint.ports
     return {(port.protocol, port.published) for port in ports if port.mode == types.PUBLISH_MODE_HOST}
+
+
+def node_conflict_keys(old: types.Node | None, new: types.Node) -> list[tuple[str, ...]]:
+    """Return the conflict key of a new hostname, in lower case because constraints ignore case."""
+    return [("node", new.hostname.lower())] if old is None or old.hostname != new.hostname else []
 
 
 class Load:
@@ -41,8 +47,43 @@ class Load:
                 del self.host_ports[port]
 
 
+class TaskNames:
+    """Task ids by prefix and by slot, so that finding one task does not read the others."""
+
+    def __init__(self) -> None:
+        self._sorted: dict[str, list[str]] = {}
+        """Ids by their first character, which keeps the lists short enough to insert into."""
+        self._slots: dict[str, list[str]] = {}
+
+    def add(self, task: types.Task) -> None:
+        id_ = task.meta.id
+        insort(self._sorted.setdefault(id_[:1], []), id_)
+        self._slots.setdefault(_slot_key(task), []).append(id_)
+
+    def remove(self, task: types.Task) -> None:
+        id_, slot = task.meta.id, _slot_key(task)
+        ids = self._sorted[id_[:1]]
+        del ids[bisect_left(ids, id_)]
+        self._slots[slot].remove(id_)
+        if not self._slots[slot]:
+            del self._slots[slot]
+
+    def with_prefix(self, prefix: str) -> list[str]:
+        """Return the ids that start with a non-empty prefix."""
+        ids = self._sorted.get(prefix[:1], [])
+        return ids[bisect_left(ids, prefix) : bisect_left(ids, prefix + "\x7f")]
+
+    def in_slot(self, service_id: str, slot: str) -> list[str]:
+        """Return the ids of a slot's tasks, oldest first. A global service's slots are node ids."""
+        return self._slots.get(f"{service_id}.{slot}", [])
+
+
+def _slot_key(task: types.Task) -> str:
+    return f"{task.service_id}.{task.slot or task.node_id}"
+
+
 class Placement:
-    """Tasks by node and by service, updated while a command is applied."""
+    """Tasks by node, by service and by name, updated while a command is applied."""
 
     def __init__(self) -> None:
         self._tasks: dict[str, dict[str, types.Task]] = defaultdict(dict)
@@ -50,10 +91,16 @@ class Placement:
         self._ended: dict[str, dict[str, None]] = defaultdict(dict)
         self._services: dict[str, dict[str, types.Task]] = defaultdict(dict)
         self._unplaced: dict[str, dict[str, types.Task]] = {}
+        self.names = TaskNames()
 
     def replace(self, old: types.Task | None, new: types.Task | None) -> None:
         """Update the index after a task was created, changed or removed."""
         self._replace_of_service(old, new)
+        if old is None or new is None or (old.slot or old.node_id) != (new.slot or new.node_id):
+            if old is not None:
+                self.names.remove(old)
+            if new is not None:
+                self.names.add(new)
         stays = old is not None and new is not None and is_on_node(old) and old.node_id == new.node_id
         if stays and new is not None and old is not None and is_on_node(new) and old.spec == new.spec:
             self._tasks[new.node_id][new.meta.id] = new  # same node and spec, so the load is unchanged

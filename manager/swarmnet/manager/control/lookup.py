@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from itertools import chain
+from collections.abc import Iterable
 from typing import NoReturn, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NotFound
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_display import task_name
-from swarmnet.core.orchestrator.task_table import all_tasks, find_task
+from swarmnet.core.orchestrator.task_table import find_task
 from swarmnet.core.store.state import TABLES, State, Transaction
 
 T = TypeVar("T", types.Network, types.Config, types.Secret, types.Service, types.Node, types.Task)
@@ -40,27 +40,31 @@ def task(state: State, ref: str) -> types.Task:
     """Find any task by ID or ID prefix, or a running task by name. Raise NotFound if none matches."""
     if (exact := find_task(state, ref)) is not None:
         return exact
-    by_prefix = [each for each in all_tasks(state) if ref and each.meta.id.startswith(ref)]
+    by_prefix = tasks_with_prefix(state, ref)
     found = _single_match(by_prefix or running_tasks(state, ref), ref, "ID prefix" if by_prefix else "name")
     return found or _raise_not_found(f"no such task: {ref}", "service ps SERVICE")
 
 
 def running_tasks(state: State, ref: str) -> list[types.Task]:
     """Return the running tasks that match `ref`: a name such as web.1 if it has a dot, else an ID prefix."""
-    if "." in ref or not ref:
-        matches = named_tasks(state, ref)
-    else:
-        matches = [task for task in all_tasks(state) if task.meta.id.startswith(ref)]
+    matches = named_tasks(state, ref) if "." in ref else tasks_with_prefix(state, ref)
     return [task for task in matches if task.state == types.TASK_STATE_RUNNING]
 
 
 def named_tasks(state: State, name: str) -> list[types.Task]:
     """Return the tasks with a name such as web.1, including finished ones."""
-    services = state.named(types.Service, name.rpartition(".")[0])
-    tasks = chain.from_iterable(
-        state.get_index(Placement).tasks_of(each.meta.id).values() for each in services
-    )
-    return [task for task in tasks if title(state, task) == name]
+    service_name, _, slot = name.rpartition(".")
+    names, services = state.get_index(Placement).names, state.named(types.Service, service_name)
+    return _tasks(state, (id_ for each in services for id_ in names.in_slot(each.meta.id, slot)))
+
+
+def tasks_with_prefix(state: State, prefix: str) -> list[types.Task]:
+    """Return the tasks whose ID starts with a non-empty prefix."""
+    return _tasks(state, state.get_index(Placement).names.with_prefix(prefix))
+
+
+def _tasks(state: State, ids: Iterable[str]) -> list[types.Task]:
+    return [found for id_ in ids if (found := find_task(state, id_)) is not None]
 
 
 def title(state: State, task: types.Task) -> str:

@@ -31,11 +31,16 @@ def read_logs(
         folder = folder_of(requested.task_id)
         position = requested.position
         if folder is not None and left > 0:
-            if not position and requested.tail >= 0:
-                position = tasklog.tail(str(folder), requested.tail)
             # a busy task leaves room for the rest
             share = max(left // (len(question.tasks) - number), _MIN_SHARE_BYTES)
-            lines, end = tasklog.read(str(folder), position, share)
+            try:
+                if not position and requested.tail >= 0:
+                    position = tasklog.tail(str(folder), requested.tail)
+                lines, end = tasklog.read(str(folder), position, share)
+            except OSError as error:
+                lines, end = [], position
+                if not isinstance(error, FileNotFoundError):  # a task that never started has no directory
+                    answer.errors[requested.task_id] = error.strerror or str(error)
             answer.lines.extend(_line(requested.task_id, line) for line in lines if line.at_ns >= since_ns)
             answer.more |= end > position
             left -= sum(len(line.data) + _RECORD_BYTES for line in lines)

@@ -16,7 +16,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotFound
 from swarmnet.core.orchestrator.placement import Placement
-from swarmnet.core.orchestrator.task_table import all_tasks, find_task, task_ids
+from swarmnet.core.orchestrator.task_table import all_tasks, find_task
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import Ask, HandlerGroup
 from swarmnet.manager.orchestrator.tasks import is_ended
@@ -76,12 +76,12 @@ class LogHandlers(HandlerGroup):
             return lookup.service(state, ref).meta.id
         if lookup.named_tasks(state, ref):
             return ref
-        matches = [each for each in task_ids(state) if ref and each.startswith(ref)]
+        matches = lookup.tasks_with_prefix(state, ref)
         if len(matches) != 1:
             raise NotFound(
                 f"no such task or service: {ref}", hint="Run `swarmnet service ls` to list services."
             )
-        return matches[0]
+        return matches[0].meta.id
 
     def _tasks_of(self, refs: Sequence[str]) -> Sequence[types.Task]:
         """Return the current tasks of `refs`, or all tasks except the routing mesh's if `refs` is empty."""
@@ -147,6 +147,7 @@ class _LogCursors:
         self._exhausted: set[str] = set()
         self._ended: set[str] = set()
         self._unresponsive: set[str] = set()
+        self._unreadable: set[str] = set()
         self.more = False
         """True if a node reported more lines that can be read immediately."""
 
@@ -173,11 +174,15 @@ class _LogCursors:
             self._unresponsive.add(node_id)
             return
         self._unresponsive.discard(node_id)
+        for task_id in sorted(answer.logs.errors.keys() - self._unreadable):
+            piece.warnings.append(f"no logs of task {task_id} on {hostname}: {answer.logs.errors[task_id]}")
+            self._unreadable.add(task_id)
         piece.lines.extend(answer.logs.lines)
         self.more |= answer.logs.more
         for position in answer.logs.next:
             before = self._next.get(position.task_id)
             unchanged = before is not None and before.position == position.position
-            if position.task_id in self._ended and unchanged and not answer.logs.more:
+            is_read = unchanged and not answer.logs.more and position.task_id not in answer.logs.errors
+            if position.task_id in self._ended and is_read:
                 self._exhausted.add(position.task_id)
             self._next[position.task_id] = position
