@@ -14,7 +14,7 @@ from swarmnet.core.identity.clients import client_conflict_keys
 from swarmnet.core.network.addresses import TakenAddresses
 from swarmnet.core.network.index import EndpointIndex, endpoint_conflict_keys
 from swarmnet.core.network.numbering import Numbering
-from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.placement import Placement, node_conflict_keys
 from swarmnet.core.orchestrator.references import References, service_conflict_keys
 from swarmnet.core.orchestrator.task_endpoints import (
     index_stored,
@@ -42,6 +42,7 @@ SCHEMA: Final = Schema(
         },
     },
     conflict_keys={
+        "node": node_conflict_keys,
         "service": service_conflict_keys,
         "task": task_conflict_keys,
         "endpoint": endpoint_conflict_keys,

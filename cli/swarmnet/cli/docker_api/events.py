@@ -10,10 +10,10 @@ from typing import Final
 from aiohttp import web
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.cli.docker_api.gateway import filters_of, gateway_of, revocable_stream
+from swarmnet.cli.docker_api.gateway import Gateway, filters_of, gateway_of, revocable_stream
 from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.streams import EVENT_FILTERS, disconnect_event, event_documents, parse_timestamp
-from swarmnet.core.errors import SwarmnetError, Unauthenticated
+from swarmnet.core.errors import NotAManager, SwarmnetError, Unauthenticated
 
 ROUTES: Final = web.RouteTableDef()
 
@@ -29,11 +29,13 @@ async def show_events(request: web.Request) -> web.StreamResponse:
         if text := request.query.get(name):
             into.CopyFrom(parse_timestamp(text, name))
     gateway = gateway_of(request)
-    await gateway.swarm.GetCluster(control.GetClusterRequest())  # fail before sending the headers
+    in_swarm = await _is_in_swarm(gateway)  # fail before sending the headers
     response = web.StreamResponse(headers={"Content-Type": "application/json"})
     await response.prepare(request)
 
     async def send_swarm_events() -> None:
+        if not in_swarm:
+            return
         async for event in gateway.swarm.Events(events_request):
             for each in select(event_documents(event), filters, EVENT_FILTERS):
                 await response.write(json.dumps(each).encode() + b"\n")
@@ -52,6 +54,17 @@ async def show_events(request: web.Request) -> web.StreamResponse:
         for each in senders:
             each.cancel()
     return response
+
+
+async def _is_in_swarm(gateway: Gateway) -> bool:
+    """Report whether there is a swarm to follow. Raise NotAManager if there is no engine either."""
+    try:
+        await gateway.swarm.GetCluster(control.GetClusterRequest())
+    except NotAManager:
+        if not gateway.engine.path:
+            raise
+        return False
+    return True
 
 
 async def _wait_for_senders(senders: list[asyncio.Task[None]]) -> None:

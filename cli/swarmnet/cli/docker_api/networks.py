@@ -11,26 +11,27 @@ from aiohttp import web
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.docker_api.gateway import Gateway, body_of, filters_of, gateway_of, json_response
+from swarmnet.cli.docker_api.gateway import Gateway, body_of, filters_of, gateway_of, is_true, json_response
 from swarmnet.core.docker.containers import container_network_error
 from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.http_errors import not_found
 from swarmnet.core.docker.networks import (
     BUILT_IN,
     CHOICES,
-    FILTERS,
-    endpoint_document,
+    containers_document,
     is_engine_local,
     is_local,
     local_network_error,
     network_document,
+    network_filters,
     network_request,
     prunable,
+    services_document,
 )
 from swarmnet.core.docker.objects import Document
-from swarmnet.core.docker.tasks import task_title
 from swarmnet.core.errors import InUse, NotAManager, NotFound, Unavailable
 from swarmnet.core.limits import NETWORK_REMOVAL_S
+from swarmnet.core.orchestrator.placement import is_on_node
 
 ROUTES: Final = web.RouteTableDef()
 
@@ -39,46 +40,73 @@ ROUTES: Final = web.RouteTableDef()
 async def list_networks(request: web.Request) -> web.Response:
     """List the swarm's and the engine's networks. If no manager is reachable, list only the engine's."""
     filters, gateway = filters_of(request), gateway_of(request)
+    select((), filters, network_filters(()), CHOICES)  # validate them outside a swarm too
     local = await _local(gateway, request)
     try:
         networks = (await gateway.swarm.ListNetworks(control.ListRequest())).networks
     except (NotAManager, Unavailable):
-        if not local:
+        if local is None:
             raise
         return json_response(local)
-    return json_response(select(map(network_document, networks), filters, FILTERS, CHOICES) + local)
+    predicates = network_filters(await _used_networks(gateway) if "dangling" in filters else ())
+    return json_response(
+        select(map(network_document, networks), filters, predicates, CHOICES) + (local or [])
+    )
 
 
-async def _local(gateway: Gateway, request: web.Request) -> list[Document]:
+async def _local(gateway: Gateway, request: web.Request) -> list[Document] | None:
+    """Return the engine's networks that match the request, or None if the engine does not list them."""
     try:
         reply = await gateway.engine.ask("GET", "/networks", request.query)
     except Unavailable:
-        return []
-    listed = reply.document if reply.status == HTTPStatus.OK else []
-    return [each for each in listed if is_engine_local(each)]
+        return None
+    return list(filter(is_engine_local, reply.document or ())) if reply.status == HTTPStatus.OK else None
+
+
+async def _used_networks(gateway: Gateway) -> set[str]:
+    """Return the IDs of the networks that have a service, a task or an attached container."""
+    services, tasks = await asyncio.gather(_services(gateway), _tasks(gateway))
+    attached = {on.network_id for task in tasks if is_on_node(task) for on in task.attachments}
+    return attached.union(*(each.spec.networks for each in services))
+
+
+async def _services(gateway: Gateway) -> list[types.Service]:
+    return [each.service for each in (await gateway.swarm.ListServices(control.ListRequest())).services]
+
+
+async def _tasks(gateway: Gateway) -> list[types.Task]:
+    return list((await gateway.swarm.ListTasks(control.ListTasksRequest())).tasks)
 
 
 @ROUTES.get("/networks/{ref}")
 async def get_network(request: web.Request) -> web.Response:
     gateway, ref = gateway_of(request), request.match_info["ref"]
-    network = await _find(gateway, ref)
-    for_service = request.query.get("scope") == "swarm"  # docker resolves the ID before creating a service
-    if network is None and for_service and ref in BUILT_IN:
-        raise local_network_error(ref)
-    if network is None:
+    scope = request.query.get("scope", "")
+    if scope not in ("", "swarm"):
+        if not await gateway.engine.has_network(ref):
+            raise not_found("network", ref)
         return await _relay(request, ref)
-    if for_service:
+    if (network := await _find(gateway, ref)) is None:
+        if scope and ref in BUILT_IN:  # docker resolves the ID with this scope before creating a service
+            raise local_network_error(ref)
+        return await _relay(request, ref)
+    verbose = is_true(request, "verbose")
+    if scope and not verbose:
         return json_response(network_document(network))
-    return json_response(network_document(network, await _endpoints(gateway, network.meta.id)))
+    tasks = await _tasks(gateway)
+    document = network_document(network, containers_document(network.meta.id, tasks))
+    if verbose:
+        document["Services"] = services_document(network.meta.id, await _services(gateway), tasks)
+    return json_response(document)
 
 
 async def _find(gateway: Gateway, ref: str) -> types.Network | None:
     """Return a swarm network by name or ID, or None. Engine network names override ID prefixes."""
     try:
         network = await gateway.swarm.GetNetwork(control.GetRequest(ref=ref))
-    except NotFound:
+    except (NotFound, NotAManager):
         return None
-    except (NotAManager, Unavailable):
+    except Unavailable:
         if not await gateway.engine.has_network(ref):
             raise
         return None
@@ -92,17 +120,6 @@ async def _relay(request: web.Request, ref: str) -> web.Response:
         return await gateway_of(request).engine.relay(request)
     except Unavailable:
         raise not_found("network", ref) from None
-
-
-async def _endpoints(gateway: Gateway, network_id: str) -> Document:
-    tasks = (await gateway.swarm.ListTasks(control.ListTasksRequest())).tasks
-    return {
-        task.meta.id: endpoint_document(task, f"{task_title(task)}.{task.meta.id}", on)
-        for task in tasks
-        if task.state == types.TASK_STATE_RUNNING
-        for on in task.attachments
-        if on.network_id == network_id
-    }
 
 
 @ROUTES.post("/networks/create")
@@ -131,8 +148,7 @@ async def _remove_mesh_service(gateway: Gateway, network: types.Network) -> None
 
     Raise InUse if another service publishes ports on the network.
     """
-    services = [each.service for each in (await gateway.swarm.ListServices(control.ListRequest())).services]
-    users = [each for each in services if network.meta.id in each.spec.networks]
+    users = [each for each in await _services(gateway) if network.meta.id in each.spec.networks]
     if others := [each.spec.name for each in users if not each.spec.mesh]:
         raise InUse(
             f"ingress network cannot be removed because service {min(others)} depends on it",

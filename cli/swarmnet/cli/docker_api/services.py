@@ -24,11 +24,13 @@ from swarmnet.core.docker.http_errors import not_found, with_docker_commands
 from swarmnet.core.docker.networks import BUILT_IN, local_network_error
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.read_only import without_placeholders
-from swarmnet.core.docker.service_request import service_request
+from swarmnet.core.docker.service_request import choice, service_request
 from swarmnet.core.docker.services import FILTERS, service_document
 from swarmnet.core.errors import NotFound
 
 ROUTES: Final = web.RouteTableDef()
+_ROLLBACKS: Final = {"": False, "none": False, "previous": True}
+_AUTH_SOURCES: Final = {"": False, "spec": False, "previous-spec": True}
 
 
 @ROUTES.get("/services")
@@ -73,12 +75,10 @@ async def create_service(request: web.Request) -> web.Response:
 
 @ROUTES.post("/services/{ref}/update")
 async def update_service(request: web.Request) -> web.Response:
-    """Update or roll back a service.
-
-    Without new registry credentials the stored ones are kept, regardless of `registryAuthFrom`.
-    """
+    """Update or roll back a service. Without new registry credentials, the current ones are kept."""
     swarm, ref, version = gateway_of(request).swarm, request.match_info["ref"], version_of(request, "service")
-    if request.query.get("rollback") == "previous":
+    wants_previous_auth = choice(_AUTH_SOURCES, request.query.get("registryAuthFrom", ""), "registryAuthFrom")
+    if choice(_ROLLBACKS, request.query.get("rollback", ""), "rollback"):
         await swarm.RollbackService(control.GetRequest(ref=ref, version=version))
         return json_response({"Warnings": None})
     parsed, auth = service_request(await body_of(request)), _auth(request)
@@ -87,7 +87,10 @@ async def update_service(request: web.Request) -> web.Response:
     )
     with _only_swarm_networks():
         done = await swarm.UpdateService(wanted)
-    return json_response({"Warnings": [*map(with_docker_commands, done.warnings), *parsed.warnings] or None})
+    warnings = [*map(with_docker_commands, done.warnings), *parsed.warnings]
+    if wants_previous_auth and auth is None:
+        warnings.append("registryAuthFrom has no effect: the service keeps its current registry credentials")
+    return json_response({"Warnings": warnings or None})
 
 
 @contextmanager

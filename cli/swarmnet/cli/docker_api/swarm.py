@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from aiohttp import web
@@ -20,9 +21,10 @@ from swarmnet.core.docker.swarm_requests import (
     cluster_update,
     init_request,
     join_request,
+    listen_port_warning,
     root_request,
 )
-from swarmnet.core.errors import InvalidArgument, NotAManager, Unavailable
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotAManager, Unavailable
 from swarmnet.host.system.own_address import by_interface
 
 ROUTES: Final = web.RouteTableDef()
@@ -68,8 +70,25 @@ async def update_swarm(request: web.Request) -> web.Response:
 async def init_swarm(request: web.Request) -> web.Response:
     body = await body_of(request)
     message = init_request(body, _addresses_of(await _info(request, "manager")))
-    response = await _call(request, "manager", lambda daemon: daemon.Init, message)
-    return json_response(response.node_id)
+    with _membership_change():
+        response = await _call(request, "manager", lambda daemon: daemon.Init, message)
+    return _with_warning(json_response(response.node_id), listen_port_warning(body))
+
+
+@contextmanager
+def _membership_change() -> Iterator[None]:
+    """Report a node that is in the wrong state to init, join or leave with status 503, as the engine does."""
+    try:
+        yield
+    except FailedPrecondition as error:
+        raise Unavailable(error.message, hint=error.hint) from None
+
+
+def _with_warning(response: web.Response, warning: str) -> web.Response:
+    """Add a warning as a header, for a response whose body has no field for one."""
+    if warning:
+        response.headers["Warning"] = f'299 - "{warning}"'
+    return response
 
 
 def _addresses_of(daemon: local.LocalInfo) -> Addresses:
@@ -97,8 +116,9 @@ async def join_swarm(request: web.Request) -> web.Response:
         )
     kind = next(iter(free or infos), None)
     own = _addresses_of(infos[kind]) if kind is not None else Addresses()
-    await _call(request, kind, lambda daemon: daemon.Join, join_request(body, own))
-    return web.Response()
+    with _membership_change():
+        await _call(request, kind, lambda daemon: daemon.Join, join_request(body, own))
+    return _with_warning(web.Response(), listen_port_warning(body))
 
 
 @ROUTES.post("/swarm/leave")
@@ -108,8 +128,9 @@ async def leave_swarm(request: web.Request) -> web.Response:
     members = [kind for kind, info in (await _infos(request)).items() if info.state != "inactive"]
     if not members:
         raise Unavailable("This node is not part of a swarm")
-    for kind in members:
-        await _call(request, kind, lambda daemon: daemon.Leave, message)
+    with _membership_change():
+        for kind in members:
+            await _call(request, kind, lambda daemon: daemon.Leave, message)
     return web.Response()
 
 

@@ -24,7 +24,7 @@ from swarmnet.core.docker.read_only import without_placeholders
 from swarmnet.core.docker.streams import error_frame, log_frame, parse_timestamp
 from swarmnet.core.docker.tasks import CHOICES, task_document, task_filters
 from swarmnet.core.docker.versions import NEWEST, Version, split_path
-from swarmnet.core.errors import InvalidArgument, SwarmnetError
+from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 
 ROUTES: Final = web.RouteTableDef()
 _WAITING: Final = "_up-to-date"
@@ -78,13 +78,10 @@ async def get_task(request: web.Request) -> web.Response:
 
 
 async def _find(gateway: Gateway, ref: str) -> types.Task:
-    tasks = (await gateway.swarm.ListTasks(control.ListTasksRequest())).tasks
-    matches = [each for each in tasks if each.meta.id.startswith(ref) and each.service_id]
-    if not matches:
+    task = await gateway.swarm.GetTask(control.GetRequest(ref=ref))
+    if not task.service_id:  # an attachment
         raise not_found("task", ref)
-    if len(matches) > 1:
-        raise InvalidArgument(f"ambiguous task ID prefix {ref}", hint="Use a longer prefix.")
-    return matches[0]
+    return task
 
 
 @ROUTES.get(r"/{kind:services|tasks}/{ref}/logs")
@@ -110,17 +107,21 @@ async def _write_logs(
     logs_request: control.ServiceLogsRequest,
     origins: dict[str, types.Task],
 ) -> None:
-    """Write log frames to the response. Raise SwarmnetError if the log stream breaks."""
+    """Write log frames to the response. Raise SwarmnetError if the stream breaks or was incomplete."""
     wanted = {False: is_true(request, "stdout"), True: is_true(request, "stderr")}
     timestamps, details = is_true(request, "timestamps"), is_true(request, "details")
+    missing: set[str] = set()
     async for piece in gateway_of(request).swarm.ServiceLogs(logs_request):
+        missing.update(piece.warnings)
         # a task started after the request
-        if details and any(line.task_id not in origins for line in piece.lines):
+        if any(line.task_id not in origins for line in piece.lines):
             origins |= await _origins(gateway_of(request), request)
         for line in piece.lines:
             if wanted[line.error]:
                 task = origins.get(line.task_id)
                 await response.write(log_frame(line, task, timestamps=timestamps, details=details))
+    if missing:  # reported last, because clients stop reading at an error
+        raise Unavailable(f"incomplete log stream: {'; '.join(sorted(missing))}")
 
 
 async def _origins(gateway: Gateway, request: web.Request) -> dict[str, types.Task]:

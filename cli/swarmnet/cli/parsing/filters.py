@@ -1,4 +1,4 @@
-"""`--filter KEY=VALUE`: every key must match, with any one of its values."""
+"""`--filter KEY=VALUE`: every key must match, with any one of its values, and so must every label."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ class Filter(Generic[T]):
 
     def __call__(self, obj: T) -> bool:
         return all(
-            any(self._matchers[key](obj, value) for value in values) for key, values in self._wanted.items()
+            (all if key.endswith("label") else any)(self._matchers[key](obj, value) for value in values)
+            for key, values in self._wanted.items()
         )
 
 

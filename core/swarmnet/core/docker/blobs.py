@@ -59,11 +59,11 @@ def blob_request(document: object, what: str) -> BlobRequest:
 
 
 def secret_update(request: BlobRequest, current: types.Secret, version: int) -> control.UpdateSecretRequest:
-    """Build the request that updates a secret's labels. Raise InvalidArgument if the template driver differs.
+    """Build the request that updates a secret's labels. Raise InvalidArgument for any other change.
 
     The data is passed on for the managers to compare, because they never return a secret's data.
     """
-    _check_same_template(request, current)
+    _check_immutable(request, current)
     return control.UpdateSecretRequest(
         ref=current.meta.id, labels=request.labels, data=request.data, version=version
     )
@@ -74,7 +74,7 @@ def config_update(request: BlobRequest, current: types.Config, version: int) -> 
 
     `current` must include the config's data.
     """
-    _check_same_template(request, current)
+    _check_immutable(request, current)
     if request.data not in (None, current.data):
         raise InvalidArgument(
             LABELS_ONLY, hint=f"To change the data, replace {current.name} with a new config."
@@ -82,8 +82,10 @@ def config_update(request: BlobRequest, current: types.Config, version: int) -> 
     return control.UpdateConfigRequest(ref=current.meta.id, labels=request.labels, version=version)
 
 
-def _check_same_template(request: BlobRequest, current: types.Secret | types.Config) -> None:
-    """Raise InvalidArgument if the request changes the template driver, which is immutable like the data."""
+def _check_immutable(request: BlobRequest, current: types.Secret | types.Config) -> None:
+    """Raise InvalidArgument if the request changes the name or the template driver."""
+    if request.name not in ("", current.name):
+        raise InvalidArgument(LABELS_ONLY, hint=f"To rename {current.name}, create it again.")
     if request.template_driver != current.template_driver:
         raise InvalidArgument(
             LABELS_ONLY, hint=f"To change the template driver, recreate {current.name} under a new name."

@@ -89,6 +89,8 @@ def _read_dns(spec: types.ServiceSpec, container: Fields) -> None:
     """Parse the extra hosts, which are hosts(5) lines, and the DNS settings into `spec`."""
     for line in container.texts("Hosts"):
         address, *names = line.split() or [""]
+        if not names:
+            raise InvalidArgument(f"invalid extra host {line!r}", hint="Write it as ADDRESS NAME.")
         spec.dns.hosts.extend(f"{name}:{address}" for name in names)
     dns = container.fields("DNSConfig")
     spec.dns.servers.extend(dns.texts("Nameservers"))

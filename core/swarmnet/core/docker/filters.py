@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping
+from fnmatch import fnmatchcase
 from typing import Final, TypeAlias, TypeVar
 
 from swarmnet.core.docker.json_fields import parse
@@ -15,6 +17,8 @@ Predicates: TypeAlias = Mapping[str, Callable[[T, str], bool]]
 Choices: TypeAlias = Mapping[str, Collection[str]]
 """The allowed values, in lower case, of each filter that accepts only a fixed set."""
 _ANY: Final[Choices] = {}
+_PATTERN: Final = re.compile(r"(\^?)((?:[^\\^$.*+?()[\]{}]|\\[._-]|\.\*?)*)(\$?)")
+_WILDCARD: Final = re.compile(r"\\(.)|\.\*?")
 
 
 def parse_filters(text: str) -> Filters:
@@ -37,7 +41,7 @@ def _values(name: str, given: object) -> list[str]:
 def select(
     objects: Iterable[T], filters: Filters, predicates: Predicates[T], choices: Choices = _ANY
 ) -> list[T]:
-    """Return the objects that match at least one value of every filter.
+    """Return the objects that match every label, and at least one value of every other filter.
 
     Raise InvalidArgument for an unknown filter or a value outside `choices`, because an empty result would
     hide the mistake.
@@ -49,10 +53,31 @@ def select(
         for value in given:
             if known is not None and value.lower() not in known:
                 raise InvalidArgument(f"Invalid {name} filter: '{value}'", hint=f"Use {', '.join(known)}.")
-    wanted = [(predicates[name], values) for name, values in filters.items() if values]
-    return [
-        each for each in objects if all(any(matches(each, v) for v in values) for matches, values in wanted)
+    wanted = [
+        (all if name.endswith("label") else any, predicates[name], values)
+        for name, values in filters.items()
+        if values
     ]
+    return [
+        each
+        for each in objects
+        if all(combine(matches(each, v) for v in values) for combine, matches, values in wanted)
+    ]
+
+
+def matches_pattern(text: str, pattern: str) -> bool:
+    """Report whether `text` contains a match of a regular expression with `^`, `$`, `.`, `.*` and `|`.
+
+    Raise InvalidArgument for other operators, with which a client could make matching take exponential time.
+    """
+    globs = []
+    for alternative in pattern.split("|"):
+        if (parts := _PATTERN.fullmatch(alternative)) is None:
+            raise InvalidArgument(f"unsupported filter pattern {pattern!r}", hint="Use only ^ $ . .* and |.")
+        start, body, end = parts.groups()
+        glob = _WILDCARD.sub(lambda found: found[1] or ("?" if found[0] == "." else "*"), body)
+        globs.append(("" if start else "*") + glob + ("" if end else "*"))
+    return any(fnmatchcase(text, each) for each in globs)
 
 
 def has_label(labels: Mapping[str, str] | None, wanted: str) -> bool:

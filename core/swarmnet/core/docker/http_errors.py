@@ -14,6 +14,7 @@ NOT_A_MANAGER: Final = (
 )
 _STATUS: Final = (
     (errors.NotAManager, 503),
+    (errors.SwarmLocked, 503),
     (errors.SwarmScoped, 403),
     (errors.InvalidArgument, 400),
     (errors.NotFound, 404),
@@ -26,8 +27,12 @@ _STATUS: Final = (
 """Any other error maps to 500. That includes a stale version: clients match `update out of sequence` and
 retry.
 """
-_NOT_IMPLEMENTED: Final = ("renaming services is not supported", "service mode change is not allowed")
-"""Messages that map to 501 Not Implemented, as in the Docker engine."""
+_STATUS_BY_MESSAGE: Final = {
+    "renaming services is not supported": 501,
+    "service mode change is not allowed": 501,
+    "swarm is not locked": 409,
+}
+"""The errors for which the Docker engine's status differs from that of their class."""
 _BASIC_VERBS: Final = ("create", "inspect", "ls", "rm")
 _SHARED_COMMANDS: Final = {
     "config": _BASIC_VERBS,
@@ -47,8 +52,8 @@ _SWARMNET_ONLY: Final = re.compile(
 
 
 def status_of(error: errors.SwarmnetError) -> int:
-    if error.message in _NOT_IMPLEMENTED:
-        return 501
+    if error.message in _STATUS_BY_MESSAGE:
+        return _STATUS_BY_MESSAGE[error.message]
     return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
 
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container, Iterable
 from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.docker.filters import Choices, Filters, Predicates, has_label
+from swarmnet.core.docker.filters import Choices, Filters, Predicates, has_label, matches_pattern
 from swarmnet.core.docker.json_fields import Fields, reject_unread_fields
 from swarmnet.core.docker.objects import Document, format_time, ordered
 from swarmnet.core.docker.streams import parse_until
+from swarmnet.core.docker.tasks import full_name
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.ipam import check_families, check_scope, subnet_document
 from swarmnet.core.text.timestamps import seconds
@@ -21,16 +22,20 @@ PLACEHOLDER_DRIVER: Final = "swarmnet"
 BUILT_IN: Final = ("bridge", "host", "none")
 """The predefined local networks of every Docker engine."""
 
-FILTERS: Final[Predicates[Document]] = {
-    "id": lambda each, value: each["Id"].startswith(value),
-    "name": lambda each, value: value in each["Name"],
-    "driver": lambda each, value: each["Driver"] == value,
-    "scope": lambda each, value: each["Scope"] == value,
-    "label": lambda each, value: has_label(each["Labels"], value),
-    "type": lambda each, value: value.lower() == ("builtin" if each["Name"] in BUILT_IN else "custom"),
-    "dangling": lambda each, value: (value.lower() in ("true", "1")) == (not each["Containers"]),
-}
 CHOICES: Final[Choices] = {"type": ("builtin", "custom"), "dangling": ("true", "1", "false", "0")}
+
+
+def network_filters(used: Container[str]) -> Predicates[Document]:
+    """Return the predicates for network filters. `used` has the IDs of the networks that are not dangling."""
+    return {
+        "id": lambda each, value: each["Id"].startswith(value),
+        "name": lambda each, value: matches_pattern(each["Name"], value),
+        "driver": lambda each, value: each["Driver"] == value,
+        "scope": lambda each, value: each["Scope"] == value,
+        "label": lambda each, value: has_label(each["Labels"], value),
+        "type": lambda each, value: value.lower() == ("builtin" if each["Name"] in BUILT_IN else "custom"),
+        "dangling": lambda each, value: (value.lower() in ("true", "1")) == (each["Id"] not in used),
+    }
 
 
 def network_document(network: types.Network, containers: Document | None = None) -> Document:
@@ -61,15 +66,46 @@ def network_document(network: types.Network, containers: Document | None = None)
     }
 
 
-def endpoint_document(task: types.Task, name: str, on: types.Attachment) -> Document:
-    """Return a task's entry for the `Containers` field of `docker network inspect`."""
+def containers_document(network_id: str, tasks: Iterable[types.Task]) -> Document:
+    """Return the `Containers` field of `docker network inspect`: the network's running tasks by ID."""
     return {
-        "Name": name,
-        "EndpointID": task.meta.id,
-        "MacAddress": on.mac,
-        "IPv4Address": "" if ":" in on.address else on.address,
-        "IPv6Address": on.address if ":" in on.address else on.address_v6,
+        task.meta.id: {
+            "Name": full_name(task),
+            "EndpointID": task.meta.id,
+            "MacAddress": on.mac,
+            "IPv4Address": "" if ":" in on.address else on.address,
+            "IPv6Address": on.address if ":" in on.address else on.address_v6,
+        }
+        for task, on in _running_on(network_id, tasks)
     }
+
+
+def services_document(
+    network_id: str, services: Iterable[types.Service], tasks: Iterable[types.Task]
+) -> Document:
+    """Return the `Services` field of `docker network inspect --verbose`."""
+    backends: dict[str, list[Document]] = {}
+    for task, on in _running_on(network_id, tasks):
+        backend = {
+            "Name": full_name(task),
+            "EndpointID": task.meta.id,
+            "EndpointIP": on.address.split("/")[0],
+        }
+        backends.setdefault(task.service_id, []).append(backend)
+    document = {}
+    for service in (each for each in services if each.meta.id in backends and not each.spec.mesh):
+        vips = (each.address for each in service.virtual_addresses if each.network_id == network_id)
+        document[service.spec.name] = {
+            "VIP": next(vips, "").split("/")[0],
+            "Ports": [f"Target: {p.target}, Publish: {p.published}" for p in service.spec.endpoint.ports],
+            "Tasks": backends[service.meta.id],
+        }
+    return document
+
+
+def _running_on(network_id: str, tasks: Iterable[types.Task]) -> list[tuple[types.Task, types.Attachment]]:
+    running = (task for task in tasks if task.state == types.TASK_STATE_RUNNING)
+    return [(task, on) for task in running for on in task.attachments if on.network_id == network_id]
 
 
 def is_engine_local(document: Document) -> bool:

@@ -106,7 +106,9 @@ def node_update(ref: str, version: int, document: object, current: types.Node) -
     role = _parse_choice(_ROLES, body.text("Role"), "role")
     if role != (current.desired_role or current.role):
         request.role = role
-    body.ignore("Name", "Id", "Version")  # dashboards repeat the node's identity
+    if body.text("Name") not in ("", current.hostname):
+        raise InvalidArgument("a node's name is its hostname", hint="Omit Name, or use a label.")
+    body.ignore("Id", "Version")  # dashboards repeat the node's identity
     reject_unread_fields(body, "nodes")
     return request
 

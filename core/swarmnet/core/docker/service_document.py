@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.objects import Document, enum_name, ordered
+from swarmnet.core.docker.option_labels import labels_with_options
 from swarmnet.core.orchestrator.modes import is_job, max_concurrent
 
 _FILE_MODE: Final = 0o444
@@ -15,7 +16,7 @@ _FILE_MODE: Final = 0o444
 def spec_document(spec: types.ServiceSpec) -> Document:
     return {
         "Name": spec.name,
-        "Labels": ordered(spec.labels),
+        "Labels": labels_with_options(spec),
         "TaskTemplate": template_document(spec),
         "Mode": _mode(spec),
         "UpdateConfig": policy_document(spec.update),
@@ -58,11 +59,17 @@ def template_document(spec: types.ServiceSpec) -> Document:
                 for preference in spec.placement_preferences
             ],
             "MaxReplicas": spec.max_replicas_per_node,
+            **({"Platforms": list(map(_platform, spec.platforms))} if spec.platforms else {}),
         },
         "Networks": networks_document(spec),
         "ForceUpdate": spec.force_update,
         **_log_driver(spec.log_driver),
     }
+
+
+def _platform(text: str) -> Document:
+    os, _, architecture = text.partition("/")
+    return {"Architecture": architecture, "OS": os}
 
 
 def _log_driver(driver: types.LogDriver) -> Document:

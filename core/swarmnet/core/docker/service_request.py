@@ -16,6 +16,7 @@ from google.protobuf.duration_pb2 import Duration
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.container_request import read_container
 from swarmnet.core.docker.json_fields import Fields, reject_unread_fields
+from swarmnet.core.docker.option_labels import read_option_labels
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.modes import endless_job_error, is_job
 
@@ -78,6 +79,7 @@ def service_request(document: object) -> ServiceRequest:
         if body.has(name):
             _read_policy(into, body.fields(name))
     _read_endpoint(spec, body.fields("EndpointSpec"))
+    warnings += read_option_labels(spec)
     as_given = json.dumps(body.document(), separators=(",", ":")).encode()
     body.ignore("registryId")  # a dashboard's private field, which the Docker engine drops too
     reject_unread_fields(body, "services")
@@ -127,7 +129,8 @@ def _read_template(spec: types.ServiceSpec, template: Fields) -> None:
         spread = preference.fields("Spread").text("SpreadDescriptor")
         spec.placement_preferences.append(f"spread={spread}")
     spec.max_replicas_per_node = placement.count("MaxReplicas")
-    placement.ignore("Platforms")  # clients copy these from the registry's manifest
+    platforms = (f"{each.text('OS')}/{each.text('Architecture')}" for each in placement.objects("Platforms"))
+    spec.platforms.extend(dict.fromkeys(platforms))
     spec.force_update = template.count("ForceUpdate")
     if template.text("Runtime") not in ("", "container"):
         raise InvalidArgument("only the container runtime is supported, not plugin services")
@@ -146,6 +149,8 @@ def _read_networks(spec: types.ServiceSpec, networks: Iterable[Fields]) -> None:
 
 
 def _read_mode(spec: types.ServiceSpec, mode: Fields) -> None:
+    if sum(map(mode.has, ("Replicated", "Global", "ReplicatedJob", "GlobalJob"))) > 1:
+        raise InvalidArgument("invalid service spec: it has more than one mode", hint="Keep one of them.")
     if mode.has("Global"):
         spec.mode = types.SERVICE_MODE_GLOBAL
         mode.fields("Global")
@@ -176,12 +181,12 @@ def _read_policy(into: types.UpdatePolicy, policy: Fields) -> None:
 def _read_endpoint(spec: types.ServiceSpec, endpoint: Fields) -> None:
     spec.endpoint.mode = choice(_ENDPOINTS, endpoint.text("Mode"), "EndpointSpec.Mode")
     for port in endpoint.objects("Ports"):
-        port.ignore("Name")
+        port.ignore("Name")  # only a description, which clients get back
         spec.endpoint.ports.add(
             published=_port(port.number("PublishedPort")),
             target=_port(port.number("TargetPort")),
-            protocol=choice(_PROTOCOLS, port.text("Protocol"), "the protocol of a port"),
-            mode=choice(_PUBLISHING, port.text("PublishMode"), "PublishMode"),
+            protocol=choice(_PROTOCOLS, port.text("Protocol").lower(), "the protocol of a port"),
+            mode=choice(_PUBLISHING, port.text("PublishMode").lower(), "PublishMode"),
         )
 
 

@@ -9,13 +9,14 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.filters import Predicates, has_label
 from swarmnet.core.docker.objects import Document, enum_name, format_time, meta
+from swarmnet.core.docker.option_labels import labels_with_options
 from swarmnet.core.docker.service_document import endpoint_document, networks_document, spec_document
 from swarmnet.core.orchestrator.modes import is_job, max_concurrent, mode_name
 
 FILTERS: Final[Predicates[control.ServiceView]] = {
     "id": lambda each, value: each.service.meta.id.startswith(value),
     "name": lambda each, value: each.service.spec.name.startswith(value),
-    "label": lambda each, value: has_label(each.service.spec.labels, value),
+    "label": lambda each, value: has_label(labels_with_options(each.service.spec), value),
     "mode": lambda each, value: value == mode_name(each.service.spec),
     "runtime": lambda each, value: value == "container",
 }

@@ -50,7 +50,10 @@ def event_documents(event: types.Event) -> Iterator[Document]:
 def _object_filter(kind: str) -> Predicates[Document]:
     return {
         kind: lambda each, value: (
-            each["Type"] == kind and value in (each["Actor"]["ID"], each["Actor"]["Attributes"]["name"])
+            each["Type"] == kind
+            and (
+                each["Actor"]["ID"].startswith(value) or each["Actor"]["Attributes"]["name"].startswith(value)
+            )
         )
     }
 
@@ -89,14 +92,17 @@ def parse_until(text: str, now_s: float) -> float:
 
 
 def log_frame(line: types.LogLine, task: types.Task | None, *, timestamps: bool, details: bool) -> bytes:
-    """Encode a log line as a Docker stream frame: stream ID, length, optional timestamp and details, text."""
+    """Encode a log line as a Docker stream frame: stream ID, length, optional timestamp and details, text.
+
+    The output of a task with a terminal is not framed.
+    """
     head = f"{format_time(line.at)} " if timestamps else ""
     if details:
         head += (
             ",".join(f"com.docker.swarm.{name}={value}" for name, value in _origin(line, task).items()) + " "
         )
     data = head.encode() + line.data + (b"" if line.continued else b"\n")
-    return _frame(_ERROR if line.error else _OUT, data)
+    return data if task is not None and task.spec.tty else _frame(_ERROR if line.error else _OUT, data)
 
 
 def error_frame(reason: str) -> bytes:

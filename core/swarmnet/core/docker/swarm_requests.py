@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
@@ -11,8 +11,10 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.cluster import RAFT, cluster_document
 from swarmnet.core.docker.json_fields import Fields, reject_unread_fields
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.limits import BOOTSTRAP_PORT
+from swarmnet.core.limits import BOOTSTRAP_PORT, MANAGER_PORT, PLAIN_VXLAN_PORT
 from swarmnet.core.text.hostport import split
+
+_ALL_ADDRESSES: Final = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
 
 
 class Addresses(NamedTuple):
@@ -56,17 +58,39 @@ def join_request(document: object, own: Addresses) -> local.JoinRequest:
 
 
 def _check_addresses(body: Fields, own: Addresses) -> None:
-    """Raise InvalidArgument if the request specifies addresses other than the daemon's `own`.
-
-    ListenAddr and DataPathPort are ignored, because clients always send defaults for them.
-    """
-    body.ignore("ListenAddr", "DataPathPort")
+    """Raise InvalidArgument if the request specifies addresses other than the daemon's `own`."""
+    if (host := _listen_address(body)[0]) not in _ALL_ADDRESSES:
+        raise InvalidArgument(
+            f"cannot listen only on {host}: the daemon chooses its listen addresses when it starts",
+            hint="Omit the listen address. Start swarmnet-manager with --listen-addr, --bootstrap-addr and "
+            "--raft-addr, or swarmnet-worker with --gossip-addr.",
+        )
+    if (port := body.count("DataPathPort")) not in (0, PLAIN_VXLAN_PORT):
+        raise InvalidArgument(
+            f"cannot use data path port {port}: swarmnet chooses each network's port",
+            hint="Omit --data-path-port.",
+        )
     _check_address(
         body.text("AdvertiseAddr"),
         own.advertised,
         "swarmnet-manager or swarmnet-worker with --advertise-addr",
     )
     _check_address(body.text("DataPathAddr"), own.data_path, "swarmnet-worker with --data-path-addr")
+
+
+def listen_port_warning(document: object) -> str:
+    """Return a warning if an init or join request asks for a listen port, or else an empty string.
+
+    The port is not refused: it restricts nothing, and clients read the real one from the node.
+    """
+    port = _listen_address(Fields(document))[1]
+    return "" if port == MANAGER_PORT else f"listen port {port} has no effect: set it on the daemon"
+
+
+def _listen_address(body: Fields) -> tuple[str, int]:
+    text = body.text("ListenAddr")
+    has_host = text and not text.removeprefix(":").isdecimal()
+    return split(text if has_host else _ALL_ADDRESSES[0] + text, MANAGER_PORT)
 
 
 def _check_address(address: str, own: Collection[str], start: str) -> None:
@@ -114,6 +138,7 @@ def cluster_update(document: object, version: int, current: types.Cluster) -> co
         raise InvalidArgument(
             "Raft settings cannot be changed", hint="Omit --snapshot-interval and --max-snapshots."
         )
-    body.ignore("Name", "Labels")
+    if body.text("Name") not in ("", current_spec["Name"]) or body.labels("Labels"):
+        raise InvalidArgument("a swarm has no name or labels to set", hint="Omit Name and Labels.")
     reject_unread_fields(body, "swarms")
     return request

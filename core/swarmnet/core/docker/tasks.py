@@ -34,7 +34,7 @@ def task_filters(services: Mapping[str, types.Service]) -> Predicates[types.Task
 
     return {
         "id": lambda each, value: each.meta.id.startswith(value),
-        "name": lambda each, value: task_title(each).startswith(value),
+        "name": lambda each, value: full_name(each).startswith(value),
         "label": lambda each, value: has_label(services[each.service_id].spec.labels, value),
         "desired-state": lambda each, value: (
             enum_name(types.TaskState, desired_state(each), _STATE) == value.lower()
@@ -46,8 +46,9 @@ def task_filters(services: Mapping[str, types.Service]) -> Predicates[types.Task
     }
 
 
-def task_title(task: types.Task) -> str:
-    return task_name(task.spec.name, task.slot, task.node_id)
+def full_name(task: types.Task) -> str:
+    """Return Docker's name for a task, such as web.1.ID."""
+    return f"{task_name(task.spec.name, task.slot, task.node_id)}.{task.meta.id}"
 
 
 def task_document(task: types.Task, networks: Mapping[str, str], *, awaited: bool = False) -> Document:
@@ -68,7 +69,7 @@ def task_document(task: types.Task, networks: Mapping[str, str], *, awaited: boo
     if task.message:
         status["Err"] = with_docker_commands(task.message)
     if task.state >= types.TASK_STATE_RUNNING:  # includes rejected tasks: Ansible reads this field
-        status["ContainerStatus"] = {"ContainerID": "", "PID": 0, "ExitCode": task.exit_code}
+        status["ContainerStatus"] = {"ContainerID": task.container_id, "PID": 0, "ExitCode": task.exit_code}
     document = meta(task.meta) | {
         "Labels": {},
         "Spec": template_document(task.spec),

@@ -13,10 +13,14 @@ from swarmnet.core.store.state import Transaction
 
 def claim_name(transaction: Transaction, node: types.Node) -> None:
     """Set `name_taken` on a new or renamed worker, and add an audit event, if another worker has its
-    hostname.
+    hostname. Case is ignored, as it is in constraints.
     """
-    others = transaction.with_name(types.Node, node.hostname)
-    node.name_taken = any(each.meta.id != node.meta.id and each.role == types.ROLE_WORKER for each in others)
+    name = node.hostname.lower()
+    transaction.require_unchanged("node", name)
+    node.name_taken = any(
+        each.hostname.lower() == name and each.meta.id != node.meta.id and each.role == types.ROLE_WORKER
+        for each in transaction.scan(types.Node)
+    )
     if node.name_taken:
         transaction.add_event(
             types.Event(

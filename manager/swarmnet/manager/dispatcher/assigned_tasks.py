@@ -79,7 +79,7 @@ def _fill(assigned: dispatcher.AssignedTask, state: State, task: types.Task) -> 
     sent.CopyFrom(task)
     fill_task(state, sent)
     sent.state = types.TASK_STATE_ASSIGNED
-    for reported in ("message", "exit_code", "state_at", "started_at", "kept"):
+    for reported in ("message", "exit_code", "container_id", "state_at", "started_at", "kept"):
         sent.ClearField(reported)
     for stamped in ("version", "updated_at"):
         sent.meta.ClearField(stamped)

@@ -7,6 +7,7 @@ statuses are written in batches, so many reports need few commands.
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, aclosing, contextmanager
@@ -70,6 +71,7 @@ log = structlog.get_logger()
 MessageT = TypeVar("MessageT", types.NodeCapabilities, dispatcher.Leave)
 
 _HELLO_S: Final = 10.0
+_CONTAINER_ID: Final = re.compile("[0-9a-f]{64}")
 _LONGEST_MESSAGE: Final = 1000
 
 
@@ -391,7 +393,12 @@ class Statuses:
                 if pending is None or pending.state <= status.state:
                     # Copy it, because a submessage keeps its whole parent in memory.
                     self._pending[status.task_id] = dispatcher.TaskStatus(
-                        state=status.state, message=_message_of(status), exit_code=status.exit_code
+                        state=status.state,
+                        message=_message_of(status),
+                        exit_code=status.exit_code,
+                        container_id=status.container_id
+                        if _CONTAINER_ID.fullmatch(status.container_id)
+                        else "",
                     )
         return bool(self._pending)
 
@@ -409,6 +416,7 @@ class Statuses:
             changed.state = status.state
             changed.message = _message_of(status)
             changed.exit_code = status.exit_code
+            changed.container_id = status.container_id or task.container_id
             if changed.state != task.state:
                 changed.state_at.CopyFrom(stamp(now))
             if changed.state == types.TASK_STATE_RUNNING and not changed.HasField("started_at"):

@@ -1,22 +1,38 @@
-"""Placement constraints in docker's syntax, such as node.labels.zone==a or node.hostname!=w1."""
+"""Placement constraints (node.labels.zone==a), preferences (spread=node.labels.zone) and platforms.
+
+As in docker, letter case matters only in the names of labels.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from ipaddress import ip_address, ip_network
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.text.hostport import host_of
 from swarmnet.manager.cluster.roles import is_on_managers_host
 
 _FORM: Final = re.compile(r"\s*(?P<key>[\w.-]+?)\s*(?P<operator>==|!=)\s*(?P<value>\S(?:.*\S)?)\s*")
 _LABELS: Final = "node.labels."
 _ENGINE_LABELS: Final = "engine.labels."
 _ROLES: Final = {types.ROLE_MANAGER: "manager", types.ROLE_WORKER: "worker"}
-_PLATFORM: Final = "node.platform."
+_ARCH: Final = "node.platform.arch"
+_OS: Final = "node.platform.os"
+_IP: Final = "node.ip"
+_PROPERTIES: Final[Mapping[str, Callable[[types.Node], str | None]]] = {
+    "node.id": lambda node: node.meta.id,
+    "node.hostname": lambda node: node.hostname,
+    _IP: lambda node: node.data_path_address or host_of(node.address),
+    "node.role": lambda node: _ROLES.get(node.role),
+    _OS: lambda node: node.capabilities.os or "linux",
+    _ARCH: lambda node: node.capabilities.architecture,
+}
+_KEYS: Final = f"{', '.join(_PROPERTIES)}, {_LABELS}NAME or {_ENGINE_LABELS}NAME"
 _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
 """The kernel's architecture names by their Go names, which docker users write."""
 
@@ -38,19 +54,33 @@ class Constraint:
             return False
         if self.key == "node.role" and is_on_managers_host(node) and self.equal is (self.value == "manager"):
             return True
-        return (self._actual(node) == self.value) is self.equal
+        actual = node_value(node, self.key)
+        matches = _is_within(actual, self.value) if self.key == _IP else actual.lower() == self.value
+        return matches is self.equal
 
-    def _actual(self, node: types.Node) -> str | None:
-        if self.key.startswith(_LABELS):
-            return node.labels.get(self.key.removeprefix(_LABELS))
-        if self.key.startswith(_ENGINE_LABELS):
-            return node.capabilities.engine_labels.get(self.key.removeprefix(_ENGINE_LABELS))
-        if self.key == "node.role":
-            return _ROLES.get(node.role)
-        if self.key.startswith(_PLATFORM):
-            capabilities = node.capabilities
-            return capabilities.architecture if self.key.endswith("arch") else capabilities.os or "linux"
-        return node.meta.id if self.key == "node.id" else node.hostname
+
+def node_value(node: types.Node, key: str) -> str:
+    """Return a node's value for the key of a parsed constraint or preference, or "" if it has none."""
+    if key.startswith(_LABELS):
+        return node.labels.get(key.removeprefix(_LABELS), "")
+    if key.startswith(_ENGINE_LABELS):
+        return node.capabilities.engine_labels.get(key.removeprefix(_ENGINE_LABELS), "")
+    return _PROPERTIES[key](node) or ""
+
+
+def _is_within(address: str, subnet: str) -> bool:
+    try:
+        return ip_address(address) in ip_network(subnet)
+    except ValueError:  # the node has not registered yet
+        return False
+
+
+def _canonical_key(key: str) -> str:
+    """Return a key with its fixed part in lower case, or "" if the key is unknown."""
+    for prefix in (_LABELS, _ENGINE_LABELS):
+        if key.lower().startswith(prefix) and len(key) > len(prefix):
+            return prefix + key[len(prefix) :]
+    return key.lower() if key.lower() in _PROPERTIES else ""
 
 
 def parse_constraint(text: str) -> Constraint:
@@ -61,19 +91,54 @@ def parse_constraint(text: str) -> Constraint:
             f"invalid constraint {text!r}",
             hint="Write it as KEY==VALUE or KEY!=VALUE, for example node.labels.zone==a.",
         )
-    key, value = parts["key"], parts["value"]
-    known = key in ("node.id", "node.hostname", "node.role", f"{_PLATFORM}os", f"{_PLATFORM}arch")
-    if not known and not any(
-        key.startswith(each) and len(key) > len(each) for each in (_LABELS, _ENGINE_LABELS)
-    ):
+    key, value = _canonical_key(parts["key"]), parts["value"].lower()
+    if not key:
         raise InvalidArgument(
-            f"invalid constraint {text!r}: unknown key {key!r}",
-            hint="Use node.id, node.hostname, node.role, node.platform.os, node.platform.arch, "
-            "node.labels.NAME or engine.labels.NAME.",
+            f"invalid constraint {text!r}: unknown key {parts['key']!r}", hint=f"Use {_KEYS}."
         )
-    if key.startswith(_PLATFORM):
-        value = _MACHINES.get(value.lower(), value.lower())
+    if key == _ARCH:
+        value = _MACHINES.get(value, value)
+    elif key == _IP:
+        try:
+            value = str(ip_network(value, strict=False))
+        except ValueError:
+            raise InvalidArgument(
+                f"invalid constraint {text!r}", hint="Compare node.ip with an IP address or a CIDR."
+            ) from None
     return Constraint(text, key, parts["operator"] == "==", value)
+
+
+def parse_preference(text: str) -> str:
+    """Return the key of `spread=KEY`. Raise InvalidArgument for any other syntax or an unknown key."""
+    strategy, _, descriptor = text.partition("=")
+    if strategy != "spread" or not (key := _canonical_key(descriptor)):
+        raise InvalidArgument(
+            f"invalid placement preference {text!r}", hint=f"Write it as spread=KEY, where KEY is {_KEYS}."
+        )
+    return key
+
+
+def parse_platform(text: str) -> tuple[str, str]:
+    """Parse OS/ARCHITECTURE into the names that nodes report. Raise InvalidArgument for any other syntax."""
+    if text.count("/") != 1:
+        raise InvalidArgument(f"invalid platform {text!r}", hint="Write it like linux/amd64.")
+    os, architecture = text.lower().split("/")
+    return os, _MACHINES.get(architecture, architecture)
+
+
+def has_platform(platforms: Sequence[str], node: types.Node) -> bool:
+    """Report whether a node has one of the platforms, if there are any.
+
+    An empty part matches everything, also on the node: 0.1.0 workers report no architecture.
+    """
+    own = node_value(node, _OS), node_value(node, _ARCH)
+    return not platforms or any(
+        all(
+            not actual or wanted in ("", actual)
+            for wanted, actual in zip(parse_platform(each), own, strict=True)
+        )
+        for each in platforms
+    )
 
 
 def allowed(constraints: Sequence[str], node: types.Node) -> bool:

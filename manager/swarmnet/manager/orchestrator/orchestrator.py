@@ -31,7 +31,7 @@ from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.keymanager import request_limited_rotation
 from swarmnet.manager.orchestrator import jobs, updates
-from swarmnet.manager.orchestrator.constraints import allowed
+from swarmnet.manager.orchestrator.constraints import allowed, has_platform
 from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_lost, is_wanted
 from swarmnet.manager.orchestrator.updates import Slot
@@ -106,7 +106,7 @@ def _relevant_state(node: types.Node | None) -> tuple[object, ...]:
         return ()
     labels = sorted(node.labels.items()), sorted(node.capabilities.engine_labels.items())
     name, role = (node.hostname, node.name_taken), (node.role, is_on_managers_host(node))
-    return is_lost(node), _is_drained(node), role, node.availability, name, labels
+    return is_lost(node), _is_drained(node), role, node.availability, name, labels, node.data_path_address
 
 
 def _depends_on_nodes(service: types.Service | None) -> bool:
@@ -293,7 +293,10 @@ class _Pass:
                     continue
                 node = self._node(task.node_id)
                 if updates.task_template(task.spec) == making and (
-                    node is None or allowed(service.spec.constraints, node)
+                    node is None
+                    or (
+                        allowed(service.spec.constraints, node) and has_platform(service.spec.platforms, node)
+                    )
                 ):
                     slot.tasks[i] = self._keep(task, service)
 

@@ -15,7 +15,7 @@ from swarmnet.core.orchestrator.image_names import untagged
 from swarmnet.core.orchestrator.node_features import required_features
 from swarmnet.core.orchestrator.placement import host_ports
 from swarmnet.manager.cluster.roles import is_being_promoted
-from swarmnet.manager.orchestrator.constraints import Constraint, parse_constraints
+from swarmnet.manager.orchestrator.constraints import Constraint, has_platform, parse_constraints
 from swarmnet.manager.orchestrator.scheduler_usage import Usage
 
 _MAX_NAMED: Final = 3
@@ -63,8 +63,9 @@ class Requirements:
     @property
     def fixed(self) -> tuple[object, ...]:
         """The requirements that do not depend on a node's load, as a cache key for the filter results."""
-        constraints = (each.text for each in self.constraints)
-        return self.encrypted, self.has_policy, self.image, self.task.spec.mesh, self.features, *constraints
+        spec = self.task.spec
+        placement = tuple(spec.constraints), tuple(spec.platforms), spec.image_digest
+        return self.encrypted, self.has_policy, self.image, spec.mesh, self.features, placement
 
     @property
     def needs_room(self) -> bool:
@@ -198,7 +199,7 @@ POLICY: Final = Filter(
     lambda _, nodes: f"{_count(nodes)} unable to enforce policy: {_format_nodes(nodes)}. {policy.NODE_NEEDS}",
 )
 IMAGE: Final = Filter(
-    lambda needs, node: has_image(node.capabilities, needs.image),
+    lambda needs, node: bool(needs.task.spec.image_digest) or has_image(node.capabilities, needs.image),
     lambda needs, nodes: (
         f'image "{needs.image}" not on {_count(nodes)}: `swarmnet image load --all` puts it there'
     ),
@@ -212,6 +213,12 @@ FEATURES: Final = Filter(
 CONSTRAINTS: Final = Filter(
     lambda needs, node: all(constraint.allows(node) for constraint in needs.constraints),
     _explain_constraints,
+)
+PLATFORM: Final = Filter(
+    lambda needs, node: has_platform(needs.task.spec.platforms, node),
+    lambda needs, nodes: (
+        f"unsupported platform on {_count(nodes)}: needs {' or '.join(needs.task.spec.platforms)}"
+    ),
 )
 RESOURCES: Final = Filter(
     _has_resources,
@@ -229,7 +236,7 @@ HOST_PORTS: Final = Filter(
     lambda needs, node: not needs.host_ports or not needs.host_ports & needs.usage.host_ports[node.meta.id],
     lambda _, nodes: f"host-mode port already in use on {_count(nodes)}",
 )
-FIXED: Final = (FENCED, READY, AVAILABLE, ROLE, CONSTRAINTS, ESP, POLICY, FEATURES, IMAGE)
+FIXED: Final = (FENCED, READY, AVAILABLE, ROLE, CONSTRAINTS, PLATFORM, ESP, POLICY, FEATURES, IMAGE)
 """The filters that do not depend on load. Tasks with equal `Requirements.fixed` get equal results."""
 BY_LOAD: Final = (RESOURCES, MAX_REPLICAS, HOST_PORTS)
 

@@ -8,12 +8,10 @@ from contextlib import contextmanager
 from typing import Final, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.placement import Load, Placement, host_ports, is_on_node
 from swarmnet.core.text.timestamps import seconds
+from swarmnet.manager.orchestrator.constraints import node_value, parse_preference
 
-_SPREAD: Final = "spread="
-_LABELS: Final = "node.labels."
 _FAILED_STATES: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 _FAILURE_WINDOW_S: Final = 300.0
 """How long a task failure counts against its node, as in swarmkit. The cause may have been fixed since."""
@@ -107,30 +105,19 @@ class Usage:
         self.of_service[task.service_id][task.node_id] += 1
 
 
-def parse_preference(text: str) -> str:
-    """Return the label NAME from `spread=node.labels.NAME`. Raise InvalidArgument for any other syntax."""
-    label = text.removeprefix(_SPREAD + _LABELS)
-    if label == text or not label:
-        raise InvalidArgument(
-            f"invalid placement preference {text!r}",
-            hint="Write it as spread=node.labels.NAME, for example spread=node.labels.zone.",
-        )
-    return label
-
-
 class Spread:
     """A service's task counts in the node groups that its placement preferences define.
 
-    Nodes are grouped by the first label, each group is divided by the second label, and so on. Nodes without
-    a label form a group too.
+    Nodes are grouped by the first key, each group is divided by the second key, and so on. Nodes without
+    a value form a group too.
     """
 
     def __init__(
         self, preferences: Sequence[str], tasks: Mapping[str, int], nodes: Iterable[types.Node]
     ) -> None:
-        self._labels = [parse_preference(text) for text in preferences]
+        self._keys = [parse_preference(text) for text in preferences]
         self._in_group: Counter[tuple[str, ...]] = Counter()
-        if self._labels:
+        if self._keys:
             for node in nodes:
                 self.add(node, tasks.get(node.meta.id, 0))
 
@@ -140,9 +127,9 @@ class Spread:
 
     def key(self, node: types.Node) -> tuple[int, ...]:
         """Return the task counts of the node's groups, outermost first, as a sort key. Lower is better."""
-        return tuple([self._in_group[group] for group in self._groups(node)]) if self._labels else ()
+        return tuple([self._in_group[group] for group in self._groups(node)]) if self._keys else ()
 
     def _groups(self, node: types.Node) -> list[tuple[str, ...]]:
-        """Return the keys of the node's groups: by the first label, by the first two, and so on."""
-        values = tuple([node.labels.get(label, "") for label in self._labels])
+        """Return the keys of the node's groups: by the first key, by the first two, and so on."""
+        values = tuple([node_value(node, key) for key in self._keys])
         return [values[: n + 1] for n in range(len(values))]

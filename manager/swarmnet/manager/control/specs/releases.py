@@ -31,6 +31,16 @@ def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
         each.host_ip or each.keep_client_address for each in spec.endpoint.ports
     ):
         require_feature(transaction, Feature.ROUTING_OPTIONS)
+    if _has_new_placement_keys(spec):
+        require_feature(transaction, Feature.PLACEMENT_KEYS)
+
+
+def _has_new_placement_keys(spec: types.ServiceSpec) -> bool:
+    """Report whether a constraint or preference would make the control loops of 0.2.0 fail."""
+    return any(not each.startswith("spread=node.labels.") for each in spec.placement_preferences) or any(
+        each.key == "node.ip" or not each.text.lstrip().startswith(each.key)
+        for each in parse_constraints(spec.constraints)
+    )
 
 
 def require_feature(transaction: Transaction, feature: Feature) -> None:

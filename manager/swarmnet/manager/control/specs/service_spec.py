@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 from google.protobuf.duration_pb2 import Duration
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.docker.option_labels import OPTION_LABELS
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_REPLICAS, RESTART_DELAY_S, STOP_GRACE_PERIOD_S, UPDATE_MONITOR_S
@@ -20,11 +23,11 @@ from swarmnet.manager.control.specs.task_spec import (
     check_task,
 )
 from swarmnet.manager.control.specs.templates import expand_for_sample_task
-from swarmnet.manager.orchestrator.constraints import parse_constraints
+from swarmnet.manager.orchestrator.constraints import parse_constraints, parse_platform, parse_preference
 from swarmnet.manager.orchestrator.scheduler_filters import has_image
-from swarmnet.manager.orchestrator.scheduler_usage import parse_preference
 
 HOST_IMAGE: Final = "host"
+_IMAGE: Final = re.compile(r"(\[[\da-fA-F:]+\]|\w)[\w.:/@+-]*", re.ASCII)
 
 
 def validated_spec(spec: types.ServiceSpec) -> types.ServiceSpec:
@@ -38,11 +41,18 @@ def validated_spec(spec: types.ServiceSpec) -> types.ServiceSpec:
             f"service {out.name} has no image",
             hint='Specify an image, or "host" to run the host\'s programs.',
         )
+    if labels := sorted(OPTION_LABELS.keys() & out.labels.keys()):
+        raise InvalidArgument(
+            f"the label {labels[0]} works only in stack files and in the Docker API",
+            hint="Use --allow-from, --endpoint-locality or --publish, or their fields in ServiceSpec.",
+        )
     _check_mode(out)
     _check_environment(out.env)
     parse_constraints(out.constraints)
     for preference in out.placement_preferences:
         parse_preference(preference)
+    for platform in out.platforms:
+        parse_platform(platform)
     check_task(expand_for_sample_task(out))
     check_privileges(out)
     _check_policy(out.update, "update")
@@ -169,10 +179,17 @@ def check_host_tasks(spec: types.ServiceSpec, before: types.ServiceSpec | None =
 
 
 def check_image(image: str, nodes: Iterable[types.Node]) -> None:
-    """Raise FailedPrecondition if there are ready workers and none of them has the image."""
+    """Raise FailedPrecondition if there are ready workers and none of them has the image.
+
+    Raise InvalidArgument instead if no registry could have an image of that name.
+    """
     workers = [
         each for each in nodes if each.role == types.ROLE_WORKER and each.state == types.NODE_STATE_READY
     ]
+    if not _IMAGE.fullmatch(image) and not any(image in each.capabilities.images for each in workers):
+        raise InvalidArgument(
+            f"invalid image reference {image!r}", hint="Write it as [REGISTRY/]NAME[:TAG][@DIGEST]."
+        )
     if not workers or any(has_image(each.capabilities, image) for each in workers):
         return
     plain, pinned, _ = image.partition("@")
@@ -185,6 +202,6 @@ def check_image(image: str, nodes: Iterable[types.Node]) -> None:
     known = sorted({HOST_IMAGE, *(name for each in workers for name in each.capabilities.images)})
     raise FailedPrecondition(
         f"no node has the image {image}",
-        hint=f"Load it with `docker save {image} | swarmnet image load --all`, or use workers with an "
-        f"engine (--docker-host), which pull it. Available images: {', '.join(known)}.",
+        hint=f"Load it with `docker save {shlex.quote(image)} | swarmnet image load --all`, or use workers "
+        f"with an engine (--docker-host), which pull it. Available images: {', '.join(known)}.",
     )

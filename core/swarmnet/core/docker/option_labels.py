@@ -1,0 +1,129 @@
+"""The service labels that carry swarmnet's own options through Docker's API and stack files.
+
+    swarmnet.allow-from             api:5432, *:80@front
+    swarmnet.endpoint-locality      prefer-node
+    swarmnet.host-ip                8080=127.0.0.1, 53/udp=10.0.0.0/8       or one address for all ports
+    swarmnet.keep-client-address    443, 53/udp                             or true for all ingress ports
+
+Docker's clients drop fields that they do not know but resend labels, so their updates keep these options.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.network import policy
+
+LOCALITY: Final = "swarmnet.endpoint-locality"
+HOST_IP: Final = "swarmnet.host-ip"
+KEEP_CLIENT_ADDRESS: Final = "swarmnet.keep-client-address"
+_STACK: Final = "com.docker.stack.namespace"
+_PREFER_NODE: Final = "prefer-node"
+
+
+def read_option_labels(spec: types.ServiceSpec) -> list[str]:
+    """Replace the option labels of `spec` by the options, and return warnings about misspelled ones.
+
+    Raise InvalidArgument, naming the label, for an invalid value.
+    """
+    for label, read in OPTION_LABELS.items():
+        if label in spec.labels:
+            try:
+                read(spec, spec.labels.pop(label).strip())
+            except InvalidArgument as error:
+                raise InvalidArgument(f"label {label}: {error.message}", hint=error.hint) from None
+    for entry in spec.container_labels:
+        if (label := entry.partition("=")[0]) in OPTION_LABELS:
+            raise InvalidArgument(
+                f"{label} has no effect as a container label",
+                hint="Make it a service label: deploy.labels in a stack file, or --label.",
+            )
+    return [
+        f"label {label} has no effect: swarmnet reads only {', '.join(OPTION_LABELS)}"
+        for label in sorted(spec.labels)
+        if label.lower().startswith("swarmnet.")
+    ]
+
+
+def labels_with_options(spec: types.ServiceSpec) -> dict[str, str]:
+    """Return a service's labels as Docker's clients see them, sorted by name."""
+    ports = spec.endpoint.ports
+    options = {
+        policy.LABEL: policy.to_label(spec.allow_from, spec.labels.get(_STACK, "")),
+        LOCALITY: _PREFER_NODE if spec.endpoint.prefer_local else "",
+        HOST_IP: ", ".join(f"{port_name(each)}={each.host_ip}" for each in ports if each.host_ip),
+        KEEP_CLIENT_ADDRESS: ", ".join(port_name(each) for each in ports if each.keep_client_address),
+    }
+    return dict(sorted({**spec.labels, **{name: text for name, text in options.items() if text}}.items()))
+
+
+def port_name(port: types.PublishedPort) -> str:
+    """Return a port's name in labels: its published number, or `:TARGET` if the managers choose it."""
+    protocol = "/udp" if port.protocol == types.PORT_PROTOCOL_UDP else ""
+    return f"{port.published}{protocol}" if port.published else f":{port.target}{protocol}"
+
+
+def _read_rules(spec: types.ServiceSpec, text: str) -> None:
+    spec.allow_from.extend(policy.from_label(text, spec.labels.get(_STACK, "")))
+
+
+def _read_locality(spec: types.ServiceSpec, text: str) -> None:
+    if text.lower() not in ("any", _PREFER_NODE):
+        raise InvalidArgument(f"invalid value {text!r}", hint=f"Use any or {_PREFER_NODE}.")
+    spec.endpoint.prefer_local = text.lower() == _PREFER_NODE
+
+
+def _read_host_ips(spec: types.ServiceSpec, text: str) -> None:
+    by_name = _ports_by_name(spec)
+    for entry in _entries(text) or [""]:
+        name, equals, address = entry.rpartition("=")
+        if not address:  # an unset variable in a stack file must not open the port on all addresses
+            raise InvalidArgument("an address is missing", hint="Write ADDRESS, or a list of PORT=ADDRESS.")
+        for port in _find_ports(by_name, name) if equals else spec.endpoint.ports:
+            if port.host_ip not in ("", address):
+                raise InvalidArgument(f"port {port_name(port)} has two addresses", hint="Keep one of them.")
+            port.host_ip = address
+
+
+def _read_kept_addresses(spec: types.ServiceSpec, text: str) -> None:
+    if text.lower() in ("true", "false"):
+        for port in spec.endpoint.ports:
+            port.keep_client_address = text.lower() == "true" and port.mode == types.PUBLISH_MODE_INGRESS
+        return
+    by_name = _ports_by_name(spec)
+    for name in _entries(text):
+        for port in _find_ports(by_name, name):
+            port.keep_client_address = True
+
+
+def _entries(text: str) -> list[str]:
+    return list(dict.fromkeys(re.findall(r"[^,\s]+", text)))
+
+
+def _ports_by_name(spec: types.ServiceSpec) -> dict[str, list[types.PublishedPort]]:
+    by_name: dict[str, list[types.PublishedPort]] = {}
+    for port in spec.endpoint.ports:
+        by_name.setdefault(port_name(port), []).append(port)
+    return by_name
+
+
+def _find_ports(by_name: Mapping[str, list[types.PublishedPort]], name: str) -> list[types.PublishedPort]:
+    if (ports := by_name.get(name.lower().removesuffix("/tcp"))) is None:
+        raise InvalidArgument(
+            f"the service does not publish port {name!r}",
+            hint=f"Change or remove the label. Published ports: {', '.join(by_name) or 'none'}.",
+        )
+    return ports
+
+
+OPTION_LABELS: Final[Mapping[str, Callable[[types.ServiceSpec, str], None]]] = {
+    policy.LABEL: _read_rules,
+    LOCALITY: _read_locality,
+    HOST_IP: _read_host_ips,
+    KEEP_CLIENT_ADDRESS: _read_kept_addresses,
+}
+"""For each label, the function that sets its option in a spec."""
