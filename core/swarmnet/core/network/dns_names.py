@@ -23,6 +23,8 @@ Address: TypeAlias = IPv4Address | IPv6Address
 Backends: TypeAlias = Mapping[str, tuple[Address, ...]]
 """The addresses that receive new connections, keyed by their group's `service_mark`."""
 
+UNCONNECTED_ADDRESS: Final = IPv4Address("127.0.1.1")
+"""The address of the hostname in a sandbox that is on no network."""
 _BACKENDS_PREFIX: Final = "tasks."
 
 
@@ -39,6 +41,8 @@ class EndpointGroup:
     aliases: tuple[str, ...] = ()
     virtual: tuple[Address, ...] = ()
     ports: tuple[HostPort, ...] = ()
+    stack: str = ""
+    """Groups of one stack resolve a shared name to each other, not to other stacks' groups."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,12 @@ first sibling, on the right, so the signature covers it:
 
     sibling     "swarmnet no." . number (u64)
 
-Release 0.1.0 ignores the number and verifies such a signature like any other. A missing number is 0.
+The DNS names of a numbered endpoint are covered in the same way, by a second sibling on the right:
+
+    sibling     hash(2 . the names, joined by newlines)
+
+Release 0.1.0 ignores both siblings' meaning, 0.2.0 that of the second, and they verify such a signature like
+any other. A missing number is 0.
 """
 
 from __future__ import annotations
@@ -28,6 +33,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import reduce
 from hashlib import sha256
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
 from typing import Final, NamedTuple
@@ -47,9 +53,11 @@ leaves as targets.
 """
 _LONGEST_PATH: Final = 5
 BATCH: Final = 1 << _LONGEST_PATH
-"""The most endpoints that share a signature; half as many if they have numbers. Larger batches would cost
-bytes and save almost nothing.
+"""The most endpoints that share a signature; half as many with numbers, and a quarter with names too. Larger
+batches would cost bytes and save almost nothing.
 """
+MAX_NAMES_BYTES: Final = 400
+"""The limit on an endpoint's names, counting two more bytes for each, so that it fits a gossip datagram."""
 _NUMBERED: Final = b"swarmnet no."
 _NUMBER_AT: Final = _ED25519_BYTES + 1 + len(_NUMBERED)
 _FIRST_END: Final = _ED25519_BYTES + 1 + _HASH_BYTES
@@ -64,7 +72,7 @@ class Endpoint:
 
     `serving`: it accepts new connections. `superseded`: it still runs, but a replacement takes them. These
     two are set by its node and are not signed. `number` grows each time its address is reassigned, and is
-    signed.
+    signed, as are its own DNS `names`, of which the first is its hostname.
     """
 
     network_id: str
@@ -75,6 +83,7 @@ class Endpoint:
     serving: bool = True
     number: int = 0
     superseded: bool = False
+    names: tuple[str, ...] = ()
 
     def signed_bytes(self) -> bytes:
         """Return the bytes that the signature covers: the label, then each field prefixed with its length
@@ -157,8 +166,18 @@ def number_of(signature: bytes) -> int:
     return int.from_bytes(signature[_NUMBER_AT:_FIRST_END], "big")
 
 
+def signed_names(names: Sequence[str], signature: bytes) -> tuple[str, ...]:
+    """Return `names` if they are the ones in an endpoint's signature, and otherwise none.
+
+    Trust them only after verifying the signature.
+    """
+    if not names or signature[_FIRST_END : _FIRST_END + _HASH_BYTES] != _hash_names(names):
+        return ()
+    return tuple("\n".join(names).split("\n"))  # the hash does not tell two names from one with a newline
+
+
 def sign(private: SecretBytes, endpoint: Endpoint) -> bytes:
-    """Sign a single endpoint. The signature has 64 bytes, or 85 with a number."""
+    """Sign a single endpoint. The signature has 64 bytes, 85 with a number, and 105 with names too."""
     if endpoint.number:
         return _sign_batch(private, (endpoint,))[0]
     return Ed25519PrivateKey.from_private_bytes(private.reveal()).sign(endpoint.signed_bytes())
@@ -167,7 +186,7 @@ def sign(private: SecretBytes, endpoint: Endpoint) -> bytes:
 def sign_all(private: SecretBytes, endpoints: Sequence[Endpoint]) -> list[bytes]:
     """Sign the endpoints in batches, and return one signature for each."""
     signatures = []
-    batch_size = BATCH // 2 if any(each.number for each in endpoints) else BATCH
+    batch_size = BATCH >> max([len(_own_siblings(each)) for each in endpoints], default=0)
     for start in range(0, len(endpoints), batch_size):
         batch = endpoints[start : start + batch_size]
         signatures += [sign(private, batch[0])] if len(batch) == 1 else _sign_batch(private, batch)
@@ -204,8 +223,9 @@ def verify(public: bytes, endpoint: Endpoint, signature: bytes) -> bool:
 
 
 def _sign_batch(private: SecretBytes, batch: Sequence[Endpoint]) -> list[bytes]:
-    paths = [_NUMBERED + each.number.to_bytes(8, "big") if each.number else b"" for each in batch]
-    row = [_node(_leaf(each), path) if path else _leaf(each) for each, path in zip(batch, paths, strict=True)]
+    siblings = [_own_siblings(each) for each in batch]
+    paths = [b"".join(each) for each in siblings]
+    row = [reduce(_node, own, _leaf(each)) for each, own in zip(batch, siblings, strict=True)]
     places, turns = list(range(len(row))), [0] * len(row)
     while len(row) > 1:
         for index, place in enumerate(places):
@@ -218,6 +238,18 @@ def _sign_batch(private: SecretBytes, batch: Sequence[Endpoint]) -> list[bytes]:
     key = Ed25519PrivateKey.from_private_bytes(private.reveal())
     ed25519 = key.sign(_LABEL_ROOT + row[0])
     return [ed25519 + bytes([turn]) + path for turn, path in zip(turns, paths, strict=True)]
+
+
+def _own_siblings(endpoint: Endpoint) -> list[bytes]:
+    """Return the start of an endpoint's path: the siblings that carry its number and its names."""
+    if not endpoint.number:
+        return []
+    number = _NUMBERED + endpoint.number.to_bytes(8, "big")
+    return [number, _hash_names(endpoint.names)] if endpoint.names else [number]
+
+
+def _hash_names(names: Sequence[str]) -> bytes:
+    return sha256(b"\2" + "\n".join(names).encode()).digest()[:_HASH_BYTES]
 
 
 def _leaf(endpoint: Endpoint) -> bytes:

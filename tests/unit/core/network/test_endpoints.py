@@ -19,6 +19,7 @@ from swarmnet.core.network.endpoints import (
     public_key,
     sign,
     sign_all,
+    signed_names,
     verify,
 )
 from swarmnet.core.secret import SecretBytes
@@ -141,3 +142,18 @@ def test_truncated_merkle_path_does_not_verify() -> None:
 )
 def test_the_mac_follows_the_address(address: str, mac: str) -> None:
     assert mac_of(address) == mac
+
+
+@pytest.mark.parametrize("count", [1, 3, BATCH])
+def test_signature_covers_the_names(count: int) -> None:
+    """A worker that knows no names also accepts the signature."""
+    named = [replace(each, number=7, names=(f"mq-{n}", f"mq.{n}")) for n, each in enumerate(many(count))]
+    box = sign(PRIVATE, replace(ENDPOINT, number=7, names=("box",)))
+    for endpoint, signature in zip(named, sign_all(PRIVATE, named), strict=True):
+        assert verify(PUBLIC, replace(endpoint, names=()), signature)
+        assert number_of(signature) == 7
+        assert signed_names(endpoint.names, signature) == endpoint.names
+        assert signed_names(["box"], signature) == signed_names([*endpoint.names, "box"], signature) == ()
+        renamed = signature[:85] + box[85:] + signature[105:]
+        assert signed_names(["box"], renamed) == ("box",)
+        assert not verify(PUBLIC, endpoint, renamed)
