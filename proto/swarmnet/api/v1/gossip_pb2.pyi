@@ -188,6 +188,7 @@ class TableEntry(_message.Message):
     SIGNATURE_FIELD_NUMBER: _builtins.int
     IDLE_FIELD_NUMBER: _builtins.int
     SUPERSEDED_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
     task_id: _builtins.bytes
     """the endpoint's id"""
     before: _builtins.int
@@ -203,6 +204,10 @@ class TableEntry(_message.Message):
     """takes no new connections: its owner is starting or about to stop"""
     superseded: _builtins.bool
     """idle because it is being replaced; used only if no other backend is known"""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """DNS names; ignored unless `signature` covers them"""
+
     def __init__(
         self,
         *,
@@ -214,10 +219,11 @@ class TableEntry(_message.Message):
         signature: _builtins.bytes = ...,
         idle: _builtins.bool = ...,
         superseded: _builtins.bool = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "deleted", b"deleted", "idle", b"idle", "ip", b"ip", "mac", b"mac", "signature", b"signature", "superseded", b"superseded", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "deleted", b"deleted", "idle", b"idle", "ip", b"ip", "mac", b"mac", "names", b"names", "signature", b"signature", "superseded", b"superseded", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,6 +23,7 @@ from swarmnet.core.network.endpoints import (
     Endpoint,
     mac_of_packed,
     number_of,
+    signed_names,
 )
 from swarmnet.core.network.gossip.limits import MAX_DECODED, MAX_DELTA_BYTES, MAX_META_BYTES
 from swarmnet.core.network.gossip.members import Rumor, State
@@ -288,7 +289,10 @@ def _parse_entry(network_id: str, owner: str, until: int, since: int, message: p
     ip = ip_address(message.ip)
     mac = message.mac.hex(":") or mac_of_packed(message.ip)
     number = number_of(message.signature)
-    endpoint = Endpoint(network_id, endpoint_id, ip, mac, owner, not message.idle, number, message.superseded)
+    names = signed_names(message.names[:], message.signature)
+    endpoint = Endpoint(
+        network_id, endpoint_id, ip, mac, owner, not message.idle, number, message.superseded, names
+    )
     return Entry(owner, endpoint_id, time, endpoint, message.signature)
 
 
@@ -312,6 +316,8 @@ def _split_delta(change: Delta) -> list[tuple[Delta, bytes]]:
     since, taken, size = change.since, list[Entry](), 0
     for entry in sorted(change.entries, key=lambda each: each.time):
         room = len(entry.signature) + len(entry.endpoint_id) + 48
+        if entry.endpoint is not None:
+            room += sum(len(name.encode()) + 3 for name in entry.endpoint.names)
         if taken and size + room > MAX_DELTA_BYTES - _DELTA_OVERHEAD_BYTES:
             rest = 0 if since else change.until - taken[-1].time
             pieces.append(_encode_delta(Delta(change.owner, since, taken[-1].time, tuple(taken), rest)))
@@ -340,4 +346,5 @@ def _encode_entry(entry: Entry, until: int) -> pb.TableEntry:
         message.signature = entry.signature
         message.idle = not entry.endpoint.serving
         message.superseded = entry.endpoint.superseded
+        message.names.extend(entry.endpoint.names)
     return message

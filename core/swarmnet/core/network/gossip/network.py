@@ -133,15 +133,15 @@ class Network:
         return True
 
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """Return the endpoints of the other reachable nodes, sorted. The tuple is cached until they change.
+        """Return the endpoints of the other reachable nodes. The tuple is cached until they change.
 
         If several endpoints have a valid signature for one address, the most recently assigned one wins.
         """
         if self._endpoints[0] != self._table.changes:
-            known = latest(e.endpoint for e in self._table.visible() if e.endpoint)
-            seen = (each for each in known if each.node_id != self._me)
-            order = sorted(seen, key=lambda each: (each.ip.version, int(each.ip), each.id))
-            self._endpoints = self._table.changes, tuple(order)
+            known = [entry.endpoint for entry in self._table.visible() if entry.endpoint is not None]
+            if len({int(each.ip) for each in known}) < len(known):  # rare, and much cheaper than `latest`
+                known = list(latest(known))
+            self._endpoints = self._table.changes, tuple([each for each in known if each.node_id != self._me])
         return self._endpoints[1]
 
     @property

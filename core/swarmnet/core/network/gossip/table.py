@@ -160,7 +160,12 @@ class Row:
         self.changed_at = now
 
     def live(self) -> list[Entry]:
-        return [each for held in (self.entries, self.awaited) for each in held.values() if not each.deleted]
+        return [
+            each
+            for held in (self.entries, self.awaited)
+            for each in held.values()
+            if each.endpoint is not None
+        ]
 
     def since(self, time: int) -> Delta:
         """Return this row's changes after the Lamport `time`, or all entries if tombstones were dropped."""
