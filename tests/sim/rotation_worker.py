@@ -64,6 +64,9 @@ class SimDatapath(Datapath):
         self._capability = Capability(esp=True)
         self._gateway = SimGateway()
 
+    async def _read_ahead(self, sandboxes: object) -> None:
+        """Do nothing: the fake kernel has no namespaces."""
+
     async def _run(self, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         return work(*args, **kwargs)
 
