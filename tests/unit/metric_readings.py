@@ -52,6 +52,7 @@ def worker_reading() -> of_worker.Reading:
         kernel={"XfrmInTmplMismatch": 20, "XfrmInNoPols": 1, "XfrmOutPolBlock": 2, "esp_sas": 4},
         tunnels=(NetworkTunnels("net", 2, True, tunnels),),
         certificate_end_s=7,
+        policy={"net": {"allowed": 9, "denied": 3, "would_deny": 0, "skipped": 1}},
     )
     return of_worker.Reading(member)
 

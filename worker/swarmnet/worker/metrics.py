@@ -9,6 +9,7 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from swarmnet.core.network.enforcement.ruleset import SKIPPED, VERDICTS
 from swarmnet.core.network.gossip.members import Rumor
 from swarmnet.host.daemon.metrics import labelled
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels
@@ -35,6 +36,8 @@ class MemberReading:
     kernel: Mapping[str, int]
     tunnels: tuple[NetworkTunnels, ...]
     certificate_end_s: float
+    policy: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    """The packet counters of each network that has a policy, by network ID."""
     dns_limits: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -95,6 +98,16 @@ def _member_metrics(member: MemberReading) -> Iterator[Metric]:
     help_ = "Times that a task's DNS queries hit a limit."
     yield labelled(CounterMetricFamily, "swarmnet_dns_limit_hits", help_, ("limit",), hits)
     yield from _tunnel_metrics(member.tunnels)
+    yield from _policy_metrics(member.policy)
+
+
+def _policy_metrics(networks: Mapping[str, Mapping[str, int]]) -> Iterator[Metric]:
+    packets = {(id_, name): each.get(name, 0) for id_, each in networks.items() for name in VERDICTS}
+    help_ = "Packets that network policy allowed, denied or would deny, without replies."
+    yield labelled(CounterMetricFamily, "swarmnet_policy_packets", help_, ("network", "verdict"), packets)
+    skipped = {(id_,): each.get(SKIPPED, 0) for id_, each in networks.items()}
+    help_ = "Packets that are missing from the list of flows, because it was full."
+    yield labelled(CounterMetricFamily, "swarmnet_policy_skipped_packets", help_, ("network",), skipped)
 
 
 def _tunnel_metrics(networks: tuple[NetworkTunnels, ...]) -> Iterator[Metric]:

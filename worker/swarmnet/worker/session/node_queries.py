@@ -19,6 +19,7 @@ from swarmnet.api.v1 import images_pb2 as images
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1 import usage_pb2 as usage
 from swarmnet.api.v1 import volumes_pb2 as volumes
+from swarmnet.api.v1.flows_pb2 import NodeFlows
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.limits import NODE_QUERY_TIMEOUT_S
 from swarmnet.core.network.keys.epochs import Role
@@ -37,13 +38,14 @@ _ROLES: Final = {
 
 
 class Kernel(Protocol):
-    """The data path operations that answer queries about encryption."""
+    """The data path operations that answer queries about encryption and flows."""
 
     @property
     def firewall(self) -> str: ...
     async def counters(self) -> dict[str, int]: ...
     async def tunnels(self) -> tuple[NetworkTunnels, ...]: ...
     async def probe(self, network_id: str) -> list[PeerProbes]: ...
+    async def flows(self, network_id: str) -> NodeFlows: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +105,8 @@ async def _dispatch(
     elif question.HasField("probe"):
         probed = await kernel.probe(question.probe.network_id)
         reply.probes.CopyFrom(encryption.NodeProbes(peers=[_probes(each) for each in probed]))
+    elif question.HasField("flows"):
+        reply.flows.CopyFrom(await kernel.flows(question.flows.network_id))
     elif question.HasField("exec"):
         await handlers.begin_exec(question.exec)
     elif question.HasField("health"):

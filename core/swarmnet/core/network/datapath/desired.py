@@ -11,6 +11,7 @@ from typing import Final
 
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.enforcement.rules import NetworkPolicy
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 
@@ -95,6 +96,7 @@ class DesiredNetwork:
     mtu: int = 0
     virtuals: tuple[VirtualIp, ...] = ()
     mesh: frozenset[str] | None = None
+    policy: NetworkPolicy | None = None
 
 
 @dataclass(frozen=True, slots=True)

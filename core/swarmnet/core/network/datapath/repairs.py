@@ -47,12 +47,19 @@ _DESCRIPTIONS: Final[Mapping[type[Step], str]] = {
 }
 
 
-def repairs(steps: Iterable[Step], of: Iterable[DesiredNetwork]) -> dict[str, str]:
-    """Return a summary of repair steps by network ID. The key "" holds steps of none of these networks."""
+def repairs(
+    steps: Iterable[Step], of: Iterable[DesiredNetwork], policies: Iterable[str] = ()
+) -> dict[str, str]:
+    """Return a summary of repair steps by network ID. The key "" holds steps of none of these networks.
+
+    `policies` are the IDs of the networks whose policy table was reinstalled.
+    """
     of = list(of)
     networks = {network_name(each.id): each.id for each in of}
     ports = {each.port: each.id for each in of if each.encrypted}
     counts: dict[str, Counter[str]] = defaultdict(Counter)
+    for network_id in policies:
+        counts[network_id]["network policy reinstalled"] += 1
     for step in steps:
         counts[_network(step, networks, ports)][_DESCRIPTIONS[type(step)]] += 1
     return {

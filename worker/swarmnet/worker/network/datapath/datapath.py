@@ -12,11 +12,13 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final, ParamSpec, TypeVar
 
 import structlog
 
+from swarmnet.api.v1.flows_pb2 import NodeFlows
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere, ResourceExhausted
 from swarmnet.core.network.datapath.desired import (
     Desired,
@@ -54,6 +56,7 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay.links import Links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.overlay.neighbours import raise_neighbour_limits
+from swarmnet.worker.network.policy.enforcer import Enforcer, can_enforce
 
 log = structlog.get_logger()
 
@@ -84,6 +87,7 @@ class Datapath:
 
     def __init__(self, run_dir: Path, state_dir: Path, egress_subnets: Sequence[str] = ()) -> None:
         self._namespaces = Namespaces(run_dir / "netns")
+        self._enforcer = Enforcer(self._namespaces)
         self._ledger_path = state_dir / "datapath" / "ledger.json"
         self._encapsulation = Encapsulation(run_dir / "esp-in-udp")
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="datapath")
@@ -185,6 +189,18 @@ class Datapath:
     async def tunnels(self) -> tuple[NetworkTunnels, ...]:
         """Return the SA statistics of each encrypted network; empty before the first `apply`."""
         return await self._run(self._tunnels)
+
+    async def can_enforce_policy(self) -> bool:
+        """Report whether this host can enforce network policy. Only the first call tests it."""
+        return await self._run(can_enforce)
+
+    async def flows(self, network_id: str) -> NodeFlows:
+        """Return the flows that a network's policy has recorded on this node."""
+        return await self._run(self._enforcer.flows, network_id)
+
+    async def policy_counters(self) -> dict[str, dict[str, int]]:
+        """Return the packet counts by verdict of each network that has a policy, by network ID."""
+        return await self._run(self._enforcer.counters)
 
     async def probe(self, network_id: str) -> list[PeerProbes]:
         """Send probes to each peer on a network and capture the underlay for a few seconds.
@@ -350,6 +366,7 @@ class Datapath:
             return work()
 
     def _close(self) -> None:
+        self._enforcer.close()
         self._namespaces.close()
         for each in self._sockets:
             each.close()
@@ -363,8 +380,9 @@ class Datapath:
             return Report()
         was_settled, self._actual = self._actual is not None, None
         planned: list[Step] = []
+        drifted = self._enforcer.check()
         found = self._apply(desired, planned)
-        return replace(found, repairs=repairs(planned, desired.networks)) if was_settled else found
+        return replace(found, repairs=repairs(planned, desired.networks, drifted)) if was_settled else found
 
     def _apply(self, desired: Desired, planned: list[Step]) -> Report:
         """Program the kernel, and add the first plan's steps to `planned`. They hold keys: drop them."""
@@ -422,7 +440,8 @@ class Datapath:
             if attempt == 0:
                 planned.extend(steps)
             self._actual = None  # stays unknown if this is interrupted
-            failures = self._kernel.execute(steps, actual, owners)
+            enforce = partial(self._enforcer.update, desired, wanted, actual)
+            failures = self._kernel.execute(steps, actual, owners, enforce)
             self._actual = actual if not failures else None
             if steps:
                 log.info("data path programmed", steps=len(steps), failed=len(failures))
@@ -478,6 +497,7 @@ class Datapath:
 
     def _remove_all(self) -> dict[str, str]:
         self._desired = None
+        self._enforcer.close()
         self._layouts = LayoutCache(release_gil)
         self._actual = None
         actual = self._kernel.read()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 from typing import Any, Final
 
@@ -34,6 +34,7 @@ from swarmnet.worker.network.nat.balancers import Balancers
 from swarmnet.worker.network.overlay.links import NETWORK_PREFIX, SANDBOX_PREFIX, Links
 
 _FORWARDING: Final = (PutForward, DropForward)
+_CONNECTING: Final = (PutForward, BuildSandbox)
 _POLICIES: Final = (PutPolicy, DropPolicy)
 _BROKEN = NetworkLinks(0, 0, "", 0)
 """The state of a network whose bridge or VXLAN device is incomplete. It equals no desired state."""
@@ -72,13 +73,27 @@ class Kernel:
             filters={name: each.filters for name, each in seen.items() if each.filters},
         )
 
-    def execute(self, steps: Sequence[Step], actual: Layout, owners: Mapping[int, str]) -> dict[str, str]:
-        """Execute the steps and update `actual`. Return the first error of each network or sandbox by
-        name."""
+    def execute(
+        self,
+        steps: Sequence[Step],
+        actual: Layout,
+        owners: Mapping[int, str],
+        enforce: Callable[[], Mapping[str, str]] = dict,
+    ) -> dict[str, str]:
+        """Execute the steps and update `actual`. Return the first error of each network or sandbox by name.
+
+        `enforce` updates network policy from `actual` and returns errors by network. It runs before any
+        address changes its owner, and again before a load balancer can use the new owners.
+        """
         outcome = Outcome(actual, owners)
-        for _, group in groupby(steps, key=_batch):
-            release_gil()
-            self._execute_batch(list(group), outcome)
+        connected = max((at for at, step in enumerate(steps, 1) if isinstance(step, _CONNECTING)), default=0)
+        for part in (steps[:connected], steps[connected:]) if connected else (steps,):
+            for name, reason in enforce().items():
+                if name not in outcome.failures:
+                    outcome.failed(name, reason)
+            for _, group in groupby(part, key=_batch):
+                release_gil()
+                self._execute_batch(list(group), outcome)
         return outcome.summary()
 
     def _execute_batch(self, group: list[Any], outcome: Outcome) -> None:

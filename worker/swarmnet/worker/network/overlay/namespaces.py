@@ -81,12 +81,16 @@ class Namespaces:
             self._drop_cache(name)
         return mounted
 
+    def exists(self, name: str) -> bool:
+        path = self.path(name)
+        return path.exists() and self._mounted(path)
+
     def create(self, name: str) -> bool:
         """Create a namespace with forwarding and IPv6 off, or mount an adopted one. Return False if it
         exists."""
         path = self.path(name)
         self._directory.mkdir(parents=True, exist_ok=True)
-        if path.exists() and self._mounted(path):
+        if self.exists(name):
             return False
         self._drop_cache(name)
         path.touch(mode=0o600)
@@ -157,7 +161,7 @@ class Namespaces:
         self._drop_cache(name)
         self._adopted_pids.pop(name, None)
         path = self.path(name)
-        if path.exists() and self._mounted(path):
+        if self.exists(name):
             check(libc.umount2(os.fsencode(path), MNT_DETACH), f"umount {path}")
         path.unlink(missing_ok=True)
         if self._adoptions.pop(name, None):
@@ -245,6 +249,14 @@ def in_namespace_of(pid: int) -> Iterator[None]:
     """Move the calling thread into a process's or thread's network namespace for the context."""
     with _restoring_namespace():
         enter_namespace_of(pid)
+        yield
+
+
+@contextmanager
+def in_temporary_namespace() -> Iterator[None]:
+    """Move the calling thread into a new, unnamed network namespace for the context."""
+    with _restoring_namespace():
+        check(libc.unshare(_CLONE_NEWNET), "unshare")
         yield
 
 

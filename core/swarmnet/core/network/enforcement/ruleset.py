@@ -1,0 +1,309 @@
+"""The nftables commands that enforce a policy on a network's bridge.
+
+Frames are identified by their MACs, which the bridge and the VXLAN device bind to a port or node. While a
+frame is in the table, its mark holds the source's identity and its priority the destination's.
+
+The receiving node checks every frame. So does the sending node, which is the first to know that one of its
+addresses has a new owner. Many kernels cannot track connections on a bridge, so replies are recognised thus:
+
+    TCP    any segment but an opening SYN, from a port that the receiver may connect to
+    UDP    a datagram from such a port, to a port that has sent to it; the client's node remembers these
+    ICMP   an echo reply to a service that may send requests
+
+ICMP errors and non-initial fragments have no ports. They pass between services that any rule connects.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from swarmnet.core.network.datapath.layout import VXLAN
+from swarmnet.core.network.enforcement.rules import ALL_PORTS, ATTACHED_IDENTITY, BLOCK_BITS, Key
+from swarmnet.core.network.policy import Mode
+
+TABLE_NAME: Final = "swarmnet-policy"
+_TABLE: Final = f"bridge {TABLE_NAME}"
+REMOVE: Final = (f"add table {_TABLE}", f"delete table {_TABLE}")
+
+VERDICTS: Final = ("allowed", "denied", "would_deny")
+"""The names of the sets that record flows, and of the counters of their packets."""
+SKIPPED: Final = "skipped"
+"""The counter of packets whose flow did not fit into its set."""
+MAX_FLOWS: Final = 4096
+FLOW_TIMEOUT_S: Final = 24 * 3600
+
+_UDP_SETS: Final = {"sent": "timeout 2h; gc-interval 1m", "overflow": "timeout 30s; gc-interval 5s"}
+"""A local endpoint's sets of UDP requests. They are its own, so that no other endpoint can fill them."""
+_MAX_UDP_FLOWS: Final = 65536
+_FIRST_EPHEMERAL_PORT: Final = 32768
+"""Tells requests from replies when flows are recorded. It never affects a verdict."""
+_FLOW_TYPE: Final = "mark . classid . inet_proto . inet_service"
+_MEMBER_SETS: Final = (
+    ("map", "sources", "ether_addr : mark"),
+    ("map", "destinations", "ether_addr : classid"),
+    ("set", "local_macs", "ether_addr"),
+    ("map", "udp_from", "ether_addr : verdict"),
+    ("map", "udp_to", "ether_addr : verdict"),
+)
+
+
+class Member(NamedTuple):
+    """The owner of a MAC. `sandbox` is the name of its sandbox if it is local, and empty otherwise."""
+
+    identity: int
+    sandbox: str = ""
+
+
+class _Lookup(NamedTuple):
+    """The set that holds the keys of one block size for one direction."""
+
+    bits: int | None
+    any_source: bool
+    reply: bool
+
+    @property
+    def name(self) -> str:
+        kind = "pairs" if self.bits is None else self.bits
+        return f"{'reply' if self.reply else 'request'}_{'any_' * self.any_source}{kind}"
+
+    def fields(self, sender: str, receiver: str, protocol: str, port: str) -> str:
+        """Concatenate those of the fields that this set has."""
+        fields = [sender if self.reply else receiver] if self.any_source else [sender, receiver]
+        if self.bits is not None:
+            fields += [protocol] if self.bits == ALL_PORTS else [protocol, port]
+        return " . ".join(fields)
+
+    def element(self, key: Key) -> str:
+        ends = key.source or 0, key.destination
+        sender, receiver = ends[::-1] if self.reply else ends
+        return self.fields(str(sender), _classid(receiver), str(key.protocol), str(key.port))
+
+    def match(self) -> str:
+        port = "th sport" if self.reply else "th dport"
+        if self.bits:
+            port += f" & {0x10000 - (1 << self.bits)}"
+        match = f"{self.fields('meta mark', 'meta priority', 'meta l4proto', port)} @{self.name}"
+        if not self.any_source:
+            return match
+        if self.reply:
+            return f"meta priority != {_classid(0)} meta priority != {_classid(ATTACHED_IDENTITY)} {match}"
+        return f"meta mark != 0 meta mark != {ATTACHED_IDENTITY} {match}"
+
+
+_LOOKUPS: Final = tuple(
+    _Lookup(bits, any_source, reply)
+    for bits in (*BLOCK_BITS, None)
+    for any_source in (False, True)
+    for reply in (False, True)
+)
+
+
+def _classid(identity: int) -> str:
+    return f'"{identity >> 16:x}:{identity & 0xFFFF:x}"'
+
+
+def reset() -> Iterator[str]:
+    """Create the table, or empty it of all but the recorded flows and UDP requests."""
+    yield from (f"add table {_TABLE}", f"flush table {_TABLE}")
+    yield f"add chain {_TABLE} forward {{ type filter hook forward priority 0; policy drop; }}"
+    lookups = (("set", each.name, each.fields(*_FLOW_TYPE.split(" . "))) for each in _LOOKUPS)
+    for kind, name, type_ in (*_MEMBER_SETS, *lookups):
+        yield from (f"add {kind} {_TABLE} {name} {{ type {type_}; }}", f"flush {kind} {_TABLE} {name}")
+    for name in VERDICTS:
+        yield _dynamic_set(name, _FLOW_TYPE, MAX_FLOWS, f"timeout {FLOW_TIMEOUT_S}s; gc-interval 1m")
+    yield from (f"add counter {_TABLE} {name}" for name in (*VERDICTS, SKIPPED))
+
+
+def _dynamic_set(name: str, type_: str, size: int, expiry: str) -> str:
+    return f"add set {_TABLE} {name} {{ type {type_}; flags dynamic,timeout; size {size}; {expiry}; }}"
+
+
+def change_keys(before: frozenset[Key], after: frozenset[Key]) -> Iterator[str]:
+    for verb, keys in (("delete", before - after), ("add", after - before)):
+        elements = defaultdict(list)
+        for key in keys:
+            for reply in (False, True):
+                lookup = _Lookup(key.bits, key.source is None, reply)
+                elements[lookup.name].append(lookup.element(key))
+        yield from _change_elements(verb, elements)
+
+
+def change_members(removed: Mapping[str, Member], added: Mapping[str, Member]) -> Iterator[str]:
+    """Remove and add the owners of MACs."""
+    for verb, members in (("delete", removed), ("add", added)):
+        elements = defaultdict(list)
+        for mac, (identity, sandbox) in members.items():
+            values = {"sources": str(identity), "destinations": _classid(identity)}
+            if sandbox:
+                values |= {"udp_from": f"jump from_{sandbox}", "udp_to": f"jump to_{sandbox}"}
+                elements["local_macs"].append(mac)
+            for name, value in values.items():
+                elements[name].append(f"{mac} : {value}" if verb == "add" else mac)
+        yield from _change_elements(verb, elements)
+
+
+def _change_elements(verb: str, elements: Mapping[str, list[str]]) -> Iterator[str]:
+    return (f"{verb} element {_TABLE} {name} {{ {', '.join(each)} }}" for name, each in elements.items())
+
+
+def add_sandbox(sandbox: str) -> Iterator[str]:
+    """Create the sets and chains that remember a local endpoint's UDP requests."""
+    request, reply = "meta mark . udp sport . udp dport", "meta mark . udp dport . udp sport"
+    sets = {f"{kind}_{sandbox}": expiry for kind, expiry in _UDP_SETS.items()}
+    for name, expiry in sets.items():
+        yield _dynamic_set(name, "mark . inet_service . inet_service", _MAX_UDP_FLOWS, expiry)
+    yield from _replace_chains(
+        {
+            f"from_{sandbox}": [f"update @{each} {{ {request} }} return" for each in sets],
+            f"to_{sandbox}": [
+                f"{reply} @{each} update @{each} {{ {reply} }} goto udp_reply" for each in sets
+            ],
+        }
+    )
+
+
+def remove_sandbox(sandbox: str) -> Iterator[str]:
+    for chain in (f"from_{sandbox}", f"to_{sandbox}"):
+        yield from (f"flush chain {_TABLE} {chain}", f"delete chain {_TABLE} {chain}")
+    yield from (f"delete set {_TABLE} {kind}_{sandbox}" for kind in _UDP_SETS)
+
+
+def sandboxes_in(set_names: Iterable[str]) -> set[str]:
+    """Return the sandboxes that have sets in a table."""
+    return {name.removeprefix("sent_") for name in set_names if name.startswith("sent_")}
+
+
+def used_lookups(keys: Iterable[Key]) -> tuple[_Lookup, ...]:
+    used = {(key.bits, key.source is None) for key in keys}
+    return tuple(each for each in _LOOKUPS if (each.bits, each.any_source) in used)
+
+
+def chains(mode: Mode, lookups: Collection[_Lookup]) -> Iterator[str]:
+    """Replace the chains that all endpoints share."""
+    requests, replies = (
+        [each for each in lookups if each.bits is not None and each.reply is reply] for reply in (False, True)
+    )
+    pairs = (each for each in lookups if each.bits is None)
+    return _replace_chains(
+        {
+            "forward": _FORWARD,
+            "check_related": [*(f"{each.match()} goto deliver" for each in pairs), "goto refuse"],
+            **_tcp_chains(requests, replies),
+            **_udp_chains(mode, requests, replies),
+            **_icmp_chains(requests, replies),
+            **_verdict_chains(mode),
+        }
+    )
+
+
+def _replace_chains(rules: Mapping[str, Iterable[str]]) -> Iterator[str]:
+    for name in rules:
+        yield from (f"add chain {_TABLE} {name}", f"flush chain {_TABLE} {name}")
+    yield from (f"add rule {_TABLE} {name} {rule}" for name, each in rules.items() for rule in each)
+
+
+_CLEAR: Final = f"meta mark set 0 meta priority set {_classid(0)}"
+_FORWARD: Final = (
+    # Before Linux 5.18, the bridge accepts a local MAC from the tunnel.
+    f"iifname {VXLAN} ether saddr @local_macs drop",
+    f"{_CLEAR} meta mark set ether saddr map @sources",
+    "meta priority set ether daddr map @destinations",
+    "meta protocol ip ip frag-off & 0x1fff != 0 goto check_fragment",
+    "meta protocol ip6 frag frag-off != 0 goto check_related",
+    "meta l4proto tcp goto check_tcp",
+    "meta l4proto udp goto check_udp",
+    "meta protocol arp goto deliver",
+    "meta l4proto { 1, 58 } goto check_icmp",
+    "meta protocol { ip, ip6 } goto deny_portless",
+)
+
+
+def _tcp_chains(requests: Iterable[_Lookup], replies: Iterable[_Lookup]) -> dict[str, list[str]]:
+    return {
+        # A fragment at offset 8 would carry the flags past the check of the first one (RFC 1858).
+        "check_fragment": [
+            "meta protocol ip ip protocol tcp ip frag-off & 0x1fff == 1 goto refuse",
+            "goto check_related",
+        ],
+        "check_tcp": [
+            *(f"{each.match()} goto {'allow_tcp_range' if each.bits else 'allow'}" for each in requests),
+            "tcp flags & (syn | ack) == syn goto deny",
+            *(f"{each.match()} goto deliver" for each in replies),
+            # Record connections that were opened before the policy changed.
+            f"tcp sport >= {_FIRST_EPHEMERAL_PORT} tcp dport < {_FIRST_EPHEMERAL_PORT} goto deny",
+            "goto refuse",
+        ],
+        "allow_tcp_range": [
+            f"tcp dport >= {_FIRST_EPHEMERAL_PORT} tcp flags & (syn | ack) != syn goto deliver",
+            "goto allow",
+        ],
+    }
+
+
+def _udp_chains(mode: Mode, requests: Iterable[_Lookup], replies: Iterable[_Lookup]) -> dict[str, list[str]]:
+    allowed_replies = [f"{each.match()} goto deliver" for each in replies]
+    learning = mode is Mode.LEARN
+    return {
+        "check_udp": [
+            "ether daddr vmap @udp_to",
+            *(f"{each.match()} goto allow_udp" for each in requests),
+            "goto learn_udp" if learning else f"oifname {VXLAN} jump udp_reply",
+            "goto deny",
+        ],
+        "udp_reply": ["goto deliver"] if learning else allowed_replies,
+        "allow_udp": ["jump remember", "goto allow"],
+        "learn_udp": [
+            f"udp sport < {_FIRST_EPHEMERAL_PORT} udp dport >= {_FIRST_EPHEMERAL_PORT} goto deny",
+            "jump remember",
+            "goto deny",
+        ],
+        # The reply will have the server's identity in its mark, so the request is stored that way.
+        "remember": [
+            f"iifname {VXLAN} return",
+            "meta mark set 0 meta mark set ether daddr map @sources",
+            "ether saddr vmap @udp_from",
+            "meta mark set 0 meta mark set ether saddr map @sources",
+        ],
+    }
+
+
+def _icmp_chains(requests: Iterable[_Lookup], replies: Iterable[_Lookup]) -> dict[str, list[str]]:
+    errors = "destination-unreachable, time-exceeded, parameter-problem"
+    echoes = "echo-request : goto echo_request, echo-reply : goto echo_reply"
+    return {
+        "check_icmp": [
+            # The port filter (frames.py) validates neighbour discovery that has this hop limit.
+            "ip6 hoplimit 255 icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } goto deliver",
+            f"icmp type vmap {{ {echoes} }}",
+            f"icmpv6 type vmap {{ {echoes} }}",
+            f"icmp type {{ {errors} }} goto check_related",
+            f"icmpv6 type {{ {errors}, packet-too-big }} goto check_related",
+            "goto refuse",
+        ],
+        "echo_request": [
+            *(f"{each.match()} goto allow_portless" for each in requests if each.bits == ALL_PORTS),
+            "goto deny_portless",
+        ],
+        "echo_reply": [
+            *(f"{each.match()} goto deliver" for each in replies if each.bits == ALL_PORTS),
+            "goto refuse",
+        ],
+    }
+
+
+def _verdict_chains(mode: Mode) -> dict[str, list[str]]:
+    """Return the chains that record a packet once: on the node that drops it, or else on the receiver's."""
+    learning = mode is Mode.LEARN
+    denial = ("would_deny", "goto deliver") if learning else ("denied", "drop")
+    rules = {"deliver": [f"{_CLEAR} accept"], "refuse": [denial[1]]}
+    for chain, (name, action) in (("allow", ("allowed", "goto deliver")), ("deny", denial)):
+        for suffix, port in (("", "th dport"), ("_portless", "th dport & 0")):
+            flow = f"meta mark . meta priority . meta l4proto . {port}"
+            rules[chain + suffix] = [
+                *([] if action == "drop" else [f"oifname {VXLAN} {action}"]),
+                f"counter name {name} update @{name} {{ {flow} counter }} {action}",
+                f"counter name {SKIPPED} {action}",
+            ]
+    return rules

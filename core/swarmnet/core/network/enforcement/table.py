@@ -1,0 +1,134 @@
+"""Planning of the changes to one network's policy table, in proportion to what changed.
+
+A MAC has an identity only while the kernel accepts it from its owner alone. So when an address moves, its old
+identity is revoked before the forwarding entry or port changes, and the new one is granted afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from swarmnet.core.differences import changed_keys, removed_and_added
+from swarmnet.core.ids import service_mark
+from swarmnet.core.network.datapath.desired import (
+    DesiredNetwork,
+    DesiredSandbox,
+    Peer,
+    network_name,
+    sandbox_name,
+)
+from swarmnet.core.network.datapath.layout import Forward, Layout
+from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.enforcement import ruleset
+from swarmnet.core.network.enforcement.rules import NetworkPolicy, Rules, compile_rules
+from swarmnet.core.network.enforcement.ruleset import Member
+from swarmnet.core.network.policy import Mode
+
+
+class PolicyTable:
+    """The contents of a network's table, given that every command that `update` returned has been run.
+
+    The first update replaces whatever the table holds. `set_names` are the sets that it has then.
+    """
+
+    def __init__(self, set_names: Iterable[str] = ()) -> None:
+        self.rules = Rules({}, {}, frozenset())
+        self._policy = NetworkPolicy(Mode.OFF, "", (), {})
+        self._chains: object = None
+        self._leftovers = ruleset.sandboxes_in(set_names)
+        self._peers: tuple[Peer, ...] = ()
+        self._vteps: dict[str, str] = {}
+        self._endpoints: tuple[Endpoint, ...] = ()
+        self._remote: dict[str, Endpoint] = {}
+        self._local: dict[str, str] = {}
+        """Sandbox IDs by MAC."""
+        self._members: dict[str, Member] = {}
+        self._pending: set[str] = set()
+        """The MACs whose owner may have changed, or has no identity yet."""
+
+    def update(
+        self, network: DesiredNetwork, sandboxes: Iterable[DesiredSandbox], wanted: Layout, actual: Layout
+    ) -> list[str]:
+        """Return one transaction that enforces the network's policy, for the endpoints that `actual` has."""
+        assert network.policy is not None
+        commands = list(self._update_policy(network.policy))
+        self._update_owners(network, sandboxes)
+        name = network_name(network.id)
+        members = {mac: self._member(mac, name, wanted, actual) for mac in self._pending}
+        self._pending = {
+            mac
+            for mac, member in members.items()
+            if not member and (mac in self._local or mac in self._remote)
+        }
+        changed = {mac: member for mac, member in members.items() if member != self._members.get(mac)}
+        removed = {mac: self._members.pop(mac) for mac in changed if mac in self._members}
+        added = {mac: member for mac, member in changed.items() if member}
+        self._members |= added
+        before, after = ({each.sandbox for each in of.values()} - {""} for of in (removed, added))
+        for sandbox in after - before:
+            commands += ruleset.add_sandbox(sandbox)
+        commands += ruleset.change_members(removed, added)
+        for sandbox in (before | self._leftovers) - after:
+            commands += ruleset.remove_sandbox(sandbox)
+        self._leftovers = set()
+        return commands
+
+    def _update_policy(self, policy: NetworkPolicy) -> Iterator[str]:
+        before, self._policy = self._policy, policy
+        if policy is before:
+            return
+        if before.mode is Mode.OFF:
+            yield from ruleset.reset()
+        if policy.peer_marks != before.peer_marks:
+            nodes = {node for node, _ in policy.peer_marks.items() ^ before.peer_marks.items()}
+            self._pending.update(mac for mac, each in self._remote.items() if each.node_id in nodes)
+        if (policy.mode, policy.services) == (before.mode, before.services):
+            return
+        old, self.rules = self.rules, compile_rules(policy)
+        if not old.identities.items() <= self.rules.identities.items():
+            self._pending.update(self._members)
+        yield from ruleset.change_keys(old.keys, self.rules.keys)
+        if (chains := (policy.mode, ruleset.used_lookups(self.rules.keys))) != self._chains:
+            self._chains = chains
+            yield from ruleset.chains(*chains)
+
+    def _update_owners(self, network: DesiredNetwork, sandboxes: Iterable[DesiredSandbox]) -> None:
+        removed, added = removed_and_added(self._endpoints, network.endpoints)
+        for endpoint in removed:
+            if self._remote.get(endpoint.mac) is endpoint:
+                del self._remote[endpoint.mac]
+        self._remote.update((each.mac, each) for each in added)
+        self._pending.update(each.mac for each in (*removed, *added))
+        if network.peers != self._peers:
+            vteps = {each.node_id: each.address for each in network.peers}
+            moved = set(changed_keys(self._vteps, vteps))
+            self._pending.update(mac for mac, each in self._remote.items() if each.node_id in moved)
+            self._vteps = vteps
+        local = {
+            each.mac: sandbox.id
+            for sandbox in sandboxes
+            for each in sandbox.endpoints
+            if each.network_id == network.id
+        }
+        self._pending.update(mac for mac, _ in local.items() ^ self._local.items())
+        self._endpoints, self._peers, self._local = network.endpoints, network.peers, local
+
+    def _member(self, mac: str, network: str, wanted: Layout, actual: Layout) -> Member | None:
+        """Return the owner of a MAC, or None if it is unknown or the kernel does not bind the MAC to it."""
+        if mac in self._local:
+            member = Member(self.rules.identity_of(self._local[mac]), sandbox_name(self._local[mac]))
+            interfaces = actual.sandboxes.get(member.sandbox, ())
+            is_bound = any((each.network, each.mac) == (network, mac) for each in interfaces)
+        elif (endpoint := self._remote.get(mac)) and self._is_running(endpoint):
+            member = Member(self.rules.identity_of(endpoint.id))
+            forward = Forward(str(endpoint.ip), mac, self._vteps.get(endpoint.node_id, ""))
+            is_bound = all(
+                each.forwards.get(network, {}).get(forward.ip) == forward for each in (wanted, actual)
+            )
+        else:
+            return None
+        return member if member.identity and is_bound else None
+
+    def _is_running(self, endpoint: Endpoint) -> bool:
+        """Report whether the managers list the endpoint's service on its node. Signatures do not expire."""
+        return service_mark(endpoint.id) in self._policy.peer_marks.get(endpoint.node_id, ())

@@ -1,0 +1,178 @@
+"""The policy tables in the namespaces of a node's networks. All of this runs on the data path's thread."""
+
+from __future__ import annotations
+
+import errno
+import time
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import cache
+from typing import Final
+
+import structlog
+
+from swarmnet.api.v1.flows_pb2 import NodeFlows
+from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, network_name
+from swarmnet.core.network.datapath.layout import Layout
+from swarmnet.core.network.enforcement import ruleset
+from swarmnet.core.network.enforcement.table import PolicyTable
+from swarmnet.core.network.policy import NODE_NEEDS, Mode
+from swarmnet.worker.network.firewall import libnftables
+from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
+from swarmnet.worker.network.netlink.nft_sets import generation
+from swarmnet.worker.network.overlay.namespaces import Namespaces, in_temporary_namespace
+from swarmnet.worker.network.policy import flows
+
+log = structlog.get_logger()
+
+_NO_TABLE: Final = (errno.ENOENT, errno.EPROTONOSUPPORT, errno.EINVAL, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
+"""The errors for a missing table, and for a kernel without nftables."""
+
+
+@cache
+def can_enforce() -> bool:
+    """Report whether this host can load a policy table, by trying it in an empty namespace."""
+    try:
+        with in_temporary_namespace():
+            _run((*ruleset.reset(), *ruleset.chains(Mode.ENFORCE, ()), *ruleset.add_sandbox("probe")))
+    except OSError as error:
+        log.warning("this node cannot enforce network policy", reason=str(error), hint=NODE_NEEDS)
+        return False
+    return True
+
+
+@dataclass(slots=True)
+class _Installed:
+    """A network's table, with a socket in its namespace and the generation after this worker's last write."""
+
+    table: PolicyTable
+    netlink: Netlink
+    inode: int
+    generation: bytes = b""
+    skipped: int = 0
+
+
+class Enforcer:
+    """The only writer of policy tables. A network without a policy has none."""
+
+    def __init__(self, namespaces: Namespaces) -> None:
+        self._namespaces = namespaces
+        self._installed: dict[str, _Installed] = {}
+        self._without_table: set[str] = set()
+        self._failures: dict[str, str] = {}
+
+    def update(self, desired: Desired, wanted: Layout, actual: Layout) -> dict[str, str]:
+        """Enforce each network's policy for the endpoints that `actual` has. Return errors by namespace name.
+
+        A new network gets its table before its bridge.
+        """
+        ids, self._failures = {each.id for each in desired.networks}, {}
+        self._without_table &= ids
+        for id_ in self._installed.keys() - ids:
+            self._forget(id_)
+        for network in desired.networks:
+            try:
+                if network.policy is not None:
+                    self._without_table.discard(network.id)
+                    self._enforce(network, desired, wanted, actual)
+                elif network.id not in self._without_table:
+                    self._remove(network.id)
+            except OSError as error:
+                self._forget(network.id)
+                self._failures[network_name(network.id)] = f"network policy: {error.strerror or error}"
+        return self._failures
+
+    def check(self) -> list[str]:
+        """Make room for new flows, and return the networks whose table another program may have changed.
+
+        The next `update` reinstalls those.
+        """
+        drifted = [id_ for id_ in self._installed if not self._is_intact(id_)]
+        for id_ in drifted:
+            self._forget(id_)
+        for each in self._installed.values():
+            if (skipped := flows.read_counters(each.netlink)[ruleset.SKIPPED]) != each.skipped:
+                with suppress(OSError):  # a flow expired meanwhile; the next check tries again
+                    flows.make_room(each.netlink)
+                    each.skipped = skipped
+                each.generation = generation(each.netlink)
+        return drifted
+
+    def flows(self, network_id: str) -> NodeFlows:
+        """Return a network's recorded flows. Raise FailedPrecondition if its table could not be installed."""
+        if failure := self._failures.get(network_name(network_id)):
+            raise FailedPrecondition(failure, hint=NODE_NEEDS)
+        if (installed := self._installed.get(network_id)) is None:
+            return NodeFlows()
+        return flows.read_flows(installed.netlink, installed.table.rules.names, time.time())
+
+    def counters(self) -> dict[str, dict[str, int]]:
+        """Return the packet counters of each table, by network ID."""
+        return {id_: flows.read_counters(each.netlink) for id_, each in self._installed.items()}
+
+    def close(self) -> None:
+        """Close all sockets. The tables stay in force."""
+        for id_ in list(self._installed):
+            self._forget(id_)
+
+    def _enforce(self, network: DesiredNetwork, desired: Desired, wanted: Layout, actual: Layout) -> None:
+        name, state = network_name(network.id), (network, desired.sandboxes, wanted, actual)
+        if network.id not in self._installed or not self._is_intact(network.id):
+            self._open(network.id)
+        installed = self._installed[network.id]
+        expected, installed.generation = installed.generation, b""  # stays unknown if this is interrupted
+        if commands := installed.table.update(*state):
+            with self._namespaces.entered(name):
+                try:
+                    _run(commands)
+                except OSError as error:
+                    log.warning(
+                        "replacing a policy table that rejected a change", network=name, reason=str(error)
+                    )
+                    installed.table = PolicyTable()
+                    _run((*ruleset.REMOVE, *installed.table.update(*state)))
+        installed.generation = generation(installed.netlink) if commands else expected
+
+    def _open(self, network_id: str) -> None:
+        self._forget(network_id)
+        self._namespaces.create(name := network_name(network_id))
+        with self._namespaces.entered(name):
+            table, inode = PolicyTable(_set_names()), self._namespaces.path(name).stat().st_ino
+            self._installed[network_id] = _Installed(table, Netlink(NETLINK_NETFILTER), inode)
+
+    def _is_intact(self, network_id: str) -> bool:
+        installed = self._installed[network_id]
+        with suppress(FileNotFoundError):
+            inode = self._namespaces.path(network_name(network_id)).stat().st_ino
+            return (inode, generation(installed.netlink)) == (installed.inode, installed.generation)
+        return False
+
+    def _remove(self, network_id: str) -> None:
+        """Remove a network's table, which a previous worker may have installed."""
+        self._forget(network_id)
+        if self._namespaces.exists(name := network_name(network_id)):
+            with self._namespaces.entered(name):
+                if _set_names():
+                    _run(ruleset.REMOVE)
+        self._without_table.add(network_id)
+
+    def _forget(self, network_id: str) -> None:
+        if network_id in self._installed:
+            self._installed.pop(network_id).netlink.close()
+
+
+def _set_names() -> list[str]:
+    """Return the sets of the policy table in the calling thread's namespace; none if there is no table."""
+    try:
+        with closing(Netlink(NETLINK_NETFILTER)) as netlink:
+            return flows.set_names(netlink)
+    except OSError as error:
+        if error.errno not in _NO_TABLE:
+            raise
+        return []
+
+
+def _run(commands: Iterable[str]) -> None:
+    libnftables.run("\n".join(commands) + "\n")
