@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from ipaddress import ip_address
 from random import Random
 
 import dns.message
+import dns.rrset
 from tests.fuzz.rounds import rounds
+from tests.unit.worker.network.dns.samples import ForwardQuery, answer, web_zone
 
-from swarmnet.core.network.dns_names import View, Zone
-from swarmnet.worker.network.dns.answers import ForwardQuery, answer, server_failure
+from swarmnet.core.network.dns_names import View
+from swarmnet.worker.network.dns.answers import SERVFAIL, Query, alias_response, with_name
 
-ADDRESS = ip_address("10.0.1.2")
-VIEW = View("web.1", (), (Zone("net", ("10.0.1.0/24",), {"web": (ADDRESS,)}, {ADDRESS: "web.net"}),))
+VIEW = View("web-1", (), (web_zone(),))
 
 
 def damaged(raw: bytes, rng: Random) -> bytes:
@@ -38,8 +38,19 @@ def test_any_bytes_are_answered_or_ignored() -> None:
         try:
             response = answer(raw, VIEW, rng, tcp=rng.random() < 0.5)
         except ForwardQuery:
-            response = server_failure(raw)
+            response = raw[:2] + Query(raw).error(SERVFAIL)
             outcomes["outside"] += 1
         outcomes["answered" if response else "ignored"] += 1
         assert not response or response[:2] == raw[:2]
     assert all(outcomes.values()), outcomes
+
+
+def test_any_upstream_records_give_a_valid_alias_response() -> None:
+    query = Query(dns.message.make_query("db", "A").to_wire())
+    target = with_name(query, "db.corp.test")
+    response = dns.message.make_response(dns.message.from_wire(target.raw))
+    response.answer.append(dns.rrset.from_text("db.corp.test.", 5, "IN", "A", "192.0.2.1", "192.0.2.2"))
+    raw = response.to_wire(want_shuffle=False)
+    for rng in rounds():
+        received = raw[: target.end] + damaged(raw[target.end :], rng)
+        assert dns.message.from_wire(b"id" + alias_response(query, target, received)).answer

@@ -40,7 +40,7 @@ from swarmnet.core.status import TRAILER, decode
 from swarmnet.worker.config import Config
 from swarmnet.worker.local import NOT_A_MANAGER, make_server
 from swarmnet.worker.network.datapath.datapath import Capability
-from swarmnet.worker.network.dns.saved_views import save
+from swarmnet.worker.network.dns.saved_views import SavedViews
 from swarmnet.worker.network.ipsec.probes import PeerProbes
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels
 from swarmnet.worker.node import Worker
@@ -303,7 +303,7 @@ async def test_restarted_worker_resumes_dns_first(host: Host, manager: StandIn) 
     """Tasks have had no DNS since the previous worker stopped."""
     async with host.up() as stub:
         await join(stub, manager)
-    save(host.config.names, {"t1": View("web.1", (), (), forwards=True)})
+    SavedViews(host.config.names).save({"t1": View("web.1", (), (), forwards=True)})
     async with host.up():
         assert host.kernel.calls[:2] == ["inside t1", "start"]
 

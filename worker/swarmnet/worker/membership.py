@@ -38,9 +38,9 @@ from swarmnet.worker.host_address import AddressWatch
 from swarmnet.worker.memory import Sweeper
 from swarmnet.worker.metrics import MemberReading
 from swarmnet.worker.network.datapath.datapath import Capability
+from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.network.dns.resolver import Resolvers
-from swarmnet.worker.network.dns.upstream import UpstreamResolvers
 from swarmnet.worker.network.esp_watch import EspWatch
 from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.keys import epoch_pair_keys
@@ -133,9 +133,7 @@ class Membership:
         """The reason that other nodes cannot reach this one; empty if they can."""
         self.executor = make_executors(config, self._task_changed)
         self._query_sockets = QuerySockets(datapath.run_in_sandbox)
-        self._resolvers = Resolvers(
-            self._query_sockets.sockets, UpstreamResolvers(config.resolv_conf), config.names
-        )
+        self._resolvers = Resolvers(self._query_sockets.sockets, HostFiles(config.resolv_conf), config.names)
         self._renewal = Renewal(
             identity, IdentityFiles(config.state_dir), managers.addresses_to_try, rng, sign=pair_key.sign
         )
@@ -409,6 +407,7 @@ class Membership:
             kernel=await self._datapath.counters(),
             tunnels=await self._datapath.tunnels(),
             certificate_end_s=self._renewal.identity.expires_at().timestamp(),
+            dns_limits=dict(self._resolvers.limit_hits),
         )
 
     async def _health(self) -> health.NodeHealth:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
+import shlex
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import suppress
 from importlib.metadata import version
@@ -34,8 +35,8 @@ from swarmnet.worker.locks import lock
 from swarmnet.worker.membership import Datapath
 from swarmnet.worker.memory import Sweeper
 from swarmnet.worker.metrics import Reading
+from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.resolver import Resolvers
-from swarmnet.worker.network.dns.upstream import UpstreamResolvers
 from swarmnet.worker.network.esp_watch import EspWatch
 from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.kvstore.assignment import network_assignment, sandbox_of
@@ -88,9 +89,7 @@ class StoreModeMember:
         self.endpoints = LocalEndpoints(self.registry, self._assign, self._is_in_kernel, self.check)
         self.executors = make_executors(config, self._task_changed)
         self._exits = ExitWatch(self.endpoints.remove)
-        self._resolvers = Resolvers(
-            datapath.run_in_sandbox, UpstreamResolvers(config.resolv_conf), config.names
-        )
+        self._resolvers = Resolvers(datapath.run_in_sandbox, HostFiles(config.resolv_conf), config.names)
         self._network = NetworkReconciler(
             config.data_path,
             datapath,
@@ -297,7 +296,7 @@ class StoreModeWorker:
     async def make_place(self, request: local.MakePlaceRequest) -> NoReturn:
         raise FailedPrecondition(
             "only a running container can join a network of the cluster store",
-            hint=f"swarmnet attach PID --network {request.network}",
+            hint=f"swarmnet attach PID --network {shlex.quote(request.network)}",
         )
 
     async def disconnect(self, request: local.DisconnectRequest) -> local.DisconnectResponse:

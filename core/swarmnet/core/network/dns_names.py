@@ -2,7 +2,8 @@
 
     web             the group's virtual IP, or its backends' addresses if it has none
     tasks.web       the addresses of the group's backends
-    web.my-network  the same on that network only; likewise tasks.web.my-network
+    web-1           an endpoint, by one of its signed names or its id, even before it serves
+    web.my-network  any of these on that network only
 
 An alias is another name of a group on one network. An alias that several groups share resolves to all.
 """
@@ -10,18 +11,21 @@ An alias is another name of a group on one network. An alias that several groups
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum, auto
 from ipaddress import IPv4Address, IPv6Address, ip_network
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.balancing import HostPort
-from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.endpoints import Endpoint, with_ipv6
 
 Address: TypeAlias = IPv4Address | IPv6Address
 Backends: TypeAlias = Mapping[str, tuple[Address, ...]]
 """The addresses that receive new connections, keyed by their group's `service_mark`."""
+_Key: TypeAlias = str | bytes
+"""A lower-case name or a packed address."""
 
 UNCONNECTED_ADDRESS: Final = IPv4Address("127.0.1.1")
 """The address of the hostname in a sandbox that is on no network."""
@@ -43,39 +47,151 @@ class EndpointGroup:
     ports: tuple[HostPort, ...] = ()
     stack: str = ""
     """Groups of one stack resolve a shared name to each other, not to other stacks' groups."""
+    prefer_local: bool = False
+    """True if load balancers prefer the group's endpoints on their own node."""
 
 
-@dataclass(frozen=True, slots=True)
-class Zone:
-    """The DNS records of one network: addresses by lower-case name, and names by address.
+class Members:
+    """A group and its endpoints; immutable. `group` is None for endpoints of no group, such as attachments.
 
-    `targets` holds the backends from which the records were built.
+    `unconfirmed` endpoints are on nodes that have stopped responding.
     """
 
-    network: str
-    subnets: tuple[str, ...]
-    addresses: Mapping[str, tuple[Address, ...]]
-    names: Mapping[Address, str]
-    targets: Backends = field(default_factory=dict, compare=False)
+    def __init__(
+        self, group: EndpointGroup | None, confirmed: tuple[Endpoint, ...], unconfirmed: tuple[Endpoint, ...]
+    ) -> None:
+        self.group, self.confirmed, self.unconfirmed = group, confirmed, unconfirmed
+        self.group_names = {each.lower() for each in (group.name, *group.aliases)} if group else set()
+        self.backend_names = {_BACKENDS_PREFIX + each for each in self.group_names}
+        self.endpoints = _index_endpoints(unconfirmed) | _index_endpoints(confirmed)
 
-    def find(self, name: str) -> tuple[Address, ...] | None:
-        """Return the addresses of a name, which may end with the network's name, or None if it is unknown."""
-        addresses = self.addresses.get(name)
-        return (
-            addresses
-            if addresses is not None
-            else self.addresses.get(name.removesuffix(f".{self.network.lower()}"))
-        )
+    def keys(self) -> set[_Key]:
+        virtual = self.group.virtual if self.group else ()
+        return {*self.group_names, *self.backend_names, *self.endpoints, *(each.packed for each in virtual)}
+
+
+def _index_endpoints(endpoints: Iterable[Endpoint]) -> dict[_Key, list[Endpoint]]:
+    index: dict[_Key, list[Endpoint]] = {}
+    for endpoint in endpoints:
+        for key in (endpoint.ip.packed, endpoint.id, *map(str.lower, endpoint.names)):
+            index.setdefault(key, []).append(endpoint)
+    return index
+
+
+class _Precedence(IntEnum):
+    """The kinds of owner of a name. The first kind that has the name on any network hides the others."""
+
+    GROUP = auto()
+    GROUP_ENDPOINT = auto()
+    OTHER_ENDPOINT = auto()
+
+
+class _Match(NamedTuple):
+    precedence: _Precedence
+    stack: str
+    addresses: tuple[Address, ...]
+
+
+class Zone:
+    """The DNS records of one network, updated one group at a time.
+
+    One thread may read while another updates, because the values in the tables are replaced, never modified.
+    """
+
+    def __init__(self, network: str, subnets: tuple[str, ...]) -> None:
+        self.network, self.subnets = network, subnets
+        self.members: dict[str, Members] = {}
+        """The groups and their endpoints by `service_mark`. Read-only."""
+        self.version = 0
+        """The number of changes so far."""
+        self.targets: Backends = {}
+        self._suffix = f".{network.lower()}"
+        self._blocks = [ip_network(each) for each in subnets]
+        self._marks: dict[_Key, tuple[str, ...]] = {}
+
+    def update(
+        self,
+        mark: str,
+        group: EndpointGroup | None,
+        confirmed: tuple[Endpoint, ...],
+        unconfirmed: tuple[Endpoint, ...],
+    ) -> None:
+        """Replace the group and all endpoints that have this `service_mark`."""
+        old = self.members.get(mark) or Members(None, (), ())
+        if (old.group, old.confirmed, old.unconfirmed) == (group, confirmed, unconfirmed):
+            return
+        new = self.members[mark] = Members(group, confirmed, unconfirmed)
+        before, after = old.keys(), new.keys()
+        for key in after - before:
+            self._marks[key] = (*self._marks.get(key, ()), mark)
+        for key in before - after:
+            if others := tuple(each for each in self._marks[key] if each != mark):
+                self._marks[key] = others
+            else:
+                del self._marks[key]
+        if not after:
+            del self.members[mark]
+        self.version += 1
+
+    def has(self, name: str) -> bool:
+        """Report cheaply whether `matches` may find the name."""
+        return name in self._marks or name.removesuffix(self._suffix) in self._marks
+
+    def matches(self, name: str, starting_mark: str) -> Iterator[_Match]:
+        """Yield the owners of a name. The group `starting_mark` includes endpoints that do not serve."""
+        for key in dict.fromkeys((name, name.removesuffix(self._suffix))):
+            for members in self._owners(key):
+                group = members.group
+                if group and group.virtual and key in members.group_names:
+                    yield _Match(_Precedence.GROUP, group.stack, group.virtual)
+                elif group and (key in members.group_names or key in members.backend_names):
+                    yield _Match(
+                        _Precedence.GROUP, group.stack, self._backends(members, group, starting_mark)
+                    )
+                elif group and key in members.endpoints:
+                    yield _Match(_Precedence.GROUP_ENDPOINT, group.stack, self._pick(members.endpoints[key]))
+                # Workers choose their attachments' names, which must not hide a domain outside the swarm.
+                elif key in members.endpoints and (key != name or "." not in key):
+                    yield _Match(_Precedence.OTHER_ENDPOINT, "", self._pick(members.endpoints[key]))
+
+    def names_of(self, address: Address) -> Iterator[str]:
+        """Yield the names that may lead to an address on this network, best first."""
+        for members in self._owners(address.packed):
+            if members.group and address in members.group.virtual:
+                yield from (f"{members.group.name}.{self.network}", members.group.name)
+        for key in {address.packed, address.packed[-4:]}:  # a paired IPv6 address ends in the IPv4 one
+            for members in self._owners(key):
+                for endpoint in members.endpoints.get(key, ()):
+                    yield from (hostname for hostname in endpoint.names[:1] if "." in hostname)
+                    names = endpoint.names or ((members.group.name,) if members.group else ())
+                    yield from (f"{name}.{self.network}" for name in (*names, endpoint.id))
+                    yield endpoint.id
 
     def covers(self, address: Address) -> bool:
-        return any(address in ip_network(subnet) for subnet in self.subnets)
+        return any(address in block for block in self._blocks)
+
+    def _owners(self, key: _Key) -> Iterator[Members]:
+        return filter(None, map(self.members.get, self._marks.get(key, ())))
+
+    def _backends(self, members: Members, group: EndpointGroup, starting_mark: str) -> tuple[Address, ...]:
+        mark, confirmed = service_mark(group.id), with_ipv6(members.confirmed, self.subnets)
+        if mark == starting_mark:
+            return tuple(each.ip for each in confirmed)
+        return select_backends(confirmed, with_ipv6(members.unconfirmed, self.subnets)).get(mark, ())
+
+    def _pick(self, endpoints: Sequence[Endpoint]) -> tuple[Address, ...]:
+        """Return the addresses of a name that endpoints share: the serving ones', else the newest's."""
+        chosen = [each for each in endpoints if each.serving] or [
+            max(endpoints, key=lambda each: each.number)
+        ]
+        return tuple(each.ip for each in with_ipv6(chosen, self.subnets))
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The names that one sandbox can resolve: those of its zones in order, then its own hostname.
+    """The names that one sandbox can resolve: `hosts`, its hostname, the names in its zones, then `name`.
 
-    If `forwards` is set, other queries go upstream: to `resolvers` if there are any, else to the host's.
+    `addresses` are those of `hostname` and `name`. If `forwards` is set, other queries go upstream.
     """
 
     hostname: str
@@ -83,22 +199,63 @@ class View:
     zones: tuple[Zone, ...]
     forwards: bool = True
     resolvers: tuple[str, ...] = ()
+    """The upstream servers; none means the host's. The same goes for the `search` domains."""
+    search: tuple[str, ...] = ()
+    hosts: Mapping[str, tuple[Address, ...]] = field(default_factory=dict)
+    name: str = ""
+    """A second, lower-case name. It is the hostname of a task that release 0.2.0 or earlier started."""
+    mark: str = ""
+    """The `service_mark` of the sandbox's own group."""
+    starting: bool = False
+    """True if its own group resolves to all endpoints, so that a cluster can form before it is healthy."""
 
     def find(self, name: str) -> tuple[Address, ...] | None:
         """Return the addresses of a lower-case name without a trailing dot, or None if it is unknown."""
-        found = (zone.find(name) for zone in self.zones)
-        answer = next((each for each in found if each is not None), None)
-        return self.addresses if answer is None and name == self.hostname.lower() else answer
+        if name in self.hosts:
+            return self.hosts[name]
+        if name == self.hostname.lower():
+            return self.addresses
+        for zone in self.zones:
+            if zone.has(name):
+                return self._find_in_zones(name)
+        return self.addresses if name and name == self.name else None
+
+    def _find_in_zones(self, name: str) -> tuple[Address, ...] | None:
+        """Return the addresses of a name's best owners: by precedence, own stack, then network order."""
+        own = (zone.members.get(self.mark) for zone in self.zones)
+        stack = next((each.group.stack for each in own if each and each.group), "")
+        ranked: dict[tuple[int, bool, int], list[Address]] = defaultdict(list)
+        for position, zone in enumerate(self.zones):
+            for match in zone.matches(name, self.mark if self.starting else ""):
+                ranked[match.precedence, bool(stack) and match.stack != stack, position] += match.addresses
+        return tuple(dict.fromkeys(ranked[min(ranked)])) if ranked else None
 
     def name_of(self, address: Address) -> str | None:
-        """Return the name of an address for a reverse lookup.
+        """Return the name of an address for a reverse lookup. On a network, it leads to no other endpoint.
 
         Return an empty string for an unused address on one of the networks, and None for any other address.
         """
-        for zone in self.zones:
-            if address in zone.names:
-                return zone.names[address]
-        return "" if any(zone.covers(address) for zone in self.zones) else None
+        for name, addresses in self.hosts.items():
+            if address in addresses and is_domain_name(name):
+                return name
+        zones = [zone for zone in self.zones if zone.covers(address)]
+        ambiguous = ""
+        for name in (name for zone in zones for name in zone.names_of(address) if is_domain_name(name)):
+            found = [
+                each for each in self._find_in_zones(name.lower()) or () if each.version == address.version
+            ]
+            if found == [address]:
+                return name
+            if address in found:  # a virtual IP whose name is also another group's alias has no better one
+                ambiguous = ambiguous or name
+        if address in self.addresses and is_domain_name(self.hostname):
+            return self.hostname
+        return ambiguous if zones else None
+
+
+def is_domain_name(name: str) -> bool:
+    """Report whether a name without a trailing dot can be written in a DNS message."""
+    return name.isascii() and len(name) <= 253 and all(0 < len(label) <= 63 for label in name.split("."))
 
 
 def select_backends(endpoints: Collection[Endpoint], unconfirmed: Iterable[Endpoint]) -> Backends:
@@ -120,27 +277,3 @@ def _addresses_by_group(endpoints: Iterable[Endpoint]) -> dict[str, tuple[Addres
     for endpoint in endpoints:
         addresses[service_mark(endpoint.id)].append(endpoint.ip)
     return {mark: tuple(sorted(ips, key=lambda ip: (ip.version, int(ip)))) for mark, ips in addresses.items()}
-
-
-def make_zone(
-    network: str,
-    subnets: Iterable[str],
-    groups: Iterable[EndpointGroup],
-    endpoints: Iterable[Endpoint],
-    targets: Backends,
-) -> Zone:
-    """Build the forward and reverse DNS records of a network. `targets` holds each group's backends."""
-    addresses: dict[str, tuple[Address, ...]] = {}
-    names: dict[Address, str] = {}
-    reverse_names: dict[str, str] = {}
-    for group in groups:
-        backends = targets.get(service_mark(group.id), ())
-        reverse_names[service_mark(group.id)] = f"{_BACKENDS_PREFIX}{group.name}.{network}"
-        names |= dict.fromkeys(group.virtual, f"{group.name}.{network}")
-        for name in dict.fromkeys(text.lower() for text in (group.name, *group.aliases)):
-            addresses[name] = addresses.get(name, ()) + (group.virtual or backends)
-            addresses[_BACKENDS_PREFIX + name] = addresses.get(_BACKENDS_PREFIX + name, ()) + backends
-    for endpoint in endpoints:
-        if reverse_name := reverse_names.get(service_mark(endpoint.id)):
-            names[endpoint.ip] = reverse_name
-    return Zone(network, tuple(subnets), addresses, names, targets)

@@ -3,120 +3,204 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import socket
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
+from typing import Any
 
 import dns.message
+import dns.query
 import dns.rcode
+import dns.rrset
 import pytest
 from tests.timeouts import TIMEOUT_S
+from tests.unit.worker.network.dns.samples import put_service, web_zone
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.dns_names import View, Zone
+from swarmnet.core.network.dns_names import View
 from swarmnet.host.system.resolv_conf import task_resolv_conf
 from swarmnet.worker.assignment import split_assignment
-from swarmnet.worker.network.dns import resolver
+from swarmnet.worker.network.dns import forwarder, resolver, server, upstream
+from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.naming import build_view
-from swarmnet.worker.network.dns.resolver import Resolvers, Sockets
-from swarmnet.worker.network.dns.saved_views import load, save
-from swarmnet.worker.network.dns.upstream import UpstreamResolvers, framed, read_framed
+from swarmnet.worker.network.dns.resolver import Resolvers
+from swarmnet.worker.network.dns.saved_views import SavedViews, load
+from swarmnet.worker.network.dns.server import Sockets
 
 TASK = "t" * 25
-WEB, OTHER = ip_address("10.0.1.2"), ip_address("10.0.1.3")
+FIRST, SECOND = "127.77.0.1", "127.77.0.2"
+Received = tuple[dns.message.Message, Any]
 
 
-def view(address: object = WEB) -> View:
-    return View("web.1", (), (Zone("net", ("10.0.1.0/24",), {"web": (address,)}, {WEB: "web.net"}),))  # type: ignore[dict-item]
+def view(tasks: int = 0) -> View:
+    return View("me", (), (web_zone(tasks),))
 
 
-def listen_anywhere() -> Sockets:
-    udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-    tcp = socket.create_server(("127.0.0.1", 0))
-    udp.bind(tcp.getsockname())
-    return udp, tcp
+class Peer:
+    """A blocking UDP socket, as a client or an upstream server. The resolver needs no event loop."""
+
+    def __init__(self, address: str, port: int) -> None:
+        self.socket = socket.socket(type=socket.SOCK_DGRAM)
+        self.socket.settimeout(TIMEOUT_S)
+        self.socket.bind((address, port))
+
+    def receive(self, name: str = "") -> Received:
+        """Return the next message, or the next one about `name`, and its sender."""
+        while True:
+            raw, sender = self.socket.recvfrom(4096)
+            message = dns.message.from_wire(raw)
+            if not name or str(message.question[0].name) == f"{name}.":
+                return message, sender
+
+    def reply(self, to: Received, outcome: str | dns.rcode.Rcode) -> None:
+        self.socket.sendto(respond(to[0], outcome).to_wire(), to[1])
+
+
+def respond(query: dns.message.Message, outcome: str | dns.rcode.Rcode) -> dns.message.Message:
+    """Return a response with an address behind an alias, or with an error code."""
+    response = dns.message.make_response(query)
+    if isinstance(outcome, str):
+        response.answer.append(dns.rrset.from_text(query.question[0].name, 5, "IN", "CNAME", "real.test."))
+        response.answer.append(dns.rrset.from_text("real.test.", 5, "IN", "A", outcome))
+    else:
+        response.set_rcode(outcome)
+    return response
+
+
+def outcome_of(response: dns.message.Message) -> str | dns.rcode.Rcode:
+    assert isinstance(response, dns.message.QueryMessage)
+    records = response.resolve_chaining().answer
+    return str(records[0]) if records else response.rcode()
 
 
 class Host:
-    """A host with one task, whose resolver listens at `port`."""
+    """A host whose tasks' resolvers listen on loopback ports, and two upstream servers."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.port = 0
+        self.addresses: dict[str, tuple[str, int]] = {}
+        self.client, self.first, self.second = Peer("127.0.0.1", 0), Peer(FIRST, 53), Peer(SECOND, 53)
         self.resolvers = self.process()
 
     def process(self) -> Resolvers:
-        return Resolvers(
-            self._inside, UpstreamResolvers(self.folder / "resolv.conf"), self.folder / "names.json"
-        )
+        files = HostFiles(self.folder / "resolv.conf", self.folder / "hosts")
+        return Resolvers(self._inside, files, self.folder / "names.json")
+
+    async def restart(self) -> None:
+        await self.resolvers.close()
+        self.resolvers = self.process()
+        await self.resolvers.resume()
 
     async def _inside(self, task_id: str, work: Callable[[], Sockets]) -> Sockets:
-        if task_id != TASK:
+        if task_id == "gone":
             raise FileNotFoundError(task_id)
         assert work is resolver.listen
-        sockets = listen_anywhere()
-        self.port = sockets[0].getsockname()[1]
-        return sockets
+        udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        tcp = socket.create_server(("127.77.0.9", 0))
+        tcp.setblocking(False)
+        udp.bind(tcp.getsockname())
+        self.addresses[task_id] = tcp.getsockname()
+        return udp, tcp
 
-    async def ask(self, name: str) -> dns.message.Message:
-        loop = asyncio.get_running_loop()
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as client:
-            client.connect(("127.0.0.1", self.port))
-            client.send(dns.message.make_query(name, "A").to_wire())
-            async with asyncio.timeout(TIMEOUT_S):
-                return dns.message.from_wire(await loop.sock_recv(client, 4096))
+    def send(self, name: str, task: str = TASK, kind: str = "A", **options: Any) -> None:
+        self.client.socket.sendto(
+            dns.message.make_query(name, kind, **options).to_wire(), self.addresses[task]
+        )
 
-    async def address(self, name: str) -> str:
-        (answer,) = (await self.ask(name)).answer
-        return str(answer[0].to_text())
+    def outcome(self) -> str | dns.rcode.Rcode:
+        return outcome_of(self.client.receive()[0])
+
+    def ask(self, name: str) -> str | dns.rcode.Rcode:
+        self.send(name)
+        return self.outcome()
+
+    def connect(self) -> socket.socket:
+        return socket.create_connection(self.addresses[TASK], TIMEOUT_S)
 
 
 @pytest.fixture
 async def host(tmp_path: Path) -> AsyncIterator[Host]:
-    (tmp_path / "resolv.conf").write_text("nameserver 127.77.0.1\n")
+    (tmp_path / "resolv.conf").write_text(
+        f"nameserver {FIRST}\r\nnameserver bad\nnameserver {SECOND} # new\n"
+    )
     host = Host(tmp_path)
+    await host.resolvers.serve({TASK: view(), "gone": view()})
     yield host
     await host.resolvers.close()
+    for each in (host.client, host.first, host.second):
+        each.socket.close()
 
 
-async def test_answers_follow_view_changes(host: Host) -> None:
-    await host.resolvers.serve({TASK: view(), "gone": view()})
-    assert [await host.address("web") for _ in range(2)] == ["10.0.1.2"] * 2
-    await host.resolvers.serve({TASK: view(OTHER)})
-    assert await host.address("web") == "10.0.1.3"
+async def test_answers_follow_changes_of_a_zone_and_survive_a_restart(host: Host) -> None:
+    views = {TASK: view(1)}
+    await host.resolvers.serve(views)
+    assert [host.ask("web"), host.ask("web")] == ["10.0.1.2"] * 2
+    put_service(views[TASK].zones[0], "web", "10.0.1.9", 2)
+    await host.resolvers.serve(views)
+    assert host.ask("web") == "10.0.1.9"
+    await host.restart()
+    assert [host.ask("web"), host.ask("web-2")] == ["10.0.1.9", "10.0.1.4"]
 
 
-async def test_restarted_resolver_serves_the_saved_views(host: Host) -> None:
-    await host.resolvers.serve({TASK: view()})
-    await host.resolvers.close()
-    host.resolvers = host.process()
-    await host.resolvers.resume()
-    assert await host.address("web") == "10.0.1.2"
-    (host.folder / "names.json").write_text('{"zones": 1}')
-    await host.process().resume()
+async def test_cached_answers_rotate_and_match_each_query(host: Host) -> None:
+    await host.resolvers.serve({TASK: view(40)})
+    assert len({host.ask("tasks.web") for _ in range(40)}) == 40
+    for name in ("wEb", "web", "WEB", "web"):
+        host.send(name)
+        assert str(host.client.receive()[0].question[0].name) == f"{name}."
+    for payload, count in ((1232, 40), (512, 29), (1232, 40)):
+        host.send("tasks.web", payload=payload)
+        assert len(host.client.receive()[0].answer[0]) == count
+
+
+def test_saving_a_change_writes_only_that_service(tmp_path: Path) -> None:
+    views, path = {TASK: replace(view(), hosts={"db": (ip_address("192.0.2.1"),)})}, tmp_path / "names.json"
+    saved, zone = SavedViews(path), views[TASK].zones[0]
+    for number in range(50):
+        put_service(zone, f"s{number}")
+    saved.save(views | {"ended": views[TASK]})
+    before = path.read_bytes()
+    put_service(zone, "s7", "10.0.1.7")
+    zone.update("xxxxxxxs8", None, (), ())
+    saved.save(views)
+    assert len(path.read_bytes().removeprefix(before)) < 300
+    (loaded,) = load(path).values()
+    assert (loaded.find("s7"), loaded.find("s8")) == ((ip_address("10.0.1.7"),), None)
+    assert replace(loaded, zones=(zone,)) == views[TASK]
+    path.write_bytes(path.read_bytes()[:-9])
+    assert load(path)[TASK].find("s7") == (), "a change that was cut short is ignored"
+
+
+def test_views_saved_by_earlier_releases_are_read(tmp_path: Path) -> None:
+    zone = ["net", ["10.0.1.0/24"], {"web": ["10.0.1.2"], "tasks.web": ["10.0.1.3"]}, {}]
+    path = tmp_path / "names.json"
+    path.write_text(json.dumps({"zones": [zone], "tasks": {TASK: ["web.1", ["10.0.1.3"], [0], True, []]}}))
+    assert (
+        load(path)[TASK].find("tasks.web.net") == load(path)[TASK].find("web.1") == (ip_address("10.0.1.3"),)
+    )
+    path.write_text('{"zones": 1}')
+    assert load(path) == {}
 
 
 async def test_slow_disk_does_not_block_serving(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     """The saved views are the last ones served, even if there are none."""
-    disk = threading.Event()
+    disk, save = threading.Event(), SavedViews.save
 
-    def slow(path: Path, views: Mapping[str, View]) -> None:
+    def slow(saved: SavedViews, views: Mapping[str, View]) -> None:
         assert disk.wait(TIMEOUT_S)
-        save(path, views)
+        save(saved, views)
 
-    await host.resolvers.serve({TASK: view()})
-    await host.resolvers.close()
-    monkeypatch.setattr(resolver, "save", slow)
-    host.resolvers = host.process()
-    await host.resolvers.resume()
+    await host.restart()
+    monkeypatch.setattr(SavedViews, "save", slow)
     try:
         async with asyncio.timeout(TIMEOUT_S / 2):
-            await host.resolvers.serve({TASK: view(OTHER)})
-            assert await host.address("web") == "10.0.1.3"
+            await host.resolvers.serve({TASK: view(1)})
+            assert host.ask("web-1") == "10.0.1.3"
             await host.resolvers.serve({})
     finally:
         disk.set()
@@ -124,99 +208,133 @@ async def test_slow_disk_does_not_block_serving(host: Host, monkeypatch: pytest.
     assert load(host.folder / "names.json") == {}
 
 
-async def test_extra_hosts_are_resolved(host: Host) -> None:
-    spec = types.ServiceSpec(dns=types.DnsConfig(hosts=["DB.example:192.0.2.1"]))
-    task = dispatcher.AssignedTask(task=types.Task(meta=types.Meta(id=TASK), spec=spec))
-    _, tasks = split_assignment(dispatcher.Assignment(tasks=[task]))
+async def test_task_without_a_network_resolves_itself_and_its_extra_hosts(host: Host) -> None:
+    spec = types.ServiceSpec(hostname="me", dns=types.DnsConfig(hosts=["DB.example:192.0.2.1"]))
+    task = types.Task(meta=types.Meta(id=TASK), slot=1, spec=spec)
+    assigned = dispatcher.AssignedTask(task=task, service_name="App")
+    _, tasks = split_assignment(dispatcher.Assignment(tasks=[assigned]))
     await host.resolvers.serve({TASK: build_view(tasks.tasks[TASK].sandbox, {}, {})})
-    assert await host.address("db.example") == "192.0.2.1"
+    assert list(map(host.ask, ("db.example", "me"))) == ["192.0.2.1", "127.0.1.1"]
 
 
-async def test_unknown_names_are_forwarded_upstream(host: Host) -> None:
-    """A silent server is skipped, and the client gets SERVFAIL if none answers."""
-    await host.resolvers.serve({TASK: view()})
-    assert (await host.ask("example.org")).rcode() == dns.rcode.SERVFAIL
-    (host.folder / "resolv.conf").write_text("nameserver 127.77.0.1\nnameserver 127.77.0.2\n")
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as outside:
-        outside.bind(("127.77.0.2", 53))
-        answering = asyncio.create_task(_answer_once(outside))
-        response = await host.ask("Example.org")
-        await answering
-    assert response.rcode() == dns.rcode.NXDOMAIN
+async def test_hosts_file_of_the_node_comes_after_swarm_names(host: Host) -> None:
+    (host.folder / "hosts").write_text("192.0.2.8 web NAS\n")
+    assert [host.ask("web"), host.ask("nas")] == ["10.0.1.2", "192.0.2.8"]
+    await host.resolvers.serve({TASK: replace(view(), forwards=False)})
+    assert host.ask("nas") == dns.rcode.NXDOMAIN
 
 
-async def _answer_once(server: socket.socket) -> None:
-    loop = asyncio.get_running_loop()
-    raw, client = await loop.sock_recvfrom(server, 4096)
-    response = dns.message.make_response(dns.message.from_wire(raw))
-    response.id ^= 1
-    await loop.sock_sendto(server, response.to_wire(), client)  # wrong id: must be ignored
-    response.id ^= 1
-    response.set_rcode(dns.rcode.NXDOMAIN)
-    await loop.sock_sendto(server, response.to_wire(), client)
+async def test_response_with_another_id_or_question_is_ignored(host: Host) -> None:
+    host.send("a.test")
+    query, sender = host.first.receive()
+    host.first.reply((dns.message.make_query("a.test", "A", id=query.id ^ 1), sender), "192.0.2.66")
+    host.first.reply((dns.message.make_query("b.test", "A", id=query.id), sender), "192.0.2.66")
+    host.first.reply((query, sender), "192.0.2.1")
+    assert host.outcome() == "192.0.2.1"
 
 
 @pytest.mark.parametrize(
     "refusal", [dns.rcode.SERVFAIL, dns.rcode.NOTIMP, dns.rcode.REFUSED, dns.rcode.NOERROR]
 )
 async def test_refusing_upstream_server_is_skipped(host: Host, refusal: dns.rcode.Rcode) -> None:
-    """Over UDP and TCP. The refusal is returned if no server does better. NOERROR here is a referral."""
-    first, second = "127.77.0.1", "127.77.0.2"
-    outside = UpstreamResolvers(host.folder / "resolv.conf")
-    query = dns.message.make_query("example.org", "A")
-    async with _server(first, refusal) as asked, _server(second, dns.rcode.NXDOMAIN):
-        for tcp in (False, True):
-            answer = await outside.ask(query.to_wire(), [first, second], tcp=tcp)
-            assert dns.message.from_wire(answer).rcode() == dns.rcode.NXDOMAIN
-            answer = await outside.ask(query.to_wire(), [first, "127.77.0.3"], tcp=tcp)
-            assert dns.message.from_wire(answer).rcode() == refusal
-        assert len(asked) == 4
+    """The refusal is returned if no server does better. NOERROR here is a referral."""
+    host.send("a.test")
+    host.first.reply(host.first.receive(), refusal)
+    host.second.reply(host.second.receive(), dns.rcode.NXDOMAIN)
+    assert host.outcome() == dns.rcode.NXDOMAIN
+    host.second.socket.close()
+    host.send("b.test")
+    host.first.reply(host.first.receive("b.test"), refusal)
+    assert host.outcome() == refusal
+    host.first.socket.close()
+    assert host.ask("c.test") == dns.rcode.SERVFAIL
+    assert host.resolvers.limit_hits["upstream"] == 1
 
 
-@asynccontextmanager
-async def _server(address: str, rcode: dns.rcode.Rcode) -> AsyncIterator[list[bytes]]:
-    """Run a DNS server that answers every query with `rcode`, and yield the list of its queries."""
-    asked: list[bytes] = []
-
-    def answer(raw: bytes) -> bytes:
-        asked.append(raw)
-        response = dns.message.make_response(dns.message.from_wire(raw))
-        response.set_rcode(rcode)
-        return response.to_wire()
-
-    class Datagrams(asyncio.DatagramProtocol):
-        def connection_made(self, transport: asyncio.DatagramTransport) -> None:  # type: ignore[override]
-            self.transport = transport
-
-        def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-            self.transport.sendto(answer(data), addr)
-
-    async def connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(framed(answer(await read_framed(reader))))
-        writer.close()
-
-    transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
-        Datagrams, local_addr=(address, 53)
-    )
-    with closing(transport):
-        async with await asyncio.start_server(connection, address, 53):
-            yield asked
+async def test_lost_query_is_repeated_and_a_later_denial_waits(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(upstream, "RETRY_S", 0.01)
+    host.send("private.test")
+    host.second.reply(host.second.receive(), dns.rcode.NXDOMAIN)
+    *_lost, repeated = (host.first.receive() for _ in range(3))
+    host.first.reply(repeated, "192.0.2.1")
+    assert host.outcome() == "192.0.2.1"
 
 
-async def test_tcp_queries_share_a_connection(host: Host) -> None:
-    await host.resolvers.serve({TASK: view()})
-    reader, writer = await asyncio.open_connection("127.0.0.1", host.port)
-    for _ in range(2):
-        writer.write(framed(dns.message.make_query("web", "A").to_wire()))
-        assert dns.message.from_wire(await read_framed(reader)).answer
-    writer.close()
+async def test_silent_server_is_not_waited_for_until_it_answers(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, retry_s in (("a.test", 0.01), ("b.test", 10 * TIMEOUT_S)):
+        monkeypatch.setattr(upstream, "RETRY_S", retry_s)
+        monkeypatch.setattr(upstream, "SILENT_S", 4 * retry_s)
+        host.send(name)
+        host.second.reply(host.second.receive(name), dns.rcode.NXDOMAIN)
+        assert host.outcome() == dns.rcode.NXDOMAIN
+    host.send("c.test")
+    host.first.reply(host.first.receive("c.test"), "192.0.2.1")
+    assert host.outcome() == "192.0.2.1"
 
 
-async def test_query_flood_is_answered_completely(host: Host) -> None:
-    """The rate limit delays queries but drops none."""
-    await host.resolvers.serve({TASK: view()})
-    answers = await asyncio.gather(*(host.address("web") for _ in range(50)))
-    assert set(answers) == {"10.0.1.2"}
+async def test_single_label_is_tried_in_the_search_domains(host: Host) -> None:
+    await host.resolvers.serve({TASK: replace(view(), search=("a.test", ".", "b.test."))})
+    assert host.ask("web") == "10.0.1.2"
+    host.send("db")
+    host.first.reply(host.first.receive("db.a.test"), dns.rcode.NXDOMAIN)
+    host.first.reply(host.first.receive("db.b.test"), "192.0.2.5")
+    assert outcome_of(host.client.receive("db")[0]) == "192.0.2.5"
+
+
+async def test_queries_over_the_limit_wait_and_are_counted(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarder, "MAX_PENDING", 20)
+    monkeypatch.setattr(forwarder, "MAX_QUEUED", 5)
+    for number in range(26):
+        host.send(f"n{number}.test")
+    assert host.outcome() == dns.rcode.SERVFAIL
+    assert (host.resolvers.limit_hits["pending"], host.resolvers.limit_hits["queue"]) == (5, 1)
+    for number in range(25):
+        host.first.reply(host.first.receive(f"n{number}.test"), "192.0.2.1")
+        assert host.outcome() == "192.0.2.1"
+
+
+async def test_tcp_queries_share_a_connection_and_do_not_wait_for_each_other(host: Host) -> None:
+    await host.resolvers.serve({TASK: view(200)})
+    with socket.create_server((SECOND, 53)) as listener, host.connect() as client:
+        listener.settimeout(TIMEOUT_S)
+        for name in ("a.test", "tasks.web"):
+            dns.query.send_tcp(client, dns.message.make_query(name, "A"))
+        client.shutdown(socket.SHUT_WR)
+        assert len(dns.query.receive_tcp(client)[0].answer[0]) == 200
+        with listener.accept()[0] as outside:
+            dns.query.send_tcp(outside, respond(dns.query.receive_tcp(outside)[0], "192.0.2.1"))
+        assert outcome_of(dns.query.receive_tcp(client)[0]) == "192.0.2.1"
+        assert client.recv(1) == b""
+
+
+async def test_connection_over_the_limit_waits(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "MAX_CONNECTIONS", 1)
+    with host.connect() as first, host.connect() as second:
+        for each in (second, first):
+            dns.query.send_tcp(each, dns.message.make_query("web", "A"))
+        for each in (first, second):
+            assert outcome_of(dns.query.receive_tcp(each)[0]) == "10.0.1.2"
+            each.close()
+    assert host.resolvers.limit_hits["connections"]
+
+
+async def test_flood_is_delayed_but_another_task_is_not(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "_BUDGET", 10)
+    await host.resolvers.serve({TASK: view(), "other": view(1)})
+    await host.restart()
+    flood = dns.message.make_query("web", "A").to_wire()
+    for _ in range(200):
+        host.client.socket.sendto(flood, host.addresses[TASK])
+    host.send("web-1", "other")
+    outcomes = [host.outcome() for _ in range(201)]
+    assert (outcomes.count("10.0.1.2"), outcomes[-1]) == (200, "10.0.1.2")
+    assert host.resolvers.limit_hits["rate"]
 
 
 def test_task_resolv_conf_keeps_the_host_search_list() -> None:

@@ -10,17 +10,12 @@ import dns.message
 import dns.opcode
 import dns.rcode
 import pytest
+from tests.unit.worker.network.dns.samples import ForwardQuery, answer, put_service, web_zone
 
-from swarmnet.core.network.dns_names import View, Zone
-from swarmnet.worker.network.dns.answers import ForwardQuery, answer, server_failure
+from swarmnet.core.network.dns_names import View
 
 TASKS = tuple(ip_address(f"10.0.1.{n}") for n in range(3, 203))
-ZONE = Zone(
-    "net",
-    ("10.0.1.0/24",),
-    {"web": (ip_address("10.0.1.2"),), "tasks.web": TASKS, "old": ()},
-    {ip_address("10.0.1.2"): "web.net"},
-)
+ZONE = put_service(web_zone(len(TASKS)), "old")
 VIEW = View("web.1", (TASKS[0],), (ZONE,))
 RNG = random.Random(1)
 
@@ -63,7 +58,6 @@ def test_unknown_names_are_forwarded_unless_the_view_forbids_it(name: str) -> No
     query = dns.message.make_query(name, "PTR").to_wire()
     with pytest.raises(ForwardQuery):
         answer(query, VIEW, RNG)
-    assert dns.message.from_wire(server_failure(query)).rcode() == dns.rcode.SERVFAIL
     inside = View("web.1", (), (ZONE,), forwards=False)
     assert ask(name, view=inside).rcode() == dns.rcode.NXDOMAIN
 
@@ -73,7 +67,7 @@ def test_long_answer_is_complete_over_tcp_and_truncated_over_udp() -> None:
     plain, wider, whole = ask("tasks.web"), ask("tasks.web", payload=1232), ask("tasks.web", tcp=True)
     assert plain.flags & wider.flags & dns.flags.TC
     assert not whole.flags & dns.flags.TC
-    assert 10 < len(texts(plain)) < len(texts(wider)) < len(texts(whole))
+    assert 30 == len(texts(plain)) < len(texts(wider)) < len(texts(whole))
     assert set(texts(plain)) < wanted == set(texts(whole))
     assert texts(whole) != texts(ask("tasks.web", tcp=True)), "the first one is not always the same"
 

@@ -11,7 +11,7 @@ import pytest
 
 from swarmnet.host.daemon import systemd as supervisor
 from swarmnet.worker.network.dns.query_sockets import QuerySockets
-from swarmnet.worker.network.dns.resolver import Sockets
+from swarmnet.worker.network.dns.server import Sockets
 
 
 class Systemd:

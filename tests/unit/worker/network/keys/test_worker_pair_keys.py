@@ -53,7 +53,7 @@ def with_pair_secret(assigned: dispatcher.Assignment) -> set[str]:
     network, _ = split_assignment(assigned)
     keys = network.keys
     assert network.key_errors == {}
-    networks = desired_networks(network, keys, {"net": ()}, {"net": Zone("net", (), {}, {})})
+    networks = desired_networks(network, keys, {"net": ()}, {"net": Zone("net", ())})
     desired = Desired("w1", 1, "192.0.2.1", networks, pair_key=KEYS["w1"])
     made, peers = {sa.fingerprint for sa in layout(desired, 1500).sas.values()}, set()
     secret = keys["net"].live[0].secret

@@ -1,130 +1,183 @@
-"""Pure construction of DNS responses (RFC 1035) from the names that a sandbox can resolve.
+"""Pure parsing of DNS queries and construction of responses (RFC 1035, RFC 6891).
 
+The wire format is handled here because a general library takes twenty times as long as the rest of a query.
 A known name without a record of the requested type gets an empty answer, never NXDOMAIN (RFC 2308).
 """
 
 from __future__ import annotations
 
-import random
+import re
 import struct
-from collections.abc import Iterable
-from ipaddress import ip_address
+from collections.abc import Iterator, Sequence
+from ipaddress import IPv4Address, IPv6Address
+from itertools import cycle
+from random import Random
 from typing import Final
-
-import dns.exception
-import dns.flags
-import dns.message
-import dns.name
-import dns.opcode
-import dns.rcode
-import dns.rdata
-import dns.rdataclass
-import dns.rdatatype
-import dns.reversename
-import dns.rrset
 
 from swarmnet.core.network.dns_names import Address, View
 
-_TTL_S: Final = 0
-"""Records follow changes within a second, so clients must not cache them."""
+NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, _BADVERS = 0, 1, 2, 3, 4, 5, 16
+A, AAAA, _CNAME, _PTR, _OPT = 1, 28, 5, 12, 41
+HEADER_BYTES: Final = 12
+MAX_TCP_BYTES: Final = 65_535
 _PLAIN_UDP_BYTES: Final = 512
 _MAX_UDP_BYTES: Final = 4096
-_MAX_TCP_BYTES: Final = 65_535
-_OVERHEAD_BYTES: Final = 12 + 64 + 4 + 11
-"""The size of the header, a question for a swarm name, and the EDNS record."""
-_RECORD_BYTES: Final = 2 + 10 + 16
-"""The size of an AAAA record with a compressed name. A response has at most one PTR record."""
-_LOCAL: Final = "localhost"
-"""Answered locally (RFC 6761), because many images have no /etc/hosts or an empty one."""
-_LOOPBACK: Final = ip_address("127.0.0.1")
-_TYPES: Final = {4: dns.rdatatype.A, 6: dns.rdatatype.AAAA}
-_HEADER: Final = struct.Struct("!HHHHHH")
-_RESPONSE: Final = 0x8000
+_MAX_NAME_BYTES: Final = 255
+_MAX_LABEL_BYTES: Final = 63
+_IN: Final = 1
+_RESPONSE, _OPCODE, _AUTHORITATIVE, _TRUNCATED = 0x8000, 0x7800, 0x400, 0x200
+_RECURSION_DESIRED, _RECURSION_AVAILABLE = 0x100, 0x80
+_POINTER: Final = 0xC000
+_HEADER: Final = struct.Struct("!HHHHH")
+"""The header after the id: the flags, and the number of entries in each section."""
+_RECORD: Final = struct.Struct("!HHHIH")
+"""The start of a record whose name is a pointer: name, type, class, TTL and data length."""
+_OPT_RECORD: Final = struct.Struct("!BHHBBHH")
+_TTL_S: Final = 0
+"""Records follow changes within a second, so clients must not cache them."""
+_LOCALHOST: Final = (IPv4Address("127.0.0.1"),)
+_REVERSE_IPV6: Final = re.compile(r"([0-9a-f]\.){32}ip6\.arpa")
+_MAX_PREBUILT_RECORDS: Final = 16
 
 
-class ForwardQuery(Exception):
-    """Raised for a name that is unknown in the swarm: the query must be forwarded upstream."""
+class InvalidQuery(Exception):
+    """Raised for a message that cannot be answered. `response` reports why, or is empty to ignore it."""
+
+    def __init__(self, response: bytes) -> None:
+        self.response = response
 
 
-def answer(raw: bytes, view: View, rng: random.Random, *, tcp: bool = False) -> bytes:
-    """Return the response to a DNS query, or b"" if the message must be ignored.
+class Query:
+    """A parsed query. Raises InvalidQuery. Its methods return responses without their first field, the id.
 
-    Raise ForwardQuery if the name is unknown and the view allows forwarding.
+    `name` is in lower case without a trailing dot, and `end` is the offset after the question.
     """
-    if len(raw) < _HEADER.size or _HEADER.unpack_from(raw)[1] & _RESPONSE:
-        return b""  # answering a response could start a loop
+
+    __slots__ = ("edns", "end", "flags", "max_bytes", "name", "raw", "tcp", "type")
+
+    def __init__(self, raw: bytes, tcp: bool = False) -> None:
+        if len(raw) < HEADER_BYTES or raw[2] & 0x80:
+            raise InvalidQuery(b"")  # answering a response could start a loop
+        flags, questions, answers, authorities, additional = _HEADER.unpack_from(raw, 2)
+        self.raw, self.tcp, self.end, self.edns = raw, tcp, HEADER_BYTES, False
+        self.flags: int = flags & (_OPCODE | _RECURSION_DESIRED) | _RESPONSE | _RECURSION_AVAILABLE
+        self.max_bytes = MAX_TCP_BYTES if tcp else _PLAIN_UDP_BYTES
+        dotted, at = bytearray(raw), HEADER_BYTES
+        try:
+            while 0 < (size := raw[at]) <= _MAX_LABEL_BYTES:
+                dotted[at] = 46  # a dot
+                at += size + 1
+            self.type, class_ = raw[at + 1] << 8 | raw[at + 2], raw[at + 3] << 8 | raw[at + 4]
+        except IndexError:
+            raise self._invalid(FORMERR) from None
+        if size or questions != 1 or at >= HEADER_BYTES + _MAX_NAME_BYTES:
+            raise self._invalid(FORMERR)
+        self.name, self.end = dotted[HEADER_BYTES + 1 : at].decode("latin-1").lower(), at + 5
+        if flags & _OPCODE:
+            raise self._invalid(NOTIMP)
+        if additional and not answers and not authorities:
+            self._parse_edns()
+        if class_ != _IN:
+            raise self._invalid(REFUSED)
+
+    def _parse_edns(self) -> None:
+        try:
+            name, type_, payload, _, version, _, _ = _OPT_RECORD.unpack_from(self.raw, self.end)
+        except struct.error:
+            raise self._invalid(FORMERR) from None
+        if not name and type_ == _OPT:
+            self.edns, self.max_bytes = True, max(self.max_bytes, min(payload, _MAX_UDP_BYTES))
+            if version:
+                raise self._invalid(_BADVERS)
+
+    def _invalid(self, rcode: int) -> InvalidQuery:
+        return InvalidQuery(self.raw[:2] + self.error(rcode))
+
+    def error(self, rcode: int) -> bytes:
+        header = _HEADER.pack(self.flags | rcode & 15, self.end > HEADER_BYTES, 0, 0, self.edns)
+        return header + self.raw[HEADER_BYTES : self.end] + self._opt(rcode)
+
+    def responses(self, records: Sequence[bytes], alias: bytes = b"") -> Iterator[bytes]:
+        """Return endless responses, each starting with the next of these equally long records.
+
+        `alias` is a CNAME record that precedes them. A truncated response holds as many as fit, for clients
+        that do not retry over TCP.
+        """
+        opt, size = self._opt(NOERROR), len(records[0]) if records else 1
+        count = min(len(records), (self.max_bytes - self.end - len(alias) - len(opt)) // size)
+        flags = self.flags | _AUTHORITATIVE | (_TRUNCATED if count < len(records) else 0)
+        head = _HEADER.pack(flags, 1, count + bool(alias), 0, self.edns) + self.raw[HEADER_BYTES : self.end]
+        head, twice, length = head + alias, b"".join(records) * 2, count * size
+        starts = range(0, max(len(records), 1) * size, size)
+        if len(records) <= _MAX_PREBUILT_RECORDS:
+            return cycle(head + twice[at : at + length] + opt for at in starts)
+        return (head + twice[at : at + length] + opt for at in cycle(starts))
+
+    def _opt(self, rcode: int) -> bytes:
+        return _OPT_RECORD.pack(0, _OPT, _MAX_UDP_BYTES, rcode >> 4, 0, 0, 0) if self.edns else b""
+
+
+def find_records(query: Query, view: View, rng: Random) -> list[bytes] | int | None:
+    """Return the records that answer a query, shuffled; an error code; or None to forward the query."""
+    name = query.name
+    if name.endswith(".arpa") and (address := _reverse_address(name)) is not None:  # noqa: SIM102
+        if (owner := view.name_of(address)) is not None:
+            return [_record(_PTR, encode_name(owner))] * (query.type == _PTR) if owner else NXDOMAIN
+    # No endpoint may claim localhost (RFC 6761).
+    addresses = view.hosts.get(name, _LOCALHOST) if name == "localhost" else view.find(name)
+    if addresses is None:
+        return None if view.forwards else NXDOMAIN
+    rng.shuffle(records := address_records(query, addresses))
+    return records
+
+
+def address_records(query: Query, addresses: Sequence[Address]) -> list[bytes]:
+    """Return the records of those addresses that have the type that the query asks for."""
+    version = {A: 4, AAAA: 6}.get(query.type)
+    return [_record(query.type, each.packed) for each in addresses if each.version == version]
+
+
+def with_name(query: Query, name: str) -> Query:
+    """Return the same query for another name."""
+    return Query(query.raw[:HEADER_BYTES] + encode_name(name) + query.raw[query.end - 4 :], query.tcp)
+
+
+def alias_response(query: Query, target: Query, response: bytes) -> bytes:
+    """Answer an address query with an alias to `target`, and the addresses in the `response` to that."""
+    owner, size = query.end + _RECORD.size, 4 if query.type == A else 16
     try:
-        query = dns.message.from_wire(raw, ignore_trailing=True)
-    except dns.exception.DNSException:
-        return _malformed(raw)
-    if query.opcode() != dns.opcode.QUERY:
-        return _error_response(query, dns.rcode.NOTIMP)
-    if len(query.question) != 1:
-        return _error_response(query, dns.rcode.FORMERR)
-    if query.edns > 0:
-        return _error_response(query, dns.rcode.BADVERS)
-    if query.question[0].rdclass != dns.rdataclass.IN:
-        return _error_response(query, dns.rcode.REFUSED)
-    records = _records(query.question[0], view)
-    if records is None:
-        return _error_response(query, dns.rcode.NXDOMAIN)
-    rng.shuffle(records)
-    response = dns.message.make_response(query, recursion_available=True, our_payload=_MAX_UDP_BYTES)
-    response.flags |= dns.flags.AA
-    udp_bytes = min(max(query.payload, _PLAIN_UDP_BYTES), _MAX_UDP_BYTES)
-    max_bytes = _MAX_TCP_BYTES if tcp else udp_bytes
-    fitting = records[: (max_bytes - _OVERHEAD_BYTES) // _RECORD_BYTES]
-    if len(fitting) < len(records):
-        response.flags |= dns.flags.TC  # the partial answer still serves clients that do not retry over TCP
-    if fitting:
-        response.answer.append(dns.rrset.from_rdata_list(query.question[0].name, _TTL_S, fitting))
-    return response.to_wire(max_size=max_bytes)
+        found = [data for type_, data in _answers(response, target.end) if type_ == query.type]
+    except (IndexError, struct.error):
+        found = []
+    records = [_record(query.type, data, owner) for data in found if len(data) == size]
+    answer = next(query.responses(records, _record(_CNAME, encode_name(target.name))))
+    return bytes([answer[0] | response[2] & _TRUNCATED >> 8]) + answer[1:]
 
 
-def server_failure(raw: bytes) -> bytes:
-    """Return a SERVFAIL response for a query that no upstream server answered."""
-    return _error_response(dns.message.from_wire(raw, ignore_trailing=True), dns.rcode.SERVFAIL)
+def _answers(response: bytes, at: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and data of each record in the answer section, which starts at `at`."""
+    for _ in range(_HEADER.unpack_from(response, 2)[2]):
+        while 0 < response[at] <= _MAX_LABEL_BYTES:
+            at += response[at] + 1
+        at -= not response[at]  # a name ends in a zero byte, or in a pointer of two bytes
+        _, type_, _, _, size = _RECORD.unpack_from(response, at)
+        at += _RECORD.size + size
+        yield type_, response[at - size : at]
 
 
-def _records(question: dns.rrset.RRset, view: View) -> list[dns.rdata.Rdata] | None:
-    """Return the records that answer a question, or None if the name does not exist."""
-    if (address := _reverse_address(question.name)) is not None and (
-        owner := view.name_of(address)
-    ) is not None:
-        return _records_of_type(question.rdtype, [(dns.rdatatype.PTR, f"{owner}.")]) if owner else None
-    name = question.name.to_text(omit_final_dot=True).lower()
-    addresses = view.find(name)
-    if addresses is None and name == _LOCAL:
-        addresses = (_LOOPBACK,)
-    if addresses is None and view.forwards:
-        raise ForwardQuery
-    return (
-        None
-        if addresses is None
-        else _records_of_type(question.rdtype, [(_TYPES[ip.version], str(ip)) for ip in addresses])
-    )
+def encode_name(name: str) -> bytes:
+    return b"".join(bytes([len(label)]) + label for label in name.encode().split(b".")) + b"\0"
 
 
-def _records_of_type(
-    wanted: dns.rdatatype.RdataType, records: Iterable[tuple[dns.rdatatype.RdataType, str]]
-) -> list[dns.rdata.Rdata]:
-    return [dns.rdata.from_text(dns.rdataclass.IN, kind, text) for kind, text in records if kind == wanted]
+def _record(type_: int, data: bytes, owner_at: int = HEADER_BYTES) -> bytes:
+    return _RECORD.pack(_POINTER | owner_at, type_, _IN, _TTL_S, len(data)) + data
 
 
-def _reverse_address(name: dns.name.Name) -> Address | None:
+def _reverse_address(name: str) -> Address | None:
     """Return the address in a reverse lookup name, or None for any other name."""
+    if _REVERSE_IPV6.fullmatch(name):
+        return IPv6Address(int(name[62::-2], 16))
     try:
-        return ip_address(dns.reversename.to_address(name))
-    except (dns.exception.DNSException, ValueError):
+        return IPv4Address(".".join(reversed(name.removesuffix(".in-addr.arpa").split("."))))
+    except ValueError:
         return None
-
-
-def _error_response(query: dns.message.Message, rcode: dns.rcode.Rcode) -> bytes:
-    response = dns.message.make_response(query, recursion_available=True, our_payload=_MAX_UDP_BYTES)
-    response.set_rcode(rcode)
-    return response.to_wire(max_size=_MAX_TCP_BYTES)
-
-
-def _malformed(raw: bytes) -> bytes:
-    """Return a FORMERR response that carries only the query's id."""
-    return _HEADER.pack(_HEADER.unpack_from(raw)[0], _RESPONSE | dns.rcode.FORMERR, 0, 0, 0, 0)

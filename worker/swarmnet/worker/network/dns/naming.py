@@ -6,7 +6,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
 
-from swarmnet.core.network.dns_names import Address, EndpointGroup, View, Zone, make_zone, select_backends
+from swarmnet.core.ids import service_mark
+from swarmnet.core.network.dns_names import (
+    UNCONNECTED_ADDRESS,
+    Address,
+    EndpointGroup,
+    View,
+    Zone,
+    select_backends,
+)
 from swarmnet.core.network.endpoints import Endpoint, with_ipv6
 from swarmnet.core.text.cidr import ip_of
 from swarmnet.worker.network.interface import AssignedNetwork, Sandbox
@@ -20,8 +28,15 @@ def build_zone(
     unconfirmed: tuple[Endpoint, ...],
 ) -> Zone:
     """Build a network's DNS zone. `unconfirmed` endpoints are on nodes that have stopped responding."""
-    known, stale = (tuple(with_ipv6(each, subnets)) for each in (confirmed, unconfirmed))
-    return make_zone(network, subnets, groups, (*known, *stale), select_backends(known, stale))
+    zone, by_mark = Zone(network, subnets), {service_mark(each.id): each for each in groups}
+    known, stale = defaultdict[str, list[Endpoint]](list), defaultdict[str, list[Endpoint]](list)
+    for endpoints, table in ((confirmed, known), (unconfirmed, stale)):
+        for each in endpoints:
+            table[service_mark(each.id)].append(each)
+    for mark in {**by_mark, **known, **stale}:
+        zone.update(mark, by_mark.get(mark), tuple(known[mark]), tuple(stale[mark]))
+    zone.targets = select_backends(with_ipv6(confirmed, subnets), with_ipv6(unconfirmed, subnets))
+    return zone
 
 
 def build_view(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones: Mapping[str, Zone]) -> View:
@@ -32,20 +47,21 @@ def build_view(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones:
     """
     ids = (each.network_id for each in sandbox.endpoints)
     joined = {id_: networks[id_].network for id_ in ids if id_ in networks}
-    visible = (zones[id_] for id_, network in joined.items() if not network.ingress)
+    own = tuple(ip_of(address) for each in sandbox.endpoints[:1] for address in each.addresses)
     return View(
         sandbox.hostname,
-        tuple(ip_of(address) for each in sandbox.endpoints for address in each.addresses),
-        (*_extra_hosts_zone(sandbox.extra_hosts), *visible),
+        own or (UNCONNECTED_ADDRESS,),
+        tuple(zones[id_] for id_, network in joined.items() if not network.ingress),
         forwards=not joined or not all(each.internal for each in joined.values()),
         resolvers=sandbox.dns_servers,
+        hosts=_parse_hosts(sandbox.extra_hosts),
+        mark=service_mark(sandbox.id),
     )
 
 
-def _extra_hosts_zone(hosts: Iterable[str]) -> Iterable[Zone]:
-    """Yield one zone with the NAME:ADDRESS entries, or nothing if there are none."""
-    names: defaultdict[str, tuple[Address, ...]] = defaultdict(tuple)
-    for name, _, address in (each.partition(":") for each in hosts):
-        names[name.lower()] += (ip_address(address),)
-    if names:
-        yield Zone("", (), names, {ip: name for name, ips in names.items() for ip in ips})
+def _parse_hosts(entries: Iterable[str]) -> dict[str, tuple[Address, ...]]:
+    """Return the addresses in NAME:ADDRESS entries by lower-case name."""
+    hosts: dict[str, tuple[Address, ...]] = {}
+    for name, _, address in (each.lower().partition(":") for each in entries):
+        hosts[name] = (*hosts.get(name, ()), ip_address(address))
+    return hosts

@@ -14,7 +14,8 @@ from typing import Final, ParamSpec
 import structlog
 
 from swarmnet.host.daemon import systemd
-from swarmnet.worker.network.dns.resolver import OpenSockets, Sockets
+from swarmnet.worker.network.dns.resolver import OpenSockets
+from swarmnet.worker.network.dns.server import Sockets
 
 log = structlog.get_logger()
 

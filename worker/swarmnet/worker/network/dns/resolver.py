@@ -1,46 +1,40 @@
 """The DNS server at 127.0.0.11 in each sandbox, which answers swarm names and forwards other queries.
 
-The data path's thread opens the sockets in the namespace; everything else runs on the event loop. Queries are
-untrusted, and rate limits keep one sandbox from occupying the worker.
+The data path's thread opens the sockets in the namespace. One DNS thread serves all of them, so queries and
+the worker's event loop do not wait for each other.
 """
 
 from __future__ import annotations
 
 import asyncio
-import random
 import socket
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from contextlib import suppress
-from functools import partial
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import structlog
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.dns_names import View
 from swarmnet.host.aio.background_writer import BackgroundWriter
-from swarmnet.host.aio.cancellation import cancel_and_wait
-from swarmnet.worker.network.dns.answers import ForwardQuery, answer, server_failure
-from swarmnet.worker.network.dns.saved_views import load, save
-from swarmnet.worker.network.dns.upstream import UpstreamResolvers, framed, read_framed
+from swarmnet.worker.network.dns.host_config import HostFiles
+from swarmnet.worker.network.dns.poller import Poller
+from swarmnet.worker.network.dns.saved_views import SavedViews, load
+from swarmnet.worker.network.dns.server import LIMITS, Server, Sockets
+from swarmnet.worker.network.dns.upstream import Upstream
 
 log = structlog.get_logger()
 
-Sockets: TypeAlias = tuple[socket.socket, socket.socket]
-"""A UDP socket and a listening TCP socket."""
 OpenSockets: TypeAlias = Callable[[str, Callable[[], Sockets]], Awaitable[Sockets]]
 """Calls a function in the namespace of the sandbox with that id. Raises OSError if there is none."""
+_Versioned: TypeAlias = dict[str, tuple[View, list[int]]]
+"""Each sandbox's view, with the versions of its zones."""
 
-_MAX_FORWARDED: Final = 64
-"""The limit on one sandbox's pending upstream queries. Further ones are dropped, and the client retries."""
-_MAX_CONNECTIONS: Final = 64
-_IDLE_S: Final = 10.0
-_MAX_QUERY_BYTES: Final = 4096
-_BURST: Final = 16
-_PAUSE_S: Final = 0.02
-"""The pause after _BURST consecutive queries from one sandbox, which leaves time for other work."""
-_MAX_CACHED: Final = 256
+_BACKLOG: Final = 1024
+_BUFFER_BYTES: Final = 1536 * 1024
+"""Room for a burst of about 3,500 queries. The default holds 256."""
+_SO_RCVBUFFORCE: Final = 33
 
 
 def listen() -> Sockets:
@@ -51,7 +45,7 @@ def listen() -> Sockets:
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         for each in (udp, tcp):
             each.bind((RESOLVER_ADDRESS, RESOLVER_PORT))
-        tcp.listen(_MAX_CONNECTIONS)
+        tcp.listen(_BACKLOG)
     except OSError:
         udp.close()
         tcp.close()
@@ -62,146 +56,67 @@ def listen() -> Sockets:
 class Resolvers:
     """Runs a DNS server in each sandbox, and saves their DNS records in `views_file` for the next process."""
 
-    def __init__(self, open_sockets: OpenSockets, upstream: UpstreamResolvers, views_file: Path) -> None:
-        self._open_sockets = open_sockets
-        self._upstream = upstream
-        self._path = views_file
-        self._writer = BackgroundWriter[Mapping[str, View]](partial(save, views_file), {})
-        self._running: dict[str, _Resolver] = {}
+    def __init__(self, open_sockets: OpenSockets, files: HostFiles, views_file: Path) -> None:
+        self._open_sockets, self._files, self._path = open_sockets, files, views_file
+        self._saved = SavedViews(views_file)
+        self._writer = BackgroundWriter[_Versioned](self._save, {})
+        self._upstream: Upstream | None = None
+        self._servers: dict[str, Server] = {}
+        self._served: _Versioned = {}
         self._failed: set[str] = set()
         """Sandboxes whose sockets could not be opened, for example because another one shares the namespace.
         """
+        self.limit_hits = Counter(dict.fromkeys(LIMITS, 0))
 
     async def resume(self) -> None:
         """Serve the DNS records that the previous worker process saved, until `serve` provides newer ones."""
-        known = await asyncio.to_thread(load, self._path)
-        self._writer = BackgroundWriter[Mapping[str, View]](partial(save, self._path), known)
-        await self._run(known)
+        await self._run(await asyncio.to_thread(load, self._path))
+        self._writer = BackgroundWriter[_Versioned](self._save, self._served)
 
     async def serve(self, views: Mapping[str, View]) -> None:
-        """Serve exactly these views, keyed by sandbox id. A sandbox whose namespace is gone is skipped."""
-        await self._run(views)
-        self._writer.keep(views)
+        """Serve exactly these views, keyed by sandbox id. Call it again after updating one of their zones.
 
-    async def _run(self, views: Mapping[str, View]) -> None:
-        self._failed &= views.keys()
-        for sandbox_id in self._running.keys() - views.keys():
-            await self._running.pop(sandbox_id).close()
-        for sandbox_id, view in views.items():
-            if (resolver := self._running.get(sandbox_id)) is not None:
-                resolver.set_view(view)
-                continue
-            try:
-                sockets = await self._open_sockets(sandbox_id, listen)
-            except OSError as error:
-                if sandbox_id not in self._failed:
-                    log.warning("failed to start a DNS resolver", task=sandbox_id, error=str(error))
-                self._failed.add(sandbox_id)
-                continue
-            resolver = self._running[sandbox_id] = _Resolver(sockets, view, self._upstream)
-            await resolver.start()
+        A sandbox whose namespace is gone is skipped.
+        """
+        await self._run(views)
+        self._writer.keep(self._served)
 
     async def close(self) -> None:
         """Stop all DNS servers, and finish writing their records to disk."""
         await self._run({})
+        upstream, self._upstream = self._upstream, None
+        if upstream is not None:
+            upstream.poller.submit(upstream.close)
+            upstream.poller.stop()
         await self._writer.close()
 
-
-class _Resolver:
-    """The DNS server of one sandbox."""
-
-    def __init__(self, sockets: Sockets, view: View, upstream: UpstreamResolvers) -> None:
-        self._udp, self._tcp = sockets
-        self._view = view
-        self._upstream = upstream
-        self._rng = random.Random()  # noqa: S311 - it shuffles addresses
-        self._cache: dict[bytes, bytes] = {}
-        self._jobs: set[asyncio.Task[None]] = set()
-        self._server: asyncio.Server | None = None
-        self._connections = 0
-        self._pause: asyncio.TimerHandle | None = None
-
-    async def start(self) -> None:
-        asyncio.get_running_loop().add_reader(self._udp, self._readable)
-        self._server = await asyncio.start_server(self._connection, sock=self._tcp)
-
-    async def close(self) -> None:
-        asyncio.get_running_loop().remove_reader(self._udp)
-        if self._pause is not None:
-            self._pause.cancel()
-        if self._server is not None:
-            self._server.close()
-        await cancel_and_wait(*self._jobs)
-        self._udp.close()
-
-    def set_view(self, view: View) -> None:
-        if view != self._view:
-            self._view = view
-            self._cache.clear()
-
-    def _readable(self) -> None:
-        for _ in range(_BURST):
+    async def _run(self, views: Mapping[str, View]) -> None:
+        self._failed &= views.keys()
+        for sandbox_id in self._servers.keys() - views.keys():
+            gone = self._servers.pop(sandbox_id)
+            gone.poller.submit(gone.close)
+        served = {id_: (view, [zone.version for zone in view.zones]) for id_, view in views.items()}
+        for sandbox_id, server in self._servers.items():
+            if served[sandbox_id] != self._served[sandbox_id]:
+                server.set_view(views[sandbox_id])
+        self._served = served
+        for sandbox_id in [each for each in views if each not in self._servers]:
             try:
-                query, client = self._udp.recvfrom(_MAX_QUERY_BYTES)
-            except BlockingIOError:
-                return
-            except OSError:
-                continue  # ICMP error from a client that closed its socket
-            try:
-                self._send(self._answer(query), client)
-            except ForwardQuery:
-                if len(self._jobs) < _MAX_FORWARDED:
-                    self._spawn(self._forward(query, client))
-        loop = asyncio.get_running_loop()
-        loop.remove_reader(self._udp)
-        self._pause = loop.call_later(_PAUSE_S, loop.add_reader, self._udp, self._readable)
+                self._start(sandbox_id, await self._open_sockets(sandbox_id, listen), views[sandbox_id])
+            except OSError as error:
+                if sandbox_id not in self._failed:
+                    log.warning("failed to start a DNS resolver", task=sandbox_id, error=str(error))
+                self._failed.add(sandbox_id)
 
-    def _answer(self, query: bytes) -> bytes:
-        """Answer a UDP query, from the cache if possible: most queries repeat with only a new id."""
-        known = self._cache.get(query[2:])
-        if known is not None:
-            return query[:2] + known
-        response = answer(query, self._view, self._rng)
-        if response and response[6:8] <= b"\0\1" and len(self._cache) < _MAX_CACHED:
-            # several addresses are not cached, so that they are shuffled
-            self._cache[query[2:]] = response[2:]
-        return response
-
-    def _send(self, response: bytes, client: tuple[str, int]) -> None:
-        if response:
-            with suppress(OSError):
-                self._udp.sendto(response, client)
-
-    async def _forward(self, query: bytes, client: tuple[str, int]) -> None:
-        self._send(
-            await self._upstream.ask(query, self._view.resolvers, tcp=False) or server_failure(query), client
-        )
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        job = asyncio.create_task(work)
-        self._jobs.add(job)
-        job.add_done_callback(self._jobs.discard)
-
-    async def _connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self._jobs.add(task)
-        self._connections += 1
+    def _start(self, sandbox_id: str, sockets: Sockets, view: View) -> None:
         try:
-            while self._connections <= _MAX_CONNECTIONS:
-                async with asyncio.timeout(_IDLE_S):
-                    query = await read_framed(reader)
-                    writer.write(framed(await self._answer_by_tcp(query)))
-                    await writer.drain()
-        except (OSError, EOFError, TimeoutError, asyncio.CancelledError):
-            pass  # the client is done, or the resolver is closing
-        finally:
-            self._connections -= 1
-            self._jobs.discard(task)
-            writer.close()
+            sockets[0].setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+        except PermissionError:  # in a user namespace, net.core.rmem_max applies
+            sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
+        self._upstream = self._upstream or Upstream(Poller())
+        server = Server(sandbox_id, sockets, view, self._upstream, self._files, limit_hits=self.limit_hits)
+        self._servers[sandbox_id] = server
+        server.poller.submit(server.resume)
 
-    async def _answer_by_tcp(self, query: bytes) -> bytes:
-        try:
-            return answer(query, self._view, self._rng, tcp=True)
-        except ForwardQuery:
-            return await self._upstream.ask(query, self._view.resolvers, tcp=True) or server_failure(query)
+    def _save(self, served: _Versioned) -> None:
+        self._saved.save({id_: view for id_, (view, _) in served.items()})

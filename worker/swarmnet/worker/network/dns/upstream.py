@@ -1,119 +1,236 @@
-"""Forwarding of DNS queries to upstream servers, from the host's network namespace."""
+"""Exchanges with upstream DNS servers, from the host's network namespace.
+
+Servers are asked in order. One that refuses is passed over at once, and a slow one after RETRY_S, though its
+answer still counts. A later server's "no such name" waits for the earlier ones, which may know private names.
+A server that has answered nothing for SILENT_S is still asked, but no longer waited for.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import secrets
-import struct
-from collections.abc import Sequence
-from pathlib import Path
-from typing import Final
+import os
+import socket
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any, Final
 
-from swarmnet.host.system.resolv_conf import read_resolv_conf
+from swarmnet.worker.network.dns.answers import (
+    HEADER_BYTES,
+    MAX_TCP_BYTES,
+    NOERROR,
+    NOTIMP,
+    NXDOMAIN,
+    REFUSED,
+    SERVFAIL,
+    Query,
+)
+from swarmnet.worker.network.dns.poller import Poller
+from swarmnet.worker.network.dns.streams import Stream
 
+RETRY_S: Final = 0.4
+SILENT_S: Final = 4.0
+"""Less than the five seconds after which musl gives up."""
+TIMEOUT_S: Final = 10.0
+"""The time for which glibc waits by default."""
 _PORT: Final = 53
-_TIMEOUT_S: Final = 2.0
-"""The timeout for each server. Clients wait five seconds by default."""
-_MAX_RESOLVERS: Final = 3
-_ID_BYTES: Final = 2
-_FLAGS_AT, _QUESTION_AT = 2, 12
-_REFUSALS: Final = (2, 4, 5)
-"""SERVFAIL, NOTIMP and REFUSED (RFC 1035), after which the next server is tried, as the C library does."""
-_AA_OR_RA: Final = 0x0480
-"""The AA and RA flags: the server is authoritative for the name, or offers recursion."""
+_UDP: Final = int(socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+_TCP: Final = int(socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
 
 
-class UpstreamResolvers:
-    """Forwards queries to the servers in the host's resolv.conf, which is read for each query."""
+class Upstream:
+    """The exchanges of all sandboxes, and what they have learned about the servers."""
 
-    def __init__(self, resolv_conf: Path) -> None:
-        self._resolv_conf = resolv_conf
+    def __init__(self, poller: Poller) -> None:
+        self.poller = poller
+        self.exchanges: set[Exchange] = set()
+        self.answered_at: dict[str, float] = {}
+        self.silent: set[str] = set()
+        self.probes: dict[str, Exchange] = {}
+        """For each server, the one answered exchange that stays open to learn whether the server responds."""
+        self.buffer = memoryview(bytearray(MAX_TCP_BYTES))
+        self._ticking = False
 
-    async def ask(self, query: bytes, resolvers: Sequence[str] = (), *, tcp: bool) -> bytes:
-        """Return the first useful response from `resolvers` or else the host's servers, or b"" if none
-        replies.
+    def ask(self, query: Query, servers: Sequence[str], done: Callable[[bytes], None]) -> None:
+        """Call `done` once, possibly at once, with the best response, or with b"" if no server responds."""
+        self.exchanges.add(exchange := Exchange(self, query, servers, done))
+        if not self._ticking:
+            self._ticking = True
+            self.poller.call_later(RETRY_S / 4, self._tick)
+        exchange.ask_next()
 
-        A refusal or referral is returned only if no server gives a better response.
-        """
-        exchange = _query_tcp if tcp else _query_udp
-        refusal = b""
-        for resolver in resolvers or self._resolvers():
-            try:
-                async with asyncio.timeout(_TIMEOUT_S):
-                    answer = await exchange(resolver, query)
-            except (OSError, EOFError, TimeoutError):
-                continue
-            if not _is_refusal_or_referral(answer):
-                return answer
-            refusal = answer
-        return refusal
+    def close(self) -> None:
+        for each in list(self.exchanges):
+            each.close()
 
-    def _resolvers(self) -> list[str]:
-        lines = (line.split() for line in read_resolv_conf(self._resolv_conf).splitlines())
-        named = [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver"]
-        return named[:_MAX_RESOLVERS] or ["127.0.0.1"]
-
-
-class _ResponseWaiter(asyncio.DatagramProtocol):
-    """Waits for the response to one query, ignoring datagrams with another id or question."""
-
-    def __init__(self, sent: bytes) -> None:
-        self._sent = sent
-        self.received: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-
-    def datagram_received(self, data: bytes, addr: object) -> None:
-        if data[:_ID_BYTES] == self._sent[:_ID_BYTES] and _question(data) == _question(self._sent):
-            self._resolve(data)
-
-    def error_received(self, exc: Exception) -> None:
-        if not self.received.done():
-            self.received.set_exception(exc)
-
-    def _resolve(self, data: bytes) -> None:
-        if not self.received.done():
-            self.received.set_result(data)
+    def _tick(self) -> None:
+        self._ticking, now = bool(self.exchanges), time.monotonic()
+        if self._ticking:
+            self.poller.call_later(RETRY_S / 4, self._tick)
+        for each in [each for each in self.exchanges if each.due_at <= now]:
+            each.on_timer(now)
 
 
-def _is_refusal_or_referral(answer: bytes) -> bool:
-    flags, _, answers = struct.unpack_from("!HHH", answer.ljust(_QUESTION_AT, b"\0"), _FLAGS_AT)
-    rcode = flags & 15
-    return rcode in _REFUSALS or (rcode == 0 and not answers and not flags & _AA_OR_RA)
+class Exchange:
+    """One forwarded query. It has a random id and its own ports, so that a response is hard to forge."""
 
-
-def _question(message: bytes) -> bytes:
-    """Return a message's question section in lower case."""
-    end = message.find(b"\0", _QUESTION_AT)
-    return message[_QUESTION_AT : end + 5].lower()
-
-
-async def _query_udp(resolver: str, query: bytes) -> bytes:
-    """Send a query over UDP from a new port and with a random id, so that the response is hard to forge."""
-    sent = secrets.token_bytes(_ID_BYTES) + query[_ID_BYTES:]
-    transport, waiting = await asyncio.get_running_loop().create_datagram_endpoint(
-        lambda: _ResponseWaiter(sent), remote_addr=(resolver, _PORT)
+    __slots__ = (
+        "_done",
+        "_fallback",
+        "_next",
+        "_open",
+        "_query",
+        "_sent",
+        "_servers",
+        "_started_at",
+        "_upstream",
+        "due_at",
     )
-    try:
-        transport.sendto(sent)
-        return query[:_ID_BYTES] + (await waiting.received)[_ID_BYTES:]
-    finally:
-        transport.close()
+
+    def __init__(
+        self, upstream: Upstream, query: Query, servers: Sequence[str], done: Callable[[bytes], None]
+    ) -> None:
+        self._upstream, self._query, self._servers = upstream, query, servers
+        self._done: Callable[[bytes], None] | None = done
+        self._sent = os.urandom(2) + query.raw[2:]
+        self._open: dict[int, socket.socket | Stream] = {}
+        """The connections that await a response, by the server's position."""
+        self._next = 0
+        self._fallback = len(servers), b""
+        """The first server that denied the name, with its response; or past the last, with any refusal."""
+        self._started_at = time.monotonic()
+        self.due_at = self._started_at + RETRY_S
+
+    def ask_next(self) -> None:
+        """Ask further servers, up to one that is not silent. Finish if none is left to wait for."""
+        while (position := self._next) < self._fallback[0]:
+            self._next += 1
+            try:
+                self._connect(position)
+            except OSError:
+                continue
+            if self._servers[position] not in self._upstream.silent:
+                return
+        position, response = self._fallback
+        awaited = {self._servers[each] for each in self._open if each < position}
+        if not awaited or (position < len(self._servers) and awaited <= self._upstream.silent):
+            self._finish(response)
+
+    def on_timer(self, now: float) -> None:
+        upstream, age_s = self._upstream, now - self._started_at
+        overdue = age_s >= SILENT_S
+        for server in (self._servers[each] for each in self._open if overdue):
+            if upstream.answered_at.get(server, 0) < self._started_at:
+                upstream.silent.add(server)
+        if age_s >= TIMEOUT_S or (overdue and (not self._done or self._fallback[0] < len(self._servers))):
+            self.close()
+            self._finish(self._fallback[1])
+            return
+        self.due_at = self._started_at + min(2 * age_s, TIMEOUT_S if overdue else SILENT_S)
+        for each in () if self._query.tcp else self._open.values():
+            with suppress(OSError):
+                each.send(self._sent)
+        if self._done:
+            self.ask_next()
+
+    def close(self) -> None:
+        while self._open:
+            self._disconnect(next(iter(self._open)))
+        self._upstream.exchanges.discard(self)
+
+    def _connect(self, position: int) -> None:
+        family, address = _socket_address(self._servers[position])
+        # The C type, because the Python subclass takes several times as long to create and close.
+        sock: Any = socket.SocketType(family, _TCP if self._query.tcp else _UDP)
+        try:
+            if self._query.tcp:
+                with suppress(BlockingIOError):
+                    sock.connect(address)
+                handlers = partial(self._on_messages, position), partial(self._on_response, position, b"")
+                self._open[position] = Stream(self._upstream.poller, sock, *handlers)
+                self._open[position].send(self._sent)
+            else:
+                sock.connect(address)
+                sock.send(self._sent)
+                self._upstream.poller.watch(sock, partial(self._read, position, sock))
+                self._open[position] = sock
+        except OSError:
+            sock.close()
+            raise
+
+    def _disconnect(self, position: int) -> None:
+        connection, probes = self._open.pop(position), self._upstream.probes
+        if isinstance(connection, Stream):
+            connection.close()
+        else:
+            self._upstream.poller.close(connection)
+        if probes and probes.get(self._servers[position]) is self:
+            del probes[self._servers[position]]
+
+    def _read(self, position: int, sock: socket.socket) -> None:
+        buffer = self._upstream.buffer
+        try:
+            response = buffer[: sock.recv_into(buffer)].tobytes()
+        except BlockingIOError:
+            return
+        except OSError:
+            self._on_response(position, b"")
+            return
+        if self._matches(response):
+            self._on_response(position, response)
+
+    def _on_messages(self, position: int, messages: list[bytes]) -> None:
+        if messages:
+            self._on_response(position, messages[0] if self._matches(messages[0]) else b"")
+
+    def _matches(self, response: bytes) -> bool:
+        """Report whether a message responds to this query. Some servers omit the question from an error."""
+        sent, end = self._sent, self._query.end
+        if len(response) < HEADER_BYTES or response[:2] != sent[:2] or not response[2] & 0x80:
+            return False
+        if not response[5]:
+            return response[3] & 15 not in (NOERROR, NXDOMAIN)
+        theirs, ours = response[HEADER_BYTES:end], sent[HEADER_BYTES:end]
+        return theirs == ours or theirs.lower() == ours.lower()
+
+    def _on_response(self, position: int, response: bytes) -> None:
+        """Handle a server's response, which is empty if the server is unreachable."""
+        self._disconnect(position)
+        if response:
+            self._upstream.answered_at[self._servers[position]] = time.monotonic()
+            self._upstream.silent.discard(self._servers[position])
+        if not self._done or (response and not response[3] & 15 and (response[7] or response[6])):
+            self._finish(response)
+            return
+        if (
+            response
+            and (rank := len(self._servers) if _is_refusal(response) else position) <= self._fallback[0]
+        ):
+            self._fallback = rank, response
+        self.ask_next()
+
+    def _finish(self, response: bytes) -> None:
+        for position in list(self._open) if self._open else ():
+            if self._upstream.probes.setdefault(self._servers[position], self) is not self:
+                self._disconnect(position)
+        if not self._open:
+            self._upstream.exchanges.discard(self)
+        done, self._done = self._done, None
+        if done:
+            done(response)
 
 
-async def _query_tcp(resolver: str, query: bytes) -> bytes:
-    reader, writer = await asyncio.open_connection(resolver, _PORT)
-    try:
-        writer.write(framed(query))
-        await writer.drain()
-        return await read_framed(reader)
-    finally:
-        writer.close()
+def _is_refusal(response: bytes) -> bool:
+    """Report whether the C library would try the next server after this response without records.
+
+    That includes a referral: the server is neither authoritative nor recursive, and did not truncate.
+    """
+    rcode = response[3] & 15
+    return rcode in (SERVFAIL, NOTIMP, REFUSED) or not (rcode or response[2] & 6 or response[3] & 0x80)
 
 
-def framed(message: bytes) -> bytes:
-    """Prefix a DNS message with its length, for TCP (RFC 1035, 4.2.2)."""
-    return len(message).to_bytes(2, "big") + message
-
-
-async def read_framed(reader: asyncio.StreamReader) -> bytes:
-    """Read one length-prefixed DNS message. Raise IncompleteReadError at the end of the stream."""
-    return await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
+@lru_cache(256)
+def _socket_address(server: str) -> tuple[int, Any]:
+    """Return the family and socket address of a server. A link-local one names its interface after `%`."""
+    family, *_, address = socket.getaddrinfo(server, _PORT, flags=socket.AI_NUMERICHOST)[0]
+    return int(family), address

@@ -1,0 +1,115 @@
+"""Resolution of one sandbox's queries for names outside the swarm, as the host would resolve them."""
+
+from __future__ import annotations
+
+import resource
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, TypeAlias
+
+from swarmnet.core.network.dns_names import View, is_domain_name
+from swarmnet.worker.network.dns.answers import (
+    AAAA,
+    NOERROR,
+    SERVFAIL,
+    A,
+    Query,
+    address_records,
+    alias_response,
+    with_name,
+)
+from swarmnet.worker.network.dns.host_config import HostFiles
+from swarmnet.worker.network.dns.upstream import TIMEOUT_S, Upstream
+
+Reply: TypeAlias = Callable[[bytes], None]
+
+MAX_PENDING: Final = 1024
+MAX_QUEUED: Final = 2048
+_GUARANTEED_PENDING: Final = 16
+"""The number of queries that a sandbox may have pending even when others have used up the node's share."""
+_DESCRIPTOR_SHARE: Final = 4
+"""The node has at most one pending query for this many file descriptors. Each needs one per server asked."""
+
+
+class Forwarder:
+    """Forwards one sandbox's queries, and queues those over its limit. `on_limit` gets a limit's name."""
+
+    def __init__(self, upstream: Upstream, files: HostFiles, on_limit: Callable[[str], None]) -> None:
+        self._upstream, self._files, self._on_limit = upstream, files, on_limit
+        self._node_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTOR_SHARE
+        self._pending = 0
+        self._queue: deque[tuple[float, Query, View, Reply]] = deque()
+
+    def forward(self, query: Query, view: View, reply: Reply) -> None:
+        """Call `reply` once with the response to the query."""
+        if not self._queue and self._has_room():
+            self._start(query, view, reply)
+        elif len(self._queue) < MAX_QUEUED:
+            self._on_limit("pending")
+            self._queue.append((time.monotonic() + TIMEOUT_S, query, view, reply))
+        else:
+            self._fail(query, reply, "queue")
+
+    def close(self) -> None:
+        self._queue.clear()
+
+    def _has_room(self) -> bool:
+        return self._pending < _GUARANTEED_PENDING or (
+            self._pending < MAX_PENDING and len(self._upstream.exchanges) < self._node_limit
+        )
+
+    def _start_queued(self) -> None:
+        while self._queue and self._has_room():
+            deadline, query, view, reply = self._queue.popleft()
+            if time.monotonic() < deadline:
+                self._start(query, view, reply)
+            else:
+                self._fail(query, reply, "queue")
+
+    def _start(self, query: Query, view: View, reply: Reply) -> None:
+        config, name = self._files.read(time.monotonic()), query.name
+        servers = view.resolvers or config.servers
+        if name in config.hosts and query.type in (A, AAAA) and not view.resolvers:
+            reply(query.raw[:2] + next(query.responses(address_records(query, config.hosts[name]))))
+            return
+        self._pending += 1
+        if "." in name or query.type not in (A, AAAA):
+            self._upstream.ask(query, servers, partial(self._finish, query, reply))
+        else:
+            names = (f"{name}.{domain.rstrip('.')}" for domain in view.search or config.search)
+            self._search(query, list(filter(is_domain_name, names)), servers, reply)
+
+    def _search(self, query: Query, names: list[str], servers: Sequence[str], reply: Reply) -> None:
+        """Try a single label in each search domain, and then as it is.
+
+        Tasks have `ndots:0` so that no search domain hides a service. With that option musl never searches.
+        """
+        if not names:
+            self._upstream.ask(query, servers, partial(self._finish, query, reply))
+            return
+        target = with_name(query, names[0])
+
+        def done(response: bytes) -> None:
+            if response and response[3] & 15 != NOERROR:
+                self._search(query, names[1:], servers, reply)
+            else:
+                self._finish(
+                    query, reply, response and response[:2] + alias_response(query, target, response)
+                )
+
+        self._upstream.ask(target, servers, done)
+
+    def _finish(self, query: Query, reply: Reply, response: bytes) -> None:
+        self._pending -= 1
+        if self._queue:
+            self._upstream.poller.call_later(0, self._start_queued)
+        if response:
+            reply(query.raw[:2] + response[2:])
+        else:
+            self._fail(query, reply, "upstream")
+
+    def _fail(self, query: Query, reply: Reply, limit: str) -> None:
+        self._on_limit(limit)
+        reply(query.raw[:2] + query.error(SERVFAIL))

@@ -1,0 +1,91 @@
+"""The event loop of the DNS thread: epoll, timers, and calls from other threads.
+
+One iteration of asyncio's loop costs more than a whole DNS answer.
+"""
+
+from __future__ import annotations
+
+import heapq
+import os
+import select
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from itertools import count
+from typing import Final, TypeAlias
+
+import structlog
+
+log = structlog.get_logger()
+
+Callback: TypeAlias = Callable[[], object]
+_MAX_EVENTS: Final = 16
+
+
+class Poller:
+    """Runs callbacks on its own thread. Other threads may call only `submit` and `stop`.
+
+    Ready sockets take turns. A callback must tolerate being called when its socket is not ready.
+    """
+
+    def __init__(self) -> None:
+        self._epoll = select.epoll()
+        self._wakeup = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_SEMAPHORE)
+        self._epoll.register(self._wakeup, select.EPOLLIN)
+        self._handlers: dict[int, Callback] = {self._wakeup: self._run_submitted}
+        self._submitted: deque[Callback] = deque()
+        self._timers: list[tuple[float, int, Callback]] = []
+        self._order = count()
+        self._thread = threading.Thread(target=self._run, name="dns", daemon=True)
+        self._thread.start()
+
+    def submit(self, callback: Callback) -> None:
+        self._submitted.append(callback)
+        os.eventfd_write(self._wakeup, 1)
+
+    def stop(self) -> None:
+        """Run the callbacks submitted so far, and wait for the thread to end."""
+        self.submit(self._handlers.clear)
+        self._thread.join()
+        self._epoll.close()
+        os.close(self._wakeup)
+
+    def watch(self, sock: socket.socket, callback: Callback, events: int = select.EPOLLIN) -> None:
+        """Call `callback` whenever the socket is ready, replacing any earlier callback."""
+        if (descriptor := sock.fileno()) in self._handlers:
+            self._epoll.modify(descriptor, events)
+        else:
+            self._epoll.register(descriptor, events)
+        self._handlers[descriptor] = callback
+
+    def unwatch(self, sock: socket.socket) -> None:
+        if self._handlers.pop(descriptor := sock.fileno(), None):
+            self._epoll.unregister(descriptor)
+
+    def close(self, sock: socket.socket) -> None:
+        self.unwatch(sock)  # closing is not enough while systemd or a forked child holds a copy
+        sock.close()
+
+    def call_later(self, delay_s: float, callback: Callback) -> None:
+        heapq.heappush(self._timers, (time.monotonic() + delay_s, next(self._order), callback))
+
+    def _run(self) -> None:
+        poll, handlers, timers = self._epoll.poll, self._handlers, self._timers
+        while handlers:
+            try:
+                if not timers:
+                    timeout_s = None
+                elif (timeout_s := timers[0][0] - time.monotonic()) <= 0:
+                    heapq.heappop(timers)[2]()
+                    continue
+                for descriptor, _ in poll(timeout_s, _MAX_EVENTS):
+                    if descriptor in handlers:
+                        handlers[descriptor]()
+            except Exception:  # one query must not end DNS for all tasks
+                log.exception("failed to handle a DNS query")
+
+    def _run_submitted(self) -> None:
+        os.eventfd_read(self._wakeup)
+        self._submitted.popleft()()
