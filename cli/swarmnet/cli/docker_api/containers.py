@@ -28,7 +28,8 @@ async def create_container(request: web.Request) -> web.Response:
         if (network := await swarm_network(gateway, name)) is not None:
             if not network.attachable or not _has_worker(gateway):
                 raise container_network_error(network, body)
-            return await _create_on(request, network, AttachedContainerRequest(body, network.name))
+            asked = AttachedContainerRequest(body, network.name, request.query.get("name", ""))
+            return await _create_on(request, network, asked)
     return await gateway.engine.relay(request)
 
 

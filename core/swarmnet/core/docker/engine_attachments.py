@@ -12,6 +12,7 @@ from typing import Any, Final
 from swarmnet.core.docker.json_fields import is_set
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.limits import MAX_NAME_LENGTH
 from swarmnet.core.orchestrator.privileges import DEFAULT_CAPABILITIES, OPTIONAL_CAPABILITIES, capability_name
 
 LABEL: Final = "swarmnet.place"
@@ -21,7 +22,7 @@ TASK_LABEL: Final = "swarmnet.task"
 _UNSUPPORTED_HOST_CONFIG: Final = {
     "PortBindings": "-p: only services publish ports",
     "PublishAllPorts": "-P: only services publish ports",
-    "Links": "--link: only services have DNS names",
+    "Links": "--link: use the other container's hostname",
     "Dns": "--dns",
     "DnsSearch": "--dns-search",
     "DnsOptions": "--dns-option",
@@ -31,7 +32,7 @@ _UNSUPPORTED_HOST_CONFIG: Final = {
 _UNSUPPORTED_ENDPOINT: Final = {
     "IPAMConfig": "--ip: the swarm assigns addresses",
     "MacAddress": "--mac-address",
-    "Links": "--link: only services have DNS names",
+    "Links": "--link: use the other container's hostname",
     "DriverOpts": "driver options",
 }
 _RESTART_ON_BOOT: Final = ("always", "unless-stopped")
@@ -44,14 +45,15 @@ class AttachedContainerRequest:
     The constructor raises InvalidArgument, naming the option, if the request uses an unsupported one.
     """
 
-    def __init__(self, document: object, network: str) -> None:
+    def __init__(self, document: object, network: str, name: str = "") -> None:
         self._body = _CaseInsensitiveObject(document)
         self._host = _CaseInsensitiveObject(self._body.get("HostConfig"))
         self._endpoints = _CaseInsensitiveObject(
             _CaseInsensitiveObject(self._body.get("NetworkingConfig")).get("EndpointsConfig")
         )
         self._network = network
-        self.hostname = str(self._body.get("Hostname") or "")
+        self.hostname = str(self._body.get("Hostname") or name.removeprefix("/")[:MAX_NAME_LENGTH])
+        """The container's hostname, which is also its DNS name on the network."""
         for option in self._unsupported_options():
             raise InvalidArgument(
                 f"a container on network {network} cannot have {option}",
@@ -79,13 +81,20 @@ class AttachedContainerRequest:
             yield f"--restart {policy}: its attachment does not survive a host reboot"
 
     def warnings(self) -> list[str]:
-        """Return a warning for each network alias in the request, because aliases have no effect."""
+        """Return a warning for each network alias and for a domain name, because they have no effect."""
         names = [
             name
             for endpoint in map(_CaseInsensitiveObject, self._endpoints.values.values())
             for name in endpoint.get("Aliases") or ()
         ]
-        return [f"alias {name} will not resolve on network {self._network}" for name in names]
+        warnings = [
+            f"alias {name} will not resolve on network {self._network}"
+            for name in names
+            if name != self.hostname
+        ]
+        if self._body.get("Domainname"):
+            warnings.append(f"--domainname has no effect on network {self._network}")
+        return warnings
 
     def rewritten(self, task_id: str, container_id: str) -> Document:
         """Return the request rewritten to share the network namespace of the container `container_id`.

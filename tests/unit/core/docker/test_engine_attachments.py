@@ -97,3 +97,8 @@ def test_error_on_a_host_without_a_worker_suggests_a_service() -> None:
 )
 def test_engine_local_networks_are_recognized(network: dict[str, str], own: bool) -> None:
     assert is_engine_local(network) is own
+
+
+def test_hostname_defaults_to_the_containers_name() -> None:
+    request = AttachedContainerRequest({"Domainname": "example.test"}, "open", "/box")
+    assert (request.hostname, request.warnings()) == ("box", ["--domainname has no effect on network open"])
