@@ -54,7 +54,7 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
 
 
 ATTACH = (
-    "Error: swarm-scoped network (taken) is not compatible with `swarmnet create` or `swarmnet run`. "
+    "Error: swarm-scoped network (taken) is not compatible with `swarmnet run` or `docker run`. "
     "This network can only be used by a swarm service.\n"
     "swarmnet service create --name NAME --network taken host\n"
 )

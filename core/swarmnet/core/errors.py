@@ -106,10 +106,12 @@ class SwarmScoped(FailedPrecondition):
 
         `what` is the image and command to suggest in the hint.
         """
+        import shlex  # imported late: every command loads this module
+
         return cls(
-            f"swarm-scoped network ({name}) is not compatible with `swarmnet create` or "
-            "`swarmnet run`. This network can only be used by a swarm service.",
-            hint=f"swarmnet service create --name NAME --network {name} {what}",
+            f"swarm-scoped network ({name}) is not compatible with `swarmnet run` or "
+            "`docker run`. This network can only be used by a swarm service.",
+            hint=f"swarmnet service create --name NAME --network {shlex.quote(name)} {what}",
         )
 
 

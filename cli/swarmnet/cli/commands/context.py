@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -78,7 +79,7 @@ def create(
         echo(
             "Warning: the context has no client certificate. Run `swarmnet swarm credentials DIR` on a "
             "manager, then "
-            f"`swarmnet context update --credentials DIR {name}`",
+            f"`swarmnet context update --credentials DIR {shlex.quote(name)}`",
             err=True,
         )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, TypeAlias
@@ -35,7 +36,7 @@ def _volume(session: Session, ref: str) -> Document:
     try:
         return volume.inspect_one(session, ref)
     except InvalidArgument as error:
-        hint = f"Select one with `swarmnet volume inspect --node NODE {ref}`."
+        hint = f"Select one with `swarmnet volume inspect --node NODE {shlex.quote(ref)}`."
         raise InvalidArgument(error.message, hint=hint) from None
 
 

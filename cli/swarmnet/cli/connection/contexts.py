@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import BinaryIO, Final, NamedTuple
@@ -59,7 +60,7 @@ class Contexts:
             hint = "List contexts with `swarmnet context ls`, or add one with `swarmnet context create`."
             raise NotFound(f"context {name!r} does not exist", hint=hint) from None
         except (OSError, ValueError, KeyError, TypeError) as error:
-            hint = f"Remove it (`swarmnet context rm {name}`) and create it again."
+            hint = f"Remove it (`swarmnet context rm {shlex.quote(name)}`) and create it again."
             raise InvalidArgument(f"cannot read the context {name!r}: {error!r}", hint=hint) from None
         files = credentials_in(folder)
         return Context(name, host, description, files if os.path.exists(files.certificate) else None)

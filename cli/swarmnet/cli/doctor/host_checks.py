@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import shlex
 import shutil
 import socket
 import subprocess
@@ -275,7 +276,7 @@ def _mtu(underlay: tuple[str, int], running: Sequence[str]) -> Finding:
         tasks = f"{link} has MTU {mtu}; tasks on encrypted networks get {endpoint_mtu(mtu, encrypted=True)}"
     except FailedPrecondition as error:
         return Finding("MTU", error.message, "problem", error.hint)
-    fix = f"ip link set {link} mtu {_ETHERNET_MTU}, if the whole path between the hosts supports it."
+    fix = f"ip link set {shlex.quote(link)} mtu {_ETHERNET_MTU}, if the path between the hosts supports it."
     return make_finding("MTU", tasks, tasks if mtu < _ETHERNET_MTU else "", fix, "warning")
 
 

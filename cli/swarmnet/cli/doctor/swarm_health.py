@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -187,7 +188,7 @@ def _workers_fix(swarm: Swarm, not_ready: Sequence[types.Node]) -> str:
     Removing a worker is suggested only if none is merely waiting for confirmation or a manager's address.
     """
     if waiting := [each.hostname for each in not_ready if each.unconfirmed]:
-        confirm = f"`swarmnet node update --availability active {waiting[0]}`"
+        confirm = f"`swarmnet node update --availability active {shlex.quote(waiting[0])}`"
         return f"Run {confirm}, and likewise for each worker that was not removed since the backup."
     if stranded := [each.hostname for each in not_ready if each.stranded]:
         limit_s = seconds(swarm.cluster.reconnect_limit) or RECONNECT_LIMIT_S

@@ -46,7 +46,8 @@ _SHARED_COMMANDS: Final = {
 """The swarmnet commands that also exist in the docker CLI."""
 _COMMAND: Final = re.compile(r"""(?<=[`"])swarmnet ([a-z]+)(?: ([a-z-]+))?([^`"]*)""")
 _SWARMNET_ONLY: Final = re.compile(
-    r"--(?:accept-name|manager|reconnect-limit|worker)\b|drain --force\b|\.Lock\b| ingress$"
+    r"--(?:accept|allow-from|endpoint-locality|manager|reconnect-limit|worker)\b"
+    r"|drain --force\b|\.Lock\b| ingress$"
 )
 """Arguments that only swarmnet's commands accept: extra options, a column, and the ingress service."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Collection
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -43,7 +44,8 @@ def check_promotable(node: types.Node) -> None:
         why = f": {node.message}" if node.message else ""
         raise FailedPrecondition(
             f"node {name} is not ready and cannot become a manager{why}",
-            hint=f"Bring its swarmnet-worker back first: `swarmnet node inspect --pretty {name}`.",
+            hint="Bring its swarmnet-worker back first: "
+            f"`swarmnet node inspect --pretty {shlex.quote(name)}`.",
         )
     if not node.capabilities.manager:
         raise FailedPrecondition(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import sys
 import tarfile
 from collections.abc import Iterable, Iterator
@@ -41,7 +42,7 @@ def open_source(name: str) -> Source:
         if not (path / "oci-layout").is_file():
             raise InvalidArgument(
                 f"{name} is not an OCI image layout",
-                hint=f"Create one with `skopeo copy docker://IMAGE oci:{name}`.",
+                hint=f"Create one with `skopeo copy docker://IMAGE oci:{shlex.quote(name)}`.",
             )
         files = [each for each in sorted(path.rglob("*")) if each.is_file()]
         size = sum(each.stat().st_size for each in files)

@@ -157,4 +157,5 @@ def _commands(network: str, unmanaged: list[Mapping[str, Any]]) -> Iterator[str]
     """Yield a `service create` command for each container, with placeholders if its image is unknown."""
     for entry in unmanaged:
         what = shlex.join([entry["Image"], *entry["Command"]]) if entry["Image"] else "IMAGE COMMAND..."
-        yield f"swarmnet service create --name {entry['Name']} --network {network} {what}"
+        options = ["--name", entry["Name"], "--network", network]
+        yield f"swarmnet service create {shlex.join(options)} {what}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from typing import Final
 
 import click
@@ -76,11 +77,12 @@ def create(session: Session, folder: str, name: str, read_only: bool) -> None:
     folder = os.path.abspath(os.path.expanduser(folder))
     files = save(folder, csr.key, answer.certificate_pem, answer.root_certificate_pem)
     echo(
-        f"export SWARMNET_HOST={','.join(answer.manager_addresses)}\n"
-        f"export SWARMNET_CACERT={files.root}\n"
-        f"export SWARMNET_CERT={files.certificate}\n"
-        f"export SWARMNET_KEY={files.key}\n"
-        f"# or create a context: swarmnet context create --host $SWARMNET_HOST --credentials {folder} NAME"
+        f"export SWARMNET_HOST={shlex.quote(','.join(answer.manager_addresses))}\n"
+        f"export SWARMNET_CACERT={shlex.quote(files.root)}\n"
+        f"export SWARMNET_CERT={shlex.quote(files.certificate)}\n"
+        f"export SWARMNET_KEY={shlex.quote(files.key)}\n"
+        f"# or create a context: swarmnet context create --host $SWARMNET_HOST "
+        f"--credentials {shlex.quote(folder)} NAME"
     )
 
 
@@ -130,7 +132,7 @@ def rm(session: Session, clients: tuple[str, ...]) -> None:
         if answer.made:
             echo(
                 f"Warning: {ref} created other clients, which remain valid. To remove them, run:\n"
-                f"    swarmnet swarm credentials rm {' '.join(answer.made)}",
+                f"    swarmnet swarm credentials rm {shlex.join(answer.made)}",
                 err=True,
             )
         return ref

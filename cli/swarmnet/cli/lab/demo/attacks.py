@@ -29,7 +29,7 @@ def refuse_outsiders(stage: Stage, facts: Facts) -> None:
     """Check that the swarm refuses a standalone process on a worker, and joins without a valid token."""
     output = stage.show(f"swarmnet run --network {NETWORK} host ping web", host="w1", expect=1)
     expected = (
-        f"swarm-scoped network ({NETWORK}) is not compatible with `swarmnet create` or `swarmnet run`. "
+        f"swarm-scoped network ({NETWORK}) is not compatible with `swarmnet run` or `docker run`. "
         "This network can only be used by a swarm service."
     )
     check(expected in output, "the refusal message is not the expected one")
