@@ -10,6 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import pytest
 from tests.ports import free_port, silent_address
 from tests.timeouts import TIMEOUT_S
@@ -28,6 +29,7 @@ from swarmnet.core.errors import (
     NoLeader,
     NotFound,
     OutcomeUnknown,
+    ResourceExhausted,
     SwarmnetError,
     Unavailable,
 )
@@ -78,7 +80,7 @@ def test_every_unary_rpc_is_declared_with_its_message_types() -> None:
         method = wanted[name]
         assert rpc.request.DESCRIPTOR is method.input_type
         assert rpc.answer.DESCRIPTOR is method.output_type
-        assert rpc.reads == name.startswith(("Get", "List", "Check"))
+        assert rpc.reads == (name.startswith(("Get", "List", "Check")) and name != "CheckChanges")
 
 
 async def test_all_calls_share_one_stream(
@@ -384,3 +386,64 @@ def test_place_keeps_its_released_interface() -> None:
     assert place.pause_after(Unavailable("down"), 5.5) > 0
     with pytest.raises(Unavailable):
         place.pause_after(Unavailable("down"), 6.5)
+
+
+def test_watch_resumes_however_long_it_was_idle() -> None:
+    cursor = tries.WatchCursor([], after=0, timeout_s=10.0, now=0.0)
+    assert cursor.advance(control.WatchEvent(index=7), 0.0)
+    for now in (100.0, 200.0):
+        assert cursor.pause_after(Unavailable("down"), now) > 0
+        assert cursor.request == control.WatchRequest(after=7, bookmark=True)
+        assert not cursor.advance(control.WatchEvent(index=7), now)
+
+
+class FaultyManager(grpc.GenericRpcHandler):
+    """A gRPC handler that reads each call's request, and then hangs or fails like a broken connection."""
+
+    def __init__(self, fault: str) -> None:
+        self._fault = fault
+
+    def service(self, handler_call_details: Any) -> Any:
+        return grpc.stream_stream_rpc_method_handler(self._handle)
+
+    async def _handle(self, _: object, context: Any) -> None:
+        await context.read()
+        if self._fault == "hang":
+            await asyncio.Event().wait()
+        await context.abort(grpc.StatusCode.UNAVAILABLE, "socket closed")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "method", "message", "expected"),
+    [
+        ("hang", "GetConfig", READ, DeadlineExceeded),
+        ("hang", "UpdateConfig", WRITE, OutcomeUnknown),
+        ("break", "GetConfig", READ, Unavailable),
+        ("break", "RemoveConfig", REMOVE, OutcomeUnknown),
+        ("break", "Watch", control.WatchRequest(), Unavailable),
+        ("break", "CreateConfig", control.CreateConfigRequest(data=bytes(5 << 20)), ResourceExhausted),
+    ],
+)
+async def test_both_clients_raise_the_same_error(
+    fault: str, method: str, message: object, expected: type[Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tries, "_FIRST_PAUSE_S", float("inf"))  # disables retries
+    monkeypatch.setattr(managers, "_credentials", lambda *_: None)
+    server = grpc.aio.server(handlers=[FaultyManager(fault)])
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    timeout_s = 1.0 if fault == "hang" else TIMEOUT_S
+    await server.start()
+
+    def call_blocking() -> None:
+        with BlockingClient([address], timeout_s=timeout_s) as client:
+            next(getattr(client, method)(message))  # a unary call raises first
+
+    async def call() -> None:
+        async with Client([address], timeout_s=timeout_s) as client:
+            started = getattr(client, method)(message)
+            await (anext(started) if method == "Watch" else started)
+
+    errors = await asyncio.gather(call(), asyncio.to_thread(call_blocking), return_exceptions=True)
+    await server.stop(None)
+    assert [type(each) for each in errors] == [expected, expected]

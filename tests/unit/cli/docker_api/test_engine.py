@@ -241,3 +241,15 @@ async def test_requests_that_need_an_engine_fail_without_one(tmp_path: Path) -> 
         )
         assert (await setup.send_raw(b"nonsense\r\n\r\n")).startswith(b"HTTP/1.1 400 ")
         assert (await setup.send_raw(b"GET /" + b"x" * 70_000)).startswith(b"HTTP/1.1 400 ")
+
+
+async def test_outside_a_swarm_the_engine_answers(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def invoke(*_: object) -> None:
+        raise NotAManager("in no swarm")
+
+    monkeypatch.setattr(DirectClient, "invoke", invoke)
+    monkeypatch.setitem(ANSWERS, "GET /networks", (200, []))
+    monkeypatch.setitem(ANSWERS, "GET /events", (200, {"Type": "container"}))
+    assert await setup.ask("GET", "/networks") == (200, [])
+    assert (await setup.ask("GET", "/networks/absent"))[0] == 404
+    assert b"container" in await setup.send_raw(b"GET /events HTTP/1.1\r\nHost: x\r\n\r\n")

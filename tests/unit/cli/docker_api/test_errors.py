@@ -70,6 +70,18 @@ async def docker() -> AsyncIterator[Docker]:
         ("/services/shop/update?version=NOW", WEB | {"Name": "b"}, 501, "renaming services is not supported"),
         ("/services/shop/update?version=NOW", WEB | GLOBAL, 501, "service mode change is not allowed"),
         ("/services/nothere/update?version=1", WEB, 404, "service nothere not found"),
+        ("/services/shop/update?version=NOW&rollback=yes", WEB, 400, "rollback cannot be 'yes'"),
+        ("/services/create", {"Mode": {"Global": {}, "Replicated": {}}}, 400, "more than one mode"),
+        ("/services/create", {"TaskTemplate": {"ContainerSpec": {"Hosts": ["::1"]}}}, 400, "extra host"),
+        (
+            "/services/create",
+            {"Name": "a", "TaskTemplate": {"ContainerSpec": {"Image": "a;b"}}},
+            400,
+            "invalid image",
+        ),
+        ("/configs/key/update?version=1", BLOB | {"Name": "b"}, 400, "only updates to Labels"),
+        ("/nodes/w1/update?version=1", {"Name": "b", "Role": "worker"}, 400, "name is its hostname"),
+        ("/swarm/update?version=1", {"Labels": {"a": "b"}}, 400, "no name or labels"),
         ("/secrets/key/update?version=1", BLOB, 500, "update out of sequence"),
     ],
 )

@@ -8,6 +8,7 @@ from tests.unit.docker_gateway import serving
 from tests.unit.fake_swarm import FakeSwarm, Host
 
 from swarmnet.api.v1 import local_pb2 as local
+from swarmnet.core.errors import FailedPrecondition
 
 JOIN = {"JoinToken": "SWMTKN", "RemoteAddrs": ["192.0.2.1:2378"], "ListenAddr": "0.0.0.0:2377"}
 
@@ -91,3 +92,27 @@ async def test_info_on_a_worker_shows_its_membership(host: Host) -> None:
         "node-w1",
         False,
     )
+
+
+async def test_listen_address_and_data_path_port_are_not_ignored(host: Host) -> None:
+    manager, _ = daemons(host, "inactive", "active")
+    manager.answers["Init"] = [local.InitResponse()]
+    async with serving(make_swarm(), run_dir=str(host.run_dir)) as docker:
+        for body, status, warns in (
+            ({"ListenAddr": "[::]:2377", "DataPathPort": 4789}, 200, False),
+            ({"ListenAddr": ":5000"}, 200, True),
+            ({"ListenAddr": "127.0.0.1"}, 400, False),
+            ({"DataPathPort": 4242}, 400, False),
+        ):
+            answer = await docker.post("/swarm/init", body)
+            assert (answer.status, "Warning" in answer.headers) == (status, warns), body
+    assert len(manager.requests["Init"]) == 2
+
+
+async def test_refused_membership_changes_are_503(host: Host) -> None:
+    manager, _ = daemons(host, "active", "active")
+    async with serving(make_swarm(), run_dir=str(host.run_dir)) as docker:
+        for rpc in ("Init", "Join", "Leave"):
+            manager.answers[rpc] = [FailedPrecondition("not now")]
+            answer = await docker.post(f"/swarm/{rpc.lower()}")
+            assert (answer.status, answer.body) == (503, {"message": "not now"})

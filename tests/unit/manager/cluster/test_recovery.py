@@ -18,14 +18,17 @@ from swarmnet.core.identity.clients import is_client_accepted, put_client
 from swarmnet.core.limits import EPOCHS_SKIPPED
 from swarmnet.core.network.entitlement import may_gossip
 from swarmnet.core.schema import new_state
+from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.cluster.recovery import (
     become_only_manager,
+    force_new_cluster,
     other_managers,
     revoke_credentials,
     revoke_credentials_and_workers,
+    state_on_disk,
     unconfirmed_workers,
 )
 from swarmnet.manager.network.keymanager import request_rotation
@@ -33,6 +36,7 @@ from swarmnet.manager.raft.entries import COMMAND, Entry, encode_payload
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.storage import directory as storage
 from swarmnet.manager.raft.storage.disk import REAL_DISK
+from swarmnet.manager.settings import Settings
 
 ME = Member("me", "192.0.2.1:2377", "192.0.2.1:2374")
 OTHERS = [
@@ -250,3 +254,11 @@ async def test_a_log_starts_from_a_state(tmp_path: Path) -> None:
         await only.stop()
         await only.start()
         await until(lambda: only.machine.lines == [b"one", b"two", b"three"])
+
+
+def test_recovered_swarm_does_not_reuse_the_indexes_that_it_lost(tmp_path: Path) -> None:
+    state, kek = swarm(), SecretBytes(bytes(32))
+    settings = Settings(tmp_path, tmp_path, "m1:2377", "m1:2378", "m1:2374", "192.0.2.1")
+    storage.create_from(settings.raft_dir, kek, settings.member("node-m1"), state.freeze()(), 100)
+    force_new_cluster(settings, "node-m1", kek)
+    assert state_on_disk(settings, kek).history.since(100_000, [types.Network]) is None

@@ -515,6 +515,12 @@ async def test_watch_fails_if_the_changes_are_no_longer_retained(api: Control, s
         await anext(watch(api, after=index))
 
 
+async def test_watch_fails_if_its_position_is_in_the_future(api: Control, swarm: Store) -> None:
+    assert (await anext(watch(api, after=swarm.state.index, bookmark=True))).index == swarm.state.index
+    with pytest.raises(MissedChanges, match="beyond the swarm's last change"):
+        await anext(watch(api, after=swarm.state.index + 1, bookmark=True))
+
+
 async def test_watch_streams_changes_after_its_start(api: Control, swarm: Store) -> None:
     context: Any = WatchContext()
     events = api.Watch(control.WatchRequest(kinds=[control.OBJECT_KIND_NETWORK]), context)

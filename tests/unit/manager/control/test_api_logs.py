@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from contextlib import aclosing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotFound
 from swarmnet.core.store.state import State
 from swarmnet.manager.control.node_queries import logs
+from swarmnet.worker.orchestrator.log_queries import read_logs
 
 
 class Nodes:
@@ -188,3 +190,22 @@ async def test_logs_of_several_references_or_all_services() -> None:
     assert await read(all=True) == "abc"
     with pytest.raises(NotFound, match="no such task or service: nope"):
         await read(refs=["web", "nope"])
+
+
+async def test_tasks_without_readable_logs_do_not_hide_the_others(tmp_path: Path) -> None:
+    swarm = make_swarm()
+    for name in ("rejected", "broken", "good"):
+        task = types.Task(meta=types.Meta(id=name), service_id="svc-web", node_id="node-w1")
+        task.state = types.TASK_STATE_FAILED
+        put(swarm.state, task)
+    (tmp_path / "broken").touch()
+    (tmp_path / "good").mkdir()
+    (tmp_path / "good" / f"log.{0:020d}").write_bytes(b"1 o. hello\n")
+
+    async def ask(node_ids: Collection[str], question: dispatcher.Question) -> dict[str, dispatcher.Answer]:
+        return dict.fromkeys(node_ids, dispatcher.Answer(logs=read_logs(question.logs, tmp_path.joinpath)))
+
+    api, request = make_api(swarm, FakeManagers(), ask), control.ServiceLogsRequest(ref="web", tail=5)
+    (piece,) = [each async for each in api.ServiceLogs(request, WatchContext())]  # type: ignore[arg-type]
+    assert [line.data for line in piece.lines] == [b"hello"]
+    assert piece.warnings == ["no logs of task broken on w1: Not a directory"]

@@ -369,3 +369,13 @@ async def test_demotion_completes_when_the_worker_registers(bench: Bench) -> Non
     await bench.edit(types.Node, "node-w1", lambda n: setattr(n, "state", types.NODE_STATE_DOWN))
     await bench.worker(1).until(lambda a: True)
     assert (bench.node(1).demoted, bench.node(1).state) == (False, types.NODE_STATE_READY)
+
+
+def test_container_id_is_stored_only_if_it_is_one() -> None:
+    state = new_state()
+    local.fill(state, assigned("t", "node-w1"))
+    statuses = Statuses(state)
+    for reported, id_ in ((types.TASK_STATE_RUNNING, "c" * 64), (types.TASK_STATE_FAILED, "../x")):
+        statuses.offer("node-w1", [dispatcher.TaskStatus(task_id="t", state=reported, container_id=id_)])
+        local.settle(state, statuses.plan)
+        assert [(each.state, each.container_id) for each in state.all(types.Task)] == [(reported, "c" * 64)]

@@ -1,0 +1,81 @@
+"""Tests of the Engine API's filters, task lookups and logs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+
+import pytest
+from tests.unit.control_api import make_swarm
+from tests.unit.docker_gateway import Docker, serving
+from tests.unit.local_raft import put, remove, service
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.parsing.filters import Filter, has_label
+from swarmnet.core.docker.streams import log_frame
+
+
+@pytest.fixture
+async def docker() -> AsyncIterator[Docker]:
+    async with serving(make_swarm()) as docker:
+        for slot, id_ in enumerate(("abc", "abd", "b"), 1):
+            task = types.Task(meta=types.Meta(id=id_), service_id="svc-web", slot=slot, node_id="node-w1")
+            task.spec.name, task.state, task.container_id = "web", types.TASK_STATE_RUNNING, id_.upper()
+            task.attachments.add(network_id="net-front", address=f"10.0.1.1{slot}/24")
+            put(docker.store.state, task)
+        yield docker
+
+
+async def test_all_label_filters_must_match(docker: Docker) -> None:
+    labels = {env: {"app": "shop", "env": env} for env in ("prod", "test")}
+    put(docker.store.state, *(service(name, labels=each) for name, each in labels.items()))
+    filters = json.dumps({"label": ["app=shop", "env=test"], "name": ["prod", "test"]})
+    assert [each["ID"] for each in (await docker.get("/services", filters=filters)).body] == ["svc-test"]
+    in_cli = Filter(["label=app=shop", "label=env=test"], {"label": has_label})
+    assert [name for name, each in labels.items() if in_cli(each)] == ["test"]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "found"),
+    [
+        ("name", "^front$", "front"),
+        ("name", "^fron$|^lain", ""),
+        ("name", "f.*t|l.in", "front plain"),
+        ("name", r"l\.in", ""),
+        ("dangling", "true", "plain"),
+        ("dangling", "false", "front"),
+    ],
+)
+async def test_network_filters(docker: Docker, name: str, value: str, found: str) -> None:
+    listed = await docker.get("/networks", filters=json.dumps({name: [value]}))
+    assert [each["Name"] for each in listed.body] == found.split()
+
+
+async def test_unsupported_pattern_is_refused(docker: Docker) -> None:
+    assert (await docker.get("/networks", filters='{"name": ["(a+)+"]}')).status == 400
+
+
+async def test_network_inspect_honours_scope_and_verbose(docker: Docker) -> None:
+    assert (await docker.get("/networks/front", scope="local")).status == 404
+    web = (await docker.get("/networks/front", scope="swarm", verbose="1")).body["Services"]["web"]
+    assert {"Name": "web.3.b", "EndpointID": "b", "EndpointIP": "10.0.1.13"} in web["Tasks"]
+
+
+async def test_one_task_is_found_without_listing_tasks(docker: Docker) -> None:
+    assert (await docker.get("/tasks/ab")).status == 400
+    remove(docker.store.state, types.Task, "abc")
+    for ref in ("a", "ab", "abd", "web.2"):
+        assert (await docker.get(f"/tasks/{ref}")).body["Status"]["ContainerStatus"]["ContainerID"] == "ABD"
+    for ref in ("abc", "abde", "web.1"):
+        assert (await docker.get(f"/tasks/{ref}")).status == 404
+    assert "ListTasks" not in dict(docker.swarm.asked)
+
+
+async def test_incomplete_logs_end_with_an_error(docker: Docker) -> None:
+    body = (await docker.get("/services/web/logs", stdout="1")).body
+    assert (body[0], body[8:]) == ("\x03", "incomplete log stream: no logs from node w1: not asked")
+
+
+def test_terminal_output_is_not_framed() -> None:
+    task = types.Task(spec=types.ServiceSpec(tty=True))
+    assert log_frame(types.LogLine(data=b"a"), task, timestamps=False, details=False) == b"a\n"
