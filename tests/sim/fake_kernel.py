@@ -197,5 +197,8 @@ class FakeKernel:
     def put(self, task: str, balancer: Balancer) -> None:
         self.balancers[task] = balancer
 
+    def forget(self, task: str) -> None:
+        self.balancers.pop(task, None)
+
     def read(self, tasks: Iterable[str]) -> dict[str, Balancer]:
         return {task: self.balancers[task] for task in tasks if task in self.balancers}

@@ -16,6 +16,8 @@ from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Peer
 from swarmnet.core.network.dns_names import EndpointGroup
+from swarmnet.core.network.enforcement.rules import policy_of
+from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.worker.network.interface import (
     AssignedNetwork,
     GossipConfig,
@@ -79,10 +81,11 @@ def _network(assigned: dispatcher.AssignedNetwork) -> AssignedNetwork:
             tuple(each.aliases),
             tuple(map(ip_address, each.addresses)),
             tuple(map(_port, each.ports)),
+            stack=each.stack,
         )
         for each in assigned.services
     )
-    return AssignedNetwork(assigned.network, tuple(peers), tuple(groups))
+    return AssignedNetwork(assigned.network, tuple(peers), tuple(groups), policy_of(assigned))
 
 
 def _task(
@@ -95,6 +98,8 @@ def _task(
         hostname_of(task, assigned.service_name),
         extra_hosts=tuple(spec.dns.hosts),
         dns_servers=tuple(spec.dns.servers),
+        dns_search=tuple(spec.dns.search),
+        name=task_name(assigned.service_name, task.slot, task.node_id),
         host_ports=tuple(_port(each) for each in spec.endpoint.ports if each.mode == types.PUBLISH_MODE_HOST),
         is_mesh=spec.mesh,
         ingress_ports=ingress_ports.get(task.service_id, frozenset()),

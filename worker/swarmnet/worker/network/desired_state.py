@@ -42,6 +42,7 @@ def desired_networks(
                 mtu=network.mtu,
                 virtuals=tuple(each for group in assigned.groups for each in _virtual_ips(group, targets)),
                 mesh=frozenset(mesh) if network.ingress else None,
+                policy=assigned.policy,
             )
         )
     return tuple(networks)

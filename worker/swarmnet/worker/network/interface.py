@@ -19,6 +19,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import LocalEndpoint, Peer
 from swarmnet.core.network.dns_names import EndpointGroup
+from swarmnet.core.network.enforcement.rules import NetworkPolicy
 from swarmnet.core.network.keys.epochs import Epochs
 
 T = TypeVar("T")
@@ -47,6 +48,12 @@ class Sandbox:
     """True if DNS and load balancers should send new connections to its endpoints."""
     superseded: bool = False
     """True if a replacement exists: the sandbox gets new connections only until that one is known."""
+    starting: bool = False
+    """True until it first serves. It then also resolves its own group's endpoints that do not serve yet."""
+    dns_search: tuple[str, ...] = ()
+    """DNS search domains to use instead of the host's."""
+    name: str = ""
+    """A name besides the hostname that resolves to the sandbox inside it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +63,7 @@ class AssignedNetwork:
     network: types.Network
     peers: tuple[Peer, ...] = ()
     groups: tuple[EndpointGroup, ...] = ()
+    policy: NetworkPolicy | None = None
 
     @property
     def peer_ids(self) -> frozenset[str]:
@@ -128,6 +136,8 @@ class SandboxRunner(Protocol):
 def local_endpoints(attachments: Iterable[types.Attachment]) -> tuple[LocalEndpoint, ...]:
     """Convert the API's attachments into the endpoints of a sandbox, in interface order."""
     return tuple(
-        LocalEndpoint(a.network_id, tuple(filter(None, (a.address, a.address_v6))), a.mac, a.signature)
+        LocalEndpoint(
+            a.network_id, tuple(filter(None, (a.address, a.address_v6))), a.mac, a.signature, tuple(a.names)
+        )
         for a in attachments
     )

@@ -17,7 +17,7 @@ from swarmnet.api.v1.dispatcher_pb2 import NodeNotice
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.dns_names import View, Zone
-from swarmnet.core.network.endpoints import Endpoint, number_of
+from swarmnet.core.network.endpoints import Endpoint, number_of, signed_names
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -134,6 +134,7 @@ def _signed_endpoints(
                     sandbox.serving,
                     number_of(local.signature),
                     sandbox.superseded,
+                    signed_names(local.names, local.signature),
                 )
                 signed[local.network_id].append((endpoint, local.signature))
     return signed

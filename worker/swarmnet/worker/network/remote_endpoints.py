@@ -142,10 +142,19 @@ def _should_retain(retained: _Retained, is_alive: bool, now: float) -> bool:
 
 def load(path: Path) -> RemoteEndpoints:
     """Return the endpoints that the previous process saved; none if the file is missing or unreadable."""
-    try:
+    try:  # a row ends in the endpoint's number and names; 0.1.0 saved neither
         return RemoteEndpoints(
-            Endpoint(network_id, id_, ip_address(ip), mac, node_id, bool(serving), *number)
-            for network_id, id_, ip, mac, node_id, serving, *number in json.loads(path.read_bytes())
+            Endpoint(
+                network_id,
+                id_,
+                ip_address(ip),
+                mac,
+                node_id,
+                bool(serving),
+                sum(more[:1]),
+                names=tuple(more[1:]),
+            )
+            for network_id, id_, ip, mac, node_id, serving, *more in json.loads(path.read_bytes())
         )
     except (FileNotFoundError, ValueError, TypeError):
         return RemoteEndpoints()
@@ -153,5 +162,7 @@ def load(path: Path) -> RemoteEndpoints:
 
 def save(path: Path, endpoints: Iterable[Endpoint]) -> None:
     """Save the remote endpoints, without fsync: like the kernel's state, they need not survive a reboot."""
-    rows = [[e.network_id, e.id, str(e.ip), e.mac, e.node_id, e.serving, e.number] for e in endpoints]
+    rows = [
+        [e.network_id, e.id, str(e.ip), e.mac, e.node_id, e.serving, e.number, *e.names] for e in endpoints
+    ]
     replace_file(path, json.dumps(rows).encode(), durable=False)

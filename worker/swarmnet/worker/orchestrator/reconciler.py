@@ -81,9 +81,14 @@ class TaskReconciler:
             if self._runner.is_alive(task_id):
                 running = _is_running(known.get(task_id))
                 serving, superseded = running and each.should_run, running and each.task.superseded
-                sandboxes.append(replace(each.sandbox, in_use=True, serving=serving, superseded=superseded))
+                starting = each.should_run and not running
+                sandboxes.append(
+                    replace(
+                        each.sandbox, in_use=True, serving=serving, superseded=superseded, starting=starting
+                    )
+                )
             elif each.should_run and task_id not in known:
-                sandboxes.append(each.sandbox)
+                sandboxes.append(replace(each.sandbox, starting=True))
         return sandboxes
 
     def reconcile(self, assignment: TaskAssignment, network: NetworkStatus, now: float) -> None:

@@ -93,6 +93,13 @@ class Balancers:
                 return
         raise OSError(f"the kernel has no usable NAT ({'; '.join(errors)})")
 
+    def forget(self, sandbox: str) -> None:
+        """Drop the record of a sandbox that is removed or rebuilt."""
+        self._installed.pop(sandbox, None)
+
+    def close(self) -> None:
+        self._installed.clear()
+
     def _translate(self, kind: Translation, sandbox: str, balancer: Balancer) -> None:
         """Install a sandbox's balancer with one back end. The caller must be in the sandbox's namespace."""
         if sandbox in self._translated and sandbox not in self._installed:
