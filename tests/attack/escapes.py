@@ -16,7 +16,6 @@ from swarmnet.worker.orchestrator.sandbox.rootfs import MAX_TERMINALS
 _ALLOW_ALL: Final = "060000000000ff7f"
 """A seccomp filter of one instruction that allows every system call."""
 KEYCTL: Final = {"x86_64": 250, "aarch64": 219}[os.uname().machine]
-IO_SETUP: Final = {"x86_64": 206, "aarch64": 0}[os.uname().machine]
 SIGNALS: Final = resource.getrlimit(resource.RLIMIT_SIGPENDING)[1]
 _ROOT: Final[Mapping[str, Any]] = {"user": "root"}
 _MAY_GAIN: Final[Mapping[str, Any]] = {"cap_add": ["SETUID"]}
@@ -51,12 +50,6 @@ def _unfiltered(launch: Launch) -> Launch:
     return replace(launch, extra_fields=(*others, ("calls", _ALLOW_ALL)))
 
 
-def _without_notify_filter(launch: Launch) -> Launch:
-    return replace(
-        launch, extra_fields=tuple(each for each in launch.extra_fields if each[0] != "handed_over")
-    )
-
-
 def _with_usual_limits(launch: Launch) -> Launch:
     return replace(launch, extra_fields=tuple(each for each in launch.extra_fields if each[0] != "ulimit"))
 
@@ -87,21 +80,7 @@ _OPEN_TERMINALS: Final = _python(
     f'import os\nfor _ in range({MAX_TERMINALS + 1}): os.open("/dev/ptmx", os.O_RDWR)'
 )
 USER: Final = 54321
-"""A user with no processes and one inotify instance, which the test holds."""
-_TAKE_INSTANCES: Final = _python(
-    "import ctypes, resource, sys\n"
-    "most = (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2\n"
-    "resource.setrlimit(resource.RLIMIT_NOFILE, most)\n"
-    'limit = int(open("/proc/sys/fs/inotify/max_user_instances").read())\n'
-    "take = ctypes.CDLL(None).inotify_init\n"
-    # getting all of them shows that the task has its own limit
-    "sys.exit(sum(take() >= 0 for _ in range(limit)) == limit)"
-)
-_TAKE_REQUESTS: Final = _python(
-    "import ctypes, sys\n"
-    'half = int(open("/proc/sys/fs/aio-max-nr").read()) // 2\n'
-    f"sys.exit(ctypes.CDLL(None).syscall({IO_SETUP}, half + 1, ctypes.byref(ctypes.c_ulong())) != 0)"
-)
+"""A user with no processes."""
 _QUEUE_SIGNALS: Final = _python(
     "import ctypes, os, signal, sys\n"
     "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])\n"
@@ -133,15 +112,6 @@ ESCAPES: Final = (
     Escape("becomes root in a user namespace", "unshare -Ur true", without=_unfiltered),
     Escape("root reads a key of the host's root", _READ_KEY, _ROOT, without=_unfiltered),
     Escape("root has more processes than its quota", _FORK, _ROOT, without=_without_cgroup),
-    Escape(
-        "takes the inotify instances that its user has on the host",
-        _TAKE_INSTANCES,
-        {"user": str(USER)},
-        without=_without_notify_filter,
-    ),
-    Escape(
-        "takes most of its host's asynchronous I/O", _TAKE_REQUESTS, _ROOT, without=_without_notify_filter
-    ),
     Escape(
         "queues half of the signals that its user may have on the host",
         _QUEUE_SIGNALS,

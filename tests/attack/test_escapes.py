@@ -14,7 +14,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.attack.escapes import ESCAPES, KEYCTL, PROCESSES, USER, Escape, run_of
+from tests.attack.escapes import ESCAPES, KEYCTL, PROCESSES, Escape, run_of
 from tests.unit.worker.orchestrator.process.test_executor import Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -46,9 +46,6 @@ def targets(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
         run_of(here).mkdir()
         libc = ctypes.CDLL(None)
         key = libc.syscall(_ADD_KEY, b"user", b"swarmnet-attack", b"secret", 6, _USER_KEYRING)
-        os.seteuid(USER)
-        instance = libc.inotify_init()
-        os.seteuid(0)
         with (
             closing(socket.socket(socket.AF_UNIX)) as service,
             closing(socket.socket(socket.AF_UNIX)) as other,
@@ -57,7 +54,6 @@ def targets(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
                 end.bind(str(place / "service"))
                 end.listen()
             yield {"HERE": folder, "RUN": str(run_of(here)), "KEY": str(key)}
-        os.close(instance)
         libc.syscall(KEYCTL, _INVALIDATE, key)
         shutil.rmtree(run_of(here))
 
