@@ -67,6 +67,12 @@ class QuietKernel(Kernel):
     firewall = "none"
     ledger_number = 0
 
+    async def can_enforce_policy(self) -> bool:
+        return False
+
+    async def policy_counters(self) -> dict[str, dict[str, int]]:
+        return {}
+
     async def counters(self) -> dict[str, int]:
         return {}
 
@@ -453,7 +459,7 @@ async def test_active_worker_refuses_join_and_unattachable_networks(host: Host, 
         )
         async with refused(FailedPrecondition, text + "another one."):
             await stub.Join(local_pb2.JoinRequest(token=manager.token.text(), addresses=[manager.bootstrap]))
-        text = "swarm-scoped network (net) is not compatible with `swarmnet create` or `swarmnet run`. This "
+        text = "swarm-scoped network (net) is not compatible with `swarmnet run` or `docker run`. This "
         async with refused(SwarmScoped, text + "network can only be used by a swarm service."):
             await first(stub.Attach(local_pb2.AttachRequest(network="net", image="host", command=["sh"])))
 

@@ -20,6 +20,7 @@ from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import UNKNOWN
+from swarmnet.core.network import policy
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -76,6 +77,8 @@ class Datapath(Kernel, node_queries.Kernel, Protocol):
     on_flush: Callable[[], None]
     on_applied: Callable[[Desired], None]
 
+    async def can_enforce_policy(self) -> bool: ...
+    async def policy_counters(self) -> dict[str, dict[str, int]]: ...
     async def start(self) -> Capability: ...
     async def prepare_egress(self) -> None: ...
     async def run_in_sandbox(self, sandbox_id: str, work: Callable[[], T]) -> T: ...
@@ -132,6 +135,7 @@ class Membership:
         self._unreachable_reason = ""
         """The reason that other nodes cannot reach this one; empty if they can."""
         self.executor = make_executors(config, self._task_changed)
+        self._features = list(FEATURES)
         self._query_sockets = QuerySockets(datapath.run_in_sandbox)
         self._resolvers = Resolvers(self._query_sockets.sockets, HostFiles(config.resolv_conf), config.names)
         self._renewal = Renewal(
@@ -207,6 +211,8 @@ class Membership:
         """Adopt the previous process's tasks and kernel state, and start connecting to a manager."""
         await self._resolvers.resume()  # first, because tasks have had no DNS since the last worker stopped
         await self._esp.begin()
+        if await self._datapath.can_enforce_policy():
+            self._features.append(policy.NODE_FEATURE)
         await self.executor.adopt()
         await self._promotion.refresh()  # reports the node's capabilities, so it must follow the other probes
         await self._gossip.start()
@@ -377,7 +383,7 @@ class Membership:
             architecture=platform.machine(),
             unreachable=self._unreachable_reason,
             disk_low=self._disk.warning,
-            features=FEATURES,
+            features=self._features,
             generic_resources=parse_owned(self._config.generic_resources),
             engine_labels=dict(self._config.labels),
         )
@@ -407,6 +413,7 @@ class Membership:
             kernel=await self._datapath.counters(),
             tunnels=await self._datapath.tunnels(),
             certificate_end_s=self._renewal.identity.expires_at().timestamp(),
+            policy=await self._datapath.policy_counters(),
             dns_limits=dict(self._resolvers.limit_hits),
         )
 
