@@ -5,10 +5,11 @@ As in docker, a subnet's gateway is reserved. It is the first address unless ano
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
-from functools import lru_cache
+from functools import lru_cache, partial
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from itertools import chain
 from typing import Final, TypeAlias
@@ -137,6 +138,8 @@ def by_version(subnets: Iterable[types.Subnet]) -> list[list[types.Subnet]]:
 
 _BLOCK_BITS: Final = 8
 _BLOCK: Final = 1 << _BLOCK_BITS
+MAX_FREED: Final = 4096
+"""The number of freed addresses that a network remembers. An older one counts as never used."""
 Lease: TypeAlias = tuple[str, str, bool]
 """A network id, an address with its prefix length, and whether the address's user has ended."""
 
@@ -153,18 +156,36 @@ class TakenAddresses:
     def replace(self, before: list[Lease], after: list[Lease]) -> None:
         """Mark the overlay addresses in `after` as taken by one object, and release those in `before`."""
         for network_id, address, ended in after:
-            if address:
-                self._networks[network_id].count(bare(address), 1, ended=ended)
+            # A snapshot of 0.2.0 or earlier has no freed addresses, but its ended tasks tell the latest.
+            if address and not (ended and before):
+                self._networks[network_id].take(bare(address))
+                if ended:
+                    self._networks[network_id].release(bare(address))
         for network_id, address, ended in before:
-            if address:
-                taken = self._networks[network_id]
-                taken.count(bare(address), -1, ended=ended)
-                if taken.is_empty():
-                    del self._networks[network_id]
+            if address and not ended and network_id in self._networks:
+                self._networks[network_id].release(bare(address))
+
+    def replace_network(self, old: types.Network | None, new: types.Network | None) -> None:
+        """Forget a network's addresses if the change removed it."""
+        if old is not None and new is None:
+            self._networks.pop(old.meta.id, None)
+
+    def freeze(self) -> Callable[[], bytes]:
+        """Return a function that encodes the current order of freed addresses, for a snapshot."""
+        return partial(_encode, {id_: list(each.freed) for id_, each in self._networks.items() if each.freed})
+
+    def restore(self, encoded: bytes) -> None:
+        freed = json.loads(encoded)
+        for network_id in self._networks.keys() | freed.keys():
+            self._networks[network_id].set_freed(freed.get(network_id, []))
 
     def replace_stored(self, old: types.NetworkEndpoint | None, new: types.NetworkEndpoint | None) -> None:
         """Update the taken addresses after a NetworkEndpoint was created, changed or removed."""
         self.replace(_leases(old), _leases(new))
+
+
+def _encode(freed: dict[str, list[int]]) -> bytes:
+    return json.dumps(freed, sort_keys=True, separators=(",", ":")).encode()
 
 
 def _leases(endpoint: types.NetworkEndpoint | None) -> list[Lease]:
@@ -174,32 +195,47 @@ def _leases(endpoint: types.NetworkEndpoint | None) -> list[Lease]:
 class Taken:
     """The addresses in use on one network.
 
-    The address of an ended task is free, but is reused last, because neighbours may still have it cached.
+    Clients may have cached a freed address, so unused ones come first, and then the least recently freed.
     Used addresses are kept as bitmaps of 256, so that finding a free one is fast in a subnet of any size.
     """
 
     def __init__(self) -> None:
         self._held: dict[int, int] = {}
-        self._ended: dict[int, int] = {}
+        """The number of users of each address."""
+        self.freed: dict[int, None] = {}
+        """The freed addresses, oldest first. Read-only."""
         self._blocks: dict[int, int] = {}
 
-    def count(self, address: str, step: int, *, ended: bool = False) -> None:
-        """Add (`step` 1) or remove (-1) one user of the address."""
+    def take(self, address: str) -> None:
         number = _number(address)
-        holders = self._ended if ended else self._held
-        holders[number] = holders.get(number, 0) + step
-        if not holders[number]:
-            del holders[number]
-        block, bit = number >> _BLOCK_BITS, 1 << (number % _BLOCK)
-        if number in self._held or number in self._ended:
-            self._blocks[block] = self._blocks.get(block, 0) | bit
-        elif left := self._blocks[block] & ~bit:
-            self._blocks[block] = left
-        else:
-            del self._blocks[block]
+        self._held[number] = self._held.get(number, 0) + 1
+        self.freed.pop(number, None)
+        self._update_bit(number)
 
-    def is_empty(self) -> bool:
-        return not self._blocks
+    def release(self, address: str) -> None:
+        number = _number(address)
+        users = self._held.pop(number, 0)
+        if users > 1:
+            self._held[number] = users - 1
+        elif users:
+            self.freed[number] = None
+            if len(self.freed) > MAX_FREED:
+                oldest = next(iter(self.freed))
+                del self.freed[oldest]
+                self._update_bit(oldest)
+
+    def set_freed(self, numbers: list[int]) -> None:
+        before, self.freed = self.freed, {each: None for each in numbers if each not in self._held}
+        for number in chain(before, numbers):
+            self._update_bit(number)
+
+    def _update_bit(self, number: int) -> None:
+        block, bit = number >> _BLOCK_BITS, 1 << (number % _BLOCK)
+        others = self._blocks.pop(block, 0) & ~bit
+        if number in self._held or number in self.freed:
+            self._blocks[block] = others | bit
+        elif others:
+            self._blocks[block] = others
 
     def free_addresses(self, subnets: Iterable[types.Subnet]) -> Iterator[tuple[str, ...]]:
         """Yield the free addresses for successive endpoints: one CIDR for each of the network's IP versions,
@@ -221,11 +257,10 @@ class Taken:
             for number in self._never_used(first, last):
                 if number not in reserved:
                     yield f"{address_type(number)}/{subnet.prefixlen}"
-        for subnet, first, last, reserved in parsed:
-            address_type = type(subnet.network_address)
-            reusable = self._ended.keys() - self._held.keys() - reserved
-            for number in sorted(each for each in reusable if first <= each <= last):
-                yield f"{address_type(number)}/{subnet.prefixlen}"
+        for number in list(self.freed):
+            for subnet, first, last, reserved in parsed:
+                if first <= number <= last and number not in reserved:
+                    yield f"{type(subnet.network_address)(number)}/{subnet.prefixlen}"
 
     def _never_used(self, first: int, last: int) -> Iterator[int]:
         for block in range(first >> _BLOCK_BITS, (last >> _BLOCK_BITS) + 1):
@@ -236,18 +271,6 @@ class Taken:
                 lowest = free & -free
                 yield start + lowest.bit_length() - 1
                 free ^= lowest
-
-
-def free_addresses(
-    subnets: Iterable[types.Subnet], used: Iterable[str], stale: Iterable[str]
-) -> Iterator[tuple[str, ...]]:
-    """Yield the free addresses for successive endpoints. Those of ended tasks (`stale`) come last."""
-    taken = Taken()
-    for address in used:
-        taken.count(address, 1)
-    for address in stale:
-        taken.count(address, 1, ended=True)
-    return taken.free_addresses(subnets)
 
 
 def _number(address: str) -> int:

@@ -10,6 +10,7 @@ An alias is another name of a group on one network. An alias that several groups
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -30,6 +31,8 @@ _Key: TypeAlias = str | bytes
 UNCONNECTED_ADDRESS: Final = IPv4Address("127.0.1.1")
 """The address of the hostname in a sandbox that is on no network."""
 _BACKENDS_PREFIX: Final = "tasks."
+_DOMAIN_NAME: Final = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*", re.ASCII)
+_MAX_DOMAIN_LENGTH: Final = 253
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,8 +257,8 @@ class View:
 
 
 def is_domain_name(name: str) -> bool:
-    """Report whether a name without a trailing dot can be written in a DNS message."""
-    return name.isascii() and len(name) <= 253 and all(0 < len(label) <= 63 for label in name.split("."))
+    """Report whether a name without a trailing dot fits a DNS message, and has only usual characters."""
+    return len(name) <= _MAX_DOMAIN_LENGTH and _DOMAIN_NAME.fullmatch(name) is not None
 
 
 def select_backends(endpoints: Collection[Endpoint], unconfirmed: Iterable[Endpoint]) -> Backends:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH, service_mark
 from swarmnet.core.limits import MAX_NAME_LENGTH
 from swarmnet.core.network.addresses import bare
-from swarmnet.core.network.dns_names import UNCONNECTED_ADDRESS
+from swarmnet.core.network.dns_names import UNCONNECTED_ADDRESS, is_domain_name
+from swarmnet.core.orchestrator.task_display import task_name
+from swarmnet.core.orchestrator.templates import OPENING, expand, task_context
 
 _MAX_HOSTNAME_LENGTH: Final = 64
 """The kernel's limit."""
@@ -34,6 +38,18 @@ def _default_hostname(task: types.Task, service: str) -> str:
     if len(label + suffix) > MAX_NAME_LENGTH:  # two services may differ only in the part that is cut
         suffix = f"-{service_mark(task.service_id)}{suffix}"
     return label[: MAX_NAME_LENGTH - len(suffix)] + suffix
+
+
+def endpoint_names(task: types.Task, node: types.Node) -> list[str]:
+    """Return the DNS names of a task's endpoints: its hostname, and `SERVICE.SLOT` if it has a service."""
+    hostname, service = task.spec.hostname, task.spec.name
+    if OPENING in hostname:
+        with suppress(SwarmnetError):  # the task then gets the text as it is
+            hostname = expand(hostname, task_context(task, node))
+    names = [hostname[:_MAX_HOSTNAME_LENGTH] or _default_hostname(task, service)]
+    if task.service_id:
+        names.append(task_name(service, task.slot, task.node_id))
+    return list(filter(is_domain_name, names))
 
 
 def host_entries(task: types.Task, hostname: str) -> tuple[tuple[str, str], ...]:

@@ -29,6 +29,7 @@ from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
 from swarmnet.core.network.addresses import TakenAddresses
 from swarmnet.core.orchestrator.attached import RUN_SPEC_FIELDS, owner_of, task_view
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.task_names import endpoint_names
 from swarmnet.core.orchestrator.task_table import find_task, put_task
 from swarmnet.core.store.calls import call_of, find_created
 from swarmnet.core.store.state import Transaction
@@ -149,11 +150,12 @@ def _create_endpoint(
     fitting, reasons = apply_filters(
         FIXED, needs, [node] if node is not None and node.role == types.ROLE_WORKER else []
     )
-    if not fitting:
+    if node is None or not fitting:
         raise _cannot_run(no_suitable_node(reasons))
     task.state = types.TASK_STATE_ASSIGNED
     task.state_at.CopyFrom(now)
-    create_endpoint(transaction, task.meta.id, task.node_id, network.meta.id, owner_of(task))
+    names = endpoint_names(task, node)
+    create_endpoint(transaction, task.meta.id, task.node_id, network.meta.id, owner_of(task), names=names)
 
 
 def _spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:

@@ -88,7 +88,15 @@ def sign_endpoints(transaction: Transaction, owners: Sequence[HasEndpoints]) -> 
     for owner in owners:
         for each in _interfaces(owner):
             ip = ip_address(bare(each.address))
-            endpoint = Endpoint(each.network_id, owner.meta.id, ip, each.mac, owner.node_id, number=number)
+            endpoint = Endpoint(
+                each.network_id,
+                owner.meta.id,
+                ip,
+                each.mac,
+                owner.node_id,
+                number=number,
+                names=tuple(each.names[:]),
+            )
             by_network[each.network_id].append((each, endpoint))
     key = SecretBytes(held.endpoint_private_key)
     for pairs in by_network.values():

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
-from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.network.dns_names import is_domain_name
+from swarmnet.core.network.endpoints import MAX_NAMES_BYTES
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.network.allocator import AddressAllocator
@@ -17,18 +21,31 @@ def can_store_endpoints(transaction: Transaction) -> bool:
 
 
 def create_endpoint(
-    transaction: Transaction, id_: str, node_id: str, network_id: str, owner: types.EndpointOwner
+    transaction: Transaction,
+    id_: str,
+    node_id: str,
+    network_id: str,
+    owner: types.EndpointOwner,
+    *,
+    names: Sequence[str] = (),
 ) -> None:
     """Store a signed endpoint with a free address. The commit entitles the node to the network's keys.
 
-    Raise FailedPrecondition if the network has no free address.
+    `names` are its DNS names: a hostname, then any aliases. Services' and tasks' names take precedence.
+    Raise InvalidArgument for invalid names, and FailedPrecondition if the network has no free address.
     """
     assert can_store_endpoints(transaction), "an older manager would stop at this kind of object"
+    if sum(len(each) + 2 for each in names) > MAX_NAMES_BYTES or not all(map(is_domain_name, names)):
+        raise InvalidArgument(
+            "the endpoint's DNS names are invalid or too long",
+            hint=f"Use the characters a-z A-Z 0-9 _ . - and fewer than {MAX_NAMES_BYTES} in total.",
+        )
     addresses = AddressAllocator(transaction)
     if (interface := addresses.allocate(network_id)) is None:
         raise FailedPrecondition(
             addresses.explain_failure(network_id), hint="Use a network with a larger --subnet."
         )
+    interface.names.extend(names)
     endpoint = types.NetworkEndpoint(
         meta=types.Meta(id=id_), node_id=node_id, interface=interface, owner=owner
     )

@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.generic_resources import choose
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
+from swarmnet.core.orchestrator.task_names import endpoint_names
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.compat.task_attachments import may_sign
@@ -237,11 +238,13 @@ class _Pass:
             return self.explain(task)
         # Read these as preconditions, so that a concurrent change to them makes the decision be retried.
         self._transaction.get(types.Node, node.meta.id)
-        for network_id in task.spec.networks:
-            self._transaction.get(types.Network, network_id)
+        networks = [self._transaction.get(types.Network, each) for each in task.spec.networks]
         assigned = self._transaction.edit(task)
         assigned.node_id, assigned.state, assigned.message = node.meta.id, types.TASK_STATE_ASSIGNED, ""
         assigned.state_at.CopyFrom(stamp(self.now))
+        for interface, network in zip(assigned.attachments[:], networks, strict=False):
+            if network is not None and not network.ingress:
+                interface.names[:] = endpoint_names(assigned, node)
         if needs.generic:
             assigned.generic_resources.extend(choose(generic_left(needs, node), needs.generic))
         self._usage.add(assigned)

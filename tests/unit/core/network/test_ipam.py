@@ -26,9 +26,10 @@ def test_allocation_skips_reserved_and_taken_addresses() -> None:
     assert [each for (each,) in taken.free_addresses(made)] == [
         f"10.1.0.{n}/24" for n in (16, *range(19, 24))
     ]
-    taken.count("10.1.0.16", 1)
-    taken.count("10.1.0.19", 1, ended=True)
-    taken.count("10.1.0.18", 1, ended=True)
+    for number in (16, 18, 19):
+        taken.take(f"10.1.0.{number}")
+    taken.release("10.1.0.19")
+    taken.release("10.1.0.18")
     assert [each for (each,) in taken.free_addresses(made)] == [
         f"10.1.0.{n}/24" for n in (20, 21, 22, 23, 19)
     ]

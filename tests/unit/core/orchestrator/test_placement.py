@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections import Counter
 from collections.abc import Iterable
 
 import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.addresses import Taken, TakenAddresses, free_addresses
+from swarmnet.core.network.addresses import Taken, TakenAddresses
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.orchestrator.placement import Load, Placement, is_on_node
 from swarmnet.core.schema import new_state
@@ -88,18 +87,10 @@ def test_indexes_match_a_full_recount(seed: int) -> None:
 
 
 def _check_addresses(state: State, network_id: str, tasks: Iterable[types.Task]) -> None:
-    held: Counter[str] = Counter()
-    ended: Counter[str] = Counter()
-    for task in tasks:
-        for attachment in task.attachments:
-            if attachment.network_id == network_id:
-                (ended if task.state > types.TASK_STATE_RUNNING else held)[attachment.address[:-3]] += 1
-    subnets = [types.Subnet(cidr="10.0.1.0/28")]
-    expected = [each for (each,) in free_addresses(subnets, held, ended)]
-    assert free(state.get_index(TakenAddresses).on(network_id)) == expected
-    never = [f"10.0.1.{n}/28" for n in range(2, 15) if f"10.0.1.{n}" not in held | ended]
-    assert expected[: len(never)] == never
-    assert {each[:-3] for each in expected[len(never) :]} == ended.keys() - held.keys()
+    live = (each for each in tasks if each.state <= types.TASK_STATE_RUNNING)
+    held = {each.address[:-3] for task in live for each in task.attachments if each.network_id == network_id}
+    expected = [f"10.0.1.{n}/28" for n in range(2, 15) if f"10.0.1.{n}" not in held]
+    assert sorted(free(state.get_index(TakenAddresses).on(network_id))) == sorted(expected)
 
 
 @pytest.mark.parametrize(
@@ -114,5 +105,5 @@ def _check_addresses(state: State, network_id: str, tasks: Iterable[types.Task])
 def test_first_free_address_is_found_in_any_subnet(cidr: str, used: int, first: str) -> None:
     taken, whole = Taken(), [types.Subnet(cidr="fd00::/64" if ":" in cidr else "10.0.0.0/8")]
     for _, (address,) in zip(range(used), Taken().free_addresses(whole), strict=False):
-        taken.count(address.split("/")[0], 1)
+        taken.take(address.split("/")[0])
     assert next(taken.free_addresses([types.Subnet(cidr=cidr)])) == (first,)

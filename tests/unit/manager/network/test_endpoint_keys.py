@@ -134,13 +134,14 @@ def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a
 def test_numbers_grow_with_each_assignment_of_an_address() -> None:
     state = swarm(1)
     plans = Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan
+    local.edit(state, types.Network, "net-net", lambda n: setattr(n.subnets[0], "ip_range", "10.0.1.0/30"))
     seen = []
     for _ in range(3):
         (task,) = local.tasks(state)
         seen.append((task.attachments[0].address, *numbers(state)))
         local.remove(state, types.Task, task.meta.id)
         local.settle(state, *plans)
-    assert len({address for address, _ in seen}) == 1
+    assert seen[0][0] == seen[-1][0]
     assert sorted({number for _, number in seen}) == [number for _, number in seen]
     assert seen[0][1] > 0
 

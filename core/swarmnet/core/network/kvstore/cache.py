@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError, Message
 
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.addresses import TakenAddresses
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.kvstore.claims import claimant
 from swarmnet.core.network.kvstore.sealing import is_earlier
@@ -46,6 +47,7 @@ class StoreCache:
         self.present: dict[int, shared.SharedPresence] = {}
         self.endpoints: dict[str, dict[str, shared.SharedEndpoint]] = {}
         """Endpoints by network id and address."""
+        self.addresses = TakenAddresses()
         self.keys: dict[str, shared.SharedKeys] = {}
         self.invalid: set[str] = set()
         self.outdated: set[str] = set()
@@ -149,7 +151,7 @@ class StoreCache:
         kind, _, rest = key.partition("/")
         match kind:
             case "networks":
-                self.networks = _read(shared.SharedNetworks, value) or shared.SharedNetworks()
+                self._put_networks(_read(shared.SharedNetworks, value) or shared.SharedNetworks())
             case "hosts":
                 _set_entry(self.hosts, int(rest), _read(shared.SharedHost, value), lambda each: each.index)
                 self._gone_at.pop(int(rest), None)
@@ -171,13 +173,22 @@ class StoreCache:
             case _:
                 raise ValueError(key)
 
+    def _put_networks(self, networks: shared.SharedNetworks) -> None:
+        kept = {each.meta.id for each in networks.networks}
+        for each in self.networks.networks:
+            if each.meta.id not in kept and not self.endpoints.get(each.meta.id):
+                self.addresses.replace_network(each, None)
+        self.networks = networks
+
     def _put_endpoint(self, key: str, endpoint: shared.SharedEndpoint | None) -> None:
         network_id, _, address = key.partition("/")
         endpoints, parsed = (
             self.endpoints.setdefault(network_id, {}),
             self._parsed_endpoints.setdefault(network_id, {}),
         )
+        before = [(network_id, address, False)] if address in endpoints else []
         if endpoint is None:
+            self.addresses.replace(before, [])
             endpoints.pop(address, None)
             parsed.pop(address, None)
             return
@@ -186,6 +197,7 @@ class StoreCache:
         if str(ip) != address or attachment.network_id != network_id:
             raise ValueError(address)
         endpoints[address] = endpoint
+        self.addresses.replace(before, [(network_id, address, False)])
         parsed[address] = Endpoint(
             network_id, endpoint.task.meta.id, ip, attachment.mac, endpoint.task.node_id
         )

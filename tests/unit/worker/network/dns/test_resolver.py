@@ -214,7 +214,7 @@ async def test_task_without_a_network_resolves_itself_and_its_extra_hosts(host: 
     assigned = dispatcher.AssignedTask(task=task, service_name="App")
     _, tasks = split_assignment(dispatcher.Assignment(tasks=[assigned]))
     await host.resolvers.serve({TASK: build_view(tasks.tasks[TASK].sandbox, {}, {})})
-    assert list(map(host.ask, ("db.example", "me"))) == ["192.0.2.1", "127.0.1.1"]
+    assert list(map(host.ask, ("db.example", "me", "app.1"))) == ["192.0.2.1", "127.0.1.1", "127.0.1.1"]
 
 
 async def test_hosts_file_of_the_node_comes_after_swarm_names(host: Host) -> None:

@@ -55,6 +55,9 @@ def build_view(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones:
         forwards=not joined or not all(each.internal for each in joined.values()),
         resolvers=sandbox.dns_servers,
         hosts=_parse_hosts(sandbox.extra_hosts),
+        search=sandbox.dns_search,
+        name=sandbox.name.lower(),
+        starting=sandbox.starting,
         mark=service_mark(sandbox.id),
     )
 

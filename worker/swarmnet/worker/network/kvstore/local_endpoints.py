@@ -22,7 +22,7 @@ from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, ResourceExhausted, SwarmnetError
 from swarmnet.core.ids import check_name
-from swarmnet.core.network.addresses import bare, free_addresses
+from swarmnet.core.network.addresses import bare
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.kvstore.changes import find_joinable
 from swarmnet.core.network.kvstore.claims import CLAIMS, claimant, claims, endpoint_key, name_claim
@@ -179,8 +179,7 @@ class LocalEndpoints:
 
         Raise ResourceExhausted if the network is full.
         """
-        used = set(self._registry.cache.endpoints.get(network.meta.id, ()))
-        free = free_addresses(network.subnets, used, set())
+        free = self._registry.cache.addresses.on(network.meta.id).free_addresses(network.subnets)
         while candidates := list(islice(free, int(self._candidates))):
             random.shuffle(candidates)
             for addresses in candidates:
