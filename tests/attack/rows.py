@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from tests.attack import attacks, stale_state
+from tests.attack import attacks, stale_state, under_policy
 from tests.attack.row import NOT_MEASURED, Expected, Row
 from tests.attack.testbed import A, B, Net, P, Testbed
 
@@ -283,7 +283,32 @@ STALE_STATE: Final = (
         renew=True,
     ),
 )
-GROUPS: Final = (PLAINTEXT, REPLAY, CHANGED, MEMBER, STALE_STATE, TASK, EGRESS_ROWS, IN_UDP, PLAIN)
+POLICY: Final = (
+    Row("policy: worker poses as an allowed service", under_policy.worker_as_another_service, renew=True),
+    Row(
+        "policy: task with raw sockets poses as an allowed service",
+        under_policy.task_as_another_service,
+        renew=True,
+    ),
+    Row(
+        "policy: worker's old endpoint of an allowed service",
+        partial(under_policy.worker_with_signed_endpoint, runs=under_policy.OTHER),
+        renew=True,
+    ),
+    Row(
+        "control: policy: worker still runs the allowed service",
+        partial(under_policy.worker_with_signed_endpoint, runs=under_policy.API),
+        Expected.ALL_IN,
+        renew=True,
+    ),
+    Row(
+        "control: policy: task of the allowed service",
+        under_policy.task_of_allowed_service,
+        Expected.ALL_IN,
+        renew=True,
+    ),
+)
+GROUPS: Final = (PLAINTEXT, REPLAY, CHANGED, MEMBER, STALE_STATE, TASK, POLICY, EGRESS_ROWS, IN_UDP, PLAIN)
 ROWS: Final = {
     4: tuple(row for group in GROUPS for row in group),
     6: tuple(row for group in GROUPS if group not in (TASK, EGRESS_ROWS) for row in group),
