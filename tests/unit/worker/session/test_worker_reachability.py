@@ -8,13 +8,16 @@ from typing import TypeVar
 
 from tests.unit.datapath_cases import remote
 
+from swarmnet.api.v1.dispatcher_pb2 import NetworkService
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
     DesiredSandbox,
     LocalEndpoint,
 )
+from swarmnet.core.network.enforcement.rules import NetworkPolicy
 from swarmnet.core.network.keys.epochs import Epochs
+from swarmnet.core.network.policy import Mode, parse_rules
 from swarmnet.worker.session.reachability import Reachability
 
 T = TypeVar("T")
@@ -66,3 +69,21 @@ async def test_missing_task_is_unanswered_and_other_ip_versions_are_skipped() ->
     reachability.update(desired("net", "gone", ("w2", "127.0.0.2"), ("w3", "fd00::3")))
     (only,) = (await reachability.test(["net"])).reaches
     assert (only.peer_node_id, only.answered) == ("w2", False)
+
+
+async def test_only_pairs_that_the_policy_allows_are_pinged() -> None:
+    plain = desired("net", "web", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"), ("w3", "127.0.0.3"))
+    services = tuple(
+        NetworkService(id=name, name=name, allow_from=parse_rules([rule])).SerializeToString()
+        for name, rule in (("web", "web:80"), ("db", "*:icmp"))
+    )
+    owners = zip(plain.networks[0].endpoints, ("web", "db", "web"), strict=True)
+    endpoints = tuple(replace(each, id=owner) for each, owner in owners)
+    network = replace(
+        plain.networks[0], endpoints=endpoints, policy=NetworkPolicy(Mode.ENFORCE, "", services, {})
+    )
+    reachability = Reachability(Sandboxes())
+    reachability.update(replace(plain, networks=(network,)))
+    reaches = (await reachability.test([])).reaches
+    results = [(each.destination, each.answered, each.denied_by_policy) for each in reaches]
+    assert results == [("127.0.0.9", True, False), ("127.0.0.3", False, True)]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import ip_address, ip_interface
 from typing import Final
@@ -16,6 +16,7 @@ from typing import Final
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
 from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.enforcement.rules import NetworkPolicy, Rules, compile_rules
 from swarmnet.core.text.timestamps import duration
 from swarmnet.worker.network.interface import SandboxRunner
 from swarmnet.worker.network.netlink.netlink import family_of
@@ -36,6 +37,7 @@ class Pair:
     source: str
     peer: str
     destination: str
+    denied: bool = False
 
 
 class Reachability:
@@ -45,6 +47,7 @@ class Reachability:
         self._endpoints: dict[str, tuple[Endpoint, ...]] = {}
         """The endpoints of other nodes, by network."""
         self._mesh: dict[str, frozenset[str]] = {}
+        self._policies: dict[str, NetworkPolicy | None] = {}
 
     def update(self, desired: Desired) -> None:
         """Record the sandboxes and endpoints of a desired state. The state itself holds keys, so it is not
@@ -53,6 +56,7 @@ class Reachability:
         self._local = desired.sandboxes
         self._endpoints = {network.id: network.endpoints for network in desired.networks}
         self._mesh = {network.id: network.mesh for network in desired.networks if network.mesh is not None}
+        self._policies = {network.id: network.policy for network in desired.networks}
 
     async def test(self, network_ids: Collection[str]) -> health.NodeReach:
         """Ping each other node on these networks, or on all networks if none is given. Takes seconds."""
@@ -76,6 +80,8 @@ class Reachability:
         if (mesh := self._mesh.get(network_id)) is not None:
             local = tuple(task for task in local if task.is_mesh)
             endpoints = tuple(each for each in endpoints if each.mac in mesh)
+        if (policy := self._policies[network_id]) is not None:
+            return _allowed_pairs(compile_rules(policy), local, network_id, endpoints)
         return _pairs(local, network_id, endpoints)
 
     async def _ping(self, pair: Pair) -> health.Reach:
@@ -85,7 +91,10 @@ class Reachability:
             peer_node_id=pair.peer,
             source=pair.source,
             destination=pair.destination,
+            denied_by_policy=pair.denied,
         )
+        if pair.denied:
+            return reach
         try:
             echo, reach.mtu = await self._sandboxes.run_in_sandbox(
                 pair.task_id, partial(_open, pair.source, pair.destination)
@@ -122,3 +131,18 @@ def _pairs(local: Sequence[DesiredSandbox], network_id: str, endpoints: Sequence
     for node_id, address in sorted(others.items()):
         if (source := sources.get(ip_address(address).version)) is not None:
             yield Pair(network_id, *source, node_id, address)
+
+
+def _allowed_pairs(
+    rules: Rules, local: Sequence[DesiredSandbox], network_id: str, endpoints: Sequence[Endpoint]
+) -> Iterator[Pair]:
+    """Yield, for each other node, a pair that a rule allows to ping, or else a denied one.
+
+    This also applies in learn mode, where the test's own pings would otherwise be suggested as rules.
+    """
+    pairs = {each.peer: replace(each, denied=True) for each in _pairs(local, network_id, endpoints)}
+    attached = (task for task in local if any(each.network_id == network_id for each in task.endpoints))
+    for task in {rules.identity_of(task.id): task for task in attached}.values():
+        allowed = [each for each in endpoints if rules.allows_ping(task.id, each.id)]
+        pairs |= {each.peer: each for each in _pairs((task,), network_id, allowed)}
+    yield from pairs.values()

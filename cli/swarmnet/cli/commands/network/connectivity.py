@@ -30,6 +30,7 @@ PATHS: Final = Listing(
     shown=("Network", "From", "To", "Source", "Destination", "MTU", "RoundTrip", "Verdict"),
 )
 _OK: Final = "ok"
+_DENIED: Final = "not tested: no policy rule allows ICMP"
 
 
 @click.group(cls=CommandGroup)
@@ -88,10 +89,14 @@ def test(
     unresponsive = [each for each in answer.nodes if each.error]
     for each in unresponsive:
         echo(f"{each.hostname} did not respond: {each.error}", err=True)
+    denied = sum(row["Verdict"] == _DENIED for row in rows)
+    rows = [row for row in rows if row["Verdict"] != _DENIED]
     failed = sum(row["Verdict"] != _OK for row in rows)
     if not format_:
         tried = len({row["Network"] for row in rows})
         echo(f"{len(rows) - failed} of {len(rows)} paths are working, on {pluralize(tried, 'network')}.")
+        if denied:
+            echo(f"To test {pluralize(denied, 'more path')}, give a service the rule SOURCE:icmp.")
     if failed or unresponsive:
         raise SystemExit(EXIT_DEGRADED)
 
@@ -107,13 +112,15 @@ def _row(node: health_pb2.NodeReach, reach: health_pb2.Reach) -> Row:
         "To": reach.peer_hostname,
         "Source": reach.source,
         "Destination": reach.destination,
-        "MTU": str(reach.mtu),
+        "MTU": "" if reach.denied_by_policy else str(reach.mtu),
         "RoundTrip": f"{seconds(reach.round_trip) * 1000:.2f} ms" if reach.answered else "",
         "Verdict": verdict(reach),
     }
 
 
 def verdict(reach: health_pb2.Reach) -> str:
+    if reach.denied_by_policy:
+        return _DENIED
     if not reach.answered:
         return "no answer: run `swarmnet doctor` on both hosts"
     if not reach.whole:
