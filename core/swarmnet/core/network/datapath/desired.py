@@ -61,6 +61,7 @@ class DesiredSandbox:
     uses_resolver   redirect DNS queries to this worker's resolver, and balance virtual IPs
     is_mesh         this is the node's routing mesh sandbox
     ingress_ports   the (protocol, port) pairs at which the routing mesh may reach this sandbox
+    client_ports    those of them at which it sees the clients' own addresses
     """
 
     id: str
@@ -72,6 +73,7 @@ class DesiredSandbox:
     uses_resolver: bool = True
     is_mesh: bool = False
     ingress_ports: frozenset[tuple[str, int]] = frozenset()
+    client_ports: frozenset[tuple[str, int]] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
+from swarmnet.core.differences import changed_keys
 from swarmnet.core.limits import MAX_LIVE_EPOCHS
 from swarmnet.core.network.datapath.balancing import Balancer
 from swarmnet.core.network.datapath.egress import Gateway
@@ -125,7 +126,7 @@ class RemoveSandbox:
 
 @dataclass(frozen=True, slots=True)
 class Balance:
-    """A step that atomically replaces a sandbox's load balancer."""
+    """A step that installs or updates a sandbox's load balancer."""
 
     sandbox: str
     balancer: Balancer
@@ -176,9 +177,9 @@ def _clear(wanted: Layout, actual: Layout) -> Iterator[Step]:
         yield RemoveSandbox(sandbox, interfaces)
     for network in wanted.networks.keys() & actual.forwards.keys():
         before, after = actual.forwards[network], wanted.forwards[network]
-        for ip, forward in before.items():
-            if ip not in after or after[ip].mac != forward.mac:
-                yield DropForward(network, forward)
+        for ip in changed_keys(before, after):
+            if ip not in after or after[ip].mac != before[ip].mac:
+                yield DropForward(network, before[ip])
     for network, _ in _gone(wanted.networks, actual.networks):
         yield RemoveNetwork(network)
 
@@ -213,7 +214,8 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
             rebuilt.add(sandbox)
             yield BuildSandbox(sandbox, interfaces)
     yield from (step for step in _filters(wanted, actual, rebuilt) if step.link != VXLAN)
-    yield from (Balance(sandbox, each) for sandbox, each in _new(wanted.balancers, actual.balancers))
+    kept = {sandbox: each for sandbox, each in actual.balancers.items() if sandbox not in rebuilt}
+    yield from (Balance(sandbox, each) for sandbox, each in _new(wanted.balancers, kept))
 
 
 def _filters(wanted: Layout, actual: Layout, rebuilt: Collection[str]) -> Iterator[PutFilter]:
@@ -260,8 +262,4 @@ def _gone(wanted: Mapping[Key, Value], actual: Mapping[Key, Value]) -> list[tupl
 
 def _new(wanted: Mapping[Key, Value], actual: Mapping[Key, Value]) -> list[tuple[Key, Value]]:
     """Return the items of `wanted` that are missing from `actual` or differ there."""
-    return [
-        (key, value)
-        for key, value in wanted.items()
-        if (found := actual.get(key)) is not value and found != value
-    ]
+    return [(key, wanted[key]) for key in changed_keys(wanted, actual)]

@@ -88,6 +88,7 @@ class Datapath:
     def __init__(self, run_dir: Path, state_dir: Path, egress_subnets: Sequence[str] = ()) -> None:
         self._namespaces = Namespaces(run_dir / "netns")
         self._enforcer = Enforcer(self._namespaces)
+        self._balancers = Balancers(self._namespaces)
         self._ledger_path = state_dir / "datapath" / "ledger.json"
         self._encapsulation = Encapsulation(run_dir / "esp-in-udp")
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="datapath")
@@ -344,7 +345,7 @@ class Datapath:
         self._ledger = Ledger(self._ledger_path)
         self._links = Links(self._namespaces, underlay)
         self._ipsec = Ipsec(None, self._ledger)
-        self._kernel = Kernel(self._links, self._ipsec, Balancers(self._namespaces))
+        self._kernel = Kernel(self._links, self._ipsec, self._balancers)
 
     def _probe(self) -> str:
         """Return the reason why this kernel cannot do ESP, or "" if it can."""
@@ -367,6 +368,7 @@ class Datapath:
 
     def _close(self) -> None:
         self._enforcer.close()
+        self._balancers.close()
         self._namespaces.close()
         for each in self._sockets:
             each.close()

@@ -187,6 +187,7 @@ class Kernel:
             return
         if isinstance(step, RemoveSandbox):
             with outcome.recording_errors(name, "container"):
+                self._balancers.forget(name)
                 self._links.remove_sandbox(name)
                 outcome.actual.sandboxes.pop(name, None)
                 outcome.actual.balancers.pop(name, None)
@@ -201,6 +202,7 @@ class Kernel:
             if isinstance(step, ResizeSandbox):
                 self._links.resize_sandbox(name, step.interfaces)
             else:
+                self._balancers.forget(name)
                 self._links.build_sandbox(name, step.interfaces)
             outcome.actual.sandboxes[name] = step.interfaces
 

@@ -43,6 +43,7 @@ _QDISC_PARENT: Final = 0xFFFFFFF1
 _PRIORITY: Final = 1
 _FILTER_PRIORITY, _FILTER_HANDLE = 2, 1
 """The position of a link's filter (`put_filter`): after the port's guard."""
+_FIRST_HANDLE: Final = 0x100
 _EVERY_PROTOCOL: Final = socket.htons(3)
 _KIND, _OPTIONS = 1, 2
 _OPS_COUNT, _OPS, FD, NAME, _FLAGS, _TAG = 4, 5, 6, 7, 8, 10
@@ -166,6 +167,21 @@ def put_filter(netlink: Netlink, index: int, direction: Direction, code: bytes) 
         _attach(netlink, index, place, _classic(code), CREATE | REPLACE)
     elif read_filter(netlink, index, direction):
         netlink.execute(Message(DELETE_FILTER, _filter_place(index, direction, 0)))
+
+
+def put_first(netlink: Netlink, index: int, direction: Direction, program: bytes | int) -> None:
+    """Install or replace a program, as classic BPF or an eBPF descriptor, ahead of the link's guard.
+
+    Of the programs with one priority, the kernel runs the one that was added last first.
+    """
+    place = _HEADER.pack(0, index, _FIRST_HANDLE, direction, _PRIORITY << 16 | _EVERY_PROTOCOL)
+    options = u32(FD, program) if isinstance(program, int) else _classic(program)
+    _attach(netlink, index, place, options, CREATE | REPLACE)
+
+
+def has_first(netlink: Netlink, index: int, direction: Direction) -> bool:
+    """Report whether `put_first` has installed a program on a link."""
+    return any(handle == _FIRST_HANDLE for handle, _ in _programs_with_handles(netlink, index, direction))
 
 
 def read_filter(netlink: Netlink, index: int, direction: Direction) -> bytes:
