@@ -36,6 +36,7 @@ SCHEMA: Final = Schema(
             "endpoint": index_stored,
         },
         TakenAddresses: {
+            "network": TakenAddresses.replace_network,
             "service": lease_virtual_addresses,
             "task": lease_task_addresses,
             "endpoint": TakenAddresses.replace_stored,
@@ -50,6 +51,7 @@ SCHEMA: Final = Schema(
         "scope_secrets": client_conflict_keys,
     },
     audit=Audit,
+    saved={"addresses": TakenAddresses},
 )
 ENDPOINT_KINDS: Final = (types.Task, types.NetworkEndpoint)
 """The kinds of objects that have endpoints. A loop that follows the endpoint index subscribes to them."""
