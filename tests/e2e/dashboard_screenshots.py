@@ -11,6 +11,7 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 from unittest.mock import patch
@@ -19,6 +20,8 @@ from tests.e2e.browser import browser
 from tests.unit.dashboard_swarm import EPOCH, crash, snapshot
 from tests.unit.sample_swarm import NOW_S
 
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.dashboard import server
 from swarmnet.cli.dashboard.gauges import MAX_SAMPLES, History, read
@@ -89,6 +92,26 @@ def rotate(swarm: Snapshot, network: str, straggler: str) -> None:
                     encryption.tunnels[-1].epoch += 1
 
 
+def with_flows(swarm: Snapshot) -> Snapshot:
+    """Return the snapshot with a policy on its first network, three allowed flows and a denied one."""
+    network, recorded = swarm.swarm.networks[0], control.ListFlowsResponse()
+    network.options["policy"] = "enforce"
+    for source, destination, port, verdict in (
+        ("web", "api", 80, flows.VERDICT_ALLOWED),
+        ("api", "cache", 6379, flows.VERDICT_ALLOWED),
+        ("jobs", "api", 80, flows.VERDICT_ALLOWED),
+        ("web", "cache", 6379, flows.VERDICT_DENIED),
+    ):
+        recorded.flows.add(
+            source=source,
+            destination=destination,
+            protocol=types.RULE_PROTOCOL_TCP,
+            port=port,
+            verdict=verdict,
+        )
+    return replace(swarm, flows={network.meta.id: recorded})
+
+
 def sample_history(swarm: Snapshot) -> History:
     """Return ten minutes of history with a burst of dropped forged packets."""
     history = History()
@@ -100,7 +123,7 @@ def sample_history(swarm: Snapshot) -> History:
 
 
 def main() -> None:
-    few, many = snapshot(5), snapshot(300)
+    few, many = with_flows(snapshot(5)), snapshot(300)
     rotate(few, "payments", "w2")
     crash(few, "api", 5, "exit status 1: cannot reach db:5432")
     for name in ("w87", "w212"):

@@ -23,3 +23,4 @@ def test_demo_encrypts_rotates_without_loss_and_drops_injected_packets(tmp_path:
     assert seen["plaintext_packets"] == 0
     assert seen["rotation_pings_lost"] == 0
     assert (seen["injected_reached_host"], seen["injected_delivered"]) == (20, 0)
+    assert seen["denied_flows"] == 1

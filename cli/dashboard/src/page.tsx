@@ -1,6 +1,7 @@
 import { render } from "preact";
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { NodeDetails } from "./details";
+import { Flows } from "./flows";
 import { Networks } from "./networks";
 import { Gauges, Gossip, Raft } from "./panels";
 import { Remarks, Verdict } from "./remarks";
@@ -104,6 +105,7 @@ function Page() {
         />
         <aside>
           <Details match={shown} view={view} close={leave} />
+          {view.graphs.map((graph) => (!filter || filter === graph.network) && <Flows key={graph.network} graph={graph} />)}
           <Rotations rotations={view.rotations} now={view.now} network={filter} />
           <Raft raft={view.raft} />
           <Gossip gossip={view.gossip} />

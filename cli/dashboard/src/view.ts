@@ -77,6 +77,21 @@ export interface Mesh {
   others: [number, number, number, TunnelState][];
 }
 
+export interface Edge {
+  source: string;
+  destination: string;
+  verdict: "allowed" | "denied" | "would-deny";
+  ports: string;
+}
+
+export interface Graph {
+  network: string;
+  name: string;
+  mode: string;
+  edges: Edge[];
+  warnings: string[];
+}
+
 export interface Rotation {
   id: string;
   name: string;
@@ -115,6 +130,7 @@ export interface View {
   hosts: Partial<Record<string, Host>>;
   networks: Network[];
   meshes: Mesh[];
+  graphs: Graph[];
   rotations: Rotation[];
   gossip: { workers: number; alive: number; others: Member[] };
   raft: { term: number; leader: string; applied: number; managers: Manager[] };
@@ -129,6 +145,7 @@ export const EMPTY_VIEW: View = {
   hosts: {},
   networks: [],
   meshes: [],
+  graphs: [],
   rotations: [],
   gossip: { workers: 0, alive: 0, others: [] },
   raft: { term: 0, leader: "", applied: 0, managers: [] },

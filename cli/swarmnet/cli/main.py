@@ -42,6 +42,9 @@ _SECTIONS: Final[Mapping[str, Mapping[str, _Lazy]]] = {
     },
     "Network and service commands": {
         "network": _Lazy("swarmnet.cli.commands.network.command:network", "Manage networks."),
+        "policy": _Lazy(
+            "swarmnet.cli.commands.network.policy:policy", "Inspect network policy and suggest rules."
+        ),
         "service": _Lazy("swarmnet.cli.commands.service.command:service", "Manage services."),
         "stack": _Lazy("swarmnet.cli.commands.stack.command:stack", "Manage stacks from Compose files."),
         "ps": _Lazy("swarmnet.cli.commands.ps:ps", "List the tasks of all services."),

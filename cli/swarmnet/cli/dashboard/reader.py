@@ -24,9 +24,11 @@ from swarmnet.cli.output.durations import now_s
 from swarmnet.client.client import Client
 from swarmnet.client.read_only import ReadOnlyClient
 from swarmnet.core.errors import MissedChanges, SwarmnetError
+from swarmnet.core.network.policy import Mode, mode_of
 
 _RAFT_S: Final = 2.0
 _TUNNELS_S: Final = 4.0
+_FLOWS_S: Final = 3.0
 _CHANGES_S: Final = 0.2
 _ROTATION_S: Final = 0.5
 """Polling interval during a key rotation. The watch does not report which nodes it is waiting for."""
@@ -91,6 +93,7 @@ class Reader:
             group.create_task(self._poll_raft())
             group.create_task(self._poll_tunnels())
             group.create_task(self._poll_health())
+            group.create_task(self._poll_flows())
 
     async def _follow(self) -> None:
         while True:
@@ -184,6 +187,18 @@ class Reader:
             await self._poll_once(
                 "health", self._fetch_health, _HEALTH_S if self._snapshot.health else _RAFT_S
             )
+
+    async def _poll_flows(self) -> None:
+        while True:
+            await self._poll_once("flows", self._fetch_flows, _FLOWS_S)
+
+    async def _fetch_flows(self) -> None:
+        flows = {
+            network.meta.id: await self._client.ListFlows(control.GetRequest(ref=network.meta.id))
+            for network in self._snapshot.swarm.networks
+            if mode_of(network.options) is not Mode.OFF
+        }
+        self._snapshot = replace(self._snapshot, flows=flows)
 
     async def _fetch_encryption(self) -> None:
         """Fetch tunnel totals for all networks, and individual tunnels only where the totals show gaps."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import wraps
 from typing import TypeVar
@@ -24,6 +24,8 @@ class Snapshot:
     encryption: control.GetEncryptionResponse | None = None
     health: control.GetHealthResponse | None = None
     health_before: control.GetHealthResponse | None = None
+    flows: Mapping[str, control.ListFlowsResponse] = field(default_factory=dict)
+    """The flows of each network with a policy, by network ID."""
     errors: Sequence[SwarmnetError] = ()
     """Errors that kept parts of the snapshot from being updated."""
 

@@ -17,6 +17,7 @@ from swarmnet.cli.commands.members import member_rows
 from swarmnet.cli.commands.network.key import current_epoch
 from swarmnet.cli.commands.raft import document
 from swarmnet.cli.dashboard.gauges import Gauges
+from swarmnet.cli.dashboard.graphs import Graph, graphs
 from swarmnet.cli.dashboard.hosts import Host, hosts
 from swarmnet.cli.dashboard.restarts import Restarts
 from swarmnet.cli.dashboard.services import Service, services
@@ -132,6 +133,7 @@ class View(TypedDict):
     hosts: Mapping[str, Host]
     networks: list[Network]
     meshes: list[Mesh]
+    graphs: list[Graph]
     rotations: list[Rotation]
     gossip: Gossip
     raft: Raft
@@ -151,6 +153,7 @@ def view(snapshot: Snapshot, gauges: Gauges, restarts: Restarts, now_s: float) -
         "hosts": hosts(swarm.nodes, snapshot.health, snapshot.health_before),
         "networks": _networks(snapshot),
         "meshes": meshes(swarm.networks, swarm.keys, snapshot.tasks, snapshot.encryption),
+        "graphs": graphs(swarm.networks, snapshot.flows),
         "rotations": _rotations(snapshot),
         "gossip": _gossip(swarm.nodes, snapshot.health),
         "raft": _raft(snapshot.swarm.raft),

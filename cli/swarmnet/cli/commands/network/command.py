@@ -1,4 +1,4 @@
-"""`swarmnet network`: create, ls, inspect, rm. Cluster-store commands are in cluster_store.py."""
+"""`swarmnet network`: create, update, ls, inspect, rm. Cluster-store commands are in cluster_store.py."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network import cluster_store as shared
 from swarmnet.cli.commands.network.document import document
+from swarmnet.cli.commands.network.flows import flows
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import rfc3339
 from swarmnet.cli.output.printing import (
@@ -35,6 +36,7 @@ from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.limits import NETWORK_REMOVAL_S
 from swarmnet.core.network.ipam import check_families, check_scope, match_options
+from swarmnet.core.network.policy import Mode, mode_of
 from swarmnet.core.text.hostport import host_of
 
 NETWORKS: Final = Listing(
@@ -77,7 +79,7 @@ def network() -> None:
     "options",
     multiple=True,
     metavar="KEY[=VALUE]",
-    help="Set a driver option, e.g. encrypted.",
+    help="Set a driver option, e.g. encrypted or policy=enforce.",
 )
 @click.option(
     "--subnet",
@@ -143,9 +145,43 @@ def create(
         ingress=ingress,
         attachable=attachable,
     )
-    echo(session.manager.CreateNetwork(request).id)
+    network_id = session.manager.CreateNetwork(request).id
+    echo(network_id)
+    if mode_of(request.options) is Mode.ENFORCE:
+        with suppress(SwarmnetError):  # the network was created anyway
+            _warn_about_plain_policy(session.manager.GetNetwork(control_pb2.GetRequest(ref=network_id)))
     if request.subnets:
         _warn_about_overlap(session, request.subnets)
+
+
+@network.command()
+@click.argument("ref", metavar="NETWORK", shell_complete=names.networks)
+@click.option(
+    "--policy",
+    type=click.Choice([each.value for each in Mode], case_sensitive=False),
+    required=True,
+    help="Allow all connections, also report those without a rule, or deny those.",
+)
+@click.pass_obj
+def update(session: Session, ref: str, policy: str) -> None:
+    """Change a network's policy mode, without restarting tasks.
+
+    \b
+    Example:
+      swarmnet network update --policy learn back
+    """
+    updated = session.manager.UpdateNetwork(control_pb2.UpdateNetworkRequest(ref=ref, policy=policy))
+    echo(ref)
+    _warn_about_plain_policy(updated)
+
+
+def _warn_about_plain_policy(network: types.Network) -> None:
+    if mode_of(network.options) is Mode.ENFORCE and not network.encrypted:
+        echo(
+            f"Warning: network {network.name} is not encrypted, so its policy restricts tasks but not hosts, "
+            "which can forge packets.",
+            err=True,
+        )
 
 
 def _warn_about_overlap(session: Session, subnets: Iterable[str]) -> None:
@@ -237,6 +273,7 @@ def rm(session: Session, networks: tuple[str, ...], force: bool) -> None:
     act_on_each(networks, remove, force=force)
 
 
+network.add_command(flows)
 network.add_command(shared.disconnect)
 network.add_command(shared.migrate)
 

@@ -19,6 +19,7 @@ from swarmnet.core.docker.service_document import (
     policy_document,
     spec_document,
 )
+from swarmnet.core.network.policy import format_rule
 from swarmnet.core.orchestrator.modes import is_job, max_concurrent, mode_name
 
 
@@ -90,6 +91,7 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("Limits", _resource_lines(spec.limits)),
         ("Reservations", _resource_lines(spec.reservations)),
         ("Networks", [networks.get(each, each) for each in spec.networks]),
+        ("Allow From", [format_rule(rule) for rule in spec.allow_from]),
         ("Endpoint Mode", enum_name(types.EndpointMode, spec.endpoint.mode, "ENDPOINT_MODE_")),
         ("Ports", [port_text(port) for port in spec.endpoint.ports]),
     ]

@@ -18,6 +18,7 @@ NETWORK: Final = "my-multi-host-network"
 _FETCH: Final = (
     "import sys,urllib.request as r;print(r.urlopen('http://'+sys.argv[1],timeout=10).read().decode())"
 )
+_CONNECT: Final = "import socket,sys;socket.create_connection((sys.argv[1],80),1)"
 _PINGS_PER_S: Final = 200
 _SA: Final = re.compile(
     r"(?P<id>src \S+ dst \S+\s+proto esp spi \S+).*?"
@@ -205,6 +206,23 @@ def kill_leader(stage: Stage, facts: Facts) -> None:
     facts.append(f"{leader} killed; a new service with 2 tasks was running {taken:.2f} s later")
 
 
+def deny_by_default(stage: Stage, facts: Facts) -> None:
+    """Allow only `web` to connect to `web`, and check that `second` is denied and listed by name."""
+    outsider = stage.tasks("second")[0]
+    server, client = (task for task in stage.tasks("web") if task.host.name != outsider.host.name)
+    stage.show(f"swarmnet network update --policy enforce {NETWORK}")
+    stage.show("swarmnet service update --detach --allow-from-add web:80 web")
+    stage.screen.command(f"{outsider.name} on {outsider.host.name}", f"connect {server.address}:80")
+    connect = ["python3", "-c", _CONNECT, server.address]
+    wait_for(lambda: "timed out" in stage.in_task(outsider, connect).stderr, 20, "second still reaches web")
+    stage.screen.output("timed out")
+    _fetch_when_ready(stage, client, server, show=True)
+    listed = [line.split()[:4] for line in stage.show(f"swarmnet network flows {NETWORK}").splitlines()]
+    denied = listed.count(["second", "web", "80/tcp", "denied"])
+    check(stage.figure("denied_flows", denied) == 1, "the denied flow is not listed")
+    facts.append("web reaches web; second is denied by the receiving node and listed by name")
+
+
 def _ready(stage: Stage) -> int:
     return sum(row["Status"] == "Ready" for row in stage.rows("swarmnet node ls"))
 
@@ -233,3 +251,4 @@ UNDER_STRESS: Final[Sequence[Step]] = (
     Step("Rotate keys under 200 pings per second", rotate_keys),
     Step("Kill the leader", kill_leader),
 )
+POLICY: Final = Step("Deny by default, allow one service, and list the flows", deny_by_default)

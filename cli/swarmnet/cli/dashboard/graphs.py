@@ -1,0 +1,61 @@
+"""The dashboard's service graphs: one for each network with a policy."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Final, TypedDict
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.network.flows import flow_row
+from swarmnet.cli.dashboard.snapshot import memoized
+from swarmnet.cli.output.printing import first_few
+from swarmnet.core.network.policy import mode_of
+
+MAX_EDGES: Final = 60
+
+
+class Edge(TypedDict):
+    """The flows from one service to another that have the same verdict."""
+
+    source: str
+    destination: str
+    verdict: str
+    ports: str
+
+
+class Graph(TypedDict):
+    network: str
+    """The network's ID."""
+    name: str
+    mode: str
+    edges: list[Edge]
+    """Those that no rule allowed come first."""
+    warnings: list[str]
+
+
+@memoized
+def graphs(networks: Sequence[types.Network], flows: Mapping[str, control.ListFlowsResponse]) -> list[Graph]:
+    return [_graph(each, flows[each.meta.id]) for each in networks if each.meta.id in flows]
+
+
+def _graph(network: types.Network, recorded: control.ListFlowsResponse) -> Graph:
+    ports = defaultdict(list)
+    for row in map(flow_row, recorded.flows):
+        ports[row["Source"], row["Destination"], row["Verdict"]].append(row["Port"])
+    edges = [
+        Edge(source=source, destination=destination, verdict=verdict, ports=first_few(listed, 3))
+        for (source, destination, verdict), listed in ports.items()
+    ]
+    edges.sort(key=lambda edge: edge["verdict"] == "allowed")
+    warnings = list(recorded.warnings)
+    if len(edges) > MAX_EDGES:
+        warnings.append(f"Not all flows are drawn. Run `swarmnet network flows {network.name}`.")
+    return {
+        "network": network.meta.id,
+        "name": network.name,
+        "mode": mode_of(network.options).value,
+        "edges": edges[:MAX_EDGES],
+        "warnings": warnings,
+    }
