@@ -115,6 +115,7 @@ def network(name: str, cidr: str = "10.0.1.0/24", index: int = 1, *, encrypted: 
         meta=types.Meta(id=f"net-{name}"),
         name=name,
         driver="overlay",
+        scope="swarm",
         encrypted=encrypted,
         subnets=[types.Subnet(cidr=cidr, gateway="")],
         index=index,

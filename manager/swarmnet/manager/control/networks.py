@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from typing import Final, Protocol
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -176,7 +177,7 @@ def _stuck_task_reason(transaction: Transaction, task: types.Task) -> tuple[str,
     if is_global and node is not None and node.availability == types.AVAILABILITY_PAUSE:
         return (
             f"node {node.hostname} is paused and has not applied the update of service {name}",
-            f"Run `swarmnet node update --availability active {node.hostname}` to apply it.",
+            f"Run `swarmnet node update --availability active {shlex.quote(node.hostname)}`.",
         )
     return None
 

@@ -137,11 +137,6 @@ def _check_nodes_enforce(transaction: Transaction, network: types.Network) -> No
 
 def check_rules(transaction: Transaction, spec: types.ServiceSpec) -> None:
     """Raise InvalidArgument if the spec's policy rules are invalid. Its networks must be given by ID."""
-    if policy.LABEL in spec.labels:
-        raise InvalidArgument(
-            f"the label {policy.LABEL} works only in stack files and in the Docker API",
-            hint="Use --allow-from, or the field ServiceSpec.allow_from.",
-        )
     policy.check_count(len(spec.allow_from))
     for position, rule in enumerate(spec.allow_from, 1):
         with policy.at_position(position):

@@ -1051,12 +1051,19 @@ Global___CheckChangesRequest: _TypeAlias = CheckChangesRequest  # noqa: Y015
 class CheckChangesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    OBSOLETE_WARNINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def obsolete_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """warnings of a change that a later one makes obsolete"""
+
     def __init__(
         self,
+        *,
+        obsolete_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["obsolete_warnings", b"obsolete_warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2677,22 +2684,28 @@ class TestServiceResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     TASKS_FIELD_NUMBER: _builtins.int
     TRIED_FIELD_NUMBER: _builtins.int
+    DENIED_FIELD_NUMBER: _builtins.int
     tasks: _builtins.int
     """the number of running tasks"""
     tried: _builtins.int
     """the number of those that were tested, at most 20"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_health_pb2.NodeHops]: ...
+    @_builtins.property
+    def denied(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """paths that were not tested because a network's policy denies them"""
+
     def __init__(
         self,
         *,
         nodes: _abc.Iterable[_health_pb2.NodeHops] | None = ...,
         tasks: _builtins.int = ...,
         tried: _builtins.int = ...,
+        denied: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "tasks", b"tasks", "tried", b"tried"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["denied", b"denied", "nodes", b"nodes", "tasks", b"tasks", "tried", b"tried"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

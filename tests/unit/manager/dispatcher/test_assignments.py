@@ -88,7 +88,12 @@ def _change_network(state: State, network_id: str, what: int, rng: random.Random
             state, store.ScopeSecrets, network_id, lambda s: s.secrets.update({step: rng.randbytes(32)})
         )
     elif what == 8 and state.get(types.Network, network_id) is not None:
-        local.edit(state, types.Network, network_id, lambda n: n.labels.update({"a": str(rng.random())}))
+        local.edit(
+            state,
+            types.Network,
+            network_id,
+            lambda n: n.options.update(policy=rng.choice(["off", "learn", "enforce"])),
+        )
     elif what == 9:
         _change_service(state, network_id, rng)
 

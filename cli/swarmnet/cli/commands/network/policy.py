@@ -76,8 +76,8 @@ def ls(session: Session, networks: tuple[str, ...], format_: str) -> None:
 def check(session: Session, source: str, target: str) -> None:
     """Explain whether a service may connect to another, without sending traffic.
 
-    SOURCE is a service or @attached. PORT may be icmp. The exit status is 2 if the two share no network, or if
-    a network that they share denies the connection.
+    SOURCE is a service or @attached. PORT may be icmp. The exit status is 2 if the two share no network,
+    or if a network that they share denies the connection.
 
     \b
     Example:

@@ -39,12 +39,15 @@ def check_service_path(session: Session, name: str, ports: Sequence[int], format
     unresponsive = [each for each in nodes if each.error]
     for each in unresponsive:
         echo(f"{each.hostname} did not respond: {each.error}", err=True)
+    for path in answer.denied:
+        echo(f"Not tested from {path}.", err=True)
     failures = list(causes(name, nodes))
     if not format_:
         for line in failures:
             echo(line)
         if not failures and (responding := len(nodes) - len(unresponsive)):
-            echo(f"{name} is reachable on all paths from {pluralize(responding, 'node')}.")
+            result = "has no fault on the tested paths" if answer.denied else "is reachable on all paths"
+            echo(f"{name} {result} from {pluralize(responding, 'node')}.")
         if answer.tried < answer.tasks:
             echo(f"{answer.tried} of its {answer.tasks} tasks were tested.")
     if failures or unresponsive:

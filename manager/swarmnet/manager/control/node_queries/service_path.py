@@ -20,6 +20,7 @@ from swarmnet.api.v1.health_pb2 import (
     NodeHops,
 )
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.network import policy
 from swarmnet.core.network.addresses import bare
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State
@@ -58,8 +59,17 @@ class ServicePathHandlers(HandlerGroup):
                 f"no node has a path to service {name}",
                 hint=f"Attach it to a network: `swarmnet service update --network-add NETWORK {name}`.",
             )
+        denied = [
+            f"{self._hostname(node_id)}: {hop.error}"
+            for node_id, each in hops.items()
+            for hop in each
+            if hop.error
+        ]
+        hops = {node_id: [hop for hop in each if not hop.error] for node_id, each in hops.items()}
         results = await asyncio.gather(*(self._test_hops(*each) for each in hops.items() if each[1]))
-        found = control.TestServiceResponse(nodes=results, tasks=len(running), tried=len(running[:MAX_TASKS]))
+        found = control.TestServiceResponse(
+            nodes=results, tasks=len(running), tried=len(running[:MAX_TASKS]), denied=denied
+        )
         return enforce_size_limit(found, "Specify a single port.")
 
     async def _test_hops(self, node_id: str, hops: list[Hop]) -> NodeHops:
@@ -92,7 +102,10 @@ def _ports(service: types.Service, requested: Sequence[int]) -> list[int]:
 def _hops(
     state: State, service: types.Service, running: Sequence[types.Task], ports: Sequence[int], node_id: str
 ) -> Iterator[Hop]:
-    """Yield the hops to test from one node, in the order in which a client would use them."""
+    """Yield the hops to test from one node, in the order in which a client would use them.
+
+    A hop with an error stands for a port that the policy denies to all of the node's tasks.
+    """
     local_tasks = sorted(
         (each for each in state.get_index(Placement).tasks_on(node_id).values() if _is_running(each)),
         key=lambda task: task.service_id == service.meta.id,
@@ -108,14 +121,19 @@ def _hops(
     for network_id in dict.fromkeys(each.network_id for task in running for each in task.attachments):
         network = state.get(types.Network, network_id)
         is_mesh = _is_mesh(network)  # only the mesh's own tasks connect over the ingress network
-        clients = (task for task in local_tasks if task.spec.mesh or not is_mesh)
-        client = next((task for task in clients if _address(task, network_id)), None)
-        if network is None or client is None:
+        clients = [
+            task for task in local_tasks if (task.spec.mesh or not is_mesh) and _address(task, network_id)
+        ]
+        if network is None or not clients:
             continue
-        start = Hop(task_id=client.meta.id, network=network.name)
+        start = Hop(task_id=clients[0].meta.id, network=network.name)
         if not is_mesh:  # the ingress network has no DNS names
             yield _hop(start, HOP_KIND_NAME, service.spec.name, vips)
         for port in (each for each in ports if each in forwarded or not is_mesh):
+            start.task_id = _allowed_client(clients, network, service, port)
+            if not start.task_id:
+                yield Hop(error=f"port {port} on network {network.name} is denied by policy")
+                continue
             if address := virtual.get(network_id):
                 yield _hop(start, HOP_KIND_ADDRESS, service.spec.name, [bare(address)], port)
             for task in running[:MAX_TASKS]:
@@ -129,6 +147,20 @@ def _hops(
             and (has_task or entry.mode == types.PUBLISH_MODE_INGRESS)
         ):
             yield _hop(Hop(), HOP_KIND_PUBLISHED, service.spec.name, [_LOOPBACK], entry.published)
+
+
+def _allowed_client(
+    clients: Iterable[types.Task], network: types.Network, service: types.Service, port: int
+) -> str:
+    """Return the ID of the first task that the policy lets connect to the service's TCP port, or ""."""
+    is_open = policy.mode_of(network.options) is policy.Mode.OFF
+    rules = policy.rules_on(service.spec.allow_from, network.name)
+    for task in clients:
+        source = task.spec.name if task.service_id else policy.ATTACHED
+        # Also in learn mode, where a test connection without a rule would become a suggested rule.
+        if is_open or policy.allowing_rule(rules, source, types.RULE_PROTOCOL_TCP, port):
+            return task.meta.id
+    return ""
 
 
 def _hop(start: Hop, kind: HopKind.ValueType, to: str, addresses: Iterable[str], port: int = 0) -> Hop:
