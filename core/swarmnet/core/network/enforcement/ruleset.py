@@ -41,9 +41,8 @@ _FIRST_EPHEMERAL_PORT: Final = 32768
 """Tells requests from replies when flows are recorded. It never affects a verdict."""
 _FLOW_TYPE: Final = "mark . classid . inet_proto . inet_service"
 _MEMBER_SETS: Final = (
-    ("map", "sources", "ether_addr : mark"),
+    ("map", "sources", "ifname . ether_addr : mark"),
     ("map", "destinations", "ether_addr : classid"),
-    ("set", "local_macs", "ether_addr"),
     ("map", "udp_from", "ether_addr : verdict"),
     ("map", "udp_to", "ether_addr : verdict"),
 )
@@ -138,9 +137,10 @@ def change_members(removed: Mapping[str, Member], added: Mapping[str, Member]) -
             values = {"sources": str(identity), "destinations": _classid(identity)}
             if sandbox:
                 values |= {"udp_from": f"jump from_{sandbox}", "udp_to": f"jump to_{sandbox}"}
-                elements["local_macs"].append(mac)
             for name, value in values.items():
-                elements[name].append(f"{mac} : {value}" if verb == "add" else mac)
+                # Before Linux 5.18, the bridge accepts a MAC from any port.
+                key = f'"{sandbox or VXLAN}" . {mac}' if name == "sources" else mac
+                elements[name].append(f"{key} : {value}" if verb == "add" else key)
         yield from _change_elements(verb, elements)
 
 
@@ -190,7 +190,7 @@ def chains(mode: Mode, lookups: Collection[_Lookup]) -> Iterator[str]:
         {
             "forward": _FORWARD,
             "check_related": [*(f"{each.match()} goto deliver" for each in pairs), "goto refuse"],
-            **_tcp_chains(requests, replies),
+            **_tcp_chains(each for each in lookups if each.bits is not None),
             **_udp_chains(mode, requests, replies),
             **_icmp_chains(requests, replies),
             **_verdict_chains(mode),
@@ -205,14 +205,18 @@ def _replace_chains(rules: Mapping[str, Iterable[str]]) -> Iterator[str]:
 
 
 _CLEAR: Final = f"meta mark set 0 meta priority set {_classid(0)}"
+_SET_SOURCE: Final = "meta mark set iifname . ether saddr map @sources"
+_SET_DESTINATION: Final = "meta priority set ether daddr map @destinations"
+_FRAGMENT_OFFSET, _SYN_AND_ACK = "@nh,48,16 & 0x1fff", "@th,104,8 & 0x12"
+"""Raw header fields, for which nft adds no further test of the protocol."""
 _FORWARD: Final = (
-    # Before Linux 5.18, the bridge accepts a local MAC from the tunnel.
-    f"iifname {VXLAN} ether saddr @local_macs drop",
-    f"{_CLEAR} meta mark set ether saddr map @sources",
-    "meta priority set ether daddr map @destinations",
+    # Allowed TCP is most of the traffic, so it leaves first.
+    f"meta l4proto tcp {_FRAGMENT_OFFSET} != 1 {_SET_SOURCE} {_SET_DESTINATION} jump check_tcp",
+    f"{_CLEAR} {_SET_SOURCE}",
+    _SET_DESTINATION,
     "meta protocol ip ip frag-off & 0x1fff != 0 goto check_fragment",
     "meta protocol ip6 frag frag-off != 0 goto check_related",
-    "meta l4proto tcp goto check_tcp",
+    "meta l4proto tcp goto deny_tcp",
     "meta l4proto udp goto check_udp",
     "meta protocol arp goto deliver",
     "meta l4proto { 1, 58 } goto check_icmp",
@@ -220,17 +224,22 @@ _FORWARD: Final = (
 )
 
 
-def _tcp_chains(requests: Iterable[_Lookup], replies: Iterable[_Lookup]) -> dict[str, list[str]]:
+def _accept_tcp(lookup: _Lookup) -> str:
+    if lookup.reply:
+        return f"{_SYN_AND_ACK} != 2 {lookup.match()} {_CLEAR} accept"
+    return f"{lookup.match()} goto {'allow_tcp_range' if lookup.bits else 'allow'}"
+
+
+def _tcp_chains(lookups: Iterable[_Lookup]) -> dict[str, list[str]]:
     return {
         # A fragment at offset 8 would carry the flags past the check of the first one (RFC 1858).
         "check_fragment": [
             "meta protocol ip ip protocol tcp ip frag-off & 0x1fff == 1 goto refuse",
             "goto check_related",
         ],
-        "check_tcp": [
-            *(f"{each.match()} goto {'allow_tcp_range' if each.bits else 'allow'}" for each in requests),
+        "check_tcp": list(map(_accept_tcp, lookups)),
+        "deny_tcp": [
             "tcp flags & (syn | ack) == syn goto deny",
-            *(f"{each.match()} goto deliver" for each in replies),
             # Record connections that were opened before the policy changed.
             f"tcp sport >= {_FIRST_EPHEMERAL_PORT} tcp dport < {_FIRST_EPHEMERAL_PORT} goto deny",
             "goto refuse",
@@ -262,9 +271,9 @@ def _udp_chains(mode: Mode, requests: Iterable[_Lookup], replies: Iterable[_Look
         # The reply will have the server's identity in its mark, so the request is stored that way.
         "remember": [
             f"iifname {VXLAN} return",
-            "meta mark set 0 meta mark set ether daddr map @sources",
+            "meta mark set 0 meta mark set oifname . ether daddr map @sources",
             "ether saddr vmap @udp_from",
-            "meta mark set 0 meta mark set ether saddr map @sources",
+            f"meta mark set 0 {_SET_SOURCE}",
         ],
     }
 
@@ -296,13 +305,14 @@ def _icmp_chains(requests: Iterable[_Lookup], replies: Iterable[_Lookup]) -> dic
 def _verdict_chains(mode: Mode) -> dict[str, list[str]]:
     """Return the chains that record a packet once: on the node that drops it, or else on the receiver's."""
     learning = mode is Mode.LEARN
-    denial = ("would_deny", "goto deliver") if learning else ("denied", "drop")
-    rules = {"deliver": [f"{_CLEAR} accept"], "refuse": [denial[1]]}
-    for chain, (name, action) in (("allow", ("allowed", "goto deliver")), ("deny", denial)):
+    denial = ("would_deny", "accept") if learning else ("denied", "drop")
+    # The mark and priority must not reach the underlay's routing. A veth clears them by itself.
+    rules = {"deliver": [f"{_CLEAR} accept"], "refuse": ["goto deliver" if learning else "drop"]}
+    for chain, (name, action) in (("allow", ("allowed", "accept")), ("deny", denial)):
         for suffix, port in (("", "th dport"), ("_portless", "th dport & 0")):
             flow = f"meta mark . meta priority . meta l4proto . {port}"
             rules[chain + suffix] = [
-                *([] if action == "drop" else [f"oifname {VXLAN} {action}"]),
+                *([] if action == "drop" else [f"oifname {VXLAN} {_CLEAR} accept"]),
                 f"counter name {name} update @{name} {{ {flow} counter }} {action}",
                 f"counter name {SKIPPED} {action}",
             ]
