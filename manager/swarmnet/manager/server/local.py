@@ -3,6 +3,7 @@ and leaves swarms."""
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
 from importlib.metadata import version
@@ -108,7 +109,8 @@ class LocalService(local_pb2_grpc.LocalServicer):
     ) -> AsyncIterator[local_pb2.AttachEvent]:
         raise FailedPrecondition(
             "a manager's local API cannot attach to networks",
-            hint=f"Run `swarmnet run --network {request.network}` on a host that runs swarmnet-worker.",
+            hint=f"Run `swarmnet run --network {shlex.quote(request.network)}` on a host that runs "
+            "swarmnet-worker.",
         )
 
     AttachWith = Attach
