@@ -7,16 +7,19 @@ import os
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from random import Random
+from threading import Event
 from typing import Any, TypeVar
 
 import pytest
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
-from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp, balancer
+from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.nat import balancers
@@ -30,6 +33,10 @@ T = TypeVar("T")
 WEB, DB, TASKS = "10.0.1.2", "10.0.1.9", ("10.0.1.3", "10.0.1.4", "10.0.1.5")
 
 
+def balancer(virtuals: Iterable[VirtualIp], ports: Iterable[MeshPort] = ()) -> Balancer:
+    return Balancer(tuple(virtuals), tuple(ports))
+
+
 class Task:
     """A namespace that acts as both client and backends: all backend addresses are on its loopback."""
 
@@ -40,12 +47,22 @@ class Task:
         lo = rt.list_links(netlink)["lo"].index
         netlink.execute(rt.set_up(lo), *(rt.new_address(lo, f"{each}/24") for each in TASKS))
         self.kinds = kinds
+        self.made: list[Balancers] = []
         self.balancers = self.new_balancers()
 
     def new_balancers(self) -> Balancers:
         made = Balancers(self.namespaces)
         made._kinds = made._kinds[-self.kinds :]
+        self.made.append(made)
         return made
+
+    def close(self) -> None:
+        for each in (*self.made, self.namespaces):
+            each.close()
+        self.namespaces.remove("t-1")
+
+    def listed(self, *options: str) -> str:
+        return self.inside(lambda: subprocess.check_output(["nft", *options, "list", "ruleset"], text=True))
 
     def put(self, *virtuals: VirtualIp) -> None:
         self.balancers.put("t-1", balancer(virtuals))
@@ -63,8 +80,7 @@ def task(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Task]:
     """A task with each NAT backend. Debian's user-mode-linux supports only the fallback."""
     made = Task(tmp_path, request.param)
     yield made
-    made.namespaces.close()
-    made.namespaces.remove("t-1")
+    made.close()
 
 
 @pytest.fixture
@@ -102,43 +118,70 @@ nftables_only = pytest.mark.parametrize("task", [2], ids=["preferred"], indirect
 
 
 @nftables_only
-def test_nat_chains_persist_while_their_rules_change(task: Task) -> None:
-    """Replacing a chain leaves a gap in which a packet can match no rule, which fails its connection."""
-
-    def hooks(targets: tuple[str, ...]) -> list[str]:
+def test_backends_change_without_a_change_of_rules(task: Task) -> None:
+    def rules(targets: tuple[str, ...]) -> str:
         task.balancers.put("t-1", balancer([VirtualIp(WEB, targets)], [MeshPort("tcp", 8080, 80, targets)]))
-        command = ["nft", "--handle", "list", "table", "inet", "swarmnet"]
-        listed = task.inside(lambda: subprocess.check_output(command, text=True))
+        listed = task.listed()
         assert {each for each in TASKS if each in listed} == set(targets)
-        return [line for line in listed.splitlines() if " { # handle" in line]
+        return task.listed("--handle", "--terse")
 
-    assert hooks(TASKS[:2]) == hooks(TASKS[1:]) != []
-
-
-@nftables_only
-def test_connection_that_misses_the_backend_map_goes_to_the_first_backend(
-    task: Task, server: socket.socket
-) -> None:
-    """A packet misses a map only in the instant of its replacement, so here the map is left out."""
-    lines = libnftables.balancer_transaction(balancer([VirtualIp(WEB, TASKS)]), "mark-1").splitlines()
-    (chooses,) = [line for line in lines if " map " in line]
-    lines.remove(chooses)
-    task.inside(lambda: libnftables.run("\n".join(lines)))
-    assert answered_by(task, server) == TASKS[0]
+    assert rules(TASKS) == rules(TASKS[1:]) == rules(())
 
 
 @nftables_only
-def test_marker_chain_of_a_previous_release_is_ignored(task: Task) -> None:
-    task.inside(lambda: libnftables.run("table inet swarmnet { chain mark-earlier { }; }"))
+def test_connections_reach_exactly_the_backends_after_any_changes(task: Task, server: socket.socket) -> None:
+    random, addresses = Random(1), [f"10.0.1.{each}" for each in range(100, 140)]
+    for count in (3, 2, 9, 1, 20, 5, 8):
+        targets = random.sample(addresses, count)
+        task.put(VirtualIp(DB, TASKS), VirtualIp(WEB, tuple(targets)))
+        assert {answered_by(task, server) for _ in range(20 * count)} == set(targets)
+
+
+@nftables_only
+def test_no_connection_is_missed_during_changes_and_restarts(task: Task, server: socket.socket) -> None:
+    done = Event()
+
+    def connect() -> set[str]:
+        seen = {answered_by(task, server)}
+        while not done.is_set():
+            seen.add(answered_by(task, server))
+        return seen
+
     task.put(VirtualIp(WEB, TASKS))
-    assert task.balancers.read(["t-1"]) == {"t-1": balancer([VirtualIp(WEB, TASKS)])}
+    with ThreadPoolExecutor(1) as thread:
+        seen = thread.submit(connect)
+        try:
+            for step in range(60):
+                if step % 20 == 0:
+                    task.balancers = task.new_balancers()
+                task.put(VirtualIp(WEB, TASKS[step % 3 :]))
+        finally:
+            done.set()
+        assert seen.result() <= set(TASKS)
 
 
 @nftables_only
-def test_marker_is_ignored_once_its_rules_are_removed(task: Task) -> None:
+def test_rules_of_a_previous_release_are_replaced(task: Task, server: socket.socket) -> None:
+    rule = f"ip daddr {WEB} dnat ip to numgen random mod 2 map {{ 0 : {TASKS[0]}, 1 : {TASKS[1]} }}"
+    chains = f"chain mark-earlier {{ }}; chain output {{ type nat hook output priority -100; {rule}; }};"
+    task.inside(lambda: libnftables.run(f"table inet swarmnet {{ {chains} }}"))
+    with task.connected() as client, server.accept()[0] as accepted:
+        assert task.balancers.read(["t-1"]) == {}
+        task.put(VirtualIp(WEB, TASKS[2:]))
+        client.sendall(b"still here")
+        assert accepted.recv(100) == b"still here"
+    assert answered_by(task, server) == TASKS[2]
+
+
+@nftables_only
+@pytest.mark.parametrize("damage", ["delete table inet swarmnet", "flush chain inet swarmnet output"])
+def test_removed_rules_are_detected_and_reinstalled(task: Task, server: socket.socket, damage: str) -> None:
     task.put(VirtualIp(WEB, TASKS))
-    task.inside(lambda: libnftables.run("delete table inet swarmnet"))
+    assert task.balancers.read(["t-1"]) != {}
+    task.inside(lambda: libnftables.run(damage))
     assert task.balancers.read(["t-1"]) == {}
+    task.put(VirtualIp(WEB, TASKS[2:]))
+    assert {answered_by(task, server) for _ in range(20)} == {TASKS[2]}
 
 
 def test_unanswered_connection_moves_to_another_backend(task: Task, server: socket.socket) -> None:
@@ -171,7 +214,7 @@ def test_connection_survives_its_service_and_nat_is_installed_only_on_demand(
 
 
 def has_nat_rules(task: Task) -> bool:
-    return any(task.inside(kind.names) for kind in task.balancers._kinds)
+    return task.balancers._has_nat("t-1")
 
 
 def bound(address: str, port: int = 53) -> socket.socket:
@@ -275,14 +318,13 @@ def test_conntrack_is_scanned_only_for_tasks_with_udp_flows(
     task.put(VirtualIp(WEB, TASKS))
     with task.inside(lambda: socket.create_server(("0.0.0.0", 80))) as server:
         answered_by(task, server)
-        assert updates() == 1
+        assert updates() == 0
         with task.inside(lambda: bound("127.0.0.1", 0)) as client:
             client.sendto(b"web?", (RESOLVER_ADDRESS, 53))
             assert updates() == 0, "DNS queries do not count"
             client.sendto(b"else", (WEB, 53))
             assert updates()
-    task.namespaces.close()
-    task.namespaces.remove("t-1")
+    task.close()
 
 
 def test_idle_connection_is_tracked_for_weeks_even_when_half_closed(
@@ -372,8 +414,7 @@ def test_dns_query_is_not_refused_while_the_worker_restarts(tmp_path: Path) -> N
             client.send(b"web?")
             with pytest.raises(refused):
                 client.recv(10)
-    task.namespaces.close()
-    task.namespaces.remove("t-1")
+    task.close()
 
 
 def test_restarted_worker_reads_installed_balancers(task: Task) -> None:
@@ -384,10 +425,9 @@ def test_restarted_worker_reads_installed_balancers(task: Task) -> None:
     virtuals = VirtualIp(WEB, TASKS), VirtualIp(DB, ())
     task.put(*virtuals)
     task.balancers = task.new_balancers()
-    assert task.balancers.read(["t-1"]) == {"t-1": Balancer("")}
+    assert task.balancers.read(["t-1"]) == {}
     task.put(*virtuals)
     assert task.balancers.read(["t-1"]) == {"t-1": balancer(virtuals)}
-    assert balancer(virtuals) != balancer(virtuals[:1])
 
 
 def test_mesh_port_forwards_to_backend_with_source_nat(task: Task, tmp_path: Path) -> None:

@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 from pyroute2 import IPVS, IPVSDest, IPVSService
-from tests.kernel.test_datapath_balancers import TASKS, WEB, Task, answered_by, server, task
+from tests.kernel.test_datapath_balancers import TASKS, WEB, Task, answered_by, balancer, server, task
 
-from swarmnet.core.network.datapath.balancing import Balancer, VirtualIp, balancer
-from swarmnet.worker.network.firewall.xtables import XtablesNat
+from swarmnet.core.network.datapath.balancing import Balancer, VirtualIp
+from swarmnet.core.network.firewall.balancer import list_rules
+from swarmnet.worker.network.firewall import xtables
 
 __all__ = ["server", "task"]
 pytestmark = pytest.mark.kernel
@@ -34,7 +35,7 @@ def install_ipvs_balancer(wanted: Balancer) -> None:
             for jump in (f"MARK --set-mark {mark}", "NOTRACK"):
                 rule = f"iptables-legacy -t raw -A OUTPUT -d {virtual.address} -p tcp -j {jump}"
                 subprocess.run(rule.split(), check=True)
-    XtablesNat().put(wanted, f"ipvs-{wanted.mark}")
+    xtables.replace("nat", xtables.encode(list_rules(wanted)), "ipvs-0123456789abcdef")
 
 
 def test_upgrade_removes_ipvs_without_breaking_connections(task: Task, server: socket.socket) -> None:

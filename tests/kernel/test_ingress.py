@@ -197,3 +197,64 @@ def test_the_filters_of_the_largest_mesh_are_adopted_and_repaired(swarm: Swarm) 
     assert_reaches_shop(swarm, two, MESH, TASK_PORT, expected=True)
     for host in (one, two):
         assert_reaches_shop(swarm, host, OTHER, TASK_PORT, expected=False)
+
+
+def keeping_addresses(state: Desired, *, egress: bool, keep: bool = True) -> Desired:
+    mesh, *others = state.sandboxes
+    mesh = replace(mesh, ports=tuple(replace(each, keep_client_address=keep) for each in mesh.ports))
+    others = [replace(each, egress=egress, client_ports=PORTS if keep else frozenset()) for each in others]
+    return replace(state, sandboxes=(mesh, *others))
+
+
+def sources_seen(swarm: Swarm, address: str) -> set[str]:
+    """Exchange large messages with the shop over TCP and UDP, and return the client addresses that it saw."""
+    wildcard = "::" if ":" in address else "0.0.0.0"
+    with (
+        bound(swarm.one, SHOP, wildcard, TASK_PORT, socket.SOCK_STREAM) as listener,
+        swarm.client.here(lambda: socket.create_connection((address, PUBLISHED), TIMEOUT_S)) as stream,
+        listener.accept()[0] as accepted,
+        stream.makefile("rb") as reader,
+        bound(swarm.one, SHOP, wildcard, TASK_PORT, socket.SOCK_DGRAM) as server,
+        swarm.client.here(lambda: socket.socket(family_of(address), socket.SOCK_DGRAM)) as client,
+    ):
+        accepted.sendall(bytes(20_000))
+        assert len(reader.read(20_000)) == 20_000
+        client.settimeout(TIMEOUT_S)
+        client.connect((address, PUBLISHED))
+        for size in (10, 1440, 4000):
+            client.send(bytes(10 if ":" in address or size == 1440 else size))  # needs no path MTU discovery
+            _, source = server.recvfrom(5000)
+            server.sendto(bytes(size), source)
+            assert len(client.recv(5000)) == size
+        return {accepted.getpeername()[0], source[0]}
+
+
+@pytest.mark.parametrize("egress", [True, False], ids=["egress", "internal"])
+def test_task_sees_the_clients_address_through_any_node(swarm: Swarm, egress: bool) -> None:
+    hosts = swarm.one, swarm.two
+    for host in hosts:
+        assert host.apply(keeping_addresses(wanted(swarm, host), egress=egress)).sandboxes == {}
+    for host in hosts:
+        assert sources_seen(swarm, host.address) == {swarm.client.address}
+    if swarm.translates_ipv6:
+        client = add_ipv6(swarm.client)
+        assert sources_seen(swarm, add_ipv6(swarm.two)) == {client}
+    assert swarm.one.run(swarm.one.datapath.reconcile()).repairs == {}
+    assert_reaches_shop(swarm, swarm.two, MESH, PRIVATE, expected=False)
+
+    with bound(swarm.one, SHOP, "0.0.0.0", TASK_PORT, socket.SOCK_STREAM) as server:
+        stream = swarm.client.here(
+            lambda: socket.create_connection((swarm.two.address, PUBLISHED), TIMEOUT_S)
+        )
+        accepted = server.accept()[0]
+    with stream, accepted:
+        for keep in (True, False):
+            swarm.one.restart()
+            for host in hosts:
+                assert (
+                    host.apply(keeping_addresses(wanted(swarm, host), egress=egress, keep=keep)).sandboxes
+                    == {}
+                )
+            accepted.sendall(b"in progress")
+            assert stream.recv(100) == b"in progress"
+    assert sources_seen(swarm, swarm.two.address) == {task_ip(swarm.two, MESH)}

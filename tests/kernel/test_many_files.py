@@ -8,10 +8,11 @@ from typing import Final
 
 _MANY_FILES_SCRIPT: Final = """
 import os, resource, socket, threading
-from swarmnet.core.network.datapath.balancing import VirtualIp, balancer
+from contextlib import nullcontext
 from swarmnet.host.system.libc import check
 from swarmnet.host.system.libc import libc
-from swarmnet.worker.network.firewall.libnftables import NftablesNat
+from swarmnet.worker.network.firewall.libnftables import run
+from swarmnet.worker.network.nat.nftables_nat import NftablesNat
 
 _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
 resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -21,13 +22,13 @@ assert files[-1] > 1024
 def work():
     check(libc.unshare(0x40000000), "unshare")
     for mark in ("one", "two"):
-        NftablesNat().put(balancer([VirtualIp("10.0.1.2", ("10.0.1.3", "10.0.1.4"))]), mark)
-        print(*NftablesNat().names())
+        run(f"add table inet some; add chain inet some {mark}")
+        print(*NftablesNat(nullcontext).names())
 
 thread = threading.Thread(target=work)
 thread.start()
 thread.join()
-print(*NftablesNat().names(), "of the host")
+print(*NftablesNat(nullcontext).names(), "of the host")
 assert all(os.fstat(each) for each in files)
 """
 

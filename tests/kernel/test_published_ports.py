@@ -123,6 +123,45 @@ def test_host_port_forwards_to_its_task(hosts: tuple[Host, Host, Host]) -> None:
             reached_from(outside, one.address, 8080, server)
 
 
+@pytest.mark.parametrize("dual_stack", [True, False])
+def test_port_is_published_only_on_its_host_addresses(
+    hosts: tuple[Host, Host, Host], dual_stack: bool
+) -> None:
+    one, two, outside = hosts
+    ipv6, _ = add_ipv6(one), add_ipv6(outside)
+    clients = {"127.0.0.1": one, "::1": one, one.address: outside, ipv6: outside}
+    expected = {
+        "127.0.0.1": {"127.0.0.1"},
+        one.address.rpartition(".")[0] + ".0/24": {one.address},
+        "0.0.0.0": {"127.0.0.1", one.address},
+        "::1": {"::1"},
+        ipv6: {ipv6},
+        "192.168.77.0/24": set(),
+    }
+    ports = [HostPort("tcp", number, 80, each) for number, each in enumerate(expected, 8080)]
+    plain = publishing_ipv4_only(desired(one, two, encrypted=False), *ports)
+    assert one.apply(publishing(one, two, *ports) if dual_stack else plain).unpublished == {}
+    with serving(one, 80) as server:
+        for port in ports:
+            reached = set()
+            for address, client in clients.items():
+                with suppress(ConnectionRefusedError):
+                    reached_from(client, address, port.number, server)
+                    reached.add(address)
+            assert reached == expected[port.host_ip], port.host_ip
+    assert one.run(one.datapath.reconcile()).repairs == {}
+
+
+def test_host_process_keeps_the_port_on_another_address(hosts: tuple[Host, Host, Host]) -> None:
+    one, two, outside = hosts
+    with one.here(lambda: socket.create_server(("127.0.0.53", 8080))) as private:
+        assert one.apply(publishing(one, two, HostPort("tcp", 8080, 80, one.address))).unpublished == {}
+        with serving(one, 80) as server:
+            reached_from(outside, one.address, 8080, server)
+            reached_from(one, "127.0.0.53", 8080, private)
+        assert one.apply(publishing(one, two, HostPort("tcp", 8080, 80, "127.0.0.0/8"))).unpublished != {}
+
+
 def test_ipv4_only_task_is_reachable_over_ipv6(hosts: tuple[Host, Host, Host]) -> None:
     """This survives a worker restart. An IPv6 port that a host process listens on is not taken over."""
     one, two, outside = hosts

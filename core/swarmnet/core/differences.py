@@ -6,10 +6,10 @@ take about a tenth of a millisecond to find.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress, count, filterfalse
 from operator import is_not
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 Key = TypeVar("Key")
 Item = TypeVar("Item")
@@ -39,8 +39,36 @@ def changed_keys(these: Mapping[Key, Item], others: Mapping[Key, Item]) -> list[
     >>> changed_keys({"a": 1, "b": 2, "c": 3}, {"a": 1, "b": 4, "d": 5})
     ['b', 'c']
     """
+    if these == others:
+        return []
     candidates = compress(these, map(is_not, these.values(), map(others.get, these)))
     return [key for key in candidates if these[key] != others.get(key)]
+
+
+class Index(Generic[Item, Key]):
+    """The items of a changing sequence, grouped by `key`."""
+
+    def __init__(self, key: Callable[[Item], Key]) -> None:
+        self._key = key
+        self._items: Sequence[Item] = ()
+        self._by_key: dict[Key, dict[int, Item]] = {}
+
+    def __getitem__(self, key: Key) -> tuple[Item, ...]:
+        return tuple(self._by_key.get(key, {}).values())
+
+    def update(self, items: Sequence[Item]) -> set[Key]:
+        """Replace the sequence, which must not be modified later. Return the keys whose items changed."""
+        removed, added = removed_and_added(self._items, items)
+        self._items, changed = items, set()
+        for item in added:
+            changed.add(key := self._key(item))
+            self._by_key.setdefault(key, {})[id(item)] = item
+        for item in removed:
+            changed.add(key := self._key(item))
+            del self._by_key[key][id(item)]
+            if not self._by_key[key]:
+                del self._by_key[key]
+        return changed
 
 
 def _first_difference(these: Iterable[Item], others: Iterable[Item], limit: int) -> int:

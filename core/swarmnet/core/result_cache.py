@@ -24,9 +24,9 @@ class ResultCache(Generic[P, Result]):
     def of(self, key: str, *args: P.args, **kwargs: P.kwargs) -> Result:
         inputs = (args, kwargs)
         known = self._known.get(key)
-        if known is None or known[0] != inputs:
-            known = self._known[key] = inputs, self._function(*args, **kwargs)
-        return known[1]
+        result = known[1] if known is not None and known[0] == inputs else self._function(*args, **kwargs)
+        self._known[key] = inputs, result  # the newest arguments are the likeliest to match by identity
+        return result
 
     def keep_only(self, keys: Collection[str]) -> None:
         """Drop all cached results except those of `keys`."""

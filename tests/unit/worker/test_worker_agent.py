@@ -51,6 +51,7 @@ class Kernel:
         self.repair_count = 0
         self.repairs: dict[str, str] = {}
         self.rollback = 0
+        self.with_clients: set[str] = set()
 
     async def apply(self, desired: Desired) -> Report:
         if self.broken is not None:
@@ -65,6 +66,9 @@ class Kernel:
     async def handle_rollback(self, number: int) -> bool:
         self.rollback, before = max(number, self.rollback), self.rollback
         return number > before
+
+    async def run_in_sandbox(self, sandbox_id: str, work: object) -> bool:
+        return sandbox_id in self.with_clients
 
     def sandbox_namespace(self, task_id: str) -> Path:
         return Path("/run/netns", task_id)
@@ -432,7 +436,7 @@ async def test_silent_nodes_endpoints_stay_until_it_is_no_longer_a_peer(bench: B
 
 
 async def test_restarted_agent_uses_the_saved_endpoints(bench: Bench, tmp_path: Path) -> None:
-    remote_endpoints.save(tmp_path / "endpoints.json", [ENDPOINT])
+    remote_endpoints.EndpointsFile(tmp_path / "endpoints.json").save([ENDPOINT])
     restarted = Bench(tmp_path / "endpoints.json")
     job = asyncio.create_task(restarted.agent.run())
     await restarted.after(assigned(task(NET)))
@@ -558,6 +562,24 @@ async def test_drain_period_that_ends_during_a_pass_triggers_the_next(
             await asyncio.sleep(0.001)
 
 
+async def test_task_drains_longer_only_if_its_clients_can_move(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tasks_module, "DRAIN_S", 0.001)
+    monkeypatch.setattr(tasks_module, "CLIENTS_DRAIN_S", 10 * TIMEOUT_S)
+    busy, idle, staying, last = "b" + TASK[1:], "i" + TASK[1:], "s" + TASK[1:], "l" * 25
+    bench.kernel.with_clients = {busy, last}
+    tasks = [task(NET, meta=types.Meta(id=each)) for each in (staying, busy, idle, last)]
+    await bench.after(assigned(*tasks))
+    for each in tasks[1:]:
+        each.task.desired_state = types.TASK_STATE_SHUTDOWN
+    bench.agent.assign(assigned(*tasks))
+    async with asyncio.timeout(TIMEOUT_S):
+        while last not in bench.tasks.stopped:
+            await bench.reports.get()
+    assert set(bench.tasks.stopped) == {idle, last}
+
+
 async def test_superseded_task_has_a_longer_drain_period(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -618,7 +640,7 @@ async def test_unconfirmed_period_that_ends_during_a_pass_triggers_the_next(
 async def test_stalled_disk_does_not_delay_a_stop(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor does a thread pool that is fully busy, for example with images."""
     resume = threading.Event()
-    monkeypatch.setattr(remote_endpoints, "save", lambda *_: resume.wait())
+    monkeypatch.setattr(remote_endpoints, "replace_file", lambda *_, **__: resume.wait())
     busy = [asyncio.create_task(asyncio.to_thread(resume.wait)) for _ in range(64)]
     try:
         bench.gossip.remote = (ENDPOINT,)

@@ -16,7 +16,7 @@ import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.worker.assignment import split_assignment
+from swarmnet.worker.assignment import GroupCache, split_assignment
 from swarmnet.worker.network.interface import NetworkAssignment, NetworkStatus
 from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.orchestrator.reconciler import TaskAssignment, TaskReconciler
@@ -46,6 +46,7 @@ class Agent:
         self._pending: dispatcher.Assignment | Parts | None = None
         self._assignment: Parts | None = None
         self._reported = dict[str, dispatcher.TaskStatus](), dispatcher.KeyReport()
+        self._groups = GroupCache()
         self._wake = asyncio.Event()
         self._retry_s = 0.0
         self.last_error = ""
@@ -93,7 +94,9 @@ class Agent:
     async def reconcile(self, now: float) -> str:
         """Run one pass that begins at `now`. Return the first error, or an empty string."""
         if (pending := self._pending) is not None:
-            self._assignment = pending if isinstance(pending, tuple) else split_assignment(pending)
+            self._assignment = (
+                pending if isinstance(pending, tuple) else split_assignment(pending, self._groups)
+            )
             self._pending = None
         if self._assignment is None:
             return ""

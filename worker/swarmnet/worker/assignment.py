@@ -5,8 +5,9 @@ Older managers leave newer fields empty, and each empty field selects the older 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
+from itertools import chain
 from typing import Final
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -32,14 +33,27 @@ from swarmnet.worker.orchestrator.reconciler import AssignedTask, TaskAssignment
 _PROTOCOLS: Final = {types.PORT_PROTOCOL_TCP: "tcp", types.PORT_PROTOCOL_UDP: "udp"}
 
 
-def split_assignment(assignment: dispatcher.Assignment) -> tuple[NetworkAssignment, TaskAssignment]:
+class GroupCache:
+    """The endpoint groups of the last assignment, so that an unchanged service keeps its object."""
+
+    def __init__(self) -> None:
+        self._known: dict[bytes, EndpointGroup] = {}
+
+    def convert(self, networks: Iterable[dispatcher.AssignedNetwork]) -> list[tuple[EndpointGroup, ...]]:
+        """Return the groups of each network."""
+        encoded = [[each.SerializeToString() for each in network.services] for network in networks]
+        self._known = {each: self._known.get(each) or _group(each) for each in chain.from_iterable(encoded)}
+        return [tuple(map(self._known.__getitem__, each)) for each in encoded]
+
+
+def split_assignment(
+    assignment: dispatcher.Assignment, cache: GroupCache | None = None
+) -> tuple[NetworkAssignment, TaskAssignment]:
     """Convert a dispatcher Assignment into the inputs of the network reconciler and the task reconciler."""
-    networks = {each.network.meta.id: _network(each) for each in assignment.networks}
+    grouped = zip(assignment.networks, (cache or GroupCache()).convert(assignment.networks), strict=True)
+    networks = {each.network.meta.id: _network(each, groups) for each, groups in grouped}
     ingress_ports = {
-        group.id: frozenset((port.protocol, port.target) for port in group.ports)
-        for each in networks.values()
-        if each.network.ingress
-        for group in each.groups
+        group.id: group.ports for each in networks.values() if each.network.ingress for group in each.groups
     }
     # The mesh service is the only one that is on the ingress network without publishing a port.
     mesh_services = [id_ for id_, ports in ingress_ports.items() if not ports]
@@ -69,29 +83,32 @@ def split_assignment(assignment: dispatcher.Assignment) -> tuple[NetworkAssignme
     return network, tasks
 
 
-def _network(assigned: dispatcher.AssignedNetwork) -> AssignedNetwork:
+def _network(assigned: dispatcher.AssignedNetwork, groups: tuple[EndpointGroup, ...]) -> AssignedNetwork:
     peers = (
         Peer(each.node_id, each.node_index, each.data_path_address, each.data_path_udp, each.pair_key)
         for each in assigned.peers
     )
-    groups = (
-        EndpointGroup(
-            each.id,
-            each.name,
-            tuple(each.aliases),
-            tuple(map(ip_address, each.addresses)),
-            tuple(map(_port, each.ports)),
-            stack=each.stack,
-        )
-        for each in assigned.services
+    return AssignedNetwork(assigned.network, tuple(peers), groups, policy_of(assigned))
+
+
+def _group(encoded: bytes) -> EndpointGroup:
+    service = dispatcher.NetworkService.FromString(encoded)
+    return EndpointGroup(
+        service.id,
+        service.name,
+        tuple(service.aliases),
+        tuple(map(ip_address, service.addresses)),
+        tuple(map(_port, service.ports)),
+        stack=service.stack,
+        prefer_local=service.prefer_local,
     )
-    return AssignedNetwork(assigned.network, tuple(peers), tuple(groups), policy_of(assigned))
 
 
 def _task(
-    assigned: dispatcher.AssignedTask, ingress_ports: Mapping[str, frozenset[tuple[str, int]]]
+    assigned: dispatcher.AssignedTask, ingress_ports: Mapping[str, tuple[HostPort, ...]]
 ) -> AssignedTask:
     task, spec = assigned.task, assigned.task.spec
+    published = ingress_ports.get(task.service_id, ())
     sandbox = Sandbox(
         task.meta.id,
         local_endpoints(task.attachments),
@@ -102,10 +119,13 @@ def _task(
         name=task_name(assigned.service_name, task.slot, task.node_id),
         host_ports=tuple(_port(each) for each in spec.endpoint.ports if each.mode == types.PUBLISH_MODE_HOST),
         is_mesh=spec.mesh,
-        ingress_ports=ingress_ports.get(task.service_id, frozenset()),
+        ingress_ports=frozenset((each.protocol, each.target) for each in published),
+        client_ports=frozenset((e.protocol, e.target) for e in published if e.keep_client_address),
     )
     return AssignedTask(task, assigned.service_name, sandbox, task.desired_state <= types.TASK_STATE_RUNNING)
 
 
 def _port(port: types.PublishedPort) -> HostPort:
-    return HostPort(_PROTOCOLS[port.protocol], port.published, port.target)
+    return HostPort(
+        _PROTOCOLS[port.protocol], port.published, port.target, port.host_ip, port.keep_client_address
+    )

@@ -140,18 +140,20 @@ def parse_file(text: str) -> types.FileReference:
 
 
 def parse_port(text: str) -> types.PublishedPort:
-    """Parse `8080:80[/udp]`, `80`, or `published=8080,target=80[,protocol=udp][,mode=host]`."""
+    """Parse `[[ADDRESS:]8080:]80[/udp]`, or fields as in `published=8080,target=80,mode=host`."""
     if "=" in text:
         fields = _fields(
             text,
             "--publish",
-            ("published", "target", "protocol", "mode"),
+            ("published", "target", "protocol", "mode", "host-ip", "host_ip", "client-address"),
             "--publish published=8080,target=80,mode=host",
         )
     else:
-        ports, slash, protocol = text.partition("/")
-        published, colon, target = ports.rpartition(":")
-        fields = {"target": target, "published": published if colon else "0"}
+        before, colon, last = text.rpartition(":")
+        target, slash, protocol = last.partition("/")
+        host_ip, _, published = before.rpartition(":")
+        is_numbered = published or (colon and not host_ip)
+        fields = {"target": target, "published": published if is_numbered else "0", "host-ip": host_ip}
         if slash:
             fields["protocol"] = protocol
     target_port = parse_number(fields.get("target", "0"), "target port", 10, 65535)
@@ -162,6 +164,10 @@ def parse_port(text: str) -> types.PublishedPort:
         target=target_port,
         protocol=parse_choice(fields, "protocol", _PROTOCOLS, "tcp"),  # type: ignore[arg-type]
         mode=parse_choice(fields, "mode", _PUBLISHED, "ingress"),  # type: ignore[arg-type]
+        host_ip=(fields.get("host-ip") or fields.get("host_ip", "")).removeprefix("[").removesuffix("]"),
+        keep_client_address=bool(
+            parse_choice(fields, "client-address", {"default": 0, "keep": 1}, "default")
+        ),
     )
 
 
@@ -199,4 +205,5 @@ def parse_host(text: str) -> str:
 def port_text(port: types.PublishedPort) -> str:
     """Format a published port as docker does: `*:8080->80/tcp`."""
     protocol = "udp" if port.protocol == types.PORT_PROTOCOL_UDP else "tcp"
-    return f"*:{port.published or ''}->{port.target}/{protocol}"
+    host = f"[{port.host_ip}]" if ":" in port.host_ip else port.host_ip or "*"
+    return f"{host}:{port.published or ''}->{port.target}/{protocol}"

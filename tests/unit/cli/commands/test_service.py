@@ -295,7 +295,7 @@ def test_settings_reach_their_fields(host: Host) -> None:
         ("--publish 9001-9000:80-81", "the port ranges are reversed or differ in length"),
         ("--publish 9000:80-81", "one published port cannot map to several"),
         ("--publish 65535-65536:80", "invalid published port '65536'"),
-        ("--publish 127.0.0.1:8090:80", "published on all addresses"),
+        ("--publish target=80,client-address=yes", "client-address"),
         ("--mount target=/x,readonly=yes", "invalid value 'yes' for readonly"),
         ("--mount target=/x,ro=nonsense", "invalid value 'nonsense' for readonly"),
         ("--no-healthcheck --health-cmd true", "--no-healthcheck conflicts"),

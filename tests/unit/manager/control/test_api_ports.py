@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_3
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.control.specs.ports import MAX_PORTS
@@ -18,6 +20,11 @@ HOST, UDP = types.PUBLISH_MODE_HOST, types.PORT_PROTOCOL_UDP
 @pytest.fixture
 def swarm() -> Store:
     return make_swarm()
+
+
+@pytest.fixture
+def upgraded(swarm: Store) -> None:
+    local.set_version(swarm.state, V0_3)
 
 
 @pytest.fixture
@@ -93,6 +100,26 @@ async def test_a_port_that_is_taken_is_refused(api: Control) -> None:
     with pytest.raises(InvalidArgument, match="duplicate published ports"):
         await api.CreateService(publishing("other", port(1), port(1, 81)), NO_CONTEXT)
     await api.CreateService(publishing("other", port(8080, protocol=UDP)), NO_CONTEXT)
+
+
+@pytest.mark.parametrize(
+    "host_ip", ["localhost", "10.0.0.1/8", "224.0.0.1", "fd00::1%eth0", "::ffff:1.2.3.4"]
+)
+@pytest.mark.usefixtures("upgraded")
+async def test_invalid_host_address_is_refused(api: Control, host_ip: str) -> None:
+    with pytest.raises(InvalidArgument, match="invalid host address"):
+        await api.CreateService(
+            publishing("shop", types.PublishedPort(target=80, host_ip=host_ip)), NO_CONTEXT
+        )
+
+
+@pytest.mark.usefixtures("upgraded")
+async def test_udp_on_an_ipv6_host_address_needs_an_ipv6_network(api: Control) -> None:
+    entry = types.PublishedPort(target=53, protocol=UDP, host_ip="fd00::1")
+    with pytest.raises(InvalidArgument, match="neither UDP"):
+        await api.CreateService(publishing("shop", entry), NO_CONTEXT)
+    entry.host_ip = "10.0.0.0/8"
+    await api.CreateService(publishing("shop", entry), NO_CONTEXT)
 
 
 async def test_ports_per_service_are_limited(api: Control) -> None:

@@ -9,7 +9,13 @@ from pathlib import Path
 import pytest
 
 from swarmnet.core.network.endpoints import Endpoint, mac_of
-from swarmnet.worker.network.remote_endpoints import LINGER_S, UNCONFIRMED_S, RemoteEndpoints, load, save
+from swarmnet.worker.network.remote_endpoints import (
+    LINGER_S,
+    UNCONFIRMED_S,
+    EndpointsFile,
+    RemoteEndpoints,
+    load,
+)
 
 NET, HERE, THERE = "n" * 25, "a" * 25, "b" * 25
 BOTH = frozenset({HERE, THERE})
@@ -55,7 +61,7 @@ def test_silence_restarts_the_linger_time() -> None:
 
 def test_older_assignment_of_an_address_does_not_replace_a_retained_one(tmp_path: Path) -> None:
     holder, former = replace(ONE, number=5), replace(ONE, node_id=THERE, id="t9", number=4)
-    save(tmp_path / "endpoints", [holder])
+    EndpointsFile(tmp_path / "endpoints").save([holder])
     remote_endpoints = load(tmp_path / "endpoints")
     assert remote_endpoints.update(NET, (former,), BOTH, frozenset({THERE}), 1) == (holder,)
     later = replace(former, number=6)
@@ -85,7 +91,9 @@ def test_a_network_that_is_left_is_forgotten() -> None:
 def test_endpoints_are_saved_and_a_damaged_file_is_ignored(tmp_path: Path) -> None:
     path = tmp_path / "endpoints.json"
     assert load(path).all_endpoints() == ()
-    save(path, [ONE, TWO])
+    file = EndpointsFile(path)
+    file.save([ONE, endpoint("10.0.1.9")])
+    file.save([ONE, TWO])
     assert load(path).all_endpoints() == (ONE, TWO)
     path.write_text("[[1,")
     assert load(path).all_endpoints() == ()

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from swarmnet.core.ids import service_mark
-from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
+from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox
-from swarmnet.core.network.dns_names import Backends, EndpointGroup, Zone
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.networks import has_open_egress
+from swarmnet.worker.network.groups import NetworkGroups
 from swarmnet.worker.network.interface import NetworkAssignment, Sandbox
 
 
@@ -18,15 +18,15 @@ def desired_networks(
     assignment: NetworkAssignment,
     keys: Mapping[str, Epochs],
     remote: Mapping[str, tuple[Endpoint, ...]],
-    zones: Mapping[str, Zone],
+    groups: Mapping[str, NetworkGroups],
 ) -> tuple[DesiredNetwork, ...]:
     """Return the desired state of each assigned network. The three mappings are keyed by network id.
 
-    `remote` holds other nodes' endpoints; `zones` supplies the backends of each virtual IP.
+    `remote` holds other nodes' endpoints; `groups` supplies the backends of each virtual IP.
     """
     networks = []
     for id_, assigned in assignment.networks.items():
-        network, targets = assigned.network, zones[id_].targets
+        network = assigned.network
         mesh = (each.mac for each in remote[id_] if service_mark(each.id) in assignment.mesh_marks)
         networks.append(
             DesiredNetwork(
@@ -40,7 +40,7 @@ def desired_networks(
                 epochs=keys.get(id_, Epochs(id_, ())),
                 endpoints=remote[id_],
                 mtu=network.mtu,
-                virtuals=tuple(each for group in assigned.groups for each in _virtual_ips(group, targets)),
+                virtuals=groups[id_].virtuals,
                 mesh=frozenset(mesh) if network.ingress else None,
                 policy=assigned.policy,
             )
@@ -49,7 +49,7 @@ def desired_networks(
 
 
 def desired_sandboxes(
-    assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], zones: Mapping[str, Zone]
+    assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], mesh_ports: tuple[MeshPort, ...]
 ) -> tuple[DesiredSandbox, ...]:
     """Return the desired state of each sandbox: its interfaces, egress and forwarded ports."""
     networks = {id_: each.network for id_, each in assignment.networks.items()}
@@ -61,34 +61,25 @@ def desired_sandboxes(
         joined = {each.network_id for each in sandbox.endpoints}
         # As in docker, only a sandbox whose networks are all internal has no egress. Ingress does not count.
         ordinary = joined - ingress
-        ports = tuple(_mesh_ports(assignment, zones)) if sandbox.is_mesh else ()
+        forwarded = tuple(_ports_to_mesh(assignment)) if sandbox.is_mesh else ()
         desired.append(
             DesiredSandbox(
                 sandbox.id,
                 sandbox.endpoints,
                 egress=not ordinary or not ordinary <= internal,
                 open_egress=not joined.isdisjoint(open_egress),
-                ports=ports,
-                host_ports=(*(HostPort(p.protocol, p.number, p.number) for p in ports), *sandbox.host_ports),
+                ports=mesh_ports if sandbox.is_mesh else (),
+                host_ports=forwarded + sandbox.host_ports,
                 is_mesh=sandbox.is_mesh,
                 ingress_ports=sandbox.ingress_ports,
+                client_ports=sandbox.client_ports,
             )
         )
     return tuple(desired)
 
 
-def _mesh_ports(assignment: NetworkAssignment, zones: Mapping[str, Zone]) -> Iterator[MeshPort]:
-    """Yield each port that the routing mesh forwards, with its backends."""
-    for id_, assigned in assignment.networks.items():
+def _ports_to_mesh(assignment: NetworkAssignment) -> Iterator[HostPort]:
+    """Yield the host's ports that lead to the mesh sandbox, which receives each under the same number."""
+    for assigned in assignment.networks.values():
         for group in assigned.groups if assigned.network.ingress else ():
-            backends = tuple(map(str, zones[id_].targets.get(service_mark(group.id), ())))
-            for port in group.ports:
-                yield MeshPort(port.protocol, port.number, port.target, backends)
-
-
-def _virtual_ips(group: EndpointGroup, targets: Backends) -> Iterator[VirtualIp]:
-    backends = targets.get(service_mark(group.id), ())
-    for address in group.virtual:
-        yield VirtualIp(
-            str(address), tuple(str(each) for each in backends if each.version == address.version)
-        )
+            yield from (HostPort(e.protocol, e.number, e.number, e.host_ip) for e in group.ports)

@@ -41,6 +41,8 @@ class Sandbox:
     """True for the sandbox that forwards this node's routing mesh ports."""
     ingress_ports: frozenset[tuple[str, int]] = frozenset()
     """The (protocol, port) pairs that the routing mesh may reach in this sandbox."""
+    client_ports: frozenset[tuple[str, int]] = frozenset()
+    """Those of them at which the sandbox sees the clients' own addresses."""
     in_use: bool = False
     """True while processes may be using the sandbox: its endpoints then stay published through kernel errors
     and worker restarts, and its networks keep their pair keys."""
@@ -114,6 +116,8 @@ class SandboxStatus:
     """The reason that one of its networks, interfaces or published ports is missing; empty if none is."""
     ready: bool
     """True if a process may start in it: there is no error, and peers can derive its networks' keys."""
+    has_clients_to_move: bool = False
+    """True if it no longer serves but has had clients, and another endpoint of its group can take them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ import structlog
 
 from swarmnet.api.v1.dispatcher_pb2 import NodeNotice
 from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.dns_names import View, Zone
 from swarmnet.core.network.endpoints import Endpoint, number_of, signed_names
@@ -27,17 +28,20 @@ from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.datapath.report import NetworkReport, Report
 from swarmnet.worker.network.desired_state import desired_networks, desired_sandboxes
-from swarmnet.worker.network.dns.naming import build_view, build_zone
+from swarmnet.worker.network.dns.naming import build_view
+from swarmnet.worker.network.groups import NetworkGroups
 from swarmnet.worker.network.interface import (
     GossipConfig,
     NetworkAssignment,
     NetworkStatus,
     Sandbox,
+    SandboxRunner,
     SandboxStatus,
 )
 from swarmnet.worker.network.keys.epoch_pair_keys import EpochPairKeys
 from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
 from swarmnet.worker.network.keys.scopes import key_report
+from swarmnet.worker.network.nat.clients import has_had_clients
 
 log = structlog.get_logger()
 
@@ -45,7 +49,7 @@ REPAIR_PERIOD_S: Final = 30.0
 """The interval at which the whole kernel state is listed and repaired, in case another program changed it."""
 
 
-class Kernel(Protocol):
+class Kernel(SandboxRunner, Protocol):
     """The data path operations that the network reconciler uses."""
 
     @property
@@ -84,6 +88,9 @@ class _Announcer:
     seeds: tuple[tuple[str, str], ...] = ()
     pair_keys: tuple[bytes, Mapping[str, bytes]] = field(default_factory=lambda: (b"", {}))
     """Passed on only when they change, because gossip may have learned newer ones from peers since."""
+    signed: ResultCache[[Sandbox, str], list[tuple[Endpoint, bytes]]] = field(
+        default_factory=lambda: ResultCache(_endpoints_of)
+    )
 
     def set_keys(self, keys: Mapping[str, Epochs], config: GossipConfig | None) -> None:
         """Give `keys` to endpoint discovery, drop all other scopes' keys, and contact new gossip seeds."""
@@ -104,40 +111,58 @@ class _Announcer:
             self.seeds = config.seeds
             self.discovery.join(config.seeds)
 
-    def publish(self, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox]) -> None:
+    def publish(self, assignment: NetworkAssignment, sandboxes: Sequence[Sandbox]) -> None:
         """Publish exactly the endpoints of `sandboxes`, and leave the networks that are not assigned."""
         for network_id in self.networks.keys() - assignment.networks.keys():
             del self.networks[network_id]
             self.discovery.leave_network(network_id)
-        for network_id, endpoints in _signed_endpoints(assignment, sandboxes).items():
+        for network_id, endpoints in self._signed_endpoints(assignment, sandboxes).items():
             peers = assignment.networks[network_id].peer_ids
             if self.networks.get(network_id) != (peers, endpoints):
                 self.networks[network_id] = peers, endpoints
                 self.discovery.set_peers(network_id, peers)
                 self.discovery.publish(network_id, endpoints)
 
+    def local(self, network_id: str) -> list[Endpoint]:
+        """Return the endpoints that this node has published on a network."""
+        return [endpoint for endpoint, _ in self.networks[network_id][1]]
 
-def _signed_endpoints(
-    assignment: NetworkAssignment, sandboxes: Iterable[Sandbox]
-) -> dict[str, list[tuple[Endpoint, bytes]]]:
-    """Return the sandboxes' endpoints by network id, except those that the managers have yet to sign."""
-    signed: dict[str, list[tuple[Endpoint, bytes]]] = {id_: [] for id_ in assignment.networks}
-    for sandbox in sandboxes:
-        for local in sandbox.endpoints:
-            if local.network_id in signed and (local.signature or assignment.gossip is None):
-                endpoint = Endpoint(
-                    local.network_id,
-                    sandbox.id,
-                    ip_of(local.addresses[0]),
-                    local.mac,
-                    assignment.node_id,
-                    sandbox.serving,
-                    number_of(local.signature),
-                    sandbox.superseded,
-                    signed_names(local.names, local.signature),
-                )
-                signed[local.network_id].append((endpoint, local.signature))
-    return signed
+    def _signed_endpoints(
+        self, assignment: NetworkAssignment, sandboxes: Sequence[Sandbox]
+    ) -> dict[str, list[tuple[Endpoint, bytes]]]:
+        """Return the sandboxes' endpoints by network id, except those that the managers have yet to sign."""
+        self.signed.keep_only([each.id for each in sandboxes])
+        signed: dict[str, list[tuple[Endpoint, bytes]]] = {id_: [] for id_ in assignment.networks}
+        for sandbox in sandboxes:
+            for endpoint, signature in self.signed.of(sandbox.id, sandbox, assignment.node_id):
+                if endpoint.network_id in signed and (signature or assignment.gossip is None):
+                    signed[endpoint.network_id].append((endpoint, signature))
+        return signed
+
+
+def _endpoints_of(sandbox: Sandbox, node_id: str) -> list[tuple[Endpoint, bytes]]:
+    """Return a sandbox's endpoints as they are published, each with its signature."""
+    endpoints = []
+    for local in sandbox.endpoints:
+        endpoint = Endpoint(
+            local.network_id,
+            sandbox.id,
+            ip_of(local.addresses[0]),
+            local.mac,
+            node_id,
+            sandbox.serving,
+            number_of(local.signature),
+            sandbox.superseded,
+            signed_names(local.names, local.signature),
+        )
+        endpoints.append((endpoint, local.signature))
+    return endpoints
+
+
+def _build_views(
+    assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], zones: Mapping[str, Zone]
+) -> dict[str, View]:
+    return {each.id: build_view(each, assignment.networks, zones) for each in sandboxes}
 
 
 class NetworkReconciler:
@@ -174,9 +199,13 @@ class NetworkReconciler:
         self._epoch_pair_keys = EpochPairKeys(pair_keys_dir, pair_key)
         self._remote = remote_endpoints.load(endpoints_file)
         self._remote_writer = BackgroundWriter[tuple[Endpoint, ...]](
-            lambda endpoints: remote_endpoints.save(endpoints_file, endpoints), self._remote.all_endpoints()
+            remote_endpoints.EndpointsFile(endpoints_file).save, self._remote.all_endpoints()
         )
-        self._zones = ResultCache(build_zone)
+        self._groups = ResultCache(NetworkGroups)
+        self._desired_sandboxes = ResultCache(desired_sandboxes)
+        self._views = ResultCache(_build_views)
+        self._namespaces = ResultCache(kernel.sandbox_namespace)
+        self._with_clients_to_move: set[str] = set()
         self._connected: set[str] = set()
         """The ids of the sandboxes whose interfaces existed after the last pass."""
         self._zones_outdated = False
@@ -201,13 +230,16 @@ class NetworkReconciler:
         existing = [each for each in sandboxes if each.in_use or each.id in self._connected]
         self._announcer.publish(assignment, existing)
         remote = self._update_remote_endpoints(assignment, now)
-        zones = self._build_zones(assignment, now)
+        groups = self._update_groups(assignment, now)
+        mesh_ports = next(
+            (groups[id_].ports for id_, e in assignment.networks.items() if e.network.ingress), ()
+        )
         desired = Desired(
             assignment.node_id,
             assignment.node_index,
             self._address,
-            desired_networks(assignment, self._announcer.keys, remote, zones),
-            desired_sandboxes(assignment, sandboxes, zones),
+            desired_networks(assignment, self._announcer.keys, remote, groups),
+            self._desired_sandboxes.of("", assignment, sandboxes, mesh_ports),
             self._encap,
             self._pair_key,
         )
@@ -217,12 +249,12 @@ class NetworkReconciler:
             each.serving and not each.in_use and each.id not in self._connected for each in connected
         )
         self._connected = {each.id for each in connected}
-        if self._serve_dns is not None:
-            served = (each for each in sandboxes if each.in_use or each.id in self._connected)
-            await self._serve_dns({each.id: build_view(each, assignment.networks, zones) for each in served})
+        await self._update_dns(assignment, sandboxes, groups)
         # A new endpoint is published only once its interface exists.
         if connected != existing:
             self._announcer.publish(assignment, connected)
+        withdrawn = (each for each in connected if each.in_use and not (each.serving or each.starting))
+        self._with_clients_to_move = {e.id for e in withdrawn if await self._has_clients_to_move(e, groups)}
         self._remote_writer.keep(self._remote.all_endpoints())
         return self._status(assignment, sandboxes, report, error)
 
@@ -278,20 +310,42 @@ class NetworkReconciler:
         alive = frozenset(each.node_id for each in discovery.members() if each.state is not State.DEAD)
         self._remote.keep_only(assignment.networks)
         return {
-            id_: self._remote.update(id_, discovery.endpoints(id_), each.peer_ids, alive, now)
+            id_: self._remote.update(
+                id_, discovery.endpoints(id_), each.peer_ids, alive, now, local=self._announcer.local(id_)
+            )
             for id_, each in assignment.networks.items()
         }
 
-    def _build_zones(self, assignment: NetworkAssignment, now: float) -> dict[str, Zone]:
-        self._zones.keep_only(assignment.networks)
-        zones = {}
+    def _update_groups(self, assignment: NetworkAssignment, now: float) -> dict[str, NetworkGroups]:
+        self._groups.keep_only(assignment.networks)
+        groups = {}
         for id_, each in assignment.networks.items():
-            local = (endpoint for endpoint, _ in self._announcer.networks[id_][1])
-            confirmed = *local, *self._announcer.discovery.endpoints(id_)
             subnets = tuple(subnet.cidr for subnet in each.network.subnets)
-            unconfirmed = self._remote.unconfirmed(id_, now)
-            zones[id_] = self._zones.of(id_, each.network.name, subnets, each.groups, confirmed, unconfirmed)
-        return zones
+            groups[id_] = self._groups.of(id_, each.network.name, subnets)
+            remote = self._remote.confirmed(id_), self._remote.unconfirmed(id_, now)
+            groups[id_].update(each.groups, self._announcer.local(id_), *remote)
+        return groups
+
+    async def _update_dns(
+        self, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], groups: Mapping[str, NetworkGroups]
+    ) -> None:
+        for network in groups.values():
+            network.update_zone()
+        if self._serve_dns is not None:
+            served = [each for each in sandboxes if each.in_use or each.id in self._connected]
+            zones = {id_: each.zone for id_, each in groups.items()}
+            await self._serve_dns(self._views.of("", assignment, served, zones))
+
+    async def _has_clients_to_move(self, sandbox: Sandbox, groups: Mapping[str, NetworkGroups]) -> bool:
+        joined = (groups[each.network_id] for each in sandbox.endpoints if each.network_id in groups)
+        if not any(each.has_serving(service_mark(sandbox.id)) for each in joined):
+            return False
+        try:
+            return sandbox.id in self._with_clients_to_move or await self._kernel.run_in_sandbox(
+                sandbox.id, has_had_clients
+            )
+        except OSError:
+            return True
 
     def _status(
         self, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], report: Report, error: str
@@ -314,12 +368,14 @@ class NetworkReconciler:
             *report.unpublished.values(),
         )
         statuses = {each.id: self._sandbox_status(each, report) for each in sandboxes}
+        self._namespaces.keep_only(statuses)
         return NetworkStatus(statuses, keys, next(filter(None, errors), ""))
 
     def _sandbox_status(self, sandbox: Sandbox, report: Report) -> SandboxStatus:
         error, unpublished = _sandbox_error(sandbox, report), self._epoch_pair_keys.unpublished
         ready = not error and not any(each.network_id in unpublished for each in sandbox.endpoints)
-        return SandboxStatus(self._kernel.sandbox_namespace(sandbox.id), error, ready)
+        namespace = self._namespaces.of(sandbox.id, sandbox.id)
+        return SandboxStatus(namespace, error, ready, sandbox.id in self._with_clients_to_move)
 
 
 def _sandbox_error(sandbox: Sandbox, report: Report) -> str:

@@ -16,14 +16,16 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from ipaddress import ip_address
 from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from swarmnet.core.network.endpoints import Endpoint, latest
+from swarmnet.core.differences import Index, removed_and_added
+from swarmnet.core.network.dns_names import Address
+from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.host.system.files import replace_file
 
 LINGER_S: Final = 30.0
@@ -44,14 +46,46 @@ class _Retained:
     missing_since: float | None = None
     """The time since which its node has been alive without announcing it."""
 
+    def is_unconfirmed(self, now: float) -> bool:
+        return self.missing_since is None or (
+            self.endpoint.serving and now < self.missing_since + UNCONFIRMED_S
+        )
 
-@dataclass(slots=True)
+
 class _Network:
-    """One network's remote endpoints: `current` from gossip, `retained` ones it dropped, `effective` both."""
+    """One network's remote endpoints: `confirmed` by gossip, `retained` ones it dropped, `effective` both."""
 
-    current: tuple[Endpoint, ...] = ()
-    retained: list[_Retained] = field(default_factory=list)
-    effective: tuple[Endpoint, ...] = ()
+    def __init__(self) -> None:
+        self.confirmed: tuple[Endpoint, ...] = ()
+        self.effective: tuple[Endpoint, ...] = ()
+        self.retained: dict[Address, _Retained] = {}
+        self._listed, self._local = (Index[Endpoint, Address](lambda each: each.ip) for _ in range(2))
+        self._winners: dict[Address, list[Endpoint]] = {}
+        self._confirmed: dict[int, Endpoint] = {}
+        """The same endpoints by `id`, from which a tuple is built fastest."""
+
+    def update(
+        self, listed: Sequence[Endpoint], local: Sequence[Endpoint], may_retain: Callable[[_Retained], bool]
+    ) -> None:
+        changed = self._listed.update(listed) | self._local.update(local)
+        changed |= {ip for ip, each in self.retained.items() if not may_retain(each)}
+        for ip in sorted(changed, key=int):
+            self._resolve(ip, may_retain)
+        if changed:
+            self.confirmed = tuple(self._confirmed.values())
+            self.effective = self.confirmed + tuple(each.endpoint for each in self.retained.values())
+
+    def _resolve(self, ip: Address, may_retain: Callable[[_Retained], bool]) -> None:
+        """Give an address to the endpoints with its most recent assignment."""
+        previous = self.retained.pop(ip, None)
+        for each in self._winners.pop(ip, ()):
+            previous = _Retained(self._confirmed.pop(id(each)))
+        highest = max((each.number for each in self._listed[ip] + self._local[ip]), default=-1)
+        if previous is not None and previous.endpoint.number > highest and may_retain(previous):
+            self.retained[ip] = previous
+        elif winners := [each for each in self._listed[ip] if each.number == highest]:
+            self._winners[ip] = winners
+            self._confirmed |= {id(each): each for each in winners}
 
 
 class RemoteEndpoints:
@@ -60,9 +94,9 @@ class RemoteEndpoints:
     def __init__(self, saved: Iterable[Endpoint] = ()) -> None:
         self._networks: defaultdict[str, _Network] = defaultdict(_Network)
         for endpoint in saved:
-            network = self._networks[endpoint.network_id]
-            network.retained.append(_Retained(endpoint))
-            network.effective += (endpoint,)
+            self._networks[endpoint.network_id].retained[endpoint.ip] = _Retained(endpoint)
+        for network in self._networks.values():
+            network.effective = tuple(each.endpoint for each in network.retained.values())
 
     def update(
         self,
@@ -71,38 +105,30 @@ class RemoteEndpoints:
         peers: frozenset[str],
         alive: frozenset[str],
         now: float,
+        *,
+        local: Sequence[Endpoint] = (),
     ) -> tuple[Endpoint, ...]:
         """Return a network's remote endpoints: those `listed` by gossip, and missing ones that may still
-        exist.
+        exist. Leave out those whose address was assigned more recently to another, such as a `local` one.
         """
         network = self._networks[network_id]
-        if listed is not network.current:
-            same = set(map(id, listed))
-            network.retained += [_Retained(each) for each in network.current if id(each) not in same]
-            network.current = listed
-        elif not network.retained:
-            return network.effective
-        if network.retained:
-            taken = _highest_numbers(listed)
-            network.retained = [
-                retained
-                for retained in network.retained
-                if retained.endpoint.node_id in peers
-                and not _is_taken(taken, retained.endpoint)
-                and _should_retain(retained, retained.endpoint.node_id in alive, now)
-            ]
-        effective = latest((*listed, *(each.endpoint for each in network.retained)))
-        if effective != network.effective:
-            network.effective = effective
+        network.update(
+            listed,
+            local,
+            lambda each: (
+                each.endpoint.node_id in peers and _should_retain(each, each.endpoint.node_id in alive, now)
+            ),
+        )
         return network.effective
+
+    def confirmed(self, network_id: str) -> tuple[Endpoint, ...]:
+        """Return the remote endpoints that gossip lists."""
+        return self._networks[network_id].confirmed
 
     def unconfirmed(self, network_id: str, now: float) -> tuple[Endpoint, ...]:
         """Return the endpoints that gossip dropped only because their nodes are, or just were, silent."""
-        return tuple(
-            retained.endpoint
-            for retained in self._networks[network_id].retained
-            if retained.missing_since is None or now - retained.missing_since < UNCONFIRMED_S
-        )
+        retained = self._networks[network_id].retained.values()
+        return tuple(each.endpoint for each in retained if each.is_unconfirmed(now))
 
     def keep_only(self, network_ids: Iterable[str]) -> None:
         """Forget the remote endpoints of all networks except `network_ids`."""
@@ -111,27 +137,16 @@ class RemoteEndpoints:
 
     def next_deadline(self, now: float) -> float | None:
         """Return when an endpoint that gossip dropped next leaves load balancing or is removed, or None."""
-        retained = (each for network in self._networks.values() for each in network.retained)
-        since = [each.missing_since for each in retained if each.missing_since is not None]
-        return min(
-            (s + (LINGER_S if s + UNCONFIRMED_S <= now else UNCONFIRMED_S) for s in since), default=None
+        retained = (each for network in self._networks.values() for each in network.retained.values())
+        times = (
+            each.missing_since + (UNCONFIRMED_S if each.is_unconfirmed(now) else LINGER_S)
+            for each in retained
+            if each.missing_since is not None
         )
+        return min(times, default=None)
 
     def all_endpoints(self) -> tuple[Endpoint, ...]:
         return tuple(chain.from_iterable(network.effective for network in self._networks.values()))
-
-
-def _highest_numbers(listed: Iterable[Endpoint]) -> dict[object, int]:
-    """Return the highest assignment number for each IP address and MAC among the endpoints."""
-    numbers: dict[object, int] = {}
-    for endpoint in listed:
-        for address in (endpoint.ip, endpoint.mac):
-            numbers[address] = max(endpoint.number, numbers.get(address, 0))
-    return numbers
-
-
-def _is_taken(taken: Mapping[object, int], endpoint: Endpoint) -> bool:
-    return any(taken.get(address, -1) >= endpoint.number for address in (endpoint.ip, endpoint.mac))
 
 
 def _should_retain(retained: _Retained, is_alive: bool, now: float) -> bool:
@@ -160,9 +175,21 @@ def load(path: Path) -> RemoteEndpoints:
         return RemoteEndpoints()
 
 
-def save(path: Path, endpoints: Iterable[Endpoint]) -> None:
-    """Save the remote endpoints, without fsync: like the kernel's state, they need not survive a reboot."""
-    rows = [
-        [e.network_id, e.id, str(e.ip), e.mac, e.node_id, e.serving, e.number, *e.names] for e in endpoints
-    ]
-    replace_file(path, json.dumps(rows).encode(), durable=False)
+class EndpointsFile:
+    """The writer of the file that `load` reads. It encodes each endpoint only once."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._encoded: Sequence[Endpoint] = ()
+        self._rows: dict[int, bytes] = {}
+
+    def save(self, endpoints: Sequence[Endpoint]) -> None:
+        """Save the endpoints, without fsync: like the kernel's state, they need not survive a reboot."""
+        removed, added = removed_and_added(self._encoded, endpoints)
+        self._encoded = endpoints
+        for each in removed:
+            del self._rows[id(each)]
+        for e in added:
+            row = [e.network_id, e.id, str(e.ip), e.mac, e.node_id, e.serving, e.number, *e.names]
+            self._rows[id(e)] = json.dumps(row).encode()
+        replace_file(self._path, b"[%b]" % b",".join(self._rows.values()), durable=False)

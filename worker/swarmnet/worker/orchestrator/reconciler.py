@@ -13,11 +13,15 @@ from typing import Final, Protocol
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
-from swarmnet.worker.network.interface import NetworkStatus, Sandbox
+from swarmnet.core.result_cache import ResultCache
+from swarmnet.worker.network.interface import NetworkStatus, Sandbox, SandboxStatus
 from swarmnet.worker.orchestrator.process.executor import TaskSpec, has_ended, task_spec
 
 DRAIN_S: Final = 0.25
 """The time between withdrawing a task from DNS and stopping it. Gossip needs about a tenth of a second."""
+CLIENTS_DRAIN_S: Final = 2.0
+"""The drain period of a task whose clients can move to other tasks. It outlasts a lost datagram or a busy
+peer. For a service's last task it would only prolong the outage."""
 SUPERSEDED_DRAIN_S: Final = 5.0
 """The drain period of a task whose replacement runs: nothing waits for it, and a busy peer may lag."""
 
@@ -59,8 +63,9 @@ class TaskReconciler:
         self._runner = runner
         self._on_secret_dropped = on_secret_dropped
         self._blob_ids: frozenset[str] = frozenset()
-        self._stop_at: dict[str, float] = {}
-        """The end of each draining task's drain period, in event loop time."""
+        self._drains: dict[str, tuple[float, float]] = {}
+        """The start and end of each draining task's drain period, in event loop time."""
+        self._live_sandboxes = ResultCache(_live_sandbox)
 
     def remove_unassigned(self, assignment: TaskAssignment) -> None:
         """Stop the tasks that are no longer assigned, and delete those whose logs are not needed either."""
@@ -72,7 +77,8 @@ class TaskReconciler:
                 self._runner.stop(task_id)
             else:
                 self._runner.forget(task_id)
-        self._stop_at = {id_: at for id_, at in self._stop_at.items() if id_ in assignment.tasks}
+        self._drains = {id_: each for id_, each in self._drains.items() if id_ in assignment.tasks}
+        self._live_sandboxes.keep_only(assignment.tasks)
 
     def sandboxes(self, assignment: TaskAssignment) -> list[Sandbox]:
         """Return the sandboxes of the tasks that are about to start or still alive, even if stopping."""
@@ -80,13 +86,8 @@ class TaskReconciler:
         for task_id, each in assignment.tasks.items():
             if self._runner.is_alive(task_id):
                 running = _is_running(known.get(task_id))
-                serving, superseded = running and each.should_run, running and each.task.superseded
-                starting = each.should_run and not running
-                sandboxes.append(
-                    replace(
-                        each.sandbox, in_use=True, serving=serving, superseded=superseded, starting=starting
-                    )
-                )
+                state = running, each.should_run, each.task.superseded
+                sandboxes.append(self._live_sandboxes.of(task_id, each.sandbox, *state))
             elif each.should_run and task_id not in known:
                 sandboxes.append(replace(each.sandbox, starting=True))
         return sandboxes
@@ -101,7 +102,7 @@ class TaskReconciler:
                     task_spec(each.task, each.service_name, sandbox.namespace, assignment.blobs)
                 )
             elif not each.should_run and status is not None and not has_ended(status):
-                self._drain_and_stop(each.task, status, now)
+                self._drain_and_stop(status, _drain_period_s(each.task, sandbox), now)
 
     def statuses(self, assignment: TaskAssignment, network: NetworkStatus) -> dict[str, TaskStatus]:
         """Return the status of every assigned task by id, including any network error that affects it."""
@@ -120,14 +121,28 @@ class TaskReconciler:
 
     def next_deadline(self, now: float) -> float | None:
         """Return the earliest end of a drain period after `now`, or None if there is none."""
-        return min((at for at in self._stop_at.values() if at > now), default=None)
+        return min((end for _, end in self._drains.values() if end > now), default=None)
 
-    def _drain_and_stop(self, task: types.Task, status: TaskStatus, now: float) -> None:
+    def _drain_and_stop(self, status: TaskStatus, drain_s: float, now: float) -> None:
         """Stop a task after its drain period, which lets peers remove it from DNS and load balancing."""
-        drain_s = SUPERSEDED_DRAIN_S if task.superseded else DRAIN_S
-        stop_at = self._stop_at.setdefault(status.task_id, asyncio.get_running_loop().time() + drain_s)
-        if now >= stop_at or not _is_running(status):
+        start, _ = self._drains.get(status.task_id) or (asyncio.get_running_loop().time(), 0)
+        self._drains[status.task_id] = start, start + drain_s
+        if now >= start + drain_s or not _is_running(status):
             self._runner.stop(status.task_id)
+
+
+def _live_sandbox(sandbox: Sandbox, running: bool, should_run: bool, superseded: bool) -> Sandbox:
+    """Return the sandbox of a task whose processes may exist."""
+    serving, starting = should_run and running, should_run and not running
+    return replace(
+        sandbox, in_use=True, serving=serving, superseded=running and superseded, starting=starting
+    )
+
+
+def _drain_period_s(task: types.Task, sandbox: SandboxStatus | None) -> float:
+    if task.superseded:
+        return SUPERSEDED_DRAIN_S
+    return CLIENTS_DRAIN_S if sandbox is not None and sandbox.has_clients_to_move else DRAIN_S
 
 
 def _is_running(status: TaskStatus | None) -> bool:

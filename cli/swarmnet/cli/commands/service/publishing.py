@@ -15,16 +15,11 @@ _RANGE: Final = re.compile(r"(?<!\d)(\d{1,5})-(\d{1,5})(?!\d)")
 
 
 def parse_ports(text: str) -> list[types.PublishedPort]:
-    """Parse `8080:80[/udp]`, `80`, or `published=8080,target=80[,protocol=udp][,mode=host]`.
+    """Parse `[[ADDRESS:]8080:]80[/udp]`, or fields as in `published=8080,target=80,mode=host`.
 
     Each number may be a range, as in `9000-9001:80-81`. A published range may map to a single target port.
     """
     text = text.removeprefix(":")  # docker's syntax for an empty host address
-    if "=" not in text and text.count(":") > 1:
-        raise InvalidArgument(
-            f"invalid --publish {text!r}: ports are always published on all addresses of the nodes",
-            hint=f"Omit the address: {':'.join(text.rsplit(':', 2)[1:])}.",
-        )
     lengths = {int(last) + 1 - int(first) for first, last in _RANGE.findall(text)} or {1}
     if len(lengths) > 1 or min(lengths) < 1:
         raise InvalidArgument(
@@ -48,7 +43,7 @@ def _step(step: int, match: re.Match[str]) -> str:
 def change_ports(spec: types.ServiceSpec, added: Iterable[str], removed: Iterable[str]) -> None:
     """Remove and then add published ports in the spec. Raise InvalidArgument if a removal matches nothing.
 
-    Adding a port that is already published replaces its target.
+    Adding a port that is already published replaces its target and options.
     """
     ports = list(spec.endpoint.ports)
     for text in removed:
@@ -64,11 +59,14 @@ def change_ports(spec: types.ServiceSpec, added: Iterable[str], removed: Iterabl
         ports = [port for port in ports if port not in matched]
     new = [port for text in added for port in parse_ports(text)]
     kept = [port for port in ports if _published_key(port) not in set(map(_published_key, new))]
-    targets = set(map(_target_key, kept))  # a port without a published number reuses an existing mapping
+    by_target = {_target_key(port): port for port in kept}
+    for port in new:
+        if port.published or _target_key(port) not in by_target:
+            kept.append(port)
+        else:  # a port without a published number reuses an existing mapping
+            by_target[_target_key(port)].MergeFrom(port)
     del spec.endpoint.ports[:]
-    spec.endpoint.ports.extend(
-        [*kept, *(port for port in new if port.published or _target_key(port) not in targets)]
-    )
+    spec.endpoint.ports.extend(kept)
 
 
 def _matching_ports(text: str, ports: Sequence[types.PublishedPort]) -> list[types.PublishedPort]:
@@ -77,6 +75,7 @@ def _matching_ports(text: str, ports: Sequence[types.PublishedPort]) -> list[typ
     for wanted in parse_ports(text):
         mode = wanted.mode if "mode=" in text.lower() else None
         same = [port for port in ports if port.protocol == wanted.protocol and mode in (None, port.mode)]
+        same = [port for port in same if wanted.host_ip in ("", port.host_ip)]
         same_target = [port for port in same if port.target == wanted.target]
         if wanted.published:
             matching += [port for port in same_target if port.published == wanted.published]

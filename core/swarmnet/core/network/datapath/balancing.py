@@ -4,22 +4,26 @@ A connection to a virtual IP is translated to one backend in the client's own na
 the client's real address, and the connection keeps its backend when the others change.
 
 A published port is served by each node's routing mesh sandbox, which masquerades connections to a backend so
-that replies return through it. It forwards no connection that starts on the ingress network, because
-containers could use it to reach each other.
+that replies return through it, unless the port keeps the client's address (return_path.py). It forwards no
+connection that starts on the ingress network, because containers could use it to reach each other.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
-from hashlib import sha256
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, NamedTuple
+
+from swarmnet.core.differences import removed_and_added
+from swarmnet.core.network.datapath.interface import Interface
 
 INGRESS_LINK: Final = "eth0"
 """The routing mesh sandbox's interface on the ingress network, which is its first network."""
+_CACHED_CHANGES: Final = 64
 
 
-@dataclass(frozen=True, slots=True, order=True)
+@dataclass(frozen=True, slots=True)
 class VirtualIp:
     """A virtual IP. New connections go to a random one of `targets`, or are refused if there is none."""
 
@@ -27,7 +31,7 @@ class VirtualIp:
     targets: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True, order=True)
+@dataclass(frozen=True, slots=True)
 class MeshPort:
     """A port published through the routing mesh. `protocol` is "tcp" or "udp".
 
@@ -39,6 +43,7 @@ class MeshPort:
     number: int
     target: int
     targets: tuple[str, ...]
+    keep_client_address: bool = False
 
     def of_version(self, version: int) -> tuple[str, ...]:
         """Return the backend addresses that are of IP version `version`, 4 or 6."""
@@ -47,28 +52,86 @@ class MeshPort:
 
 @dataclass(frozen=True, slots=True)
 class HostPort:
-    """A mapping from port `number` of the host to port `target` of a sandbox."""
+    """A mapping from port `number` of the host to port `target` of a sandbox.
+
+    `host_ip` is an address or a subnet that limits the host's addresses; empty means all.
+    """
 
     protocol: str
     number: int
     target: int
+    host_ip: str = ""
+    keep_client_address: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Balancer:
-    """A sandbox's load balancing configuration. Only `mark`, its digest, can be read from the kernel."""
+class ReturnPath(NamedTuple):
+    """The (protocol, port) pairs at which a sandbox behind the routing mesh sees clients' own addresses.
 
-    mark: str
-    virtuals: tuple[VirtualIp, ...] = field(default=(), compare=False)
-    ports: tuple[MeshPort, ...] = field(default=(), compare=False)
+    `ingress` is its interface on the ingress network, and `egress` holds its egress addresses.
+    """
+
+    ports: frozenset[tuple[str, int]]
+    ingress: Interface
+    egress: tuple[str, ...]
 
 
-def balancer(virtuals: Iterable[VirtualIp], ports: Iterable[MeshPort] = ()) -> Balancer:
-    """Return the balancer for these virtual IPs and ports, with a digest of them as its mark."""
-    virtuals, ports = tuple(sorted(virtuals)), tuple(sorted(ports))
-    parts = [f"{each.address}={','.join(each.targets)}" for each in virtuals]
-    parts += [f"{p.protocol}{p.number}={','.join(p.targets)}:{p.target}" for p in ports]
-    return Balancer(sha256(";".join(parts).encode()).hexdigest()[:16], virtuals, ports)
+class Balancer(NamedTuple):
+    """A sandbox's load balancing configuration. Sandboxes on the same networks share `virtuals`."""
+
+    virtuals: tuple[VirtualIp, ...] = ()
+    ports: tuple[MeshPort, ...] = ()
+    return_path: ReturnPath | None = None
+
+    @property
+    def has_return_path(self) -> bool:
+        return self.return_path is not None and bool(self.return_path.ports)
+
+
+@dataclass(frozen=True, eq=False)
+class Change:
+    """The frontends in which two balancers differ. A modified one is both `removed` and `added`."""
+
+    removed: Balancer
+    added: Balancer
+
+    @cached_property
+    def leaves_stale_flows(self) -> bool:
+        """True if the change can make a UDP flow stale. Adding targets to a service that has some cannot."""
+        old, new = _targets_by_frontend(self.removed), _targets_by_frontend(self.added)
+        lost = any(frontend not in new or not targets <= new[frontend] for frontend, targets in old.items())
+        return lost or any(targets and not old.get(frontend) for frontend, targets in new.items())
+
+
+class ChangeCache:
+    """Recent changes between balancers, so that each is computed once for all sandboxes that share it."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[int, ...], tuple[Change, Balancer, Balancer]] = {}
+        """Each entry holds its balancers, so that the ids in its key are not reused."""
+
+    def between(self, before: Balancer, after: Balancer) -> Change:
+        key = id(before.virtuals), id(before.ports), id(after.virtuals), id(after.ports)
+        if key not in self._known:
+            if len(self._known) >= _CACHED_CHANGES:
+                del self._known[next(iter(self._known))]
+            virtuals = removed_and_added(before.virtuals, after.virtuals)
+            ports = removed_and_added(before.ports, after.ports)
+            removed, added = (Balancer(tuple(v), tuple(p)) for v, p in zip(virtuals, ports, strict=True))
+            self._known[key] = Change(removed, added), before, after
+        return self._known[key][0]
+
+
+def keep_positions(before: Sequence[str], targets: Collection[str]) -> tuple[str, ...]:
+    """Order `targets` so that most keep their position in `before`, and so their element in the kernel.
+
+    >>> keep_positions(("a", "b", "c", "d"), ("b", "c", "d"))
+    ('d', 'b', 'c')
+    """
+    wanted = dict.fromkeys(targets)
+    kept = {position: each for position, each in enumerate(before[: len(wanted)]) if each in wanted}
+    placed = set(kept.values())
+    others = (each for each in wanted if each not in placed)
+    return tuple(kept.get(position) or next(others) for position in range(len(wanted)))
 
 
 class Flow(NamedTuple):
@@ -83,16 +146,6 @@ class Flow(NamedTuple):
     target: int
 
 
-def leaves_stale_flows(before: Balancer, after: Balancer) -> bool:
-    """Report whether changing the balancer from `before` to `after` can make a UDP flow stale.
-
-    Adding targets to a service that already has some cannot.
-    """
-    old, new = _targets_by_frontend(before), _targets_by_frontend(after)
-    lost = any(frontend not in new or not targets <= new[frontend] for frontend, targets in old.items())
-    return lost or any(targets and not old.get(frontend) for frontend, targets in new.items())
-
-
 def _targets_by_frontend(balancer: Balancer) -> Mapping[object, frozenset[str]]:
     targets_of: dict[object, frozenset[str]] = {
         each.address: frozenset(each.targets) for each in balancer.virtuals
@@ -100,16 +153,25 @@ def _targets_by_frontend(balancer: Balancer) -> Mapping[object, frozenset[str]]:
     for port in balancer.ports:
         if port.protocol == "udp":
             for version in (4, 6):
-                targets_of[port.number, port.target, version] = frozenset(port.of_version(version))
+                frontend = port.number, port.target, port.keep_client_address, version
+                targets_of[frontend] = frozenset(port.of_version(version))
     return targets_of
 
 
-def stale_flow_test(balancer: Balancer) -> Callable[[Flow], bool]:
+def stale_flow_test(balancer: Balancer, before: Balancer) -> Callable[[Flow], bool]:
     """Return a predicate for UDP conntrack entries that point to a backend that `balancer` no longer has.
 
-    An untranslated flow to a service without targets is not stale: it is refused, like new ones.
+    An untranslated flow to a service without targets is not stale: it is refused, like new ones. A flow is
+    also stale if its port keeps clients' addresses in only one of `before` and `balancer`.
     """
-    virtuals = {each.address: frozenset(each.targets) for each in balancer.virtuals}
+    virtuals = {each.address: each.targets for each in balancer.virtuals}
+    own = balancer.return_path.egress if balancer.return_path is not None else ()
+    opposite = {(each.protocol, each.number, not each.keep_client_address) for each in before.ports}
+    switched = {
+        each.number
+        for each in balancer.ports
+        if each.protocol == "udp" and ("udp", each.number, each.keep_client_address) in opposite
+    }
     ports = {
         port.number: frozenset((target, port.target) for target in port.targets)
         for port in balancer.ports
@@ -120,9 +182,11 @@ def stale_flow_test(balancer: Balancer) -> Callable[[Flow], bool]:
         translated = flow.destination != flow.reply_source
         if (targets := virtuals.get(flow.destination)) is not None:
             return flow.reply_source not in targets if targets else translated
+        if flow.number in switched:
+            return True
         if (ends := ports.get(flow.number)) is not None:
             version = {end for end in ends if (":" in end[0]) == (":" in flow.destination)}
             return (flow.reply_source, flow.target) not in version if version else translated
-        return translated
+        return translated and flow.reply_source not in own
 
     return is_stale

@@ -24,7 +24,7 @@ _HOST: Final = "host"
 _PLACEHOLDER_MAC: Final = "02:42:00:00:00:00"
 
 WORD, HALF, BYTE, PUT_HALF = 0x61, 0x69, 0x71, 0x6A
-_POINTER, _PUT_WORD, _EQUAL_64 = 0x79, 0x63, 0x15
+_POINTER, PUT_WORD, _EQUAL_64 = 0x79, 0x63, 0x15
 COPY, ADD, SET, SHIFT, OR, AND, EXIT = 0xBF, 0x07, 0xB7, 0x67, 0x4F, 0x54, 0x95
 GO_TO, PAST, CALL = 0x05, 0x2D, 0x85
 EQUAL, OTHER, EQUAL_X, OTHER_X = 0x16, 0x56, 0x1E, 0x5E
@@ -33,7 +33,7 @@ _ABOVE, _AT_MOST, _AT_LEAST, _BELOW = 0x26, 0xB6, 0x36, 0xA6
 RESULT, CONTEXT, FRAME, END, NEXT = 0, 1, 2, 3, 4
 """Registers. A program starts with the context in CONTEXT and returns the value in RESULT."""
 _X: Final = 5
-_LENGTH, _MARK, _DATA, _DATA_END, _SOCKET = 0, 8, 76, 80, 168
+_LENGTH, MARK, _DATA, _DATA_END, _SOCKET = 0, 8, 76, 80, 168
 """Offsets in struct __sk_buff of linux/bpf.h."""
 _FAMILY, _TYPE = 4, 8
 """Offsets in struct bpf_sock."""
@@ -81,7 +81,7 @@ _MARK_BY_SOCKET: Final[tuple[Line, ...]] = (
     Step(WORD, _X, RESULT, _TYPE),
     Step(OTHER, _X, at="noted", value=_SOCK_RAW),
     "note",
-    Step(_PUT_WORD, _SAVED_CONTEXT, NEXT, _MARK),
+    Step(PUT_WORD, _SAVED_CONTEXT, NEXT, MARK),
     "noted",
     Step(COPY, CONTEXT, _SAVED_CONTEXT),
 )

@@ -68,31 +68,34 @@ def port_filter(ports: Collection[tuple[str, int]]) -> bytes:
     ICMP errors and neighbour discovery also pass. So do TCP segments without SYN, which lets open connections
     finish after a port is unpublished.
     """
-    return assemble(
-        (
-            *find_transport(),
-            Step(EQUAL, at.UDP, "udp"),
-            Step(EQUAL, at.TCP, "tcp"),
-            Step(EQUAL, at.ICMPV6, "icmpv6"),
-            Step(EQUAL, at.ICMP, no="drop"),
-            Step(BYTE_AT_X, at.IP),
-            *(Step(EQUAL, kind, "pass") for kind in _ICMP_ERRORS),
-            Step(GO_TO, yes="drop"),
-            "icmpv6",
-            Step(BYTE_AT_X, at.IP),
-            Step(AT_LEAST, _FIRST_ICMPV6_QUERY, no="pass"),
-            Step(EQUAL, _SOLICITATION, "pass"),
-            Step(EQUAL, _ADVERTISEMENT, "pass", "drop"),
-            "udp",
-            Step(GO_TO, yes="udp port"),
-            "tcp",
-            *_if_fragment("tcp port"),  # the flags could be in the next fragment
-            Step(BYTE_AT_X, at.IP + at.TCP_FLAGS),
-            Step(ANY_BIT, at.SYN, "tcp port"),
-            *VERDICTS,
-            *_published("tcp", ports),
-            *_published("udp", ports),
-        )
+    return assemble(port_filter_lines(ports, discovery="pass"))
+
+
+def port_filter_lines(ports: Collection[tuple[str, int]], *, discovery: str) -> tuple[Line, ...]:
+    """Return the instructions of `port_filter`. `discovery` is the verdict on neighbour discovery."""
+    return (
+        *find_transport(),
+        Step(EQUAL, at.UDP, "udp"),
+        Step(EQUAL, at.TCP, "tcp"),
+        Step(EQUAL, at.ICMPV6, "icmpv6"),
+        Step(EQUAL, at.ICMP, no="drop"),
+        Step(BYTE_AT_X, at.IP),
+        *(Step(EQUAL, kind, "pass") for kind in _ICMP_ERRORS),
+        Step(GO_TO, yes="drop"),
+        "icmpv6",
+        Step(BYTE_AT_X, at.IP),
+        Step(AT_LEAST, _FIRST_ICMPV6_QUERY, no="pass"),
+        Step(EQUAL, _SOLICITATION, discovery),
+        Step(EQUAL, _ADVERTISEMENT, discovery, "drop"),
+        "udp",
+        Step(GO_TO, yes="udp port"),
+        "tcp",
+        *_if_fragment("tcp port"),  # the flags could be in the next fragment
+        Step(BYTE_AT_X, at.IP + at.TCP_FLAGS),
+        Step(ANY_BIT, at.SYN, "tcp port"),
+        *VERDICTS,
+        *_published("tcp", ports),
+        *_published("udp", ports),
     )
 
 

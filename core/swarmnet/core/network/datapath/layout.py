@@ -19,16 +19,17 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+from itertools import chain
 from typing import Final, NamedTuple
 
+from swarmnet.core.differences import Index
 from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
 from swarmnet.core.limits import MIN_TASK_MTU, MIN_TASK_MTU_V6
-from swarmnet.core.network.datapath.balancing import Balancer, balancer
+from swarmnet.core.network.datapath.balancing import Balancer, ReturnPath, VirtualIp
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
     DesiredSandbox,
-    Peer,
     needs_encap,
     network_name,
     sandbox_name,
@@ -181,7 +182,9 @@ class LayoutCache:
         self._pause = pause
         self._last: tuple[object, Layout] | None = None
         self._sas: dict[str, SaCache] = {}
-        self._forwards = ResultCache(forwards)
+        self._forwards: dict[str, _Forwards] = {}
+        self._sandboxes = ResultCache(_lay_out_sandboxes)
+        self._virtuals = ResultCache(_concatenate)
 
     def of(self, desired: Desired, underlay_mtu: int, pool: EgressPool | None = None) -> Layout:
         """Return the layout of `desired`, which the caller must not modify. Raise as `layout` does."""
@@ -190,7 +193,7 @@ class LayoutCache:
             ids = {each.id for each in desired.networks}
             self._last = None
             self._sas = {id_: made for id_, made in self._sas.items() if id_ in ids}
-            self._forwards.keep_only(ids)
+            self._forwards = {id_: self._forwards.get(id_) or _Forwards() for id_ in ids}
             self._last = of, self._make(desired, underlay_mtu, pool)
         return self._last[1]
 
@@ -227,26 +230,63 @@ class LayoutCache:
                 bound=network.encrypted,
             )
             own = frozenset(_own_addresses(desired.sandboxes, network.id))
-            of = network.endpoints, network.peers, network.subnets, own
-            wanted.forwards[name] = self._forwards.of(network.id, *of)
+            wanted.forwards[name] = self._forwards[network.id].of(network, own)
             if network.mesh is not None:
                 wanted.filters[name] = _ingress_filters(desired.sandboxes, network.id, network.mesh)
             if network.encrypted:
                 made = self._sas.setdefault(network.id, SaCache(self._pause)).of(desired, network)
                 wanted.sas |= {sa.id: sa for sa in made}
                 wanted.policies |= {policy.id: policy for policy in policies(desired, network)}
-        for sandbox in desired.sandboxes:
-            wanted.sandboxes[sandbox_name(sandbox.id)] = interfaces(
-                sandbox, desired.networks, wanted.networks
-            )
-            on = {each.network_id for each in sandbox.endpoints}
-            virtuals = (virtual for each in desired.networks if each.id in on for virtual in each.virtuals)
-            if sandbox.uses_resolver:
-                wanted.balancers[sandbox_name(sandbox.id)] = balancer(virtuals, sandbox.ports)
-        if any(sandbox.egress for sandbox in desired.sandboxes):
-            assert pool is not None, "a sandbox has egress, but there is no egress pool"
-            _add_egress(wanted, desired.sandboxes, pool, underlay_mtu)
+        subnets = {each.id: each.subnets for each in desired.networks}
+        local = self._sandboxes.of("", desired.sandboxes, subnets, wanted.networks, pool, underlay_mtu)
+        wanted.sandboxes, wanted.egress = dict(local.sandboxes), local.egress
+        wanted.balancers = self._balancers(desired, wanted.sandboxes)
         return wanted
+
+    def _balancers(self, desired: Desired, links: Mapping[str, tuple[Interface, ...]]) -> dict[str, Balancer]:
+        """Return each sandbox's balancer. Those on the same networks share one tuple of virtual IPs."""
+        virtuals = {each.id: each.virtuals for each in desired.networks}
+        ingress = next((network_name(each.id) for each in desired.networks if each.mesh is not None), "")
+        shared: dict[str, tuple[VirtualIp, ...]] = {}
+        balancers = {}
+        for sandbox in desired.sandboxes:
+            name, ids = sandbox_name(sandbox.id), [each.network_id for each in sandbox.endpoints]
+            if (key := " ".join(ids)) not in shared:
+                shared[key] = self._virtuals.of(key, [virtuals.get(id_, ()) for id_ in ids])
+            if sandbox.uses_resolver:
+                balancers[name] = Balancer(
+                    shared[key], sandbox.ports, _return_path(sandbox, links[name], ingress)
+                )
+        self._virtuals.keep_only(shared)
+        return balancers
+
+
+def _concatenate(parts: Iterable[tuple[VirtualIp, ...]]) -> tuple[VirtualIp, ...]:
+    return tuple(chain.from_iterable(parts))
+
+
+def _return_path(sandbox: DesiredSandbox, links: Collection[Interface], ingress: str) -> ReturnPath | None:
+    """Return the return path of a sandbox behind the routing mesh, whose network is named `ingress`."""
+    for link in links:
+        if link.network == ingress and not sandbox.is_mesh:
+            egress = (cidr for each in links if each.network == EGRESS for cidr in each.addresses)
+            return ReturnPath(sandbox.client_ports, link, tuple(each.partition("/")[0] for each in egress))
+    return None
+
+
+def _lay_out_sandboxes(
+    sandboxes: Collection[DesiredSandbox],
+    subnets: Mapping[str, tuple[str, ...]],
+    links: Mapping[str, NetworkLinks],
+    pool: EgressPool | None,
+    underlay_mtu: int,
+) -> Layout:
+    """Return a layout with only the sandboxes' interfaces and the egress bridge."""
+    wanted = Layout(sandboxes={sandbox_name(each.id): interfaces(each, subnets, links) for each in sandboxes})
+    if any(sandbox.egress for sandbox in sandboxes):
+        assert pool is not None, "a sandbox has egress, but there is no egress pool"
+        _add_egress(wanted, sandboxes, pool, underlay_mtu)
+    return wanted
 
 
 def _ingress_filters(
@@ -279,10 +319,9 @@ def _add_egress(wanted: Layout, sandboxes: Iterable[DesiredSandbox], pool: Egres
 
 
 def interfaces(
-    sandbox: DesiredSandbox, networks: Iterable[DesiredNetwork], links: Mapping[str, NetworkLinks]
+    sandbox: DesiredSandbox, subnets: Mapping[str, tuple[str, ...]], links: Mapping[str, NetworkLinks]
 ) -> tuple[Interface, ...]:
     """Return a sandbox's interfaces in order. One on an unknown network has MTU 0 and is never built."""
-    subnets = {each.id: each.subnets for each in networks}
     joined = []
     for endpoint in sandbox.endpoints:
         name = network_name(endpoint.network_id)
@@ -293,22 +332,50 @@ def interfaces(
     return tuple(joined)
 
 
-def forwards(
-    endpoints: Iterable[Endpoint], peers: Iterable[Peer], subnets: tuple[str, ...], own: frozenset[str]
-) -> dict[str, Forward]:
-    """Return the forwarding entries for a network's remote endpoints, by IP address.
+class _Forwards:
+    """The forwarding entries of one network, recomputed only for the addresses that a change affects."""
 
-    An IPv4 address implies an IPv6 one (endpoints.py). Skip endpoints on nodes that are not peers and so have
-    no key, addresses outside the network, and endpoints that claim an IP or MAC in `own`, the local ones.
-    """
-    vteps = {peer.node_id: peer.address for peer in peers}
-    ipv6 = next((each for each in _parsed(subnets) if isinstance(each, IPv6Network)), None)
-    entries: dict[str, Forward] = {}
-    for ip, node_id, mac in sorted((str(each.ip), each.node_id, each.mac) for each in endpoints):
-        if node_id in vteps and not own & {ip, mac} and _is_within(ip, subnets):
-            both = (ip,) if ipv6 is None or ":" in ip else (ip, paired_ipv6(ip, ipv6))
-            entries |= {address: Forward(address, mac, vteps[node_id]) for address in both}
-    return entries
+    def __init__(self) -> None:
+        self._claims = Index[Endpoint, str](lambda each: str(each.ip))
+        self._entries: dict[str, Forward] = {}
+        self._vteps: dict[str, str] = {}
+        self._own: frozenset[str] = frozenset()
+        self._subnets: tuple[str, ...] = ()
+
+    def of(self, network: DesiredNetwork, own: frozenset[str]) -> dict[str, Forward]:
+        """Return the forwarding entries for the network's remote endpoints, by IP address.
+
+        An IPv4 address implies an IPv6 one (endpoints.py). Skip endpoints on nodes that are not peers and so
+        have no key, addresses outside the network, and endpoints that claim a local IP or MAC (`own`).
+        """
+        if network.subnets != self._subnets:
+            self._claims.update(())
+            self._entries, self._subnets = {}, network.subnets
+        changed = self._claims.update(network.endpoints)
+        vteps = {peer.node_id: peer.address for peer in network.peers}
+        if vteps != self._vteps or own != self._own:
+            nodes, local = dict(vteps.items() ^ self._vteps.items()), own ^ self._own
+            changed |= {str(e.ip) for e in network.endpoints if e.node_id in nodes or e.mac in local}
+            changed |= {each for each in local if self._claims[each]}
+            self._vteps, self._own = vteps, own
+        for ip in sorted(changed):
+            if _is_within(ip, self._subnets):
+                self._update(ip)
+        return self._entries.copy()
+
+    def _update(self, ip: str) -> None:
+        ipv6 = next((each for each in _parsed(self._subnets) if isinstance(each, IPv6Network)), None)
+        claims = [
+            (e.node_id, e.mac)
+            for e in self._claims[ip]
+            if e.node_id in self._vteps and not self._own & {ip, e.mac}
+        ]
+        for address in (ip,) if ipv6 is None or ":" in ip else (ip, paired_ipv6(ip, ipv6)):
+            if claims:
+                node_id, mac = max(claims)
+                self._entries[address] = Forward(address, mac, self._vteps[node_id])
+            else:
+                self._entries.pop(address, None)
 
 
 @lru_cache(_CACHED_ADDRESSES)

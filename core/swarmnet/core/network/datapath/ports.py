@@ -1,7 +1,8 @@
-"""Host ports that the swarm itself uses. Services cannot publish them and containers cannot reach them."""
+"""Host ports: those that the swarm reserves for itself, and the addresses on which others are published."""
 
 from __future__ import annotations
 
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Final
 
 from swarmnet.core.limits import (
@@ -42,3 +43,18 @@ def reserved_port_use(protocol: str, number: int) -> str:
     if protocol == "udp" and ENCRYPTED_PORT_FIRST <= number <= ENCRYPTED_PORT_LAST:
         return "it is reserved for encrypted networks"
     return _USES.get((protocol, number), "")
+
+
+def host_subnet(host_ip: str) -> IPv4Network | IPv6Network:
+    """Return the host addresses that a port's `host_ip` selects. Raise ValueError if it is invalid.
+
+    >>> [str(host_subnet(each)) for each in ("127.0.0.1", "10.0.0.0/8", "0.0.0.0")]
+    ['127.0.0.1/32', '10.0.0.0/8', '0.0.0.0/0']
+    """
+    subnet = ip_network(host_ip)
+    return subnet.supernet(new_prefix=0) if subnet.is_unspecified else subnet
+
+
+def is_published_on(host_ip: str, address: str) -> bool:
+    """Report whether a port with this `host_ip`, which may be empty, is published on a host address."""
+    return not host_ip or ip_address(address) in host_subnet(host_ip)

@@ -2,13 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.balancing import INGRESS_LINK, Balancer
-from swarmnet.core.network.firewall.model import DSTNAT, SRCNAT, Chain, Dnat, Rule, RuleSet
+from swarmnet.core.network.firewall.backend_maps import BackendMap
+from swarmnet.core.network.firewall.model import (
+    DSTNAT,
+    MANGLE,
+    SRCNAT,
+    Chain,
+    Dnat,
+    Rule,
+    RuleSet,
+    SetMark,
+    version_of,
+)
+from swarmnet.core.network.firewall.nftables import FAMILY
+from swarmnet.core.text.cidr import subnet_of
 
+TABLE: Final = "swarmnet"
+MARKER_PREFIX: Final = "mark-"
+MARKER: Final = MARKER_PREFIX + "nat"
+"""An empty chain that tells later workers that the sandbox uses NAT. Up to 0.2.0 it ended in a digest."""
+_UNMASQUERADED: Final = 1
+"""The packet mark, within a mesh sandbox, of a connection that keeps its client's address."""
+
+_POSTROUTING: Final = Chain("postrouting", "nat", SRCNAT)
 _OUTPUT: Final = Chain("output", "nat", DSTNAT)
 _PREROUTING: Final = Chain("prerouting", "nat", DSTNAT)
 _REFUSED: Final = Chain("output", name="refused")
@@ -26,29 +47,64 @@ UDP_COUNTER: Final = RuleSet(
 )
 """Rules that count the UDP flows that a sandbox opens, except DNS queries."""
 
+RETURN_MARKS: Final = RuleSet(
+    "swarmnet-return",
+    (
+        Rule(Chain("prerouting", "mangle", MANGLE), "accept", mark=0),
+        Rule(Chain("prerouting", "mangle", MANGLE), "save mark"),
+        Rule(Chain("output", "mangle", MANGLE), "restore mark"),
+    ),
+    keep_table=True,
+)
+"""Rules that give each reply the mark of its request (datapath/return_path.py)."""
 
-def balancer_rules(balancer: Balancer) -> RuleSet:
-    """Return the firewall rules that implement a sandbox's load balancer and its DNS redirect."""
-    return RuleSet("swarmnet", tuple(_rules(balancer)), keep_table=True)
+
+def map_rules(balancer: Balancer, capacities: Mapping[BackendMap, int]) -> RuleSet:
+    """Return a sandbox's rules for nftables, which look the backends up in maps of these capacities."""
+    rules, declarations = list(_common_rules(balancer)), [f"chain {MARKER} {{ }}"]
+    # While the worker restarts, a DNS client must time out and retry. After an ICMP error it would give up.
+    rules.append(Rule(_REFUSED, "drop", source=RESOLVER_ADDRESS, nft="icmp type destination-unreachable"))
+    for each, capacity in capacities.items():
+        declarations += each.declarations()
+        chain = _PREROUTING if each.of_ports else _OUTPUT
+        rules += (Rule(chain, "", version=each.version, nft=text) for text in each.translations(capacity))
+        if not each.of_ports:
+            rules.append(Rule(_REFUSED, "reject", nft=f"{FAMILY[each.version]} daddr @{each.companion}"))
+    return RuleSet(TABLE, tuple(rules), tuple(declarations), keep_table=True)
 
 
-def _rules(balancer: Balancer) -> Iterator[Rule]:
+def list_rules(balancer: Balancer) -> Iterator[Rule]:
+    """Yield a sandbox's IPv4 rules for iptables, which has no maps: one rule for each frontend."""
+    yield from (each for each in _common_rules(balancer) if each.ip_version() != 6)
+    for virtual in balancer.virtuals:
+        if virtual.targets and version_of(virtual.address) == 4:
+            yield Rule(_OUTPUT, Dnat(virtual.targets), destination=virtual.address)
+    for port in balancer.ports:
+        if targets := port.of_version(4):
+            yield Rule(_PREROUTING, Dnat(targets, port.target), protocol=port.protocol, port=port.number)
+
+
+def _common_rules(balancer: Balancer) -> Iterator[Rule]:
     resolver = Dnat((RESOLVER_ADDRESS,), RESOLVER_PORT)
     yield from (
         Rule(_OUTPUT, resolver, destination=RESOLVER_ADDRESS, protocol=each) for each in ("tcp", "udp")
     )
-    # While the worker restarts, a DNS client must time out and retry. After an ICMP error it would give up.
-    yield Rule(_REFUSED, "drop", "nftables", source=RESOLVER_ADDRESS, nft="icmp type destination-unreachable")
-    for virtual in balancer.virtuals:
-        if virtual.targets:
-            yield Rule(_OUTPUT, Dnat(virtual.targets), destination=virtual.address)
-        else:
-            yield Rule(_REFUSED, "reject", "nftables", destination=virtual.address)
+    if (path := balancer.return_path) is not None:
+        # A UDP server on the wildcard address replies from its egress address, so requests must arrive there.
+        ingress = {version_of(each): each.partition("/")[0] for each in path.ingress.addresses}
+        numbers = sorted(number for protocol, number in path.ports if protocol == "udp")
+        for subnet in (*map(subnet_of, path.ingress.addresses), *path.ingress.routes) if numbers else ():
+            yield Rule(_PREROUTING, "accept", source=subnet)  # masqueraded, and so answered on-link
+        for number in numbers:
+            for egress in path.egress:
+                if own := ingress.get(version_of(egress)):
+                    yield Rule(_PREROUTING, Dnat((egress,)), destination=own, protocol="udp", port=number)
     if not balancer.ports:
         return  # every further chain costs time for each packet
     yield Rule(_PREROUTING, "accept", in_link=INGRESS_LINK, to_local=True)
     yield Rule(_PREROUTING, "drop", in_link=INGRESS_LINK)
-    for port in balancer.ports:
-        for targets in filter(None, map(port.of_version, (4, 6))):
-            yield Rule(_PREROUTING, Dnat(targets, port.target), protocol=port.protocol, port=port.number)
-    yield Rule(Chain("postrouting", "nat", SRCNAT), "masquerade")
+    if kept := [each for each in balancer.ports if each.keep_client_address]:
+        mark = SetMark(_UNMASQUERADED, _UNMASQUERADED)
+        yield from (Rule(_PREROUTING, mark, protocol=each.protocol, port=each.number) for each in kept)
+        yield Rule(_POSTROUTING, "accept", mark=_UNMASQUERADED)
+    yield Rule(_POSTROUTING, "masquerade")

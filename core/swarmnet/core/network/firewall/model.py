@@ -64,7 +64,11 @@ class SetMark:
     mask: int
 
 
-Action: TypeAlias = Literal["accept", "drop", "reject", "return", "masquerade", ""] | Dnat | SetMark | Chain
+CopyMark: TypeAlias = Literal["save mark", "restore mark"]
+"""Copy the packet's mark to its connection, or a marked connection's mark to the packet."""
+Action: TypeAlias = (
+    Literal["accept", "drop", "reject", "return", "masquerade", ""] | CopyMark | Dnat | SetMark | Chain
+)
 """The effect of a rule on a matching packet. A `Chain` is jumped to; "" continues with the next rule."""
 
 
@@ -100,6 +104,7 @@ class Rule(NamedTuple):
     """The UDP payload starts like a VXLAN header."""
     over_flows: int | None = None
     """The source address has about this many flows or more. It then keeps matching for one second."""
+    mark: int | None = None
     nft: str | None = None
     """Matches and statements in nftables syntax, for features that iptables lacks."""
 

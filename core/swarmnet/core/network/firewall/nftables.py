@@ -64,7 +64,7 @@ def over_flows(version: int, key: str, limit: int) -> list[str]:
 
 def _chain(chain: model.Chain, rules: Sequence[Rule]) -> Iterator[str]:
     if chain.hook:
-        kind = "nat" if chain.table == "nat" else "filter"
+        kind = "nat" if chain.table == "nat" else "route" if chain[:2] == ("output", "mangle") else "filter"
         yield f"type {kind} hook {chain.hook} priority {chain.priority}; policy accept;"
     for position, rule in enumerate(rules, 1):
         if isinstance(rule.state, Not) and "dnat" in (states := values_of(rule.state)):
@@ -90,16 +90,15 @@ def _rule(rule: Rule) -> Iterator[str]:
 
 def _action(rule: Rule) -> list[str]:
     match rule.action:
-        case Dnat(addresses, port):
-            start, end = f"dnat {FAMILY[rule.ip_version()]} to", f":{port}" if port else ""
-            first = (
-                f"{start} [{addresses[0]}]{end}" if ":" in addresses[0] else f"{start} {addresses[0]}{end}"
-            )
-            if len(addresses) == 1:
-                return [first]
-            # On some kernels a packet can miss a map that is being replaced. It then takes the first target.
-            targets = ", ".join(f"{number} : {address}" for number, address in enumerate(addresses))
-            return [f"{start} numgen random mod {len(addresses)} map {{ {targets} }}{end}", first]
+        case Dnat((address,), port):
+            host = f"[{address}]" if ":" in address else address
+            return [f"dnat {FAMILY[rule.ip_version()]} to {host}{f':{port}' if port else ''}"]
+        case Dnat():
+            raise Unsupported("an nftables rule needs a map to choose among several addresses")
+        case "save mark":
+            return ["ct mark set meta mark"]
+        case "restore mark":
+            return ["ct mark != 0 meta mark set ct mark"]
         case SetMark(value):
             return [f"meta mark set {value:#x}"]
         case model.Chain() as chain:
@@ -148,5 +147,6 @@ _MATCHES: Final[Mapping[str, Callable[[Rule, Any], list[str]]]] = {
     "over_flows": lambda rule, limit: over_flows(
         rule.ip_version(), f"{FAMILY[rule.ip_version()]} saddr", limit
     ),
+    "mark": lambda _, mark: [f"meta mark {mark:#x}"],
     "nft": lambda _, text: [text],
 }

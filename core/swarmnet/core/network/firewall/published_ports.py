@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from swarmnet.core.network.datapath.egress import EGRESS, LOOPBACK
-from swarmnet.core.network.firewall.model import SRCNAT, Chain, Dnat, Not, Rule, RuleSet
+from swarmnet.core.network.datapath.ports import host_subnet
+from swarmnet.core.network.firewall.model import SRCNAT, Chain, Dnat, Not, Rule, RuleSet, version_of
 
 _AFTER_OTHERS: Final = -80
 """The first DNAT rule wins. Most programs use the priority -100, firewalld -90."""
@@ -25,6 +26,8 @@ class PortForward:
     number: int
     address: str
     target: int
+    host_ip: str = ""
+    """The address or subnet that limits the host's addresses; empty means all."""
 
 
 def port_rules(
@@ -52,11 +55,22 @@ def port_rules(
 
 def _translations(forwards: Iterable[PortForward]) -> Iterator[Rule]:
     for each in forwards:
-        for chain in (Chain("prerouting", "nat", _AFTER_OTHERS), Chain("output", "nat", _AFTER_OTHERS)):
+        chains = [Chain("prerouting", "nat", _AFTER_OTHERS), Chain("output", "nat", _AFTER_OTHERS)]
+        # IPv6 has no route_localnet.
+        destination: str | Not | None = Not("::1") if ":" in each.address else None
+        if each.host_ip:
+            subnet = host_subnet(each.host_ip)
+            if subnet.version != version_of(each.address) or (subnet.version == 6 and subnet.is_loopback):
+                continue
+            if subnet.prefixlen:
+                destination = str(subnet)
+            if subnet.is_loopback:
+                del chains[0]  # a neighbour could send packets to a loopback address
+        for chain in chains:
             yield Rule(
                 chain,
                 Dnat((each.address,), each.target),
-                destination=Not("::1") if ":" in each.address else None,  # IPv6 has no route_localnet
+                destination=destination,
                 to_local=True,
                 protocol=each.protocol,
                 port=each.number,

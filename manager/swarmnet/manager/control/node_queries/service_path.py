@@ -22,6 +22,7 @@ from swarmnet.api.v1.health_pb2 import (
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.network import policy
 from swarmnet.core.network.addresses import bare
+from swarmnet.core.network.datapath.ports import is_published_on
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
@@ -146,7 +147,14 @@ def _hops(
             and entry.target in ports
             and (has_task or entry.mode == types.PUBLISH_MODE_INGRESS)
         ):
-            yield _hop(Hop(), HOP_KIND_PUBLISHED, service.spec.name, [_LOOPBACK], entry.published)
+            for address in _host_addresses(state.get(types.Node, node_id), entry)[:1]:
+                yield _hop(Hop(), HOP_KIND_PUBLISHED, service.spec.name, [address], entry.published)
+
+
+def _host_addresses(node: types.Node | None, port: types.PublishedPort) -> list[str]:
+    """Return the addresses that a node is known to have and to publish the port on."""
+    known = _LOOPBACK, node.data_path_address if node is not None else "", "::1"
+    return [each for each in known if each and is_published_on(port.host_ip, each)]
 
 
 def _allowed_client(

@@ -9,12 +9,14 @@ Every worker accepts connections on ports in ingress mode. The first such port c
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
+from ipaddress import IPv4Network, IPv6Network
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from swarmnet.core.limits import PUBLISHED_PORT_FIRST, PUBLISHED_PORT_LAST
-from swarmnet.core.network.datapath.ports import reserved_port_use
+from swarmnet.core.network.datapath.ports import host_subnet, reserved_port_use
 from swarmnet.core.network.networks import ENCRYPTED
 from swarmnet.core.orchestrator.references import References, port_entry, services_using
 from swarmnet.core.store.state import Transaction
@@ -48,10 +50,13 @@ def resolve_ports(transaction: Transaction, service_id: str, spec: types.Service
             f"{len(spec.endpoint.ports)} published ports are above the limit of {MAX_PORTS} per service",
             hint="Publish fewer ports: every worker must listen on each of them.",
         )
+    for port in spec.endpoint.ports:
+        _check_options(transaction, port, spec, mesh)
     given = [port for port in spec.endpoint.ports if port.published]
     if len({(port.protocol, port.published) for port in given}) < len(given):
         raise InvalidArgument(
-            "EndpointSpec: duplicate published ports provided", hint="Publish each port once."
+            "EndpointSpec: duplicate published ports provided",
+            hint="Publish each port once. For several host addresses, give a subnet that contains them.",
         )
     for port in given:
         protocol = types.PortProtocol.Name(port.protocol).rpartition("_")[2].lower()
@@ -87,6 +92,41 @@ def keep_allocated_ports(spec: types.ServiceSpec, before: types.ServiceSpec) -> 
         if not port.published and old is not None:
             port.published = old.published
             unmatched.remove(old)
+
+
+def _check_options(
+    transaction: Transaction, port: types.PublishedPort, spec: types.ServiceSpec, mesh: types.Network | None
+) -> None:
+    """Raise InvalidArgument unless workers can honour the port's host address and client address."""
+    if not port.host_ip:
+        return
+    subnet = _parse_host_ip(port.host_ip)
+    if subnet.version == 4 or (port.protocol == types.PORT_PROTOCOL_TCP and not port.keep_client_address):
+        return
+    own = [transaction.get(types.Network, id_) for id_ in spec.networks]
+    networks = [mesh] if port.mode == types.PUBLISH_MODE_INGRESS else own
+    subnets = (each.cidr for network in networks if network is not None for each in network.subnets)
+    if subnet.is_loopback or not any(":" in each for each in subnets):
+        raise InvalidArgument(
+            f"cannot publish target port {port.target} on {port.host_ip}: clients would pass a TCP proxy, "
+            "which carries neither UDP nor their addresses",
+            hint="Publish it on an IPv4 address. An IPv6 address other than ::1 works if the ingress network "
+            "(in host mode, a network of the service) has IPv6.",
+        )
+
+
+def _parse_host_ip(text: str) -> IPv4Network | IPv6Network:
+    with suppress(ValueError):
+        subnet = host_subnet(text)
+        is_mapped = isinstance(subnet, IPv6Network) and subnet.network_address.ipv4_mapped
+        if not (
+            "%" in text or is_mapped or subnet.is_multicast or (subnet.version == 6 and subnet.is_link_local)
+        ):
+            return subnet
+    raise InvalidArgument(
+        f"invalid host address {text[:64]!r} of a published port",
+        hint="Give a unicast address such as 127.0.0.1, or a subnet without host bits such as 10.0.0.0/8.",
+    )
 
 
 def _create_mesh_network(transaction: Transaction, now: float) -> types.Network:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.unit.datapath_cases import ROLES, desired, network, task
 
-from swarmnet.core.network.datapath.balancing import VirtualIp, balancer
+from swarmnet.core.network.datapath.balancing import Balancer, VirtualIp
 from swarmnet.core.network.datapath.desired import Desired, sandbox_name
 from swarmnet.core.network.datapath.layout import Layout, NetworkLinks, layout
 from swarmnet.core.network.datapath.plan import (
@@ -212,5 +212,5 @@ def test_only_sandboxes_on_a_services_network_get_its_balancer() -> None:
     before = layout(desired(near, far, sandboxes=sandboxes), 1500)
     balanced = replace(near, virtuals=(VirtualIp("10.0.1.50", ("10.0.1.101",)),))
     after = layout(desired(balanced, far, sandboxes=sandboxes), 1500)
-    assert plan(after, before) == [Balance(sandbox_name(sandboxes[0].id), balancer(balanced.virtuals))]
+    assert plan(after, before) == [Balance(sandbox_name(sandboxes[0].id), Balancer(balanced.virtuals))]
     assert plan(after, after) == []

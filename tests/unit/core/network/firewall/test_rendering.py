@@ -15,12 +15,12 @@ import pytest
 
 from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp
 from swarmnet.core.network.firewall import iptables, nftables, quotas
-from swarmnet.core.network.firewall.balancer import balancer_rules
+from swarmnet.core.network.firewall.backend_maps import capacities
+from swarmnet.core.network.firewall.balancer import list_rules, map_rules
 from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD, PORT_GUARD
 from swarmnet.core.network.firewall.model import Chain, Dnat, Not, Rule, RuleSet, Unsupported
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
-from swarmnet.worker.network.firewall.libnftables import balancer_transaction
 from swarmnet.worker.network.firewall.xtables import encode
 
 GOLDEN = Path(__file__).with_name("golden")
@@ -31,7 +31,6 @@ FORWARDS = [
     for address in ("172.18.0.2", "fd73:6e65:1::2")
 ]
 BALANCER = Balancer(
-    "1",
     (
         VirtualIp("10.0.1.2", ("10.0.1.3", "10.0.1.4", "10.0.1.5")),
         VirtualIp("10.0.1.6", ("10.0.1.7",)),
@@ -77,7 +76,7 @@ def iptables_text(rule_set: RuleSet) -> str:
 
 
 def encoded_balancer() -> str:
-    rules = [each for each in balancer_rules(BALANCER).rules_for("iptables") if each.ip_version() != 6]
+    rules = list_rules(BALANCER)
     return "".join(
         f"{hook} {each.hex()}\n" for hook, entries in sorted(encode(rules).items()) for each in entries
     )
@@ -86,7 +85,7 @@ def encoded_balancer() -> str:
 RENDERED = {
     **{f"{name}.nft": nftables.table(each) for name, each in (BOTH | NFTABLES_ONLY).items()},
     **{f"{name}.iptables": iptables_text(each) for name, each in (BOTH | IPTABLES_ONLY).items()},
-    "balancer.nft": balancer_transaction(BALANCER, "mark-1"),
+    "balancer.nft": nftables.table(map_rules(BALANCER, capacities(BALANCER))),
     "balancer.xtables": encoded_balancer(),
 }
 
@@ -142,7 +141,7 @@ def test_nftables_refuses_what_it_cannot_express(rules) -> None:
 @pytest.mark.parametrize(
     "change",
     [
-        {"source": "10.0.0.1"},
+        {"out_link": "eth0"},
         {"in_link": Not("eth0")},
         {"destination": "fd00::1"},
         {"action": "reject"},

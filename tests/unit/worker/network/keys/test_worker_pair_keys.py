@@ -7,12 +7,12 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.layout import layout
 from swarmnet.core.network.datapath.xfrm import fingerprint
-from swarmnet.core.network.dns_names import Zone
 from swarmnet.core.network.keys.derivation import esp_key
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.desired_state import desired_networks
+from swarmnet.worker.network.groups import NetworkGroups
 from swarmnet.worker.network.keys.scopes import parse_scopes
 
 KEYS = {name: PairKey(SecretBytes(name.encode().ljust(32))) for name in ("w1", "w2", "w3")}
@@ -53,7 +53,7 @@ def with_pair_secret(assigned: dispatcher.Assignment) -> set[str]:
     network, _ = split_assignment(assigned)
     keys = network.keys
     assert network.key_errors == {}
-    networks = desired_networks(network, keys, {"net": ()}, {"net": Zone("net", ())})
+    networks = desired_networks(network, keys, {"net": ()}, {"net": NetworkGroups("net", ())})
     desired = Desired("w1", 1, "192.0.2.1", networks, pair_key=KEYS["w1"])
     made, peers = {sa.fingerprint for sa in layout(desired, 1500).sas.values()}, set()
     secret = keys["net"].live[0].secret

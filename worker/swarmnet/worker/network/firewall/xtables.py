@@ -10,25 +10,28 @@ from __future__ import annotations
 import ctypes
 import socket
 import struct
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import lru_cache
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmnet.core.network.datapath.balancing import Balancer
-from swarmnet.core.network.firewall.balancer import balancer_rules
+from swarmnet.core.network.datapath.balancing import Balancer, Change
+from swarmnet.core.network.firewall.balancer import MARKER, RETURN_MARKS, list_rules
 from swarmnet.core.network.firewall.model import (
     PROTOCOL_NUMBERS,
     Action,
     Dnat,
     Rule,
+    SetMark,
     Unsupported,
     require_supported,
 )
 from swarmnet.host.system.libc import check, libc
-from swarmnet.worker.network.netlink.netlink import Netlink
 
 _REPLACE, _INFO, _ENTRIES = 64, 64, 65
-_HOOKS: Final = {"nat": (0, 1, 3, 4), "raw": (0, 3)}
+_HOOKS: Final = {"nat": (0, 1, 3, 4), "raw": (0, 3), "mangle": (0, 1, 2, 3, 4)}
 _HOOK_NUMBERS: Final = {"prerouting": 0, "input": 1, "output": 3, "postrouting": 4}
 _DROP, _ACCEPT, _RETURN = -1, -2, -5
 
@@ -46,8 +49,22 @@ _PORTS: Final = struct.Struct("=HHHH8x")
 """struct xt_tcp or xt_udp: the source port range, then the destination port range."""
 _TO_LOCAL: Final = struct.pack("=HHI", 0, 1 << 2, 0)
 """The addrtype match, revision 1, for a destination of type RTN_LOCAL."""
+_ALL_BITS: Final = 0xFFFFFFFF
+_CONNMARK: Final = {
+    "save mark": struct.pack("=IIIB3x", 0, _ALL_BITS, _ALL_BITS, 1),
+    "restore mark": struct.pack("=IIIB3x", 0, _ALL_BITS, 0, 2),
+}
+"""struct xt_connmark_tginfo1. Restoring clears no bit, so an unmarked connection keeps its packets' marks."""
 _NAME_BYTES: Final = 30
-_MATCHES: Final = {"in_link": str, "destination": str, "to_local": bool, "protocol": str, "port": int}
+_MATCHES: Final = {
+    "in_link": str,
+    "destination": str,
+    "to_local": bool,
+    "protocol": str,
+    "port": int,
+    "source": str,
+    "mark": int,
+}
 """The matches that `encode` supports, with the type of value that each may have."""
 
 
@@ -102,20 +119,40 @@ class XtablesNat:
 
     name = "iptables"
 
-    def put(self, balancer: Balancer, mark: str, *, first: bool = False) -> None:
-        rules = (each for each in balancer_rules(balancer).rules_for("iptables") if each.ip_version() != 6)
-        replace("nat", encode(rules), mark)
+    def __init__(self, entered: Callable[[], AbstractContextManager[None]]) -> None:
+        self._entered = entered
+
+    def install(self, balancer: Balancer, everything: Change) -> None:
+        with self._entered():
+            replace("nat", _encode_balancer(balancer), MARKER)
+            if balancer.has_return_path:
+                replace("mangle", encode(RETURN_MARKS.rules))
+
+    def update(self, before: Balancer, after: Balancer, change: Change) -> None:
+        self.install(after, change)  # a table can only be replaced as a whole
+
+    def is_intact(self) -> bool:
+        return MARKER in self.names()
 
     def names(self) -> list[str]:
         """Return the names of the user-defined chains in the nat table."""
-        if "nat" not in IPV4.used_tables():
-            return []  # creating the table would turn on connection tracking
-        targets = (each[_ENTRY.unpack_from(each)[2] :] for each in IPV4.entries("nat"))
+        with self._entered():
+            if "nat" not in IPV4.used_tables():
+                return []  # creating the table would turn on connection tracking
+            targets = [each[_ENTRY.unpack_from(each)[2] :] for each in IPV4.entries("nat")]
         heads = (each for each in targets if _EXTENSION.unpack_from(each)[1].rstrip(b"\0") == b"ERROR")
         return [each[_EXTENSION.size :].partition(b"\0")[0].decode(errors="replace") for each in heads]
 
-    def udp_flow_count(self, netlink: Netlink) -> int | None:
+    def udp_flow_count(self) -> int | None:
         return None
+
+    def close(self) -> None:
+        pass
+
+
+@lru_cache(maxsize=8)
+def _encode_balancer(balancer: Balancer) -> dict[int, list[bytes]]:
+    return encode(list_rules(balancer))
 
 
 def replace(name: str, rules: Mapping[int, Sequence[bytes]], chain: str = "") -> None:
@@ -141,12 +178,12 @@ def replace(name: str, rules: Mapping[int, Sequence[bytes]], chain: str = "") ->
 
 
 def encode(rules: Iterable[Rule]) -> dict[int, list[bytes]]:
-    """Return IPv4 NAT rules as ipt_entry structures, by hook. Raise Unsupported for any other rule."""
+    """Return IPv4 nat or mangle rules as ipt_entry structures, by hook. Raise Unsupported for others."""
     entries: dict[int, list[bytes]] = {}
     for rule in rules:
         matches = require_supported(rule, _MATCHES)
         plain = all(isinstance(value, _MATCHES[name]) for name, value in matches.items())
-        if not plain or rule.chain.table != "nat" or rule.ip_version() == 6:
+        if not plain or rule.chain.table == "filter" or rule.ip_version() == 6:
             raise Unsupported(f"cannot encode {rule} as an IPv4 NAT rule for iptables-legacy")
         encoded = (_entry(target, sample, **matches) for sample, target in _targets(rule.action))
         entries.setdefault(_HOOK_NUMBERS[rule.chain.hook], []).extend(encoded)
@@ -162,6 +199,10 @@ def _targets(action: Action) -> Iterator[tuple[bytes, bytes]]:
                 yield sample, _translation(address, port)
         case "masquerade":
             yield b"", _extension("MASQUERADE", _NAT.pack(1, 0, bytes(4), bytes(4), bytes(2), bytes(2)))
+        case SetMark(value, mask):
+            yield b"", _extension("MARK", struct.pack("=II", value, mask), 2)
+        case "save mark" | "restore mark":
+            yield b"", _extension("CONNMARK", _CONNMARK[action], 1)
         case "accept" | "drop":
             yield b"", _verdict(_ACCEPT if action == "accept" else _DROP)
         case _:
@@ -177,13 +218,18 @@ def _entry(
     to_local: bool = False,
     protocol: str = "",
     port: int = 0,
+    source: str = "",
+    mark: int | None = None,
 ) -> bytes:
+    subnet = IPv4Network(source) if source else None
+    of, of_mask = (subnet.network_address.packed, subnet.netmask.packed) if subnet else (bytes(4), bytes(4))
     to = socket.inet_aton(destination) if destination else bytes(4)
     mask = b"\xff" * 4 if destination else bytes(4)
     link_mask = b"\xff" * (len(in_link) + 1) if in_link else b""
     number = PROTOCOL_NUMBERS[protocol] if protocol else 0
-    address = _IP.pack(bytes(4), to, bytes(4), mask, in_link.encode(), link_mask, number, 0, 0)
+    address = _IP.pack(of, to, of_mask, mask, in_link.encode(), link_mask, number, 0, 0)
     matches = _extension("addrtype", _TO_LOCAL, 1) if to_local else b""
+    matches += _extension("mark", struct.pack("=II8x", mark, _ALL_BITS), 1) if mark is not None else b""
     matches += (_extension(protocol, _PORTS.pack(0, 0xFFFF, port, port)) if port else b"") + sample
     target_at = _ENTRY.size + len(matches)
     return _ENTRY.pack(address, 0, target_at, target_at + len(target), 0, 0, 0) + matches + target

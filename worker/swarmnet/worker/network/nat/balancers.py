@@ -1,58 +1,70 @@
 """Load balancers in sandboxes, using whichever NAT back end the kernel has.
 
-A digest of the balancer's configuration (its mark) is stored as a chain name, so that a later worker knows
-what is installed. The rules also redirect DNS to the resolver's port, which leaves port 53 free for the
+A worker installs each balancer in full once, because its predecessor may have been killed halfway, and then
+applies only changes. The rules also redirect DNS to the resolver's port, which leaves port 53 free for the
 container. A sandbox that needs only that redirect gets dns_redirect.py instead, and so avoids connection
-tracking.
+tracking. A sandbox that has used NAT keeps it, so that its connections survive.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
-from itertools import chain
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
 import structlog
 
-from swarmnet.core.network.datapath.balancing import Balancer, leaves_stale_flows, stale_flow_test
-from swarmnet.core.network.firewall.quotas import UDP_TIMEOUT_TABLE
+from swarmnet.core.network.datapath.balancing import Balancer, Change, ChangeCache, stale_flow_test
+from swarmnet.core.network.firewall.balancer import MARKER_PREFIX
 from swarmnet.worker.compat import legacy_ipvs
-from swarmnet.worker.network.firewall.libnftables import NftablesNat, has_table
 from swarmnet.worker.network.firewall.xtables import XtablesNat
-from swarmnet.worker.network.nat import dns_redirect
+from swarmnet.worker.network.nat import dns_redirect, return_path
+from swarmnet.worker.network.nat.nftables_nat import NftablesNat, close_later
 from swarmnet.worker.network.netlink.conntrack import delete_udp_flows, set_timeouts
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 log = structlog.get_logger()
 
-MARK = "mark-"
-_INCOMPLETE: Final = Balancer("")
-"""The stand-in for a balancer of a previous worker, which may have been killed halfway."""
+_EMPTY: Final = Balancer()
 _FORWARD: Final = Path("/proc/sys/net/ipv4/ip_forward")
 _FORWARD_V6: Final = Path("/proc/sys/net/ipv6/conf/all/forwarding")
 """Both sysctls apply to the calling thread's namespace."""
 
 
 class Translation(Protocol):
-    """A NAT back end that acts on the calling thread's namespace. It raises OSError if unavailable."""
+    """The NAT rules of one sandbox in one back end. Its methods raise OSError, and keep open connections."""
 
-    name: str
+    def install(self, balancer: Balancer, everything: Change) -> None:
+        """Replace whatever is installed, without a gap. `everything` adds all of the balancer's frontends."""
 
-    def put(self, balancer: Balancer, mark: str, *, first: bool = False) -> None:
-        """Atomically replace the load balancer's NAT rules, labelled `mark`, keeping open connections.
+    def update(self, before: Balancer, after: Balancer, change: Change) -> None:
+        """Turn the installed balancer `before` into `after`."""
 
-        `first` also extends the conntrack timeouts of UDP flows, if this back end can.
-        """
+    def is_intact(self) -> bool:
+        """Report whether the installed rules still exist."""
 
     def names(self) -> list[str]:
-        """Return the names of the installed NAT chains. One holds the balancer's configuration digest."""
+        """Return the names of the sandbox's chains."""
 
-    def udp_flow_count(self, netlink: Netlink) -> int | None:
-        """Return the number of UDP flows opened so far, except DNS queries, or None if they are not
-        counted."""
+    def udp_flow_count(self) -> int | None:
+        """Return the number of UDP flows opened so far, except DNS queries, or None if it is unknown."""
+
+    def close(self) -> None:
+        """Release the sandbox's namespace. The rules stay."""
+
+
+@dataclass(slots=True)
+class _Installed:
+    """A balancer that this process has completely installed. `nat` is None if it only redirects DNS."""
+
+    balancer: Balancer
+    nat: Translation | None = None
+    count_without_udp: int | None = None
+    """The UDP flow counter at a time when the sandbox had no such flow."""
 
 
 class Balancers:
@@ -60,31 +72,81 @@ class Balancers:
 
     def __init__(self, namespaces: Namespaces) -> None:
         self._namespaces = namespaces
-        self._closing = ThreadPoolExecutor(1, thread_name_prefix="balancers")
-        self._kinds: tuple[Translation, ...] = (NftablesNat(), XtablesNat())
-        self._translated: set[str] = set()
-        """The sandboxes that use NAT. They keep it, so that their connections survive."""
-        self._installed: dict[str, Balancer] = {}
-        """The balancers that this process has completely installed, by sandbox."""
-        self._without_udp: dict[str, int] = {}
-        """For each sandbox that had no UDP flow when last checked, its flow counter at that time."""
+        self._kinds: tuple[type[NftablesNat | XtablesNat], ...] = (NftablesNat, XtablesNat)
+        self._installed: dict[str, _Installed] = {}
+        self._changes = ChangeCache()
 
     def put(self, sandbox: str, balancer: Balancer) -> None:
-        """Install a sandbox's balancer. Raise OSError with each back end's error if none works."""
-        errors = []
-        if not (balancer.virtuals or balancer.ports or sandbox in self._translated):
+        """Install or update a sandbox's balancer. After an OSError, the next call installs it in full."""
+        installed = self._installed.get(sandbox)
+        before = installed.balancer if installed is not None else _EMPTY
+        try:
+            if installed is None or installed.nat is None:
+                self._install(sandbox, balancer)
+            else:
+                change = self._changes.between(before, balancer)
+                installed.nat.update(before, balancer, change)
+                installed.balancer = balancer
+                if change.leaves_stale_flows:
+                    self._delete_stale_flows(sandbox, before)
+            self._route(sandbox, before, balancer)
+        except BaseException:
+            self.forget(sandbox)
+            raise
+
+    def read(self, sandboxes: Iterable[str]) -> dict[str, Balancer]:
+        """Return the balancers that are known to be complete, by sandbox name. Forget all other sandboxes."""
+        complete = {each: self._installed[each].balancer for each in sandboxes if self._is_complete(each)}
+        for sandbox in self._installed.keys() - complete.keys():
+            self.forget(sandbox)
+        return complete
+
+    def forget(self, sandbox: str) -> None:
+        """Release a sandbox that is removed or rebuilt. An open socket would keep its namespace alive."""
+        installed = self._installed.pop(sandbox, None)
+        if installed is not None and installed.nat is not None:
+            installed.nat.close()
+
+    def close(self) -> None:
+        for sandbox in list(self._installed):
+            self.forget(sandbox)
+
+    def _is_complete(self, sandbox: str) -> bool:
+        installed = self._installed.get(sandbox)
+        if installed is not None and installed.nat is not None:
+            return installed.nat.is_intact()
+        if not self._namespaces.cached(sandbox, dns_redirect.is_installed):
+            return False
+        if installed is None and not self._has_nat(sandbox):
+            self._installed[sandbox] = _Installed(_EMPTY)
+        return sandbox in self._installed
+
+    def _has_nat(self, sandbox: str) -> bool:
+        """Report whether any worker has installed NAT rules in a sandbox."""
+        names: list[str] = []
+        for kind in self._kinds:
+            with closing(kind(partial(self._namespaces.entered, sandbox))) as nat:
+                names += nat.names()
+        return legacy_ipvs.was_used(names) or any(each.startswith(MARKER_PREFIX) for each in names)
+
+    def _install(self, sandbox: str, balancer: Balancer) -> None:
+        """Install a balancer in full. Raise OSError with each back end's error if none works."""
+        errors, had_nat = [], self._has_nat(sandbox)
+        if not (balancer.virtuals or balancer.ports or balancer.has_return_path or had_nat):
             try:
                 with self._namespaces.entered(sandbox):
-                    dns_redirect.install(MARK + balancer.mark)
+                    dns_redirect.install()
             except OSError as error:
                 errors.append(f"eBPF: {error.strerror or error}")
             else:
+                self._installed[sandbox] = _Installed(balancer)
                 return
         for kind in self._kinds:
             try:
-                with self._namespaces.entered(sandbox):
-                    self._translate(kind, sandbox, balancer)
+                nat = kind(partial(self._namespaces.entered, sandbox))
+                self._install_nat(sandbox, nat, balancer, had_nat=had_nat)
             except OSError as error:
+                self.forget(sandbox)
                 errors.append(f"{kind.name}: {error.strerror or error}")
             else:
                 if self._kinds != (kind,):
@@ -93,76 +155,41 @@ class Balancers:
                 return
         raise OSError(f"the kernel has no usable NAT ({'; '.join(errors)})")
 
-    def forget(self, sandbox: str) -> None:
-        """Drop the record of a sandbox that is removed or rebuilt."""
-        self._installed.pop(sandbox, None)
-
-    def close(self) -> None:
-        self._installed.clear()
-
-    def _translate(self, kind: Translation, sandbox: str, balancer: Balancer) -> None:
-        """Install a sandbox's balancer with one back end. The caller must be in the sandbox's namespace."""
-        if sandbox in self._translated and sandbox not in self._installed:
-            legacy_ipvs.clear()
-        kind.put(
-            balancer,
-            MARK + balancer.mark,
-            first=sandbox not in self._installed and not self._has_udp_timeouts(),
-        )
-        if balancer.ports:
-            _FORWARD.write_text("1")
-        if any(each.of_version(6) for each in balancer.ports):
-            _FORWARD_V6.write_text("1")
-        if sandbox not in self._installed:
+    def _install_nat(self, sandbox: str, nat: Translation, balancer: Balancer, *, had_nat: bool) -> None:
+        self._installed[sandbox] = _Installed(balancer, nat)
+        with self._namespaces.entered(sandbox):
+            if had_nat:
+                legacy_ipvs.clear()
+            nat.install(balancer, self._changes.between(_EMPTY, balancer))
             set_timeouts()
-        before = self._installed.get(sandbox)
-        if sandbox in self._translated and (before is None or leaves_stale_flows(before, balancer)):
-            self._delete_stale_flows(kind, sandbox, balancer)
-        self._translated.add(sandbox)
-        self._installed[sandbox] = balancer
+        self._delete_stale_flows(sandbox)
 
-    def _has_udp_timeouts(self) -> bool:
-        """Report whether a previous worker extended the conntrack timeouts of UDP flows in this namespace."""
-        netlink = Netlink(NETLINK_NETFILTER)
-        exists = has_table(netlink, UDP_TIMEOUT_TABLE)
-        self._closing.submit(netlink.close)
-        return exists
-
-    def _delete_stale_flows(self, kind: Translation, sandbox: str, balancer: Balancer) -> None:
-        """Delete a sandbox's stale UDP flows. Skip the costly conntrack dump if it has only DNS flows."""
-        netlink = Netlink(NETLINK_NETFILTER)
-        opened = kind.udp_flow_count(netlink)  # flows opened from now on use the new rules
-        has_udp = any(each.protocol == "udp" for each in balancer.ports)  # the counter misses incoming flows
-        if self._without_udp.pop(sandbox, None) != opened or opened is None or has_udp:
-            has_udp |= delete_udp_flows(netlink, stale_flow_test(balancer))
-        if opened is not None and not has_udp:
-            self._without_udp[sandbox] = opened
-        self._closing.submit(netlink.close)
-
-    def read(self, sandboxes: Iterable[str]) -> dict[str, Balancer]:
-        """Return the installed balancers by sandbox name."""
-        sandboxes = list(sandboxes)
-        self._translated.intersection_update(sandboxes)
-        self._installed = {
-            sandbox: self._installed[sandbox] for sandbox in sandboxes if sandbox in self._installed
-        }
-        self._without_udp = {
-            sandbox: self._without_udp[sandbox] for sandbox in sandboxes if sandbox in self._without_udp
-        }
-        balancers = {}
-        for sandbox in sandboxes:
+    def _route(self, sandbox: str, before: Balancer, after: Balancer) -> None:
+        """Set up forwarding in a mesh sandbox, and the return path in a sandbox behind the mesh."""
+        if after.ports:
             with self._namespaces.entered(sandbox):
-                names = list(chain.from_iterable(kind.names() for kind in self._kinds))
-                translated = _mark(names)
-                mark = translated or _mark(dns_redirect.names())
-            if translated or legacy_ipvs.was_used(names):
-                self._translated.add(sandbox)
-            if sandbox in self._translated and sandbox not in self._installed:
-                balancers[sandbox] = _INCOMPLETE
-            elif mark:
-                balancers[sandbox] = Balancer(mark)
-        return balancers
+                _FORWARD.write_text("1")
+                if any(each.of_version(6) for each in after.ports):
+                    _FORWARD_V6.write_text("1")
+                    return_path.resolve_ipv6_backends(before, after)
+        if (path := after.return_path) is not None and path != before.return_path:
+            if path.ports:
+                with self._namespaces.entered(sandbox):
+                    return_path.install(path)
+            return_path.admit_clients(self._namespaces.netlink(path.ingress.network), sandbox, path)
 
-
-def _mark(names: Iterable[str]) -> str:
-    return next((name.removeprefix(MARK) for name in names if name.startswith(MARK)), "")
+    def _delete_stale_flows(self, sandbox: str, before: Balancer = _EMPTY) -> None:
+        """Delete a sandbox's stale UDP flows. Skip the costly conntrack dump if it has only DNS flows."""
+        installed = self._installed[sandbox]
+        assert installed.nat is not None
+        opened = installed.nat.udp_flow_count()  # flows opened from now on use the new rules
+        ports = *before.ports, *installed.balancer.ports
+        has_udp = any(each.protocol == "udp" for each in ports)  # the counter misses incoming flows
+        if opened is None or opened != installed.count_without_udp or has_udp:
+            with self._namespaces.entered(sandbox):
+                netlink = Netlink(NETLINK_NETFILTER)
+                try:
+                    has_udp |= delete_udp_flows(netlink, stale_flow_test(installed.balancer, before))
+                finally:
+                    close_later(netlink)
+        installed.count_without_udp = None if has_udp else opened

@@ -33,6 +33,8 @@ from swarmnet.host.system import bpf
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, string, text, u32
 from swarmnet.worker.network.overlay.classifiers import FD, NAME, Direction, attach, filters
 
+_NAME: Final = "mark-e3b0c44298fc1c14"
+"""The name that the program has had in every release."""
 _LOOPBACK: Final = 1
 """The index of the loopback interface in every network namespace."""
 _TYPE, _VERSION, _PROTOCOL, _SOURCE, _TO, _SOURCE_PORT, _TO_PORT = 12, 14, 23, 26, 30, 34, 36
@@ -71,24 +73,19 @@ _PROGRAM: Final = assemble(
 )
 
 
-def install(mark: str) -> None:
-    """Attach the DNS redirect's BPF program, named `mark`, to loopback in the calling thread's namespace.
+def install() -> None:
+    """Attach the DNS redirect's BPF program to loopback in the calling thread's namespace.
 
     Do nothing if it is already there. Raise OSError if the kernel rejects the program.
     """
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
-        if mark not in _names(netlink):
-            attach(netlink, _LOOPBACK, Direction.IN, u32(FD, _loaded()) + text(NAME, mark))
+        if not is_installed(netlink):
+            attach(netlink, _LOOPBACK, Direction.IN, u32(FD, _loaded()) + text(NAME, _NAME))
 
 
-def names() -> list[str]:
-    """Return the names of the BPF programs on the loopback interface of the calling thread's namespace."""
-    with closing(Netlink(NETLINK_ROUTE)) as netlink:
-        return _names(netlink)
-
-
-def _names(netlink: Netlink) -> list[str]:
-    return [string(options, NAME) for options in filters(netlink, _LOOPBACK, Direction.IN)]
+def is_installed(netlink: Netlink) -> bool:
+    """Report whether the namespace of a routing socket has the DNS redirect's BPF program."""
+    return any(string(options, NAME) == _NAME for options in filters(netlink, _LOOPBACK, Direction.IN))
 
 
 @cache

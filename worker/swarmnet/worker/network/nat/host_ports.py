@@ -24,7 +24,7 @@ from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.balancing import Flow, HostPort
 from swarmnet.core.network.datapath.desired import Desired, needs_encap
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.core.network.datapath.ports import reserved_port_use
+from swarmnet.core.network.datapath.ports import is_published_on, reserved_port_use
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, update
@@ -75,7 +75,7 @@ class HostPorts:
         forwards = tuple(sorted(each for each in allowed if each not in conflicts))
         try:
             await self._publish(forwards, gateway, frozenset(chain.from_iterable(egress.values())))
-            await self._relays.update({each.number for each in forwards if each.protocol == "tcp"})
+            await self._relays.update(forwards)
         except (OSError, CommandFailed, NotSupportedHere) as error:
             reason = f"ports not published: {error}"
             self.unpublished = {each.id: reason for each in desired.sandboxes if each.host_ports}
@@ -89,8 +89,8 @@ class HostPorts:
 
     def poll(self) -> list[str]:
         """Check for port conflicts, and return the notices for operators that were not returned before."""
-        for port in set(map(_port, self._known)):
-            if is_taken(*port):
+        for port, host_ip in {(_port(each), each.host_ip) for each in self._known}:
+            if is_taken(*port, host_ip=host_ip):
                 self._report(
                     port, "is published for a service, so the host process listening on it gets no traffic"
                 )
@@ -102,7 +102,7 @@ class HostPorts:
 
     async def close(self) -> None:
         """Close the IPv6 relays and their connections. The firewall rules stay."""
-        await self._relays.update(set())
+        await self._relays.update(())
 
     async def remove(self, gateway: EgressGateway) -> None:
         """Unpublish all ports, including those that a previous worker left."""
@@ -125,11 +125,12 @@ class HostPorts:
 
     def _refused(self, desired: Desired, forwarded: AbstractSet[Port]) -> dict[Port, str]:
         """Return why each requested host port that is in use elsewhere cannot be newly published."""
-        published = set(map(_port, self._known))
+        published = {_port(each): each.host_ip for each in self._known}
+        wanted = {_port(each): each.host_ip for sandbox in desired.sandboxes for each in sandbox.host_ports}
         refused = {}
-        for port in _ports_of(desired):
+        for port, host_ip in wanted.items():
             owner = _reserved_use(port, desired)
-            if not owner and port not in published and is_taken(*port):
+            if not owner and published.get(port) != host_ip and is_taken(*port, host_ip=host_ip):
                 owner = "a host process is listening on it"
             if not owner and port in forwarded:
                 owner = "a rule in this host's firewall forwards it elsewhere"
@@ -144,7 +145,7 @@ class HostPorts:
         """Return the IPv6 forwards whose port a host process uses on IPv6 only. IPv4 is still published."""
         published = {_port(each) for each in self._known if ":" in each.address}
         new = (each for each in forwards if ":" in each.address and _port(each) not in published)
-        return frozenset(e for e in new if _port(e) not in self._relays and is_taken(*_port(e), version=6))
+        return frozenset(e for e in new if _port(e) not in self._relays and is_taken(*_port(e), 6, e.host_ip))
 
     def _report_ipv6_conflicts(self, conflicts: frozenset[Port]) -> None:
         for protocol, number in sorted(conflicts - self._ipv6_conflicts):
@@ -214,7 +215,7 @@ def _wanted(desired: Desired, egress: Mapping[str, Sequence[str]]) -> Iterator[P
     for sandbox in desired.sandboxes:
         for address in egress.get(sandbox.id, ()):
             for port in sandbox.host_ports:
-                yield PortForward(port.protocol, port.number, address, port.target)
+                yield PortForward(port.protocol, port.number, address, port.target, port.host_ip)
 
 
 def _is_gone(address: str, subnets: Iterable[IPv4Network | IPv6Network], sandboxes: AbstractSet[str]) -> bool:
@@ -226,14 +227,15 @@ def _delete_stale_flows(
     forwards: Iterable[PortForward], numbers: Iterable[int], is_gone: Callable[[str], bool]
 ) -> None:
     """Delete the conntrack entries of UDP ports that point to an old target or a removed sandbox."""
-    ends = {(each.number, ":" in each.address): (each.address, each.target) for each in forwards}
+    ends = {(each.number, ":" in each.address): each for each in forwards if each.protocol == "udp"}
 
     def is_stale(flow: Flow) -> bool:
         """Report whether a UDP flow's NAT translation differs from the one that a new flow would get."""
         reply_source = flow.reply_source, flow.target
-        return reply_source != ends.get(
-            (flow.number, ":" in flow.destination), (flow.destination, flow.number)
-        )
+        end = ends.get((flow.number, ":" in flow.destination))
+        if end is not None and is_published_on(end.host_ip, flow.destination):
+            return reply_source != (end.address, end.target)
+        return reply_source != (flow.destination, flow.number)
 
     with closing(Netlink(NETLINK_NETFILTER)) as netlink:
         for number in numbers:
@@ -256,4 +258,5 @@ def _load(memory: Path) -> tuple[PortForward, ...]:
 
 
 def _encode(forwards: Iterable[PortForward]) -> bytes:
-    return json.dumps([astuple(each) for each in forwards]).encode()
+    """Encode the forwards, without an empty `host_ip`, which releases up to 0.2.0 cannot read."""
+    return json.dumps([astuple(each)[: None if each.host_ip else -1] for each in forwards]).encode()

@@ -8,19 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Collection
+from collections.abc import Iterable
 from contextlib import closing
 from typing import Final
 
 import structlog
 
+from swarmnet.core.network.datapath.ports import host_subnet, is_published_on
+from swarmnet.core.network.firewall.published_ports import PortForward
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.network.nat.egress import HAS_IPV6
 
 log = structlog.get_logger()
 
-_LOOPBACK: Final = "127.0.0.1"
-"""The address at which the host reaches its own published ports."""
+_IP_FREEBIND: Final = 15
 _CHUNK_BYTES: Final = 1 << 18
 _MAX_CONNECTIONS: Final = 1000
 """The limit for each port, which leaves the worker descriptors for its own work."""
@@ -41,13 +42,21 @@ class Relays:
         protocol, number = port
         return protocol == "tcp" and number in self._relays
 
-    async def update(self, ports: Collection[int]) -> None:
-        """Relay exactly these ports, except those on which a host process already listens for IPv6."""
-        for number in self._relays.keys() - ports:
-            await self._relays.pop(number).close()
+    async def update(self, forwards: Iterable[PortForward]) -> None:
+        """Relay the TCP ports that are published on IPv6, unless a host process already listens on them."""
+        ports = {
+            each.number: each
+            for each in forwards
+            if each.protocol == "tcp" and ":" not in each.address and ":" in (each.host_ip or "::")
+        }
+        for number, relay in list(self._relays.items()):
+            if number in ports and ports[number].host_ip == relay.forward.host_ip:
+                relay.forward = ports[number]
+            else:
+                await self._relays.pop(number).close()
         self._taken.intersection_update(ports)
-        for number in sorted(ports - self._relays.keys()) if HAS_IPV6.exists() else ():
-            relay = _Relay(number)
+        for number in sorted(ports.keys() - self._relays.keys()) if HAS_IPV6.exists() else ():
+            relay = _Relay(ports[number])
             try:
                 await relay.open()
             except OSError as error:
@@ -61,14 +70,23 @@ class Relays:
 
 
 class _Relay:
-    def __init__(self, number: int) -> None:
-        self._number = number
+    def __init__(self, forward: PortForward) -> None:
+        self.forward = forward
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
 
     async def open(self) -> None:
         """Start listening. Raise OSError if the port is in use."""
-        listener = socket.create_server(("::", self._number), family=socket.AF_INET6, backlog=128)
+        subnet = host_subnet(self.forward.host_ip or "::")
+        listener = socket.socket(socket.AF_INET6)
+        try:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # the host may get the address later
+            listener.bind((str(subnet[0]) if subnet.num_addresses == 1 else "::", self.forward.number))
+        except OSError:
+            listener.close()
+            raise
         self._server = await asyncio.start_server(self._serve, sock=listener, limit=_CHUNK_BYTES)
 
     async def close(self) -> None:
@@ -81,8 +99,9 @@ class _Relay:
         assert task is not None
         self._connections.add(task)
         try:
-            if len(self._connections) <= _MAX_CONNECTIONS:
-                await _proxy(reader, writer, self._number)
+            is_published = is_published_on(self.forward.host_ip, writer.get_extra_info("sockname")[0])
+            if is_published and len(self._connections) <= _MAX_CONNECTIONS:
+                await _proxy(reader, writer, self.forward)
         except* OSError:
             writer.transport.abort()  # one side failed, so reset the other
         finally:
@@ -90,9 +109,9 @@ class _Relay:
             self._connections.remove(task)
 
 
-async def _proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int) -> None:
-    """Proxy a connection to the published port `number` until both directions end or one fails."""
-    backend_reader, backend_writer = await asyncio.open_connection(_LOOPBACK, number, limit=_CHUNK_BYTES)
+async def _proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, to: PortForward) -> None:
+    """Proxy a connection to a published port's sandbox until both directions end or one fails."""
+    backend_reader, backend_writer = await asyncio.open_connection(to.address, to.target, limit=_CHUNK_BYTES)
     _enable_keepalive(writer)
     _enable_keepalive(backend_writer)
     with closing(backend_writer):

@@ -1,0 +1,30 @@
+"""The host address and client address in --publish."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.service.publishing import change_ports, parse_ports
+from swarmnet.cli.parsing.values import port_text
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("127.0.0.1:8080:80", "127.0.0.1:8080->80/tcp"),
+        ("127.0.0.1::80", "127.0.0.1:->80/tcp"),
+        ("[::1]:8080:80", "[::1]:8080->80/tcp"),
+        ("10.0.0.0/8:53-54:53/udp", "10.0.0.0/8:53->53/udp 10.0.0.0/8:54->53/udp"),
+        ("published=8080,target=80,host-ip=10.0.0.0/8", "10.0.0.0/8:8080->80/tcp"),
+    ],
+)
+def test_host_address_is_parsed(text: str, shown: str) -> None:
+    assert " ".join(map(port_text, parse_ports(text))) == shown
+
+
+def test_options_without_a_published_number_apply_to_the_existing_port() -> None:
+    spec = types.ServiceSpec(endpoint=types.EndpointSpec(ports=parse_ports("8080:80")))
+    change_ports(spec, ["target=80,host-ip=127.0.0.1,client-address=keep"], [])
+    expected = types.PublishedPort(published=8080, target=80, host_ip="127.0.0.1", keep_client_address=True)
+    assert list(spec.endpoint.ports) == [expected]

@@ -1,0 +1,93 @@
+"""The load balancer backends and DNS records of one network, recomputed only for the groups that change."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+
+from swarmnet.core.differences import Index
+from swarmnet.core.ids import service_mark
+from swarmnet.core.network.datapath.balancing import MeshPort, VirtualIp, keep_positions
+from swarmnet.core.network.dns_names import EndpointGroup, Zone, select_backends
+from swarmnet.core.network.endpoints import Endpoint, with_ipv6
+
+
+class NetworkGroups:
+    """One network's endpoint groups. Inputs and outputs keep the identity of their unchanged items."""
+
+    def __init__(self, name: str, subnets: tuple[str, ...]) -> None:
+        self.zone = Zone(name, subnets)
+        self.virtuals: tuple[VirtualIp, ...] = ()
+        self.ports: tuple[MeshPort, ...] = ()
+        """The ports that a routing mesh on this network forwards."""
+        self._subnets = subnets
+        self._groups = Index[EndpointGroup, str](_mark)
+        self._local, self._remote, self._unconfirmed = (Index[Endpoint, str](_mark) for _ in range(3))
+        self._backends: dict[str, dict[int, tuple[str, ...]]] = {}
+        """The addresses that get new connections, by `service_mark` and IP version."""
+        self._virtuals: dict[str, list[VirtualIp]] = {}
+        self._ports: dict[str, list[MeshPort]] = {}
+        self._outdated_names: set[str] = set()
+
+    def update(
+        self,
+        groups: Sequence[EndpointGroup],
+        local: Sequence[Endpoint],
+        remote: Sequence[Endpoint],
+        unconfirmed: Sequence[Endpoint],
+    ) -> None:
+        """Bring `virtuals` and `ports` up to date. `unconfirmed` endpoints are on silent nodes."""
+        changed = self._groups.update(groups) | self._local.update(local)
+        changed |= self._remote.update(remote) | self._unconfirmed.update(unconfirmed)
+        self._outdated_names |= changed
+        if sum(map(self._balance, sorted(changed))):
+            self.virtuals = tuple(chain.from_iterable(self._virtuals.values()))
+            self.ports = tuple(chain.from_iterable(self._ports.values()))
+
+    def update_zone(self) -> None:
+        """Apply the updates so far to `zone`, from which queries are answered at once."""
+        for mark in sorted(self._outdated_names):
+            self.zone.update(mark, self._group(mark), self._confirmed(mark), self._unconfirmed[mark])
+        self._outdated_names.clear()
+
+    def has_serving(self, mark: str) -> bool:
+        """Report whether a group has an endpoint that accepts new connections."""
+        return any(each.serving for each in (*self._confirmed(mark), *self._unconfirmed[mark]))
+
+    def _group(self, mark: str) -> EndpointGroup | None:
+        return next(iter(self._groups[mark]), None)
+
+    def _confirmed(self, mark: str) -> tuple[Endpoint, ...]:
+        return self._local[mark] + self._remote[mark]
+
+    def _balance(self, mark: str) -> bool:
+        """Recompute a group's frontends, and report whether they changed."""
+        group = self._group(mark)
+        if group is None or not (group.virtual or group.ports):
+            self._virtuals.pop(mark, None)
+            self._ports.pop(mark, None)
+            return self._backends.pop(mark, None) is not None
+        backends = self._backends[mark] = self._select(mark, prefer_local=group.prefer_local)
+        virtuals = [VirtualIp(str(each), backends[each.version]) for each in group.virtual]
+        both = backends[4] + backends[6]
+        ports = [MeshPort(e.protocol, e.number, e.target, both, e.keep_client_address) for e in group.ports]
+        if (virtuals, ports) == (self._virtuals.get(mark), self._ports.get(mark)):
+            return False
+        self._virtuals[mark], self._ports[mark] = virtuals, ports
+        return True
+
+    def _select(self, mark: str, *, prefer_local: bool) -> dict[int, tuple[str, ...]]:
+        local = self._local[mark]
+        confirmed = local if prefer_local and any(each.serving for each in local) else self._confirmed(mark)
+        candidates = with_ipv6(confirmed, self._subnets), with_ipv6(self._unconfirmed[mark], self._subnets)
+        selected, before = select_backends(*candidates).get(mark, ()), self._backends.get(mark, {})
+        return {
+            version: keep_positions(
+                before.get(version, ()), [str(e) for e in selected if e.version == version]
+            )
+            for version in (4, 6)
+        }
+
+
+def _mark(of: Endpoint | EndpointGroup) -> str:
+    return service_mark(of.id)
