@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import signal
 import subprocess
 import sysconfig
@@ -18,6 +19,10 @@ from swarmnet.cli.lab import kernel
 from swarmnet.core.network.gossip import protocol
 
 _ON_SOURCES = pytest.StashKey[OnSources]()
+
+# Daemons inherit this, so a test with a missing image never contacts a registry that it did not start.
+os.environ["SWARMNET_ALLOWED_REGISTRIES"] = "127.0.0.1"
+os.environ.pop("SWARMNET_REGISTRY_MIRROR", None)
 
 # Use the same examples in every run, and no deadlines: the machine's speed is not under test.
 settings.register_profile(

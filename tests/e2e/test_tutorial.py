@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import pytest
+from tests import registries
 from tests.e2e.cli import shorten_retire_grace
 from tests.e2e.labs import SWARMNET, run_dir, running
 
@@ -34,11 +36,18 @@ def test_tutorial_commands_succeed() -> None:
     assert ran.returncode == 0, ran.stdout
 
 
-def test_readme_quick_start_creates_swarm_from_bare_hosts(tmp_path: Path) -> None:
+def test_readme_quick_start_creates_swarm_from_bare_hosts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     text = (ROOT / "README.md").read_text().partition("## Quick start")[2]
     session, refusal = re.findall(r"(?:^    .*\n)+", text, re.MULTILINE)[:2]
     init, join, *commands = re.sub(r"^    ", "", session, flags=re.MULTILINE).splitlines()
-    with running(tmp_path, "--no-join", "--managers", "1", "--workers", "2") as lab:
+    mirror = registries.use_lab_mirror(monkeypatch)
+    registries.add_web_server(tmp_path / "registry")
+    with (
+        running(tmp_path, "--no-join", "--managers", "1", "--workers", "2") as lab,
+        registries.serving(tmp_path / "registry", mirror, partial(lab.popen, "m1")),
+    ):
         printed = re.findall(r"^    (swarmnet swarm join .*)", run_script(lab, "m1", init), re.MULTILINE)[0]
         assert len(printed.split()) == len(join.partition("#")[0].split())
         for worker in ("w1", "w2"):

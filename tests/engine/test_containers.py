@@ -142,7 +142,7 @@ async def test_a_task_is_stopped_within_its_grace_period(bench: Bench) -> None:
     await bench.reached(types.TASK_STATE_RUNNING)
     bench.containers.stop(TASK)
     await bench.reached(types.TASK_STATE_SHUTDOWN)
-    assert bench.names() == {NAME, f"{NAME}.net"}
+    assert bench.names() == {NAME, f"{TASK}.net"}
 
 
 async def test_a_task_outlives_its_worker_and_its_engine(bench: Bench) -> None:

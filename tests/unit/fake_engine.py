@@ -42,7 +42,11 @@ class FakeEngine:
         self.histories = 0
         self.sent_bytes = 0
         self.waiting = 0
-        self.container: dict[str, Any] = {"State": {"Running": True, "Pid": 1, "ExitCode": 0}, "Config": {}}
+        self.container: dict[str, Any] = {
+            "Id": "c" * 64,
+            "State": {"Running": True, "Pid": 1, "ExitCode": 0},
+            "Config": {},
+        }
         self.open = 0
         self.containers: list[dict[str, Any]] = []
         self.images: set[str] = set()

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import os
 import random
+import shlex
 import signal
 import socket
 import sys
@@ -38,6 +39,7 @@ from swarmnet.worker.memory import make_full_collections_rare
 from swarmnet.worker.network.kvstore.stores.address import OPTIONS, StoreAddress
 from swarmnet.worker.network.kvstore.stores.address import parse as parse_store
 from swarmnet.worker.network.kvstore.stores.open import check_client
+from swarmnet.worker.orchestrator.images.oci import ARCHITECTURES
 
 if TYPE_CHECKING:
     from swarmnet.core.network.keys.pair_key import PairKey
@@ -175,6 +177,7 @@ def config_of(arguments: argparse.Namespace) -> Config:
 
     Raise InvalidArgument for an invalid address or subnet, and FailedPrecondition for an unusable directory.
     """
+    _check_architecture()
     store = _cluster_store(arguments)
     named = arguments.cluster_advertise or arguments.advertise_addr
     advertise = own_address.validate(named or detect(), _ADVERTISE)
@@ -251,10 +254,20 @@ def _store_keys(file: Path | None, store: StoreAddress | None) -> tuple[SecretBy
         )
     try:
         if file.stat().st_mode & 0o077:
-            raise FailedPrecondition(f"{file} is accessible to other users", hint=f"chmod 600 {file}")
+            raise FailedPrecondition(
+                f"{file} is accessible to other users", hint=f"chmod 600 {shlex.quote(str(file))}"
+            )
         return parse_keys(file.read_bytes())
     except OSError as error:
         raise InvalidArgument(f"cannot read {file}: {error.strerror}", hint=f"See {_STORE}-keys.") from None
+
+
+def _check_architecture() -> None:
+    if (machine := os.uname().machine) not in ARCHITECTURES:
+        raise FailedPrecondition(
+            f"the architecture {machine} is not supported",
+            hint=f"Use a host with {' or '.join(ARCHITECTURES)}.",
+        )
 
 
 def _check_engine(url: str) -> None:

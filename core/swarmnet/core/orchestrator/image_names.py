@@ -3,6 +3,7 @@
 image                           directory
 nginx:latest                    nginx:latest, also found as nginx
 registry.example:5000/web:2     registry.example:5000%2Fweb:2
+nginx:1, pulled                 nginx:1@sha256:DIGEST
 """
 
 from __future__ import annotations
@@ -47,3 +48,24 @@ def untagged(name: str) -> str:
     ('nginx', 'me/web:2', 'localhost/web')
     """
     return familiar(name).removesuffix(_LATEST)
+
+
+def pinned(name: str, digest: str) -> str:
+    """Return the name of an image with a digest in its registry, or `name` if the digest is empty."""
+    return f"{untagged(name.partition('@')[0])}@{digest}" if digest else name
+
+
+def pulled_folder_of(name: str, digest: str) -> str:
+    """Return the name of a pulled image's directory in the store. Raise ValueError for an invalid name."""
+    return f"{folder_of(untagged(name.partition('@')[0]))}@{digest}"
+
+
+def refers_to(ref: str, stored: str) -> bool:
+    """Report whether `ref` names a stored image. Without a digest, it names every pulled version of a tag.
+
+    >>> refers_to("nginx:latest", "nginx@sha256:00"), refers_to("nginx@sha256:11", "nginx@sha256:00")
+    (True, False)
+    """
+    name, _, digest = ref.partition("@")
+    stored_name, _, stored_digest = stored.partition("@")
+    return untagged(name) == untagged(stored_name) and digest in ("", stored_digest)

@@ -1,10 +1,11 @@
-"""The registry part of image names (https://github.com/distribution/reference)."""
+"""The parts of image names (https://github.com/distribution/reference)."""
 
 from __future__ import annotations
 
 from typing import Final
 
 DOCKER_HUB: Final = "docker.io"
+DOCKER_HUB_NAMES: Final = (DOCKER_HUB, "index.docker.io")
 
 
 def registry_of(image: str) -> str:
@@ -27,3 +28,17 @@ def full_name(image: str) -> str:
     if image.startswith(f"{registry}/"):
         return image
     return f"{registry}/{image}" if "/" in image else f"{registry}/library/{image}"
+
+
+def repository_and_reference(image: str) -> tuple[str, str]:
+    """Return an image's path in its registry, and its digest or else its tag.
+
+    >>> repository_and_reference("docker.io/nginx"), repository_and_reference("a.b:5000/c/d:1@sha256:00")
+    (('library/nginx', 'latest'), ('c/d', 'sha256:00'))
+    """
+    name, _, digest = image.partition("@")
+    registry = registry_of(name)
+    repository, _, tag = name.removeprefix(f"{registry}/").partition(":")
+    if registry in DOCKER_HUB_NAMES and "/" not in repository:
+        repository = f"library/{repository}"
+    return repository, digest or tag or "latest"

@@ -2,8 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
+
+PULLING: Final = "pulling image"
+"""The beginning of a preparing task's message while its node downloads the image."""
+_STARTING: Final = "not healthy yet"
+"""The beginning of a preparing task's message once its process runs. TaskState is ordered, and has no number
+between PREPARING and RUNNING.
+"""
 
 
 def task_name(service: str, slot: int, node_id: str) -> str:
@@ -14,6 +23,21 @@ def task_name(service: str, slot: int, node_id: str) -> str:
 def state_name(state: types.TaskState.ValueType) -> str:
     """Return a state's display name, such as `Running` for TASK_STATE_RUNNING."""
     return types.TaskState.Name(state).removeprefix("TASK_STATE_").capitalize()
+
+
+def starting_message(check_output: str) -> str:
+    """Return the message of a task whose process runs but has not passed its health check."""
+    return f"{_STARTING}: {check_output}" if check_output else _STARTING
+
+
+def is_starting(task: types.Task) -> bool:
+    """Report whether the task's process runs but has not passed its health check."""
+    return task.state == types.TASK_STATE_PREPARING and task.message.startswith(_STARTING)
+
+
+def shown_state(task: types.Task) -> str:
+    """Return the display name of a task's current state, including docker's `Starting`."""
+    return "Starting" if is_starting(task) else state_name(task.state)
 
 
 def desired_state(task: types.Task) -> types.TaskState.ValueType:

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 _LIBRARY: Final = "libseccomp.so.2"
 _ALLOW: Final = 0x7FFF0000
-_NOTIFY: Final = 0x7FC00000
 _ERRNO: Final = 0x00050000
 _BAD_ARCHITECTURE: Final = 2
 _OPTIMIZE: Final = 8
@@ -61,16 +60,7 @@ def calls(newest: int) -> set[str]:
 
 def compile_filter(rules: Iterable[Rule]) -> bytes:
     """Compile the rules to a BPF filter in which unlisted calls fail with ENOSYS. May raise OSError."""
-    actions = ((call, _ERRNO | error if error else _ALLOW, condition) for call, error, condition in rules)
-    return _compiled(actions, _ERRNO | errno.ENOSYS)
-
-
-def compile_notify_filter(names: Iterable[str]) -> bytes:
-    """Compile a filter that sends these calls to a supervisor (seccomp_unotify(2)) and allows all others."""
-    return _compiled(((name, _NOTIFY, None) for name in names), _ALLOW)
-
-
-def _compiled(actions: Iterable[tuple[str, int, Condition | None]], default_action: int) -> bytes:
+    default_action = _ERRNO | errno.ENOSYS
     library = _load()
     context = ctypes.c_void_p(library.seccomp_init(default_action))
     try:
@@ -78,7 +68,8 @@ def _compiled(actions: Iterable[tuple[str, int, Condition | None]], default_acti
         _check(library.seccomp_attr_set(context, _OPTIMIZE, _BINARY_TREE))
         for architecture in _architectures(library)[1:]:
             _check(library.seccomp_arch_add(context, architecture))
-        for call, action, condition in actions:
+        for call, error, condition in rules:
+            action = _ERRNO | error if error else _ALLOW
             number = library.seccomp_syscall_resolve_name(call.encode())
             conditions = () if condition is None else (ctypes.byref(condition),)
             count = len(conditions)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cached_property
+
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
@@ -17,6 +19,7 @@ from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.paging import list_page
 from swarmnet.manager.control.policy import check_rules
+from swarmnet.manager.control.specs.image_digests import Lookup, Resolver
 from swarmnet.manager.control.specs.ports import keep_allocated_ports, resolve_ports
 from swarmnet.manager.control.specs.registry_auth import check_same_credentials, store_credentials
 from swarmnet.manager.control.specs.releases import check_managers
@@ -24,7 +27,6 @@ from swarmnet.manager.control.specs.sent_specs import export_service, is_same, r
 from swarmnet.manager.control.specs.service_spec import (
     check_host_health_options,
     check_host_tasks,
-    check_image,
     check_replicas,
     validated_spec,
 )
@@ -36,6 +38,10 @@ from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 
 
 class ServiceHandlers(HandlerGroup):
+    @cached_property
+    def _resolver(self) -> Resolver:
+        return Resolver()
+
     async def CreateService(
         self, request: control.CreateServiceRequest, context: object
     ) -> control.CreateServiceResponse:
@@ -43,6 +49,7 @@ class ServiceHandlers(HandlerGroup):
         if spec.mesh:
             raise InvalidArgument("only the managers can create the routing mesh service")
         call = call_of(request)
+        image = await self._resolver.look_up(self._store.state, request, types.ServiceSpec())
 
         def decide(transaction: Transaction) -> control.CreateServiceResponse:
             service_id, exists = self._find_created(
@@ -50,7 +57,7 @@ class ServiceHandlers(HandlerGroup):
             )
             if not exists:
                 _check_name_free(transaction, spec.name)
-                check_image(spec.image, transaction.scan(types.Node))
+                image.apply(transaction, spec, types.ServiceSpec())
                 check_host_health_options(spec)
                 check_host_tasks(spec)
                 service = types.Service(meta=types.Meta(id=service_id), spec=spec, spec_version=1)
@@ -65,7 +72,8 @@ class ServiceHandlers(HandlerGroup):
                 transaction.put(service)
             taken = lookup.service(transaction, service_id).spec
             check_same_credentials(transaction, taken, request, self._store.state.applied(call.key))
-            return control.CreateServiceResponse(id=service_id, warnings=warnings_of(transaction, taken))
+            warnings = [*image.warnings(taken), *warnings_of(transaction, taken)]
+            return control.CreateServiceResponse(id=service_id, warnings=warnings)
 
         return await self._store.transact(decide, call)
 
@@ -105,6 +113,10 @@ class ServiceHandlers(HandlerGroup):
         self, request: control.UpdateServiceRequest, context: object
     ) -> control.UpdateServiceResponse:
         call, spec = call_of(request), _spec_from_request(request)
+        before = lookup.service(self._store.state, request.ref).spec
+        image = Lookup(before.image_digest)
+        if request.resolve_image or spec.image != before.image:
+            image = await self._resolver.look_up(self._store.state, request, before)
 
         def decide(transaction: Transaction) -> types.Service:
             service = transaction.edit(lookup.service(transaction, request.ref))
@@ -119,10 +131,9 @@ class ServiceHandlers(HandlerGroup):
                 keep_allocated_ports(spec, service.spec)
                 resolve_ports(transaction, service.meta.id, spec, seconds(self._store.now()))
                 store_credentials(transaction, spec, service.spec, request)
+                image.apply(transaction, spec, service.spec)
                 record_sent_service(transaction, spec, request.spec)
                 check_host_tasks(spec, service.spec)
-                if spec.image != service.spec.image:
-                    check_image(spec.image, transaction.scan(types.Node))
                 if (spec.image, spec.health) != (service.spec.image, service.spec.health):
                     check_host_health_options(spec)  # an unchanged check may date from 0.1.0
                 if _apply_spec(service, spec, seconds(self._store.now())):
@@ -130,7 +141,7 @@ class ServiceHandlers(HandlerGroup):
             return service
 
         service = await self._commit_change(decide, call)
-        warnings = warnings_of(Transaction(self._store.state), service.spec)
+        warnings = [*image.warnings(service.spec), *warnings_of(Transaction(self._store.state), service.spec)]
         return control.UpdateServiceResponse(service=self._service_view(service), warnings=warnings)
 
     async def RollbackService(self, request: control.GetRequest, context: object) -> control.ServiceView:

@@ -23,7 +23,7 @@ def prepare_rollback(transaction: Transaction, service: types.Service, now: floa
     spec, name = types.ServiceSpec(), service.spec.name
     spec.CopyFrom(service.previous_spec)
     try:
-        if spec.image != service.spec.image:
+        if spec.image != service.spec.image and not spec.image_digest:
             check_image(spec.image, transaction.scan(types.Node))
         for secret in spec.secrets:
             _resolve_reference(transaction, types.Secret, secret, "secret")

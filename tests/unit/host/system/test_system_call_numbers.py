@@ -8,7 +8,7 @@ from typing import Final
 import pytest
 
 from swarmnet.host.system import bpf, libc, seccomp
-from swarmnet.worker.orchestrator.sandbox import restrictions, rootfs, seccomp_notify
+from swarmnet.worker.orchestrator.sandbox import restrictions, rootfs
 
 _ARCHITECTURES: Final = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 """AUDIT_ARCH_ of linux/audit.h."""
@@ -19,7 +19,6 @@ def test_system_call_numbers_match_libseccomp(machine: str) -> None:
     ours = {
         "bpf": bpf._SYSCALL[machine],
         "keyctl": restrictions._SYS_KEYCTL[machine],
-        "seccomp": restrictions._SYS_SECCOMP[machine],
         "pivot_root": rootfs._SYS_PIVOT_ROOT[machine],
         "mount_setattr": rootfs._SYS_MOUNT_SETATTR,
         "clone3": libc._SYS_CLONE3,
@@ -34,12 +33,3 @@ def test_system_call_numbers_match_libseccomp(machine: str) -> None:
 def test_filters_cover_32_bit_programs_on_both_architectures() -> None:
     """The kernel also runs 32-bit programs, whose system calls have different numbers."""
     assert seccomp._COMPAT_ARCHITECTURE.keys() == set(_ARCHITECTURES.values())
-
-
-def test_numbers_of_calls_handled_by_a_tasks_init_match_libseccomp() -> None:
-    """On aarch64, some of these calls exist only for 32-bit programs."""
-    resolve = seccomp._load().seccomp_syscall_resolve_name_arch
-    machines = (*_ARCHITECTURES.values(), *seccomp._COMPAT_ARCHITECTURE.values())
-    for name, ours in seccomp_notify.NUMBERS.items():
-        theirs = {each: resolve(ctypes.c_uint32(each), name.encode()) for each in machines}
-        assert {machine: number for machine, number in theirs.items() if number >= 0} == ours

@@ -1,7 +1,7 @@
 """One interface to a node's executors.
 
-The image `host` and the images in the worker's store run as processes. All other images run as containers, if
-the node has a Docker engine.
+Tasks run as processes. On a node with a Docker engine, only the image `host` and loaded images do, and all
+other images run as containers.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class Executors:
         self.image_service = ImageService(store, self._scan_store)
         self._all: tuple[Runner, ...] = (processes,) if containers is None else (processes, containers)
         self.images: tuple[str, ...] = (HOST,)
-        """The names of the images that run as processes."""
+        """The names of `host` and the loaded images."""
 
     @property
     def names(self) -> list[str]:
@@ -173,22 +173,14 @@ class Executors:
         if self._containers is not None:
             by_container = [each for each in question.tasks if each.task_id in contained]
             request = dispatcher.LogQuestion(tasks=by_container, since=question.since)
-            try:
-                answer.MergeFrom(await self._containers.read_logs(request))
-            except FailedPrecondition:
-                if not answer.lines:
-                    raise
-                answer.MergeFrom(dispatcher.LogAnswer(next=by_container, more=True))
+            answer.MergeFrom(await self._containers.read_logs(request))
         return answer
 
     async def read_container(self, request: dispatcher.LogPosition) -> dispatcher.LogAnswer | None:
         """Return a container task's log lines from a position on, or None if the task is not a container."""
         if self._containers is None or request.task_id not in self._containers.statuses():
             return None
-        try:
-            return await self._containers.read_logs(dispatcher.LogQuestion(tasks=[request]))
-        except FailedPrecondition:  # the engine is unreachable: the caller retries at the same position
-            return dispatcher.LogAnswer(next=[request])
+        return await self._containers.read_logs(dispatcher.LogQuestion(tasks=[request]))
 
     async def wait_until_unused(self, task_id: str) -> None:
         """Wait until the standalone container that uses an attachment is gone. Without an engine, return

@@ -3,11 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
 LONG_S: Final = 10.0
+_MAX_PAUSE_S: Final = 30.0
+
+
+class Progress:
+    """A changing status message. Each report costs a Raft write, so they become rarer as the step goes on."""
+
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
+        self._text = ""
+        self._began = self._next_at = time.monotonic()
+
+    def update(self, text: str) -> None:
+        now = time.monotonic()
+        if text != self._text and now >= self._next_at:
+            self._text, self._next_at = text, now + min(1 + (now - self._began) / 10, _MAX_PAUSE_S)
+            self._report(text)
 
 
 @contextmanager

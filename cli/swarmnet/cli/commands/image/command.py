@@ -157,15 +157,17 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
     copies: dict[tuple[str, str], list[images_pb2.Image]] = {}
     for each in filter(matches, images):
         copies.setdefault((each.name, each.id), []).append(each)
-    IMAGES.print([_row(each, whole=no_trunc) for each in copies.values()], format_=format_, quiet=quiet)
+    IMAGES.print(
+        [_row(each, whole=no_trunc or quiet) for each in copies.values()], format_=format_, quiet=quiet
+    )
 
 
 def _row(copies: Sequence[images_pb2.Image], *, whole: bool) -> Row:
-    """Return one image's table row, given its copies on all nodes. `whole` keeps the ID untruncated."""
+    """Return one image's table row, given its copies on all nodes. `whole` keeps the digests whole."""
     newest = max(copies, key=lambda each: each.loaded_at.ToNanoseconds())
     id_ = newest.id if whole else newest.id.removeprefix("sha256:")[:_SHORT_ID]
     return {
-        "Name": newest.name,
+        "Name": newest.name if whole else newest.name.partition("@")[0],
         "ID": id_,
         "Size": size_text(newest.size_bytes, 1000),
         "LoadedAt": ago(newest.loaded_at),

@@ -172,6 +172,7 @@ def _update_request(
     spec = service_.spec
     if given["image"] is not None:
         spec.image = given["image"]
+        del spec.platforms[:]  # they describe the old image
     if given["args"] is not None:
         spec.command[:] = split_arguments(given["args"])
     spec.force_update += given["force"]
@@ -184,6 +185,7 @@ def _update_request(
         ref=service_.meta.id,
         spec=spec,
         version=service_.meta.version,
+        resolve_image=given["image"] is not None,
         registry_auth=_find_auth(spec) if given["with_registry_auth"] else None,
     )
 

@@ -13,7 +13,7 @@ from swarmnet.cli.output.progress import newer_of
 from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE, may_restart
-from swarmnet.core.orchestrator.task_display import state_name, task_name
+from swarmnet.core.orchestrator.task_display import shown_state, state_name, task_name
 
 _LISTED_TASKS: Final = 20
 """Maximum number of tasks listed individually. Above it only the total is shown, as in docker."""
@@ -172,7 +172,7 @@ class Convergence:
         """Return a task's line for a terminal: a progress bar, or the reason why it is not running."""
         if task is None:
             return ""
-        word, reason = state_name(task.state).lower(), _own_reason(task)
+        word, reason = shown_state(task).lower(), _own_reason(task)
         if not reason and (failed := self._failure_before(task)):
             reason = f"failed: {failed}"
         if reason and not _is_running(task):
@@ -188,7 +188,7 @@ class Convergence:
         """Return a task's line for non-terminal output, which changes on failures but not on each step."""
         if task is None:
             return "starting"
-        word = state_name(task.state).lower()
+        word = shown_state(task).lower()
         reason = "" if _is_running(task) or task.state in _FAILED else _own_reason(task)
         if reason:
             return f"{word}: {reason}"

@@ -43,6 +43,8 @@ def service_document(view: control_pb2.ServiceView) -> Mapping[str, Any]:
         "Spec": spec,
         "Endpoint": endpoint_document(service, spec["EndpointSpec"]),
     }
+    if service.spec.image_digest:
+        document["ImageDigest"] = service.spec.image_digest
     if service.HasField("previous_spec"):
         document["PreviousSpec"] = spec_document(service.previous_spec)
     if (status := service.update_status).state:
@@ -82,6 +84,7 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("UpdateConfig", _policy_lines(spec.update, "Update")),
         ("RollbackConfig", _policy_lines(spec.rollback, "Rollback")),
         ("Image", spec.image),
+        ("Image Digest", spec.image_digest),
         ("Args", " ".join(spec.command)),
         ("Env", list(spec.env)),
         ("Mounts", [f"{each.target} ({_mount_text(each)})" for each in spec.mounts]),

@@ -15,7 +15,13 @@ from swarmnet.cli.parsing.filters import Matcher, has_label
 from swarmnet.cli.parsing.values import port_text
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.orchestrator.modes import mode_name
-from swarmnet.core.orchestrator.task_display import desired_state, published_on_node, state_name, task_name
+from swarmnet.core.orchestrator.task_display import (
+    desired_state,
+    published_on_node,
+    shown_state,
+    state_name,
+    task_name,
+)
 
 SERVICES: Final = Listing(
     {
@@ -111,7 +117,7 @@ def _task_row(task: types.Task, name: str, hostnames: Mapping[str, str]) -> Row:
         "Image": task.spec.image,
         "Node": hostnames.get(task.node_id, task.node_id),
         "DesiredState": state_name(_desired(task)),
-        "CurrentState": f"{state_name(task.state)} {ago(task.state_at)}".strip(),
+        "CurrentState": f"{shown_state(task)} {ago(task.state_at)}".strip(),
         "Error": _quoted(task.message),
         "Ports": ",".join(port_text(port) for port in published_on_node(task)),
         "NodeID": task.node_id,

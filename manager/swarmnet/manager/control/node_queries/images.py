@@ -9,7 +9,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import ImagePortion, ImagesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
-from swarmnet.core.orchestrator.image_names import untagged
+from swarmnet.core.orchestrator.image_names import pinned, refers_to, untagged
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.uses import uses_on
@@ -42,7 +42,7 @@ class ImageHandlers(HandlerGroup):
     async def RemoveImage(self, request: control.ImageRequest, context: object) -> control.RemoveResponse:
         nodes = [request.node] if request.node else []
         listed = await self.ListImages(control.ListImagesRequest(nodes=nodes), context)
-        images = [each for each in listed.images if untagged(request.ref) == untagged(each.name)]
+        images = [each for each in listed.images if refers_to(request.ref, each.name)]
         if not images:
             raise NotFound(
                 "; ".join([f"no such image: {request.ref}", *listed.warnings]),
@@ -93,4 +93,4 @@ class ImageHandlers(HandlerGroup):
 
 
 def _image_of(spec: types.ServiceSpec) -> tuple[str]:
-    return (untagged(spec.image),)
+    return (untagged(pinned(spec.image, spec.image_digest)),)

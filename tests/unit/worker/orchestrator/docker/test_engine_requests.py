@@ -12,7 +12,9 @@ from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.text.timestamps import duration
 from swarmnet.worker.orchestrator.docker import requests
-from swarmnet.worker.orchestrator.process.executor import TaskSpec
+from swarmnet.worker.orchestrator.process.executor import TaskSpec, task_spec
+
+SYSCTLS = {"net.ipv4.ip_unprivileged_port_start": "0", "net.ipv4.ping_group_range": "0 2147483647"}
 
 
 def host_config(hidden: Path, **service_options: Any) -> dict[str, Any]:
@@ -41,7 +43,7 @@ def test_no_new_privileges_is_set_unless_service_adds_setuid(tmp_path: Path) -> 
         ({"CapabilityDrop": ["CAP_NET_RAW"]}, "CapDrop", [], ["CAP_NET_RAW"]),
         ({"CapabilityAdd": ["CAP_KILL"]}, "CapAdd", [], ["CAP_KILL"]),
         ({"Groups": ["audio"]}, "GroupAdd", [], ["audio"]),
-        ({"Sysctls": {"kernel.shmmax": "1"}}, "Sysctls", {}, {"kernel.shmmax": "1"}),
+        ({"Sysctls": {"kernel.shmmax": "1"}}, "Sysctls", SYSCTLS, SYSCTLS | {"kernel.shmmax": "1"}),
         (
             {"Ulimits": [{"Name": "nofile", "Soft": 1, "Hard": 2}]},
             "Ulimits",
@@ -128,3 +130,14 @@ def test_private_directories_are_refused_as_source_and_covered_inside_binds(tmp_
             ("bind", "/all"),
             ("tmpfs", "/all/lib/swarmnet"),
         ]
+
+
+def test_container_has_dockers_labels_and_the_services_digest(tmp_path: Path) -> None:
+    service = types.ServiceSpec(image="web:1", image_digest="sha256:00")
+    spec = task_spec(
+        types.Task(meta=types.Meta(id="t"), service_id="s", slot=1, spec=service), "web", tmp_path
+    )
+    request = requests.for_task(spec, {}, "holder", (), ())
+    assert request["Image"] == "web:1@sha256:00"
+    assert request["Labels"]["com.docker.swarm.task.name"] == "web.1.t"
+    assert requests.for_holder(spec, {})["Labels"] == {}

@@ -249,3 +249,16 @@ async def test_loading_replaces_the_image_of_the_same_name(service: ImageService
     store.release("old")
     await asyncio.gather(service.sweep())
     assert not old.exists()
+
+
+async def test_multi_platform_archive_of_another_machine_is_loaded(
+    service: ImageService, tmp_path: Path
+) -> None:
+    with tarfile.open(fileobj=io.BytesIO(docker_archive("nginx", architecture="s390x"))) as saved:
+        foreign = [(each, saved.extractfile(each).read() if each.isfile() else b"") for each in saved]
+    oci_archive(tmp_path)
+    layout = tmp_path / "nginx"
+    own = [
+        file(str(each.relative_to(layout)), each.read_bytes()) for each in layout.rglob("*") if each.is_file()
+    ]
+    assert (await load(service, packed([*foreign, *own]), name="nginx")).error == ""

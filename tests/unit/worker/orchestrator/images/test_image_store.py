@@ -14,7 +14,7 @@ import pytest
 from tests.unit.image_layouts import Layout, file, folder, link, packed
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import FailedPrecondition, NotFound
+from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.manager.orchestrator.scheduler_filters import has_image
 from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, ImageStore, User, arguments_of
@@ -45,15 +45,9 @@ async def test_host_image_always_exists(store: ImageStore) -> None:
     assert (await store.prepare(HOST, TASK)).root == Path("/")
 
 
-async def test_unknown_image_error_lists_available_images(store: ImageStore, layout: Layout) -> None:
-    with pytest.raises(NotFound, match="no such image on this node: nginx") as caught:
-        await store.prepare("nginx", TASK)
-    assert caught.value.hint == "This node has: host, web."
-
-
 @pytest.mark.parametrize("name", ["..", ".", "", "../store/web", "web/../web"])
 async def test_image_name_is_not_treated_as_a_path(store: ImageStore, layout: Layout, name: str) -> None:
-    with pytest.raises(NotFound):
+    with pytest.raises(FailedPrecondition, match="invalid image name"):
         await store.prepare(name, TASK)
 
 

@@ -197,11 +197,10 @@ async def test_task_that_cannot_start_is_rejected_with_the_reason(
     assert (await bench.reached(types.TASK_STATE_REJECTED)).message == message
 
 
-async def test_missing_image_is_rejected_with_advice(bench: Bench) -> None:
+async def test_image_that_cannot_be_pulled_is_rejected(bench: Bench) -> None:
     bench.start(image="nginx")
     message = (await bench.reached(types.TASK_STATE_REJECTED)).message
-    assert message.startswith("no such image on this node: nginx. ")
-    assert "`docker save nginx | swarmnet image load`" in message
+    assert message.startswith("cannot pull image nginx: the registry docker.io is not in ")
 
 
 async def test_a_missing_namespace_starts_nothing(bench: Bench) -> None:
@@ -275,10 +274,10 @@ def mini(bench: Bench) -> Path:
     return root
 
 
-async def test_an_image_is_read_only_and_sees_nothing_of_the_host(bench: Bench, mini: Path) -> None:
+async def test_a_read_only_image_sees_nothing_of_the_host(bench: Bench, mini: Path) -> None:
     script = "touch /x || touch /usr/x || touch /proc/sys/x || echo read-only; touch /tmp/x && echo tmp; "
     script += f"echo 1 >/dev/null; ls -A {bench.state_dir}; echo $PATH"
-    bench.start("sh", "-c", script, image="mini")
+    bench.start("sh", "-c", script, image="mini", read_only=True)
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert {"read-only", "tmp"} <= set(bench.log().splitlines())
     assert f"cannot access '{bench.state_dir}'" in bench.log()

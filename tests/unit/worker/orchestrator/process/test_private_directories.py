@@ -21,7 +21,6 @@ from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, be
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import private, private_watch
 from swarmnet.worker.orchestrator.process.taskdir import Launch, TaskDirectory
-from swarmnet.worker.orchestrator.sandbox.inotify_guard import _user_and_filters
 
 __all__ = ["bench", "mini", "namespace"]
 
@@ -187,9 +186,6 @@ def test_process_name_cannot_fake_root(name: bytes) -> None:
         assert process.stdout is not None
         process.stdout.readline()
         assert not private.is_host_root_process(str(process.pid))
-        seen = _user_and_filters(process.pid)
-        assert seen is not None
-        assert seen[0] == 65534
 
 
 def test_client_connections_do_not_count_as_new_daemons(tmp_path: Path) -> None:

@@ -159,8 +159,8 @@ def test_invalid_server_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_unsupported_bind_volume_option_is_refused() -> None:
-    with pytest.raises(FailedPrecondition, match="no option 'noexec'"):
-        launch_fields._volume_file_system(volume(type="none", device="/srv", o="bind,noexec"))
+    with pytest.raises(FailedPrecondition, match="no option 'size'"):
+        launch_fields._volume_file_system(volume(type="none", device="/srv", o="bind,size=1m"))
 
 
 @pytest.fixture

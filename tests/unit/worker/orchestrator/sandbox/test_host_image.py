@@ -120,15 +120,14 @@ async def test_root_writes_to_a_resolv_conf_in_memory(bench: Bench, mini: Path) 
 
 _KEEP: Final = """
 import os, sys
-from swarmnet.worker.orchestrator.sandbox import rootfs, seccomp_notify
-from swarmnet.worker.orchestrator.shim import supervision
+from swarmnet.worker.orchestrator.sandbox import rootfs
+from swarmnet.worker.orchestrator.shim.etc_watch import EtcWatch
 rootfs.make_mounts_private()
 os.system("mount --bind etc /etc")
-server = seccomp_notify.SyscallServer(".", os.getppid(), supervision.open_signalfd())
-rootfs.set_up_host_root([], [], "own")
-server.watch_resolv_conf()
+rootfs.set_up_host_root([], [], {"resolv.conf": b"own"})
+watch = EtcWatch(["resolv.conf"])
 print(flush=True)
-server.serve(None)
+watch.wait(None)
 """
 _REMOVE: Final = "rm etc/resolv.conf; ln -s ../run/elsewhere/resolv.conf etc"
 
@@ -136,7 +135,7 @@ _REMOVE: Final = "rm etc/resolv.conf; ln -s ../run/elsewhere/resolv.conf etc"
 @pytest.mark.parametrize("replace", ["mv new etc/resolv.conf", _REMOVE])
 def test_task_keeps_its_resolv_conf_when_host_replaces_it(tmp_path: Path, replace: str) -> None:
     (tmp_path / "etc").mkdir()
-    for name in ("own", "new", "etc/resolv.conf"):
+    for name in ("new", "etc/resolv.conf"):
         (tmp_path / name).write_text(name)
     command = ["unshare", "--mount", "--net", sys.executable, "-c", _KEEP]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as init:

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,8 +30,9 @@ from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.api.v1.execution_pb2 import ExecSpec
 from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.docker.engine_attachments import TASK_LABEL
-from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, SwarmnetError
+from swarmnet.core.errors import DeadlineExceeded, SwarmnetError
 from swarmnet.core.limits import EXECUTION_TIMEOUT_S
+from swarmnet.core.orchestrator.task_display import starting_message
 from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.orchestrator import long_waits
 from swarmnet.worker.orchestrator.docker import engine_attachments, exec_container
@@ -47,6 +50,7 @@ from swarmnet.worker.orchestrator.docker.logs import Limits, Logs
 from swarmnet.worker.orchestrator.docker.volumes import EngineVolumes
 from swarmnet.worker.orchestrator.process.exec_process import timeout_error
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
+from swarmnet.worker.orchestrator.shim.health import MAX_OUTPUT_BYTES
 from swarmnet.worker.threads import Threads
 
 log = structlog.get_logger()
@@ -87,6 +91,7 @@ class Run:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     unhealthy: str = ""
     """The health check failure for which the task is being stopped."""
+    container_id: str = ""
     stopping: bool = False
     forget: bool = False
 
@@ -152,12 +157,16 @@ class EngineContainers:
         containers = await self._engine.containers.list(
             all=True, filters=json.dumps({"label": [f"{_WORKER_LABEL}={self._owner}"]})
         )
+        holders = {
+            each["Labels"].get(TASK_LABEL): each for each in containers if HOLDER_LABEL in each["Labels"]
+        }
         ran = set()
         for container in containers:
             task_id = container["Labels"].get(TASK_LABEL, "")
             if HOLDER_LABEL not in container["Labels"] and container["State"] != "created":
                 ran.add(task_id)
                 run = self._runs.get(task_id) or self._add_run(task_id, container["Names"][0].lstrip("/"))
+                run.holder = holders.get(task_id, run.holder)  # release 0.2.0 named it differently
                 run.started.set()
                 self._supervise(run, self._follow)
         for container in containers:
@@ -188,29 +197,28 @@ class EngineContainers:
             self._jobs.start(self._discard(run))
 
     async def read_logs(self, question: dispatcher.LogQuestion) -> dispatcher.LogAnswer:
-        """Return the requested log lines. Raise FailedPrecondition if there are errors and no lines."""
+        """Return the requested log lines, and an error for each task whose log cannot be read."""
         until = asyncio.get_running_loop().time() + _LOG_TIMEOUT_S
         limits = Limits(max(_LOG_BYTES // max(len(question.tasks), 1), 1024), until)
         since_ns = question.since.ToNanoseconds()
         logs = await asyncio.gather(*(self._read_log(each, since_ns, limits) for each in question.tasks))
         answer = dispatcher.LogAnswer()
-        for each, _ in logs:
+        for each in logs:
             answer.MergeFrom(each)
-        error_text = next(filter(None, (reason for _, reason in logs)), "")
-        if error_text and not answer.lines:
-            raise FailedPrecondition(error_text)
         return answer
 
     async def _read_log(
         self, position: dispatcher.LogPosition, since_ns: int, limits: Limits
-    ) -> tuple[dispatcher.LogAnswer, str]:
-        """Return one task's log lines and an error message. After an error, the position is unchanged."""
+    ) -> dispatcher.LogAnswer:
+        """Return one task's log lines. After an error, the position is unchanged."""
         try:
             run = self._runs[position.task_id]
             ended = run.ended.is_set()
-            return await self._logs.read(run.container.id, position, since_ns, ended=ended, limits=limits), ""
+            return await self._logs.read(run.container.id, position, since_ns, ended=ended, limits=limits)
         except Exception as error:
-            return dispatcher.LogAnswer(next=[position]), describe_error(error)
+            if isinstance(error, DockerError) and error.status == NOT_FOUND:  # the task never started
+                return dispatcher.LogAnswer(next=[position])
+            return dispatcher.LogAnswer(next=[position], errors={position.task_id: describe_error(error)})
 
     async def execute(self, task_id: str, command: Sequence[str]) -> dispatcher.Execution:
         """Run a command in the task's container to completion, and return its exit status and output.
@@ -259,9 +267,10 @@ class EngineContainers:
     async def forget_all(self) -> None:
         """Stop and remove all tasks, and wait until they are gone. Only warn if the engine is unreachable."""
         if not await self._is_reachable():
+            label = f"{_WORKER_LABEL}={self._owner}"
             log.warning(
                 "cannot remove containers: the container engine is unreachable",
-                remedy=f"docker rm --force $(docker ps -aq --filter label={_WORKER_LABEL}={self._owner})",
+                remedy=f"docker rm --force $(docker ps -aq --filter label={shlex.quote(label)})",
             )
             await self._jobs.cancel()
             return
@@ -285,7 +294,8 @@ class EngineContainers:
 
     def _add_run(self, task_id: str, name: str) -> Run:
         status = TaskStatus(task_id=task_id, state=types.TASK_STATE_PREPARING)
-        container, net = (self._engine.containers.container(each) for each in (name, f"{name}.net"))
+        # Without the service's name in it, `docker ps --filter name=SERVICE` does not list the holder.
+        container, net = (self._engine.containers.container(each) for each in (name, f"{task_id}.net"))
         run = self._runs[task_id] = Run(status, container, net)
         return run
 
@@ -350,7 +360,7 @@ class EngineContainers:
         """
         while not run.ended.is_set():
             with suppress(DockerError, ClientError):
-                state = (await run.container.show())["State"]
+                state = await _read_state(run)
                 health = state.get("Health", {}).get("Status", "none")
                 if health in ("none", "healthy") and state["Running"]:
                     self._mark_running(run)
@@ -370,14 +380,18 @@ class EngineContainers:
             health = (await run.container.show())["Config"].get("Healthcheck") or {}
             kind, *words = health.get("Test") or ["NONE"]
             command = ["/bin/sh", "-c", *words] if kind == "CMD-SHELL" else words
-            with self._report_if_slow(run, "not healthy yet"):
-                while kind != "NONE" and run.status.state != _RUNNING and not run.ended.is_set():
-                    async with asyncio.timeout(EXECUTION_TIMEOUT_S):
-                        result = await exec_container.run_to_completion(run.container, command)
-                    if result.exit_code == 0:
-                        self._mark_running(run)
-                    else:
-                        await asyncio.sleep(_HEALTH_POLL_S)
+            progress = long_waits.Progress(partial(self._set_status, run, types.TASK_STATE_PREPARING))
+            output = ""
+            while kind != "NONE" and run.status.state < _RUNNING:
+                progress.update(starting_message(output))
+                async with asyncio.timeout(EXECUTION_TIMEOUT_S):
+                    result = await exec_container.run_to_completion(run.container, command)
+                if result.exit_code == 0:
+                    self._mark_running(run)
+                else:
+                    words = (result.out + result.err)[:MAX_OUTPUT_BYTES].decode(errors="replace").split()
+                    output = " ".join(words) or f"exit status {result.exit_code}"
+                    await asyncio.sleep(_HEALTH_POLL_S)
 
     def _mark_running(self, run: Run) -> None:
         """Set the task's state to RUNNING, unless it has ended in the meantime."""
@@ -393,7 +407,7 @@ class EngineContainers:
         while True:
             try:
                 await run.container.wait()
-                state = (await run.container.show())["State"]
+                state = await _read_state(run)
             except DockerError as error:
                 if error.status == NOT_FOUND:
                     self._finish(run, types.TASK_STATE_FAILED, _LOST)
@@ -476,6 +490,15 @@ class EngineContainers:
         # keep the message if the task turns healthy meanwhile
         if run.status.message == _STOPPING and not run.ended.is_set():
             message = _STOPPING
-        run.status = TaskStatus(task_id=task_id, state=state, message=message, exit_code=code)
+        run.status = TaskStatus(
+            task_id=task_id, state=state, message=message, exit_code=code, container_id=run.container_id
+        )
         log.info("task changed", task=task_id, state=types.TaskState.Name(state), message=message)
         self._changed()
+
+
+async def _read_state(run: Run) -> Any:
+    """Return the State of the task's container, and record the container's id."""
+    shown = await run.container.show()
+    run.container_id = shown["Id"]
+    return shown["State"]

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -137,5 +138,5 @@ def refusal(network: str) -> str:
     return (
         f"swarm-scoped network ({network}) is not compatible with `docker create` or `docker run`. "
         "This network can only be used by a docker service. Create one: "
-        f"swarmnet service create --name NAME --network {network} IMAGE [COMMAND]"
+        f"swarmnet service create --name NAME --network {shlex.quote(network)} IMAGE [COMMAND]"
     )

@@ -15,7 +15,7 @@ from swarmnet.core.docker.service_document import volume_options
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.orchestrator.mounts import file_system
-from swarmnet.core.orchestrator.privileges import MAY_GAIN
+from swarmnet.core.orchestrator.privileges import DEFAULT_SYSCTLS, MAY_GAIN
 from swarmnet.core.orchestrator.registries import full_name
 from swarmnet.worker.orchestrator.docker import holder
 from swarmnet.worker.orchestrator.process import private
@@ -41,8 +41,12 @@ _SHARED_PROPAGATIONS: Final = ("shared", "rshared")
 def for_holder(spec: TaskSpec, labels: Mapping[str, str]) -> dict[str, Any]:
     """Return the ContainerCreate body for a task's holder: the pause container in its network namespace.
 
-    The holder has only the capability to enter a namespace. The task's container shares its /etc/resolv.conf.
+    The holder has only the capability to enter a namespace. The task's container shares its resolv.conf,
+    hosts and hostname files.
     """
+    options = list(spec.service_spec.dns.options)
+    if not any(each.startswith("ndots:") for each in options):
+        options.append("ndots:0")
     return {
         "Image": holder.IMAGE,
         "Hostname": spec.hostname,
@@ -52,7 +56,8 @@ def for_holder(spec: TaskSpec, labels: Mapping[str, str]) -> dict[str, Any]:
             "NetworkMode": "none",
             "Dns": [RESOLVER_ADDRESS],
             "DnsSearch": list(spec.service_spec.dns.search),
-            "DnsOptions": list(spec.service_spec.dns.options) or ["ndots:0"],
+            "DnsOptions": options,
+            "ExtraHosts": [f"{name}:{address}" for name, address in spec.hosts],
             "CapDrop": ["ALL"],
             "CapAdd": ["SYS_ADMIN"],
             "Binds": [f"{spec.namespace}:{holder.NAMESPACE}:ro"],
@@ -84,7 +89,11 @@ def for_task(
         "Env": [*spec.own_variables, *spec.variables],
         "User": service_spec.user,
         "WorkingDir": service_spec.workdir,
-        "Labels": {**dict(each.split("=", 1) for each in service_spec.container_labels), **labels},
+        "Labels": {
+            **dict(each.split("=", 1) for each in service_spec.container_labels),
+            **_swarm_labels(spec),
+            **labels,
+        },
         "Tty": service_spec.tty,
         "OpenStdin": service_spec.open_stdin,
         "StopSignal": service_spec.stop_signal or None,
@@ -113,11 +122,25 @@ def for_task(
             "Ulimits": [
                 {"Name": each.name, "Soft": each.soft, "Hard": each.hard} for each in service_spec.ulimits
             ],
-            "Sysctls": dict(each.split("=", 1) for each in service_spec.sysctls),
+            # The engine sets its own defaults only in network namespaces that it creates.
+            "Sysctls": dict(each.split("=", 1) for each in (*DEFAULT_SYSCTLS, *service_spec.sysctls)),
             "Init": service_spec.init or None,
             "RestartPolicy": _NO_RESTART,
         },
     }
+
+
+def _swarm_labels(spec: TaskSpec) -> dict[str, str]:
+    """Return the labels by which tools for docker swarm find the container of a service's task."""
+    labels = {
+        "node.id": spec.node_id,
+        "service.id": spec.service_id,
+        "service.name": spec.service,
+        "task": "",
+        "task.id": spec.task_id,
+        "task.name": f"{spec.name}.{spec.task_id}",
+    }
+    return {f"com.docker.swarm.{key}": value for key, value in labels.items()} if spec.service_id else {}
 
 
 def _swap(limits: types.Resources) -> dict[str, int]:

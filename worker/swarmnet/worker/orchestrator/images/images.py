@@ -2,6 +2,7 @@
 
       NAME/rootfs/          a root file system as plain files, with an optional OCI NAME/config.json
       NAME/oci-layout ...   an OCI image layout, unpacked into the state directory on first use
+      NAME@DIGEST/...       the same, pulled from a registry
 
 A new directory is noticed within seconds. Names that begin with a dot are ignored, so a slow copy can use one
 until it is complete. core/orchestrator/image_names.py defines how a slash in a name is escaped.
@@ -15,7 +16,7 @@ import json
 import secrets
 import shutil
 import signal
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,6 +29,7 @@ from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.core.text.signals import signal_of
 from swarmnet.host.system.files import sync_folder
 from swarmnet.worker.orchestrator.images import oci
+from swarmnet.worker.orchestrator.images.pulls import Pulls
 from swarmnet.worker.orchestrator.images.unpacked_images import UnpackedImages
 from swarmnet.worker.threads import Threads
 
@@ -74,6 +76,10 @@ class Image:
     user: User = User()
     stop_signal: int = signal.SIGTERM
     health: types.HealthCheck = field(default_factory=types.HealthCheck)
+    volumes: tuple[str, ...] = ()
+
+
+HOST_IMAGE: Final = Image(Path("/"), user=NOBODY)
 
 
 class ImageStore:
@@ -83,12 +89,13 @@ class ImageStore:
         self.folder = store
         self._threads = Threads()
         self._unpacked = UnpackedImages(unpacked, self._threads)
+        self._pulls = Pulls(store, self._threads)
         self._users: dict[str, Path] = {}
         """The image that each task uses, by task id: a store directory, or the root of an adopted task."""
 
     def names(self) -> tuple[str, ...]:
-        """Return the names of all images that can run here. This blocks."""
-        return (HOST, *sorted(self._folders()))
+        """Return the names of `host` and the loaded images, which not every node can get. This blocks."""
+        return (HOST, *sorted(name for name in self._folders() if "@" not in name))
 
     def _folders(self) -> dict[str, Path]:
         """Return the images' directories by name, including the short form of each name."""
@@ -101,19 +108,27 @@ class ImageStore:
         folders.pop(HOST, None)
         return folders
 
-    async def prepare(self, name: str, task_id: str) -> Image:
-        """Unpack an image if needed and return it, reserved for the task until `release`.
+    def _find(self, name: str) -> Path | None:
+        """Return the directory of the loaded image with this name, or else of its latest pull, or None."""
+        available = self._folders()
+        if loaded := available.get(name) or available.get(image_names.untagged(name)):
+            return loaded
+        pulled = (folder for stored, folder in available.items() if image_names.refers_to(name, stored))
+        return max(pulled, key=lambda each: each.stat().st_mtime, default=None)
 
-        Raise NotFound if the image is missing, and FailedPrecondition if it is corrupt.
+    async def prepare(
+        self, name: str, task_id: str, auth: bytes = b"", progress: Callable[[str], None] = lambda _: None
+    ) -> Image:
+        """Pull and unpack an image if needed and return it, reserved for the task until `release`.
+
+        `auth` is a serialized RegistryAuth. Raise FailedPrecondition if the image is unavailable or corrupt.
         """
         if name == HOST:
-            return Image(Path("/"), user=NOBODY)
-        available = await self._threads.run(self._folders)
-        if (folder := available.get(name) or available.get(image_names.untagged(name))) is None:
-            raise NotFound(
-                f"no such image on this node: {name}. {_remedy(name)}",
-                hint=f"This node has: {', '.join((HOST, *sorted(available)))}.",
-            )
+            return HOST_IMAGE
+        if (folder := await self._threads.run(self._find, name)) is None:
+            await self._pulls.pull(name, auth, progress)
+            if (folder := await self._threads.run(self._find, name)) is None:
+                raise FailedPrecondition(f"image {name} is missing from the store after its pull")
         self._users[task_id] = folder
         try:
             if await self._threads.run(_is_plain, folder):
@@ -153,8 +168,7 @@ class ImageStore:
 
     def remove(self, name: str) -> None:
         """Rename an image for `sweep` to delete. Raise NotFound or InUse. This blocks."""
-        available = self._folders()
-        if (folder := available.get(name) or available.get(image_names.untagged(name))) is None:
+        if (folder := self._find(name)) is None:
             raise NotFound(f"no such image: {name}")
         if self._is_used(folder):
             raise _in_use(name)
@@ -201,14 +215,6 @@ class ImageStore:
                 with suppress(OSError, ValueError, KeyError, TypeError):  # `prepare` reports a corrupt image
                     keys.add(oci.read(folder).key)
         return keys
-
-
-def _remedy(name: str) -> str:
-    """Return advice on loading a missing image. It goes in the message, because task errors have no hint."""
-    return (
-        f"Run `docker save {name} | swarmnet image load` (with --all for every node), or start the worker "
-        "with --docker-host to pull it"
-    )
 
 
 def _in_use(name: str) -> InUse:
@@ -290,6 +296,7 @@ def _image(root: Path, config: Mapping[str, Any]) -> Image:
         user=_user(root, config.get("User") or ""),
         stop_signal=signal_of(config.get("StopSignal") or "SIGTERM"),
         health=_health(config.get("Healthcheck") or {}),
+        volumes=tuple(config.get("Volumes") or ()),
     )
 
 

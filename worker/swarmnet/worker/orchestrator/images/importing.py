@@ -36,7 +36,6 @@ _MAX_FILES: Final = 10_000
 _MAX_LINKS: Final = 40
 _MAX_TRAILING_BYTES: Final = 64 << 20
 """The limit on data after the end of the archive, where tar pads with zeros."""
-_MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 _LAYER: Final = "application/vnd.oci.image.layer.v1.tar"
 _FULL_NAME: Final = "io.containerd.image.name"
 _TAG: Final = "org.opencontainers.image.ref.name"
@@ -113,10 +112,15 @@ def images(archive: Archive, origin: str) -> Iterator[tuple[str, str]]:
     Raise ValueError, KeyError or TypeError if the archive is malformed.
     """
     top = archive.folder()
-    if f"{top}manifest.json" in archive:
-        yield from _docker_images(archive, top)
-    elif f"{top}index.json" in archive:
+    listed = list(_docker_images(archive, top)) if f"{top}manifest.json" in archive else None
+    # Of a multi-platform image, manifest.json lists only the variant for the machine that saved it.
+    native = listed and all(
+        oci.platform_of(archive.layout, each) == oci.this_platform() for _, each in listed
+    )
+    if f"{top}index.json" in archive and not native:
         yield from _oci_images(archive, archive.document(f"{top}index.json"), origin)
+    elif listed is not None:
+        yield from listed
     else:
         raise ValueError(
             "the archive has neither a manifest.json nor an index.json: use `docker save` or `skopeo copy`"
@@ -132,7 +136,7 @@ def _docker_images(archive: Archive, top: str) -> Iterator[tuple[str, str]]:
         layers = [archive.digest(top + name) for name in image["Layers"]]
         manifest = {
             "schemaVersion": 2,
-            "mediaType": _MANIFEST,
+            "mediaType": oci.MANIFEST,
             "config": _descriptor(archive.layout, config, "application/vnd.oci.image.config.v1+json"),
             "layers": [
                 _descriptor(archive.layout, digest, _layer_type(archive.layout, digest)) for digest in layers
@@ -144,17 +148,13 @@ def _docker_images(archive: Archive, top: str) -> Iterator[tuple[str, str]]:
 
 
 def _descriptor(layout: Path, digest: str, media_type: str) -> Mapping[str, Any]:
-    return {"mediaType": media_type, "digest": digest, "size": _blob(layout, digest).stat().st_size}
+    return {"mediaType": media_type, "digest": digest, "size": oci.blob_path(layout, digest).stat().st_size}
 
 
 def _layer_type(layout: Path, digest: str) -> str:
-    with _blob(layout, digest).open("rb") as file:
+    with oci.blob_path(layout, digest).open("rb") as file:
         kind = compression.kind_of(file.read(4))
     return f"{_LAYER}+{kind}" if kind else _LAYER
-
-
-def _blob(layout: Path, digest: str) -> Path:
-    return layout / "blobs/sha256" / digest.removeprefix("sha256:")
 
 
 def _oci_images(archive: Archive, index: Mapping[str, Any], origin: str) -> Iterator[tuple[str, str]]:
@@ -184,18 +184,11 @@ def write_layout(archive: Archive, manifest: str, target: Path) -> None:
     Raise ValueError if the image is for another platform.
     """
     content = oci.document(archive.layout, manifest)
-    config = oci.document(archive.layout, content["config"]["digest"])
-    made_for = config.get("os") or "linux", config.get("architecture") or oci.this_architecture()
-    if made_for != ("linux", oci.this_architecture()):
-        raise ValueError(
-            f"the image is for {'/'.join(made_for)}, but this host is linux/{oci.this_architecture()}"
-        )
+    oci.check_platform(archive.layout, manifest)
     (target / "blobs/sha256").mkdir(parents=True)
     for digest in {manifest, content["config"]["digest"], *(each["digest"] for each in content["layers"])}:
-        os.link(_blob(archive.layout, digest), _blob(target, digest))
-    (target / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
-    described = _descriptor(archive.layout, manifest, content.get("mediaType") or _MANIFEST)
-    (target / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [described]}))
+        os.link(oci.blob_path(archive.layout, digest), oci.blob_path(target, digest))
+    oci.write_index(target, manifest)
 
 
 def import_archive(stream: BinaryIO, attempt: Path, name: str, origin: str) -> dict[str, str]:

@@ -90,8 +90,13 @@ class Uploads:
             await self._forget(load_id)
 
 
+def temporary_folder(store: Path) -> Path:
+    """Return a new path in the store for an unfinished upload or pull."""
+    return store / f"{_PREFIX}{secrets.token_hex(8)}"
+
+
 def remove_abandoned(store: Path) -> None:
-    """Delete the directories of uploads whose worker exited before finishing them. This blocks."""
+    """Delete the directories of uploads and pulls that a worker left unfinished. This blocks."""
     for folder in store.glob(f"{_PREFIX}*"):
         with suppress(FileNotFoundError):  # its worker has just removed it
             if folder.stat().st_mtime + _ABANDONED_S < time.time():
@@ -101,7 +106,7 @@ def remove_abandoned(store: Path) -> None:
 class _Upload:
     def __init__(self, store: Path, put: Put, threads: Threads) -> None:
         self._store, self._put, self._threads = store, put, threads
-        self._folder = store / f"{_PREFIX}{secrets.token_hex(8)}"
+        self._folder = temporary_folder(store)
         self._process: asyncio.subprocess.Process | None = None
         self._lock = asyncio.Lock()
         self._step: asyncio.Task[None] | None = None

@@ -5,12 +5,14 @@ from __future__ import annotations
 import hashlib
 import json
 import platform
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any, BinaryIO, Final
 
-_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
+MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
+ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
+"""The supported processors, with their OCI names."""
 _MAX_LINKS: Final = 40
 _MAX_INDICES: Final = 3
 _MAX_DOCUMENT_BYTES: Final = 4 << 20
@@ -54,14 +56,28 @@ def config_digest(layout: Path) -> str:
     return str(_manifest(layout)["config"]["digest"])
 
 
+def blob_path(layout: Path, digest: str) -> Path:
+    """Return the path of a blob in a layout. Raise ValueError for a malformed digest."""
+    algorithm, _, name = digest.partition(":")
+    if algorithm != "sha256" or len(name) != 64 or not name.isalnum():
+        raise ValueError(f"digest {digest!r} is not a sha256 digest")
+    return layout / "blobs/sha256" / name
+
+
+def write_index(layout: Path, manifest: str) -> None:
+    """Complete a layout that has all blobs of the image whose manifest has the digest `manifest`."""
+    kind = document(layout, manifest).get("mediaType") or MANIFEST
+    described = {"mediaType": kind, "digest": manifest, "size": blob_path(layout, manifest).stat().st_size}
+    (layout / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
+    (layout / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [described]}))
+
+
 def open_blob(layout: Path, digest: str) -> BinaryIO:
     """Open a blob after verifying its digest. Raise ValueError on a mismatch."""
-    algorithm, _, expected = digest.partition(":")
-    if algorithm != "sha256" or len(expected) != 64 or not expected.isalnum():
-        raise ValueError(f"digest {digest!r} is not a sha256 digest")
-    file = (layout / "blobs/sha256" / expected).open("rb")
+    path = blob_path(layout, digest)
+    file = path.open("rb")
     try:
-        if hashlib.file_digest(file, "sha256").hexdigest() != expected:
+        if hashlib.file_digest(file, "sha256").hexdigest() != path.name:
             raise ValueError(f"blob {digest} does not match its digest")
         file.seek(0)
     except BaseException:
@@ -96,10 +112,14 @@ def _manifest(layout: Path) -> Any:
     return document(layout, find(layout, json.loads((layout / "index.json").read_bytes())))
 
 
-def find(layout: Path, index: Mapping[str, Any]) -> str:
-    """Return the digest of the manifest for this host's architecture, following nested indexes."""
+def find(layout: Path, index: Mapping[str, Any], fetch: Callable[[str], None] = lambda _: None) -> str:
+    """Return the digest of the manifest for this host's architecture, following nested indexes.
+
+    `fetch` is called with each digest before its blob is read.
+    """
     for _ in range(_MAX_INDICES):
         digest = str(_pick(index["manifests"])["digest"])
+        fetch(digest)
         index = document(layout, digest)
         if "manifests" not in index:
             return digest
@@ -108,7 +128,23 @@ def find(layout: Path, index: Mapping[str, Any]) -> str:
 
 def this_architecture() -> str:
     """Return this host's architecture by its OCI name, such as amd64."""
-    return _ARCHITECTURES.get(platform.machine(), platform.machine())
+    return ARCHITECTURES.get(platform.machine(), platform.machine())
+
+
+def this_platform() -> str:
+    return f"linux/{this_architecture()}"
+
+
+def platform_of(layout: Path, manifest: str) -> str:
+    """Return the platform of the image with this manifest digest, such as linux/amd64."""
+    config = document(layout, document(layout, manifest)["config"]["digest"])
+    return f"{config.get('os') or 'linux'}/{config.get('architecture') or this_architecture()}"
+
+
+def check_platform(layout: Path, manifest: str) -> None:
+    """Raise ValueError if the image with this manifest digest cannot run on this host."""
+    if (made_for := platform_of(layout, manifest)) != this_platform():
+        raise ValueError(f"the image is for {made_for}, but this host is {this_platform()}")
 
 
 def _pick(manifests: list[dict[str, Any]]) -> dict[str, Any]:

@@ -288,7 +288,7 @@ async def run_to_completion(task: TaskDirectory, command: Sequence[str]) -> disp
 def init_pid_of(task: TaskDirectory) -> int:
     """Return the host pid of the task's init. Raise FailedPrecondition if the task is not running."""
     status = task.status()
-    if status.state != "running" or not status.init or not task.is_alive():
+    if not status.init or not task.is_alive():
         raise FailedPrecondition(
             "the task is not running", hint="Run `swarmnet service ps` to list running tasks."
         )

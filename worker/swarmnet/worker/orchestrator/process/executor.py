@@ -10,12 +10,14 @@ import asyncio
 import os
 import signal
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import structlog
+from swarmnet.core.orchestrator.task_names import host_entries, hostname_of, hosts_file
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -24,7 +26,8 @@ from swarmnet.api.v1.execution_pb2 import ExecSpec
 from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.limits import STOP_GRACE_PERIOD_S
-from swarmnet.core.orchestrator.task_display import task_name
+from swarmnet.core.orchestrator.image_names import pinned
+from swarmnet.core.orchestrator.task_display import starting_message, task_name
 from swarmnet.host.system import disk, libc
 from swarmnet.host.system.resolv_conf import read_resolv_conf, task_resolv_conf
 from swarmnet.worker.config import RESOLV_CONF
@@ -44,7 +47,7 @@ from swarmnet.worker.orchestrator.process.launch_fields import (
     Volumes,
     check_environment,
     check_strings,
-    compile_default_filters,
+    compile_default_filter,
     pack_files,
     spec_fields,
 )
@@ -57,14 +60,13 @@ from swarmnet.worker.orchestrator.process.taskdir import (
     final_status,
 )
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
-from swarmnet.worker.orchestrator.sandbox import cgroups, inotify_guard
+from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.threads import Threads
 
 log = structlog.get_logger()
 _ADOPTION_POLL_S: Final = 0.01
 """The polling interval for a new shim that has not written its status yet."""
 _MAX_POLL_S: Final = 0.5
-_MAX_HOSTNAME: Final = 64
 _ENDED: Final = frozenset(
     {types.TASK_STATE_COMPLETE, types.TASK_STATE_SHUTDOWN, types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED}
 )
@@ -90,6 +92,10 @@ class TaskSpec:
     namespace: Path
     service_spec: types.ServiceSpec = field(default_factory=types.ServiceSpec)
     blobs: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    hosts: tuple[tuple[str, str], ...] = ()
+    """The (name, address) entries of the task's /etc/hosts, besides localhost."""
+    service_id: str = ""
+    node_id: str = ""
 
     @property
     def own_variables(self) -> tuple[str, ...]:
@@ -102,27 +108,27 @@ class TaskSpec:
         )
 
 
-def hostname_of(task: types.Task, service: str) -> str:
-    return (task.spec.hostname or task_name(service, task.slot, task.node_id))[:_MAX_HOSTNAME]
-
-
 def task_spec(
     task: types.Task, service: str, namespace: Path, blobs: Mapping[str, bytes] | None = None
 ) -> TaskSpec:
     spec = task.spec
+    hostname = hostname_of(task, service)
     has_grace = spec.HasField("stop_grace_period")
     return TaskSpec(
         task_id=task.meta.id,
         name=task_name(service, task.slot, task.node_id),
-        hostname=hostname_of(task, service),
+        hostname=hostname,
         service=service,
-        image=spec.image,
+        image=pinned(spec.image, spec.image_digest),
         command=tuple(spec.command),
         variables=tuple(spec.env),
         grace_s=spec.stop_grace_period.ToTimedelta().total_seconds() if has_grace else STOP_GRACE_PERIOD_S,
         namespace=namespace,
         service_spec=spec,
         blobs=blobs or {},
+        hosts=host_entries(task, hostname),
+        service_id=task.service_id,
+        node_id=task.node_id,
     )
 
 
@@ -216,8 +222,7 @@ class Executor:
     async def adopt(self) -> None:
         """Take over the tasks that a previous worker process started, and start the background checks."""
         await self._threads.run(shutdown.clear, self._state_dir)
-        self._jobs.start(self._threads.run(compile_default_filters))
-        self._jobs.start(inotify_guard.run(self._threads, self._state_dir))
+        self._jobs.start(self._threads.run(compile_default_filter))
         self._jobs.start(private_watch.run(self._threads, self._state_dir, self._hidden))
         for directory, saved_spec in await self._threads.run(taskdir.recover, self._state_dir):
             status = TaskStatus(task_id=directory.task_id)
@@ -288,9 +293,8 @@ class Executor:
         assert run.spec is not None, "the task has not been launched yet"
         spec, run.spec = run.spec, None
         try:
-            run.image = asyncio.create_task(self._images.prepare(spec.image, spec.task_id))
-            with self._report_if_slow(run, f"getting image {spec.image} ready"):
-                await asyncio.gather(run.image, return_exceptions=True)
+            run.image = asyncio.create_task(self._prepare_image(run, spec))
+            await asyncio.gather(run.image, return_exceptions=True)
             with self._report_if_slow(run, "waiting for its host to shut down"):
                 await self._hold_during_shutdown(run)
             if run.stopping:
@@ -316,6 +320,14 @@ class Executor:
         os.waitpid(pid, os.WNOHANG)  # noqa: ASYNC222 - it has ended
         await self._report_end(run)
 
+    async def _prepare_image(self, run: Run, spec: TaskSpec) -> Image:
+        auth = spec.blobs.get(spec.service_spec.registry_auth, b"")
+        progress = long_waits.Progress(partial(self._set_progress, run))
+        with long_waits.report_if_slow(
+            f"getting image {spec.image.partition('@')[0]} ready", progress.update
+        ):
+            return await self._images.prepare(spec.image, spec.task_id, auth, progress.update)
+
     def _start_shim(self, run: Run, spec: TaskSpec, image: Image) -> tuple[int, int]:
         """Start the shim and return the result of `ShimStarter.start`. Raise FailedPrecondition if the task
         was stopped in the meantime.
@@ -332,7 +344,7 @@ class Executor:
 
     def _prepare(self, spec: TaskSpec, image: Image, files: Fields) -> Launch:
         service_spec = spec.service_spec
-        volumes = Volumes(self._volumes, taskdir.directory(self._state_dir, spec.task_id).path)
+        volumes = Volumes(self._volumes, taskdir.directory(self._state_dir, spec.task_id).path, image)
         hidden = private.directories(self._hidden)
         fields = spec_fields(service_spec, hidden, volumes, image.stop_signal, image.health)
         user = user_in(image.root, service_spec.user) if service_spec.user else image.user
@@ -356,11 +368,13 @@ class Executor:
             extra_fields=(
                 *fields,
                 *files,
+                *(() if service_spec.read_only else (("writable", ""),)),
                 *(("socket", str(each)) for each in (private.sockets() if image.root == Path("/") else ())),
                 *(("cgroup", str(each)) for each in cgroups.groups_for(spec.task_id, service_spec.limits)),
                 *(("group", str(each)) for each in groups),
             ),
             folders=tuple(volumes.folders),
+            hosts=hosts_file(spec.hosts),
         )
 
     async def _readopt(self, run: Run) -> None:
@@ -384,25 +398,37 @@ class Executor:
             shims.send_signal(run.pidfd, signal.SIGKILL)
         elif run.stopping:
             shims.send_signal(run.pidfd, signal.SIGTERM)
-        with self._report_if_slow(run, "mounting its volumes, or not healthy yet"):
-            if ready >= 0:
-                await shims.readable(ready)
-            await self._watch_start(run)
+        await self._watch_start(run, ready)
         await self._threads.run(_move_shim_out_of_worker_cgroup, run.directory)
         await shims.readable(run.pidfd)
 
-    async def _watch_start(self, run: Run) -> None:
+    async def _watch_start(self, run: Run, ready: int) -> None:
         """Wait until the task is running, which includes passing its health check, or has ended."""
-        pause_s = _ADOPTION_POLL_S
-        while (polled := await self._threads.run(run.directory.poll))[0] and polled[1].state == "starting":
-            if not run.status.state:
-                self._set_status(run, types.TASK_STATE_PREPARING)
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _MAX_POLL_S)
-        if polled[1].state == "running" and not run.ended.is_set():
+        with self._report_if_slow(run, "mounting its file systems"):
+            while (status := await self._poll_start(run, ready)).state == "starting" and not status.init:
+                if not run.status.state:
+                    self._set_status(run, types.TASK_STATE_PREPARING)
+        progress = long_waits.Progress(partial(self._set_progress, run))
+        while status.state == "starting":
+            progress.update(starting_message(status.check_output))
+            status = await self._poll_start(run, ready)
+        if status.state == "running" and not run.ended.is_set():
             self._set_status(run, types.TASK_STATE_RUNNING)
-        elif polled[1] == UNREADABLE:
+        elif status == UNREADABLE:
             shims.send_signal(run.pidfd, signal.SIGKILL)
+
+    async def _poll_start(self, run: Run, ready: int) -> Status:
+        """Wait briefly for a task's start to finish, and return its status. It is empty if the shim died."""
+        if ready >= 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_MAX_POLL_S):
+                    await shims.readable(ready)
+        elif run.status.state:  # an adopted task's first status is read without delay
+            await asyncio.sleep(_MAX_POLL_S)
+        alive, status = await self._threads.run(run.directory.poll)
+        if status.state in ("", "starting"):
+            return replace(status, state="starting") if alive else Status()
+        return status
 
     async def _final_status(self, run: Run) -> Status:
         """Return the task's last status once all its processes are gone, or after KILL_MARGIN_S.
@@ -468,12 +494,11 @@ class Executor:
 
     def _report_if_slow(self, run: Run, what: str) -> AbstractContextManager[None]:
         """Return a context manager that shows `what` in the task's status if the enclosed step is slow."""
+        return long_waits.report_if_slow(what, partial(self._set_progress, run))
 
-        def set_message(text: str) -> None:
-            if run.status.state <= types.TASK_STATE_PREPARING:
-                self._set_status(run, types.TASK_STATE_PREPARING, text)
-
-        return long_waits.report_if_slow(what, set_message)
+    def _set_progress(self, run: Run, text: str) -> None:
+        if run.status.state <= types.TASK_STATE_PREPARING:
+            self._set_status(run, types.TASK_STATE_PREPARING, text)
 
     def _set_status(
         self, run: Run, state: types.TaskState.ValueType, message: str = "", code: int = 0

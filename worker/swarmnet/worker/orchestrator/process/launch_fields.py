@@ -22,11 +22,13 @@ from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.text.signals import signal_of
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.system import libc
+from swarmnet.worker.orchestrator.images.images import HOST_IMAGE, Image
+from swarmnet.worker.orchestrator.images.oci import resolve_in_root
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.sandbox import cgroups
-from swarmnet.worker.orchestrator.sandbox.syscalls import filter_for, notify_filter
-from swarmnet.worker.orchestrator.shim.task_mounts import encode_file, encode_mount
+from swarmnet.worker.orchestrator.sandbox.syscalls import filter_for
+from swarmnet.worker.orchestrator.shim.task_mounts import ATTRIBUTES, encode_file, encode_mount
 
 Fields: TypeAlias = list[tuple[str, str]]
 
@@ -39,8 +41,6 @@ _NO_CHECK: Final = types.HealthCheck()
 _ADDRESS: Final = "addr="
 _FOLLOWING_PROPAGATIONS: Final = ("rslave", "rshared")
 """Both modes show the host's later mounts to the task. They are equivalent because a task cannot mount."""
-_BIND_OPTIONS: Final = frozenset(("ro", "rw", "defaults", "nodev", "private", "rprivate"))
-"""The mount options accepted for a bind volume. All except `ro` describe the default."""
 
 
 def spec_fields(
@@ -56,7 +56,8 @@ def spec_fields(
     cannot provide, such as a missing bind source.
     """
     stop = signal_of(spec.stop_signal) if spec.stop_signal else stop_signal
-    mounts = (each for mount in spec.mounts for each in _mount(mount, hidden, volumes))
+    wanted = (*spec.mounts, *volumes.declared_by_image(spec.mounts))
+    mounts = (each for mount in wanted for each in _mount(mount, hidden, volumes))
     return [
         ("stop_signal", str(int(stop))),
         *(("mount", each) for each in mounts),
@@ -106,15 +107,31 @@ def check_environment(texts: Iterable[object]) -> tuple[str, ...]:
 class Volumes:
     """The directories behind one task's volumes. Anonymous volumes are placed under `own`."""
 
-    def __init__(self, named: NamedVolumes, own: Path) -> None:
-        self._named, self._own = named, own
-        self.folders: list[Path] = []
-        """The directories that must exist before the task starts."""
+    def __init__(self, named: NamedVolumes, own: Path, image: Image = HOST_IMAGE) -> None:
+        self._named, self._own, self._image = named, own, image
+        self.folders: list[tuple[Path, Path | None]] = []
+        """The volumes' directories, each with the image's directory that fills it if it is empty."""
 
     def folder(self, mount: types.Mount) -> Path:
         own = self._own / f"volume-{len(self.folders)}"
-        self.folders.append(self._named.make(mount.source, mount.volume_labels) if mount.source else own)
-        return self.folders[-1]
+        folder = self._named.make(mount.source, mount.volume_labels) if mount.source else own
+        copy = self._image is not HOST_IMAGE and not mount.volume_nocopy
+        self.folders.append((folder, self._in_image(mount.target) if copy else None))
+        return folder
+
+    def declared_by_image(self, mounts: Sequence[types.Mount]) -> Iterator[types.Mount]:
+        """Yield an anonymous volume for each VOLUME path of the image that is not inside one of `mounts`."""
+        for path in check_strings("volume", self._image.volumes):
+            inside = self._in_image(path)
+            covered = any(inside.is_relative_to(self._in_image(each.target)) for each in mounts)
+            if not covered and inside != self._image.root:
+                yield types.Mount(type=types.MOUNT_TYPE_VOLUME, target=os.path.join("/", path))
+
+    def _in_image(self, path: str) -> Path:
+        try:
+            return resolve_in_root(self._image.root, path)
+        except ValueError as error:
+            raise FailedPrecondition(f"cannot mount at {path}: {error}") from None
 
 
 def _mount(mount: types.Mount, hidden: Sequence[Path], volumes: Volumes) -> Iterator[str]:
@@ -128,21 +145,20 @@ def _mount(mount: types.Mount, hidden: Sequence[Path], volumes: Volumes) -> Iter
     elif (volume := _volume_file_system(mount)) is None:
         yield encode_mount("bind", str(volumes.folder(mount)), target, read_only=mount.read_only)
     elif volume.kind == "bind":
-        read_only = mount.read_only or "ro" in volume.options
-        bound = types.Mount(source=volume.device, read_only=read_only)
-        yield from _bind(bound, target, hidden)
+        bound = types.Mount(source=volume.device, read_only=mount.read_only)
+        yield from _bind(bound, target, hidden, ",".join(volume.options))
     else:
         yield _encode_volume(volume, mount, target)
 
 
-def _bind(mount: types.Mount, target: str, hidden: Sequence[Path]) -> Iterator[str]:
+def _bind(mount: types.Mount, target: str, hidden: Sequence[Path], options: str = "") -> Iterator[str]:
     """Yield an encoded recursive bind mount, then tmpfs mounts that mask the `hidden` directories in it."""
     source = Path(mount.source).resolve()
     if not source.exists():
         raise private.missing_source_error(mount.source)
     covered = private.hidden_below(source, mount.source, hidden)
     kind = _bind_kind(mount, source)
-    yield encode_mount(kind, str(source), target, read_only=mount.read_only, exact=True)
+    yield encode_mount(kind, str(source), target, read_only=mount.read_only, options=options, exact=True)
     for each in covered:
         inside = str(Path(target) / each.relative_to(source))
         yield encode_mount("tmpfs", "", inside, read_only=True, options="mode=700,size=4k")
@@ -152,7 +168,6 @@ def _privileges(spec: types.ServiceSpec) -> Iterator[tuple[str, str]]:
     kept = capabilities_of(spec.cap_add, spec.cap_drop)
     yield "capabilities", ",".join(map(str, kept))
     yield "calls", _filter_for(kept).hex()
-    yield "handed_over", notify_filter().hex()
     added = capabilities_of((name for name in spec.cap_add if name != MAY_GAIN), [ALL])
     _check_bounding_set(spec.cap_add)
     yield from (("added", str(number)) for number in added)
@@ -187,14 +202,13 @@ def _queued_signals() -> int:
     return limit // _SIGNAL_SHARES
 
 
-def compile_default_filters() -> None:
-    """Compile and cache the default seccomp filters so that the first task need not wait for them.
+def compile_default_filter() -> None:
+    """Compile and cache the default seccomp filter so that the first task need not wait for it.
 
     Errors are ignored here, because each task reports them when it starts.
     """
     with suppress(FailedPrecondition):
         _filter_for(capabilities_of((), ()))
-        notify_filter()
 
 
 def _log_fields(spec: types.ServiceSpec) -> Fields:
@@ -275,10 +289,10 @@ def _volume_file_system(mount: types.Mount) -> FileSystem | None:
     if (
         volume is not None
         and volume.kind == "bind"
-        and (unknown := sorted(set(volume.options) - _BIND_OPTIONS))
+        and (unknown := sorted(set(volume.options) - ATTRIBUTES.keys()))
     ):
         raise FailedPrecondition(
-            f"no option {unknown[0].partition('=')[0]!r} for a bind volume of a process task: use only ro"
+            f"no option {unknown[0].partition('=')[0]!r} for a bind volume of a process task: remove it"
         )
     if (labels := user_labels(mount)) and (volume is not None or not mount.source):
         raise FailedPrecondition(

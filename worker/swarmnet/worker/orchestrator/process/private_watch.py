@@ -42,7 +42,7 @@ async def run(threads: Threads, state_dir: Path, own: Collection[Path]) -> None:
 def hide_new_directories(state_dir: Path, own: Collection[Path], before: Hidden) -> Hidden:
     """Hide swarmnet's key and state directories from tasks that see them. Return the hidden ones by task.
 
-    A task that is still starting is left for the next call.
+    A task that has no process yet is left for the next call.
     """
     tasks = taskdir.directories(state_dir)
     if not tasks:
@@ -52,7 +52,7 @@ def hide_new_directories(state_dir: Path, own: Collection[Path], before: Hidden)
     for task in tasks:
         if task.task_id in before:
             hidden = before[task.task_id]
-        elif task.status().state in ("", "starting"):
+        elif (status := task.status()).state in ("", "starting") and not status.init:
             continue
         else:
             saved_spec = task.saved_spec()
@@ -66,7 +66,7 @@ def hide_new_directories(state_dir: Path, own: Collection[Path], before: Hidden)
 def _hide(task: taskdir.TaskDirectory, directories: Collection[Path]) -> bool:
     """Hide the directories from the task and report success. A task that is not running counts as success."""
     status = task.status()
-    if status.state != "running" or not task.is_alive():
+    if not status.init or not task.is_alive():
         return True
     command = [
         *program("swarmnet.worker.orchestrator.shim.hide_in_task"),

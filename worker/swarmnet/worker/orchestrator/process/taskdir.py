@@ -3,10 +3,11 @@
   spec          what the shim runs; mode 0600, because variables may be secret
   lock          held by the shim while any process of the task is alive
   status        the shim's pid and the task's state
-  resolv.conf   the task's resolver configuration
+  resolv.conf   the task's own file in /etc, as are `hosts` and `hostname`
+  layer/        the task's changes to its image
+  volume-N/     an anonymous volume
   log.*         the task's stdout and stderr; see tasklog.py
   trouble       the shim's own stdout and stderr
-  given_up      the reason, if the worker killed the task
   interrupted   present if the task was stopped because the host shut down
 
 Workers and shims of different releases share these files, so their names and keys must not change.
@@ -18,6 +19,7 @@ import fcntl
 import os
 import shutil
 import signal
+import subprocess
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,7 +41,7 @@ class Launch:
     """The parameters with which a shim starts a task.
 
     `root` is / for a task on the host's files, and `hidden` lists the directories that such a task must not
-    see. `user` is (uid, gid). `resolv_conf` is the content of that file.
+    see. `user` is (uid, gid). `resolv_conf` and `hosts` are the contents of those files.
     """
 
     namespace: Path
@@ -54,8 +56,9 @@ class Launch:
     resolv_conf: str
     extra_fields: tuple[tuple[str, str], ...] = ()
     """Additional spec fields, built by launch_fields.py."""
-    folders: tuple[Path, ...] = ()
-    """Directories to create before the task starts. Empty ones are given to the task's user."""
+    folders: tuple[tuple[Path, Path | None], ...] = ()
+    """The volumes' directories, each with the image's directory that fills it if it is empty."""
+    hosts: str = ""
 
     def encode(self, resolv_conf: Path) -> bytes:
         return shim.encode(
@@ -66,7 +69,7 @@ class Launch:
                 ("workdir", self.workdir),
                 ("user", f"{self.user[0]}:{self.user[1]}"),
                 ("grace_s", str(self.grace_s)),
-                ("resolv_conf", str(resolv_conf)),
+                ("resolv_conf", str(resolv_conf)),  # read by release 0.2.0 after a downgrade
                 *(("argument", each) for each in self.arguments),
                 *(("variable", each) for each in self.variables),
                 *(("hidden", str(each)) for each in self.hidden),
@@ -81,6 +84,7 @@ class Status:
 
     `state` is starting, running or ended. `pid` is the shim's pid and `init` that of the task's init. `error`
     says why the task did not start, and `unhealthy` why it was stopped without a request.
+    `check_output` is that of the last health check of a task that is starting.
     """
 
     pid: int = 0
@@ -91,6 +95,7 @@ class Status:
     init: int = 0
     unhealthy: str = ""
     interrupted: bool = False
+    check_output: str = ""
 
 
 UNREADABLE: Final = Status(state="unreadable")
@@ -147,20 +152,17 @@ class TaskDirectory:
         return self.path / "trouble"
 
     def create(self, launch: Launch) -> None:
-        """Create the directory, replacing any old one, with the spec, resolv.conf and volumes."""
+        """Create the directory, replacing any old one, with the spec, the files for /etc and volumes."""
         self.remove()
         self.path.mkdir(mode=0o700, parents=True)
         descriptor = os.open(self.path / "spec", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as file:
-            file.write(launch.encode(resolv_conf := self.path / "resolv.conf"))
-        resolv_conf.write_text(launch.resolv_conf)
-        resolv_conf.chmod(0o644)  # readable by any user of the task
-        for folder in launch.folders:
-            if not folder.exists():
-                folder.mkdir(parents=True, exist_ok=True)
-                folder.chmod(volumes.MODE)
-            if folder.stat().st_uid == 0 and not any(folder.iterdir()):
-                os.chown(folder, *launch.user)
+            file.write(launch.encode(self.path / "resolv.conf"))
+        (self.path / "resolv.conf").write_text(launch.resolv_conf)
+        (self.path / "hosts").write_text(launch.hosts)
+        (self.path / "hostname").write_text(f"{launch.hostname}\n")
+        for folder, source in launch.folders:
+            volumes.prepare(folder, source, launch.user, durable=folder.parent != self.path)
 
     def saved_spec(self) -> SavedSpec:
         """Read the task's spec file. Return the defaults if it is unreadable."""
@@ -220,7 +222,8 @@ class TaskDirectory:
                 stopped=last.get("stopped") == "1",
                 error=last.get("trouble", ""),
                 init=int(last.get("init", "0")),
-                unhealthy=last.get("unhealthy", "") or self._kill_reason(),
+                unhealthy=last.get("unhealthy", ""),
+                check_output=last.get("check_output", ""),
                 interrupted=(self.path / "interrupted").exists(),
             )
         except FileNotFoundError:
@@ -228,17 +231,9 @@ class TaskDirectory:
         except (OSError, KeyError, ValueError):
             return UNREADABLE
 
-    def record_kill_reason(self, why: str) -> None:
-        """Record why the worker kills the task, so that any later worker process reports the same reason."""
-        (self.path / "given_up").write_text(why)
-
     def mark_interrupted(self) -> None:
         """Record that the task is being stopped because the host shuts down."""
         (self.path / "interrupted").touch()
-
-    def _kill_reason(self) -> str:
-        path = self.path / "given_up"
-        return path.read_text() if path.exists() else ""
 
     def poll(self) -> tuple[bool, Status]:
         """Return whether the task is alive, and its status. If the task is not alive, the status is final."""
@@ -259,8 +254,12 @@ class TaskDirectory:
                     os.kill(pid, signal.SIGKILL)
 
     def remove(self) -> None:
-        if self.path.exists():
-            shutil.rmtree(self.path)
+        try:
+            if self.path.exists():
+                shutil.rmtree(self.path)
+        except RecursionError:  # the task nested its directories too deeply for Python
+            if subprocess.run(["rm", "-rf", "--", self.path], check=False).returncode:
+                raise OSError(f"cannot remove {self.path}") from None
 
 
 def recover(state_dir: Path) -> list[tuple[TaskDirectory, SavedSpec]]:

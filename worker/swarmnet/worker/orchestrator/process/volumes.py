@@ -1,23 +1,28 @@
-"""Named volumes of process tasks. Each is a directory that outlives its tasks, plus a labels file."""
+"""Volumes of process tasks. A named volume is a directory that outlives its tasks, plus a labels file."""
 
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from threading import Lock
 from typing import Final
+from weakref import WeakValueDictionary
 
 from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.errors import InUse
 from swarmnet.host.system.files import replace_file
+from swarmnet.host.system.libc import syncfs
 
 _REMOVED: Final = ".removed-"
 """The name prefix of a volume that awaits deletion. Real volume names begin with a letter or digit."""
 MODE: Final = 0o755
 """The mode of a new volume, as in docker: a task may have several users."""
+_FILL_LOCKS: Final[WeakValueDictionary[Path, Lock]] = WeakValueDictionary()
+_FILL_LOCKS_LOCK: Final = Lock()
 
 
 class NamedVolumes:
@@ -72,6 +77,8 @@ class NamedVolumes:
                 return False
             if is_used():
                 raise InUse(f"volume {name} is in use")
+            for each in _staging(self.folder / name):
+                shutil.rmtree(each, ignore_errors=True)
             (self.folder / name).rename(self.folder / f"{_REMOVED}{secrets.token_hex(8)}")
             self._labels_file(name).unlink(missing_ok=True)
         return True
@@ -80,3 +87,65 @@ class NamedVolumes:
         """Delete the files of removed volumes. This blocks, and is safe to call concurrently."""
         for each in self.folder.glob(f"{_REMOVED}*"):
             shutil.rmtree(each, ignore_errors=True)
+
+
+def prepare(volume: Path, source: Path | None, user: tuple[int, int], *, durable: bool) -> None:
+    """Create a volume's directory if needed, and fill an empty one from the image's directory `source`.
+
+    A volume that is still empty and owned by root is given to `user`. With `durable`, a power failure cannot
+    leave incomplete files in the volume.
+    """
+    with _FILL_LOCKS_LOCK:
+        lock = _FILL_LOCKS.setdefault(volume, Lock())
+    with lock:
+        if not volume.exists():
+            volume.mkdir(parents=True)
+            volume.chmod(MODE)
+        partial, complete = _staging(volume)
+        if source is not None and source.is_dir() and not complete.exists() and not any(volume.iterdir()):
+            shutil.rmtree(partial, ignore_errors=True)
+            _copy(source, partial)
+            if durable and any(partial.iterdir()):
+                _sync(partial)
+            if volume.stat().st_uid == 0:
+                _copy_metadata(source, volume)
+            partial.rename(complete)
+        if complete.exists():  # move the entries singly: a running task may have the directory mounted
+            for each in complete.iterdir():
+                if not os.path.lexists(volume / each.name):
+                    each.rename(volume / each.name)
+            shutil.rmtree(complete)
+        if volume.stat().st_uid == 0 and not any(volume.iterdir()):
+            os.chown(volume, *user)
+
+
+def _staging(volume: Path) -> tuple[Path, Path]:
+    """Return the directories that hold an image's files for a volume during the copy, and after it."""
+    return volume.with_name(f".{volume.name}:copying"), volume.with_name(f".{volume.name}:copied")
+
+
+def _copy(source: Path, target: Path) -> None:
+    """Copy a tree with its owners, modes and extended attributes. Symbolic links are not followed."""
+    if source.is_symlink() or source.is_file():
+        shutil.copyfile(source, target, follow_symlinks=False)
+    elif source.is_dir():
+        target.mkdir()
+        for each in source.iterdir():
+            _copy(each, target / each.name)
+    else:
+        return  # a device, pipe or socket
+    _copy_metadata(source, target)
+
+
+def _copy_metadata(source: Path, target: Path) -> None:
+    status = source.lstat()
+    os.lchown(target, status.st_uid, status.st_gid)  # first, because it clears setuid bits and capabilities
+    shutil.copystat(source, target, follow_symlinks=False)
+
+
+def _sync(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        syncfs(descriptor)
+    finally:
+        os.close(descriptor)

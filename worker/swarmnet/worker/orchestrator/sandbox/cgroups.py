@@ -174,6 +174,7 @@ def _make(root: Path, controller: str, task_id: str) -> tuple[int, Path]:
             raise FileNotFoundError(2, f"{root} has no such controller")
         group = parent / _PARENT / task_id
         group.mkdir(parents=True, exist_ok=True)
+        group.chmod(0o755)  # every user of the task may read its limits
     except OSError as error:
         raise NotSupportedHere(
             f"this node cannot limit {controller}: {error.strerror}",
@@ -192,15 +193,6 @@ def _groups(task_id: str, root: Path) -> Iterator[Path]:
     for parent in (_v2_root(root), *(root / each for each in ("cpu", "memory", "pids"))):
         if (group := parent / _PARENT / task_id).is_dir():
             yield group
-
-
-def processes(task_id: str, root: Path = ROOT) -> frozenset[int]:
-    """Return the pids of the task's processes, or an empty set if the task has no cgroup."""
-    pids: set[int] = set()
-    for group in _groups(task_id, root):
-        with suppress(FileNotFoundError):  # the task was removed meanwhile
-            pids.update(map(int, (group / "cgroup.procs").read_text().split()))
-    return frozenset(pids)
 
 
 def release(task_id: str, root: Path = ROOT) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 
-from swarmnet.host.system.libc import check, libc, numbers, pointer
+from swarmnet.host.system.libc import numbers, pointer
 from swarmnet.worker.orchestrator.sandbox.rootfs import call
 
 TYPE_CHECKING = False
@@ -22,13 +22,8 @@ _CAPABILITY_VERSION_3 = 0x20080522
 _CAPABILITY_BITS = 64
 _SECCOMP_MODE_FILTER = 2
 _INSTRUCTION_BYTES = 8
-_SYS_SECCOMP = {"x86_64": 317, "aarch64": 277}
-_SECCOMP_SET_MODE_FILTER = 1
-_NEW_LISTENER, _WAIT_KILLABLE_RECV = 1 << 3, 1 << 5
 _SYS_KEYCTL = {"x86_64": 250, "aarch64": 219}
 _KEYCTL_JOIN_SESSION_KEYRING = 1
-_NO_LISTENER = (errno.EINVAL, errno.EBUSY, errno.EPERM)
-"""The errors from an old kernel, or from an outer container that already has a listener or forbids one."""
 _NO_KEYRINGS = (errno.ENOSYS, errno.EPERM)
 """The errors from a kernel without keyrings, or from an outer container that forbids them."""
 
@@ -86,21 +81,6 @@ def _leave_keyrings() -> None:
 def _filter(calls: bytes) -> None:
     """Install a permanent seccomp filter in this process; see syscalls.py."""
     call("prctl", _PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, _program(calls), 0, 0)
-
-
-def listen(calls: bytes) -> int:
-    """Install a seccomp filter with user notifications. Return its listener, or -1 if that is unsupported.
-
-    This needs Linux 5.19: on older kernels a signal could make the caller lose the reply.
-    """
-    flags = _NEW_LISTENER | _WAIT_KILLABLE_RECV
-    number = _SYS_SECCOMP[os.uname().machine]
-    try:
-        return check(libc.syscall(number, _SECCOMP_SET_MODE_FILTER, flags, _program(calls)), "seccomp")
-    except OSError as error:
-        if error.errno not in _NO_LISTENER:
-            raise
-        return -1
 
 
 def _program(calls: bytes) -> bytes:

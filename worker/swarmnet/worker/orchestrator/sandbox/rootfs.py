@@ -1,7 +1,7 @@
 """Setup of a task's root file system and devices, run by the task's init.
 
-A task has its own mount namespace. Its root is a read-only view of an image or of the host, with a private
-/dev, /run and /tmp.
+A task has its own mount namespace. Its root is a writable layer over an image, or a read-only view of the
+host. /dev, /run and /tmp are always private and writable.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from swarmnet.host.system.libc import MNT_DETACH, check, libc, numbers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
 _MS_RDONLY = 0x1
 _MS_NOSUID = 0x2
@@ -42,14 +42,17 @@ _PROCESSORS = "sys/devices/system/cpu"
 MAX_TERMINALS = 768
 """A task's limit on pseudoterminals: a quarter of the kernel's default for all namespaces together."""
 _RESOLV_CONF = "/etc/resolv.conf"
-_OWN_RESOLV_CONF = "/dev/.resolv.conf"
-"""The task's copy of resolv.conf. It is on a tmpfs, so the task's root can write to it without filling a
-disk.
-"""
 SCRATCH = ("run", "tmp")
-"""The directories that are a fresh tmpfs in each task. This also hides the host's service sockets, including
-those that the C library queries before it reads resolv.conf.
+"""The directories that stay writable in a read-only root. On the host's root each is a fresh tmpfs, which
+also hides the host's service sockets, including those that the C library queries before it reads resolv.conf.
 """
+_CGROUPS = "/sys/fs/cgroup"
+_V1_CONTROLLERS = frozenset(("cpu", "cpuacct", "cpuset", "memory", "pids"))
+"""The cgroup v1 controllers that language runtimes look for. Java ignores all limits if one is missing."""
+_LAYER_IN_MEMORY = (
+    b"swarmnet: this task's file changes are kept in memory, because overlayfs cannot write to the file "
+    b"system of the worker's state directory; move that directory to ext4 or XFS\n"
+)
 
 
 def make_mounts_private() -> None:
@@ -57,73 +60,146 @@ def make_mounts_private() -> None:
     _mount("none", "/", "", _MS_REC | _MS_PRIVATE)
 
 
-def set_up_host_root(hidden: Iterable[str], sockets: Iterable[str], resolv_conf: str) -> None:
-    """Set up the host's root file system for a task: read-only, with `hidden` and `sockets` masked, and with
-    `resolv_conf` mounted as /etc/resolv.conf.
+def set_up_host_root(hidden: Iterable[str], sockets: Iterable[str], etc_files: Mapping[str, bytes]) -> None:
+    """Set up the host's root file system for a task: read-only, with `hidden` and `sockets` masked.
+
+    `etc_files` has the contents of the task's own files in /etc, by name.
     """
-    with open(resolv_conf, "rb") as file:  # read first: it may be under /run or /tmp
-        content = file.read()
-    _make_scratch()
-    target = _ensure_file(_RESOLV_CONF)
+    for name in SCRATCH:
+        _mount("tmpfs", f"/{name}", "tmpfs", _MS_NOSUID | _MS_NODEV, "mode=1777")
+    _ensure_file(_RESOLV_CONF)
     _set_attributes("/", _AT_RECURSIVE, _MOUNT_ATTR_RDONLY)
     for name in SCRATCH:
         _set_attributes(f"/{name}", 0, clear=_MOUNT_ATTR_RDONLY)
+    while libc.umount2(b"/sys", MNT_DETACH) == 0:  # or Java would find the host's cgroups in mountinfo
+        pass
     _mount_proc_and_sys("/")
     _make_devices("/dev")
-    _write(_OWN_RESOLV_CONF, content)
-    _mount(_OWN_RESOLV_CONF, target, "", _MS_BIND)
+    for name, content in etc_files.items():
+        if os.path.exists(f"/etc/{name}"):
+            _add_etc_file(name, content)
     hide(hidden)
     _mask_sockets(sockets)
 
 
-def set_up_image_root(root: str, resolv_conf: str) -> None:
-    """Pivot to an image's root file system, read-only, with a private /tmp, /run and /dev."""
-    with open(resolv_conf, "rb") as file:
-        content = file.read()
-    _mount(root, root, "", _MS_BIND | _MS_REC)
-    os.chdir(root)
-    for name in ("proc", "sys", "dev", *SCRATCH):
-        if not os.path.islink(name):
-            os.makedirs(name, exist_ok=True)
-    if not os.path.islink("etc") and not os.path.lexists(_RESOLV_CONF[1:]):
-        _ensure_file(f"{root}{_RESOLV_CONF}")
-    _set_attributes(".", _AT_RECURSIVE, _MOUNT_ATTR_RDONLY)
+def set_up_image_root(image: str, layer: str, etc_files: Mapping[str, bytes], *, in_memory: bool) -> None:
+    """Pivot to a writable overlay of the directory `image`. Changes go to the new directory `layer`, or to a
+    tmpfs with `in_memory`.
+    """
+    os.mkdir(layer)
+    try:
+        _mount_overlay(image, layer, in_memory=in_memory)
+    except OSError as error:
+        if error.errno == errno.ENODEV:
+            raise OSError(error.errno, "the node's kernel has no overlayfs: run `modprobe overlay`") from None
+        if in_memory or error.errno not in (errno.EINVAL, errno.EROFS):
+            raise
+        _mount_overlay(image, layer, in_memory=True)  # `layer` is on NFS, or on another overlayfs
+        os.write(2, _LAYER_IN_MEMORY)
+    for name in ("proc", "sys", "dev"):
+        if os.path.islink(name):
+            os.unlink(name)
+        os.makedirs(name, exist_ok=True)
     _mount_proc_and_sys("./")
     _make_devices("dev")
-    _write(_OWN_RESOLV_CONF[1:], content)
     call("syscall", _SYS_PIVOT_ROOT[os.uname().machine], b".", b".")
     call("umount2", b".", MNT_DETACH)
     os.chdir("/")  # from here on, the image's symbolic links cannot lead outside it
-    _make_scratch()
-    _mount(_OWN_RESOLV_CONF, _ensure_file(_RESOLV_CONF), "", _MS_BIND)
-    os.unlink(_OWN_RESOLV_CONF)
+    for name, content in etc_files.items():
+        _add_etc_file(name, content)
 
 
-def is_resolv_conf_mounted() -> bool:
-    """Report whether /etc/resolv.conf is the task's copy in /dev, which can be remounted if needed."""
-    try:
-        return os.path.samefile(_RESOLV_CONF, _OWN_RESOLV_CONF)
-    except OSError:
-        return False
+def _mount_overlay(image: str, layer: str, *, in_memory: bool) -> None:
+    """Mount an overlay of `image` whose upper directory is in `layer`, and change to its root."""
+    if in_memory:
+        _mount("tmpfs", layer, "tmpfs", 0, "mode=700")
+    os.chdir(layer)
+    for name in ("upper", "work", "root"):
+        os.mkdir(name)
+    os.symlink(image, "lower")  # the path may contain the separators of mount options
+    # No layer is used again after a crash. Without `volatile`, each task's exit would flush the whole disk.
+    _mount("overlay", "root", "overlay", 0, "lowerdir=lower,upperdir=upper,workdir=work,volatile")
+    os.chdir("root")
+    os.utime(".")  # overlayfs falls back to a read-only mount if it cannot use the work directory
 
 
-def remount_resolv_conf() -> bool:
-    """Mount the task's copy on /etc/resolv.conf if it is not there, and report success.
+def make_image_scratch(*, for_all_users: bool, separate: bool) -> None:
+    """Provide /run and /tmp in an image's root, keeping the image's files in them.
 
-    Replacing the file on the host detaches mounts on it in all namespaces. This fails while the file is
-    missing.
+    With `separate`, each becomes a mount, which stays writable after `make_root_read_only`.
     """
+    for name in SCRATCH:
+        folder = os.path.realpath(f"/{name}")
+        os.makedirs(folder, exist_ok=True)
+        if for_all_users or name == "tmp":
+            os.chmod(folder, 0o1777)  # noqa: S103 - private to the task
+        if separate:
+            _mount(folder, folder, "", _MS_BIND | _MS_REC)
+
+
+def make_root_read_only() -> None:
+    _set_attributes("/", 0, _MOUNT_ATTR_RDONLY)
+
+
+def read_cgroups(task_id: str) -> dict[str, bool]:
+    """Return the cgroup hierarchies to show in a task, and for each whether the task has its own cgroup.
+
+    The keys are directories in /sys/fs/cgroup; "" is that directory itself. Call this after joining the
+    task's cgroups, and before leaving the host's cgroup namespace.
+    """
+    with open("/proc/self/cgroup", "rb") as file:
+        rows = [os.fsdecode(line).rstrip().split(":", 2) for line in file]
+    own = {controllers: path.endswith(f"/{task_id}") for _, controllers, path in rows}
+    in_v2 = own.pop("", False)
+    if os.path.exists(f"{_CGROUPS}/cgroup.controllers"):
+        return {"": True} if in_v2 else {}
+    shown = {name: is_own for name, is_own in own.items() if _V1_CONTROLLERS.intersection(name.split(","))}
+    if in_v2:
+        shown["unified"] = True
+    return shown if any(shown.values()) else {}
+
+
+def mount_cgroups(hierarchies: Mapping[str, bool]) -> None:
+    """Mount the result of `read_cgroups` read-only. A cgroup that is not the task's own appears empty."""
+    if not hierarchies:
+        return
+    flags = _MS_NOSUID | _MS_NODEV | _MS_NOEXEC
+    if "" not in hierarchies:
+        _mount("tmpfs", _CGROUPS, "tmpfs", flags, "mode=755")
+    for name, is_own in hierarchies.items():
+        folder = f"{_CGROUPS}/{name}"
+        os.makedirs(folder, exist_ok=True)
+        kind, options = ("cgroup2", "") if name in ("", "unified") else ("cgroup", name)
+        _mount("cgroup", folder, kind, flags, options)
+        if not is_own:
+            _mount("tmpfs", folder, "tmpfs", flags, "mode=755")
+        for controller in name.split(",") if "," in name else ():
+            os.symlink(name, f"{_CGROUPS}/{controller}")
+    _set_attributes(_CGROUPS, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY)
+
+
+def _etc_source(name: str) -> str:
+    """Return the path of the task's copy of /etc/`name`. It is on a tmpfs, so writes cannot fill a disk."""
+    return f"/dev/.{name}"
+
+
+def _add_etc_file(name: str, content: bytes) -> None:
+    with open(_etc_source(name), "wb") as file:
+        file.write(content)
+    mount_etc_file(name)
+
+
+def is_etc_file_mounted(name: str) -> bool:
+    """Report whether /etc/`name` is the task's copy in /dev, which can be mounted again if needed."""
     try:
-        if not is_resolv_conf_mounted():
-            _mount(_OWN_RESOLV_CONF, _ensure_file(_RESOLV_CONF), "", _MS_BIND)
+        return os.path.samefile(f"/etc/{name}", _etc_source(name))
     except OSError:
         return False
-    return True
 
 
-def _write(path: str, data: bytes) -> None:
-    with open(path, "wb") as file:
-        file.write(data)
+def mount_etc_file(name: str) -> None:
+    """Mount the task's copy on /etc/`name`. Raise OSError if that file is missing and cannot be created."""
+    _mount(_etc_source(name), _ensure_file(f"/etc/{name}"), "", _MS_BIND)
 
 
 def _ensure_file(path: str) -> str:
@@ -175,20 +251,10 @@ def _mask_sockets(sockets: Iterable[str]) -> None:
         os.close(found)
 
 
-def _make_scratch() -> None:
-    for name in SCRATCH:
-        folder = os.path.realpath(f"/{name}")
-        if not os.path.isdir(folder):  # a dangling symbolic link in the image
-            _set_attributes("/", 0, clear=_MOUNT_ATTR_RDONLY)
-            os.makedirs(folder)
-            _set_attributes("/", 0, _MOUNT_ATTR_RDONLY)
-        _mount("tmpfs", folder, "tmpfs", _MS_NOSUID | _MS_NODEV, "mode=1777")
-
-
 def _make_devices(folder: str) -> None:
     """Mount a private /dev at `folder`, with only the harmless devices."""
     host_devices = {name: os.open(f"/dev/{name}", os.O_PATH | os.O_CLOEXEC) for name in _DEVICES}
-    _mount("tmpfs", folder, "tmpfs", _MS_NOSUID, "mode=755,size=64k")
+    _mount("tmpfs", folder, "tmpfs", _MS_NOSUID, "mode=755,size=1m")
     for name, device in host_devices.items():
         os.close(os.open(f"{folder}/{name}", os.O_WRONLY | os.O_CREAT, 0o666))
         _mount(f"/proc/self/fd/{device}", f"{folder}/{name}", "", _MS_BIND)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from functools import cache
 from typing import Final
 
@@ -22,9 +21,7 @@ from swarmnet.host.system.seccomp import (
     Rule,
     calls,
     compile_filter,
-    compile_notify_filter,
 )
-from swarmnet.worker.orchestrator.sandbox.seccomp_notify import NUMBERS
 
 _NEWEST: Final = 456
 """The number of the newest allowed call: futex_requeue, from Linux 6.7."""
@@ -67,14 +64,6 @@ _VSOCK: Final = 40
 def filter_for(capabilities: tuple[int, ...]) -> bytes:
     """Return the seccomp filter for tasks with these capabilities. Raise OSError if it cannot be built."""
     return compile_filter(_rules(capabilities))
-
-
-@cache
-def notify_filter() -> bytes:
-    """Return the seccomp filter that sends calls to a task's init, or b"" if it cannot be built."""
-    with suppress(OSError):
-        return compile_notify_filter(NUMBERS)
-    return b""
 
 
 def _rules(capabilities: Collection[int]) -> Iterator[Rule]:

@@ -9,17 +9,17 @@ Like the shim, it imports little, and nothing after it has entered the task's mo
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import sys
 
-from swarmnet.worker.orchestrator.sandbox import seccomp_notify
 from swarmnet.worker.orchestrator.shim import shim
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import NoReturn
 
-_NAMESPACES = ("pid", "net", "ipc", "uts", "mnt")
+_NAMESPACES = ("pid", "net", "ipc", "uts", "cgroup", "mnt")
 """The namespaces to enter, in order. The mount namespace must be last."""
 _STDERR = 2
 
@@ -42,14 +42,22 @@ def run() -> NoReturn:
 def enter(spec: shim.Spec, init: str) -> None:
     """Join the cgroups and namespaces of the task's init. The pid namespace applies only to children."""
     shim.join_cgroups(spec)
-    if spec.notify_filter:
-        spec.init_socket = seccomp_notify.connect_to_init(spec.directory)
     with open(f"{spec.directory}/status", "rb") as file:
         shim_pid = shim.decode(file.read())["pid"][0]
-    opened = seccomp_notify.namespaces(spec.directory, init, _NAMESPACES)
+    opened = _open_namespaces(spec.directory, init)
     with open(f"/proc/{init}/stat", "rb") as file:
         parent = file.read().rpartition(b")")[2].split()[1]
     if parent != shim_pid.encode():
         raise ProcessLookupError(errno.ESRCH, "the task has ended")  # the pid has been reused
+    shim.forbid_imports()
     for each in opened:
         shim.enter_namespace(each)
+
+
+def _open_namespaces(directory: str, init: str) -> list[int]:
+    folder = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(folder, fcntl.LOCK_SH)  # an init of release 0.2.0 is inaccessible while it has this lock
+        return [os.open(f"/proc/{init}/ns/{name}", os.O_RDONLY | os.O_CLOEXEC) for name in _NAMESPACES]
+    finally:
+        os.close(folder)

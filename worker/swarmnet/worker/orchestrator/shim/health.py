@@ -12,7 +12,7 @@ import fcntl
 import os
 import time
 
-from swarmnet.worker.orchestrator.shim.supervision import HEALTHY
+from swarmnet.worker.orchestrator.shim.supervision import HEALTHY, STARTING
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ else:
     import _signal as signal  # avoids importing enum; see shim.py
 
 _FIRST_S = 0.1
-_MAX_OUTPUT_BYTES = 200
+MAX_OUTPUT_BYTES = 200
 _PIPE_BYTES = 64 * 1024
 
 
@@ -55,8 +55,8 @@ class Health:
 class Checks:
     """The runner of a task's health check processes.
 
-    `run` executes the check in a forked child, given the descriptor for its output. `report` receives HEALTHY
-    once, and the reason if the task becomes unhealthy.
+    `run` executes the check in a forked child, given the descriptor for its output. `report` receives
+    STARTING with each early failure, HEALTHY once, and the reason if the task becomes unhealthy.
     """
 
     def __init__(self, health: Health, run: Callable[[int], None], report: Callable[[bytes], None]) -> None:
@@ -92,7 +92,7 @@ class Checks:
         if not self._child:
             return
         try:
-            self._captured = (self._captured + os.read(self._output, _PIPE_BYTES))[:_MAX_OUTPUT_BYTES]
+            self._captured = (self._captured + os.read(self._output, _PIPE_BYTES))[:MAX_OUTPUT_BYTES]
         except BlockingIOError:
             return
 
@@ -105,16 +105,16 @@ class Checks:
         os.close(self._output)
         self._child = 0
         was_healthy = self._health.healthy
+        reason = (
+            b"the check timed out"
+            if self._timed_out
+            else output or b"exit status %d" % os.waitstatus_to_exitcode(status)
+        )
         if self._health.record(status == 0, time.monotonic()):
             self._unhealthy = True
-            reason = (
-                b"the check timed out"
-                if self._timed_out
-                else output or b"exit status %d" % os.waitstatus_to_exitcode(status)
-            )
             self._report(b"unhealthy: " + reason)
-        elif self._health.healthy and not was_healthy:
-            self._report(HEALTHY)
+        elif not was_healthy:
+            self._report(HEALTHY if self._health.healthy else STARTING + reason)
 
 
 def _signalling_pipe() -> tuple[int, int]:

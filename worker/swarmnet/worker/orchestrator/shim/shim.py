@@ -23,25 +23,25 @@ import sys
 import time
 
 from swarmnet.host.system.libc import libc, numbers
-from swarmnet.worker.orchestrator.sandbox import rootfs, seccomp_notify
+from swarmnet.worker.orchestrator.sandbox import rootfs
 from swarmnet.worker.orchestrator.sandbox.restrictions import restrict, switch_user
 from swarmnet.worker.orchestrator.sandbox.rootfs import call
 from swarmnet.worker.orchestrator.shim import bencode, supervision, tasklog
+from swarmnet.worker.orchestrator.shim.etc_watch import EtcWatch
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing typing, collections and enum would add a third to the start-up time
-    import _socket
     import signal
     from collections.abc import Iterable
     from typing import NoReturn
 
-    from swarmnet.worker.orchestrator.sandbox.seccomp_notify import SyscallServer
     from swarmnet.worker.orchestrator.shim.health import Checks
     from swarmnet.worker.orchestrator.shim.task_mounts import TaskMounts
 else:
     import _signal as signal  # `signal` without the enum around it
 
 _CLONE_NEWNS = 0x00020000
+_CLONE_NEWCGROUP = 0x02000000
 _CLONE_NEWUTS = 0x04000000
 _CLONE_NEWIPC = 0x08000000
 _CLONE_NEWPID = 0x20000000
@@ -52,6 +52,8 @@ _RESET_SIGNALS = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
 """The signals to reset before exec. A task would inherit those that the worker ignores, and a shell cannot
 trap an ignored signal.
 """
+ETC_FILES = ("resolv.conf", "hosts", "hostname")
+"""The files in the task directory that the task sees in /etc."""
 NOT_STARTED = 125
 """The init's exit status when the command was never run."""
 
@@ -93,7 +95,7 @@ class Spec:
         self.environment = dict(each.split("=", 1) for each in fields.get("variable", ()))
         self.hidden = fields.get("hidden", [])
         self.sockets = fields.get("socket", [])
-        self.resolv_conf = fields["resolv_conf"][0]
+        self.writable = "writable" in fields
         self.stop_signal = int(fields["stop_signal"][0])
         self.cgroups = fields.get("cgroup", [])
         self.mounts = fields.get("mount", [])
@@ -103,9 +105,7 @@ class Spec:
         self.may_gain = "may_gain" in fields
         calls = fields.get("calls")
         self.calls = bytes.fromhex(calls[0]) if calls else _default_filter(self.capabilities)
-        self.notify_filter = bytes.fromhex(fields.get("handed_over", [""])[0])
         self.directory = directory
-        self.init_socket: _socket.socket | None = None  # see seccomp_notify.py
         self.ulimits = [[int(part) for part in each.split(":")] for each in fields.get("ulimit", ())]
         self.sysctls = [each.split("=", 1) for each in fields.get("sysctl", ())]
         self.oom_score_adj = fields.get("oom_score_adj", [""])[0]
@@ -140,11 +140,21 @@ def main(directory: str, ready: int, lock: int) -> NoReturn:
             write_status(directory, state="running", init=init)
             os.close(ready)
 
+        def mark_starting(output: str) -> None:
+            write_status(directory, state="starting", init=init, check_output=output)
+
         pipes = {out[0]: "o", err[0]: "e", reports[0]: supervision.REPORTS}
         supervisor = supervision.Supervisor(
-            init, spec.grace_s, tasklog.Writer(directory, *spec.log), pipes, mark_running
+            init,
+            spec.grace_s,
+            tasklog.Writer(directory, *spec.log),
+            pipes,
+            healthy=mark_running,
+            starting=mark_starting,
         )
-        if not failure and not spec.check:
+        if not failure and spec.check:
+            mark_starting("")
+        elif not failure:
             mark_running()
         ended = {
             "code": supervisor.run(),
@@ -212,8 +222,8 @@ def run_init(spec: Spec, shim: int, errors: int, reports: int) -> NoReturn:
             os._exit(NOT_STARTED)
         if spec.check:  # import now: the module is not reachable from an image's root
             import swarmnet.worker.orchestrator.shim.health  # noqa: F401
-        server = _syscall_server(spec, shim)
-        _enter(spec, server)
+        _enter(spec)
+        watch = EtcWatch(ETC_FILES) if spec.root == "/" else None
         task = os.fork()
         if task == 0:
             execute(spec, spec.arguments, errors)
@@ -221,13 +231,13 @@ def run_init(spec: Spec, shim: int, errors: int, reports: int) -> NoReturn:
         os.write(errors, describe_error(error).encode(errors="replace"))
         os._exit(NOT_STARTED)
     os.close(errors)
-    _init_loop(spec, task, _checks(spec, reports), server)
+    _init_loop(spec, task, _checks(spec, reports), watch)
 
 
-def _init_loop(spec: Spec, task: int, checks: Checks | None, server: SyscallServer | None) -> NoReturn:
+def _init_loop(spec: Spec, task: int, checks: Checks | None, watch: EtcWatch | None) -> NoReturn:
     """Run init's main loop: reap children, forward signals and run health checks until the command exits."""
     while True:
-        caught = _next_signal(checks.deadline() if checks is not None else None, server)
+        caught = _next_signal(checks.deadline() if checks is not None else None, watch)
         if caught is None and checks is not None:
             checks.on_time()
         elif caught == signal.SIGCHLD:
@@ -241,18 +251,6 @@ def _init_loop(spec: Spec, task: int, checks: Checks | None, server: SyscallServ
             checks.on_output()
         elif caught is not None:
             os.kill(task, spec.stop_signal if caught == signal.SIGTERM else caught)
-
-
-def _syscall_server(spec: Spec, shim: int) -> SyscallServer | None:
-    """Return the handler of the task's system calls that seccomp intercepts, or None if it has none."""
-    if not spec.notify_filter:
-        return None
-    try:
-        server = seccomp_notify.SyscallServer(spec.directory, shim, supervision.open_signalfd())
-    except OSError:  # some file systems do not support sockets
-        return None
-    spec.init_socket = seccomp_notify.connect_to_init(spec.directory)
-    return server
 
 
 def _checks(spec: Spec, reports: int) -> Checks | None:
@@ -273,15 +271,15 @@ def _run_check(spec: Spec, output: int) -> NoReturn:
 
 
 def _report(descriptor: int, text: bytes) -> None:
-    os.write(descriptor, text)
+    os.write(descriptor, text + b"\n")
 
 
-def _next_signal(deadline: float | None, server: SyscallServer | None) -> int | None:
+def _next_signal(deadline: float | None, watch: EtcWatch | None) -> int | None:
     """Wait for a signal and return it. Return None once the monotonic `deadline` has passed, even if signals
     keep arriving.
     """
-    if server is not None:
-        server.serve(deadline)
+    if watch is not None:
+        watch.wait(deadline)
     if deadline is None:
         return signal.sigwaitinfo(_WAITED_FOR).si_signo
     left_s = deadline - time.monotonic()
@@ -297,28 +295,54 @@ def _reap() -> tuple[int, int] | None:
     return (pid, status) if pid else None
 
 
-def _enter(spec: Spec, server: SyscallServer | None) -> None:
+def _enter(spec: Spec) -> None:
     """Move this process into the task's cgroups and namespaces, and then set up its file system."""
     join_cgroups(spec)
     mounts = _task_mounts(spec)
+    cgroups = rootfs.read_cgroups(os.path.basename(spec.directory))
+    forbid_imports()
     enter_namespace(os.open(spec.namespace, os.O_RDONLY | os.O_CLOEXEC))
-    call("unshare", _CLONE_NEWNS | _CLONE_NEWUTS | _CLONE_NEWIPC)
+    call("unshare", _CLONE_NEWNS | _CLONE_NEWUTS | _CLONE_NEWIPC | _CLONE_NEWCGROUP)
     for setting, value in spec.sysctls:
         _set_sysctl(setting, value)
     name = spec.hostname.encode()
     call("sethostname", name, len(name))
+    _set_up_file_system(spec, mounts, cgroups)
+
+
+def _set_up_file_system(spec: Spec, mounts: TaskMounts | None, cgroups: dict[str, bool]) -> None:
+    on_host, etc_files = spec.root == "/", _read_etc_files(spec.directory)
     rootfs.make_mounts_private()
     if mounts is not None:
         mounts.open()
-    if spec.root == "/":
-        rootfs.set_up_host_root(spec.hidden, spec.sockets, spec.resolv_conf)
+    if on_host:
+        rootfs.set_up_host_root(spec.hidden, spec.sockets, etc_files)
     else:
-        rootfs.set_up_image_root(spec.root, spec.resolv_conf)
+        rootfs.set_up_image_root(spec.root, f"{spec.directory}/layer", etc_files, in_memory=not spec.writable)
+        rootfs.make_image_scratch(for_all_users=spec.user[0] != 0, separate=not spec.writable)
+    rootfs.mount_cgroups(cgroups)
     rootfs.block_devices()
     if mounts is not None:
-        mounts.place(on_host=spec.root == "/")
-    if server is not None:
-        server.watch_resolv_conf()
+        mounts.place(on_host=on_host)
+    if not on_host and not os.path.lexists(spec.workdir):
+        os.makedirs(spec.workdir)
+    if not spec.writable:
+        rootfs.make_root_read_only()
+
+
+def _read_etc_files(directory: str) -> dict[str, bytes]:
+    """Return the contents of the task's ETC_FILES. A worker of release 0.2.0 writes only resolv.conf."""
+    contents = {}
+    for name in ETC_FILES:
+        if os.path.exists(path := f"{directory}/{name}"):
+            with open(path, "rb") as file:
+                contents[name] = file.read()
+    return contents
+
+
+def forbid_imports() -> None:
+    """Make further imports fail. In a task's root, they would run the task's files with full privileges."""
+    sys.meta_path.clear()
 
 
 def join_cgroups(spec: Spec) -> None:
@@ -361,8 +385,6 @@ def execute(spec: Spec, arguments: list[str], errors: int) -> NoReturn:
     """
     program = arguments[0]
     try:
-        if spec.init_socket is not None:
-            seccomp_notify.install_filter(spec.notify_filter, spec.init_socket)
         for number, soft, hard in spec.ulimits:
             _set_rlimit(number, soft, hard)
         restrict(spec.capabilities, spec.calls, may_gain=spec.may_gain)

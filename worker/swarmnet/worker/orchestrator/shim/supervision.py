@@ -19,12 +19,13 @@ else:
 
 WAITED_FOR = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGIO)
 HEALTHY = b"healthy"
+STARTING = b"starting: "
 REPORTS = "reports"
 _CHUNK = 64 * 1024
 _SFD_CLOEXEC = 0o2000000
 _IDLE_MS = 100
 """The idle time after which an incomplete line, such as a prompt, is written to the log."""
-_MAX_POLL_MS = 3_600_000
+MAX_POLL_MS = 3_600_000
 """The cap on one poll(2) timeout. The call accepts at most 24 days, and a grace period may be longer."""
 
 
@@ -32,14 +33,21 @@ class Supervisor:
     """The supervisor of a task's `init` process. The caller must have blocked the WAITED_FOR signals.
 
     `pipes` maps descriptors to log stream names, or to REPORTS for the health reports. `healthy` is called
-    after the first successful health check.
+    after the first successful health check, and `starting` with the output of each check before it.
     """
 
     def __init__(
-        self, init: int, grace_s: float, log: Writer, pipes: Mapping[int, str], healthy: Callable[[], None]
+        self,
+        init: int,
+        grace_s: float,
+        log: Writer,
+        pipes: Mapping[int, str],
+        *,
+        healthy: Callable[[], None],
+        starting: Callable[[str], None],
     ) -> None:
         self._init, self._grace_s, self._log = init, grace_s, log
-        self._pipes, self._healthy = dict(pipes), healthy
+        self._pipes, self._healthy, self._starting = dict(pipes), healthy, starting
         self._kill_at: float | None = None
         self._signals = open_signalfd()
         self._poll = select.poll()
@@ -69,7 +77,7 @@ class Supervisor:
     def _timeout_ms(self) -> float | None:
         if self._log.has_partial_line:
             return self._left_ms(_IDLE_MS)
-        return None if self._kill_at is None else self._left_ms(_MAX_POLL_MS)
+        return None if self._kill_at is None else self._left_ms(MAX_POLL_MS)
 
     def _left_ms(self, maximum: float) -> float:
         """Return `maximum`, or the milliseconds until the task must be killed if that is sooner."""
@@ -83,14 +91,21 @@ class Supervisor:
         data = os.read(descriptor, _CHUNK)
         if self._pipes[descriptor] != REPORTS:
             self._log.feed(self._pipes[descriptor], data, time.time_ns())
-        elif data == HEALTHY:
-            self._healthy()
-        elif data:
-            self.unhealthy = data.decode(errors="replace")
-            self._stop()
+        else:
+            for report in data.splitlines():
+                self._handle_report(report)
         if not data:
             self._poll.unregister(descriptor)
             del self._pipes[descriptor]
+
+    def _handle_report(self, report: bytes) -> None:
+        if report == HEALTHY:
+            self._healthy()
+        elif report.startswith(STARTING):
+            self._starting(report.removeprefix(STARTING).decode(errors="replace"))
+        else:
+            self.unhealthy = report.decode(errors="replace")
+            self._stop()
 
     def _handle_signal(self) -> int | None:
         """Handle one pending signal. Return the task's exit status if it has exited, and otherwise None."""

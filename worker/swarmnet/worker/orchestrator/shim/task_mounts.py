@@ -38,16 +38,27 @@ _FSCONFIG_SET_FLAG = 0
 _FSCONFIG_SET_STRING = 1
 _FSCONFIG_CMD_CREATE = 6
 _RDONLY, _NOSUID, _NODEV, _NOEXEC = 1, 2, 4, 8
-_ATTRIBUTES = {
-    "ro": _RDONLY,
-    "nosuid": 0,
-    "nodev": 0,
-    "noexec": _NOEXEC,
-    "noatime": 0x10,
-    "defaults": 0,
-    "rw": 0,
+_NOATIME, _STRICTATIME, _NODIRATIME, _NOSYMFOLLOW = 0x10, 0x20, 0x80, 0x200000
+_ATIME = 0x70
+ATTRIBUTES = {
+    "ro": (0, _RDONLY),
+    "rw": (_RDONLY, 0),
+    "nosuid": (0, _NOSUID),
+    "suid": (_NOSUID, 0),
+    "noexec": (0, _NOEXEC),
+    "exec": (_NOEXEC, 0),
+    "noatime": (_ATIME, _NOATIME),
+    "atime": (_NOATIME, 0),
+    "strictatime": (_ATIME, _STRICTATIME),
+    "nostrictatime": (_STRICTATIME, 0),
+    "relatime": (_ATIME, 0),
+    "nodiratime": (0, _NODIRATIME),
+    "diratime": (_NODIRATIME, 0),
+    "nosymfollow": (0, _NOSYMFOLLOW),
+    **dict.fromkeys(("defaults", "nodev", "norelatime", "private", "rprivate"), (0, 0)),
 }
-"""The options of mount(8) that are mount attributes rather than file system parameters."""
+"""The options of mount(8) that apply to any file system, with the mount attributes that each clears and sets.
+"""
 _MS_PRIVATE, _MS_SLAVE = 1 << 18, 1 << 19
 
 _STAGING = b"/proc"
@@ -109,8 +120,7 @@ class Mount:
     """One mount of a task.
 
     `kind` is "bind", "follow" for a bind mount that receives the host's later mounts, or a file system type.
-    Only a file system has `options`, such as `size=...,mode=...`. `exact` forbids symbolic links in the
-    source.
+    `options` are those of mount(8). `exact` forbids symbolic links in the source.
     """
 
     def __init__(
@@ -130,6 +140,7 @@ class Mount:
             return
         if self._kind in ("bind", "follow"):
             self._tree = (_open_exactly if self._is_exact else _open_with_links)(self._source)
+            self._attributes |= _attributes_of(self._options, 0)
         else:
             self._tree = _file_system(self._kind, self._source, self._options)
         self._is_folder = os.path.isdir(f"/proc/self/fd/{self._tree}")
@@ -154,15 +165,15 @@ def place_files(
 ) -> None:
     """Copy secrets and configs from the memfd `memory` to read-only tmpfs mounts at their targets.
 
-    A directory that is missing or is under /run becomes one tmpfs with all its files. Elsewhere, or if the
-    tmpfs would overlap a path in `mounted`, each file is mounted individually.
+    A new directory under /run becomes one tmpfs with all its files. Elsewhere, or if the tmpfs would overlap
+    a path in `mounted`, each file is mounted individually, so that its directory stays writable.
     """
     folders: dict[str, list[tuple[File, int]]] = {}
     offset = 0
     for file in files:
         folder = os.path.realpath(os.path.dirname(file.target))  # else /var/run/secrets covers /run/secrets
         own = folder.startswith("/run/") and not any(_overlaps(folder, each) for each in mounted)
-        together = own or not os.path.isdir(folder)
+        together = own and not os.path.isdir(folder)
         folders.setdefault(folder if together else file.target, []).append((file, offset))
         offset += file.size
     for target, inside in sorted(folders.items()):
@@ -222,17 +233,15 @@ def _tmpfs(options: str) -> int:
 
 def _file_system(kind: str, source: str, options: str) -> int:
     """Create a detached mount of a new file system. Raise OSError with the kernel's message, if any."""
-    context, attributes = -1, _NOSUID | _NODEV
+    context, attributes = -1, _attributes_of(options, _NOSUID | _NODEV)
     try:
         context = _call(_SYS_FSOPEN, kind.encode(), 1)
         _call(_SYS_FSCONFIG, context, _FSCONFIG_SET_STRING, b"source", os.fsencode(source), 0)
         for option in filter(None, options.split(",")):
             name, equals, value = option.partition("=")
-            if not equals and name in _ATTRIBUTES:
-                attributes |= _ATTRIBUTES[name]
-            elif equals:
+            if equals:
                 _call(_SYS_FSCONFIG, context, _FSCONFIG_SET_STRING, name.encode(), os.fsencode(value), 0)
-            else:
+            elif name not in ATTRIBUTES:
                 _call(_SYS_FSCONFIG, context, _FSCONFIG_SET_FLAG, name.encode(), None, 0)
         _call(_SYS_FSCONFIG, context, _FSCONFIG_CMD_CREATE, None, None, 0)
         return _call(_SYS_FSMOUNT, context, 1, attributes)
@@ -247,6 +256,14 @@ def _file_system(kind: str, source: str, options: str) -> int:
     finally:
         if context >= 0:
             os.close(context)
+
+
+def _attributes_of(options: str, attributes: int) -> int:
+    """Apply the generic mount options among `options` to `attributes`. The last one wins."""
+    for option in options.split(","):
+        cleared, added = ATTRIBUTES.get(option, (0, 0))
+        attributes = attributes & ~cleared | added
+    return attributes
 
 
 def _kernel_message(context: int) -> str:
@@ -289,7 +306,7 @@ def _open_tree(folder: int, path: str, flags: int = 0) -> int:
 
 def _set_attributes(tree: int, attributes: int, propagation: int = 0) -> None:
     """Set attributes and propagation on a detached mount and all its submounts."""
-    wanted = numbers(8, attributes, 0, propagation, 0)
+    wanted = numbers(8, attributes, _ATIME if attributes & _ATIME else 0, propagation, 0)
     _call(_SYS_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH | _AT_RECURSIVE, wanted, len(wanted))
 
 
@@ -304,14 +321,9 @@ def _move(tree: int, target: str) -> None:
 
 
 def make_in_image(path: str, is_folder: bool) -> None:
-    """Create a missing mount point in an image's root, which is made writable only for this step."""
-    if os.path.exists(path):
-        return
-    _change_root(clear=_RDONLY)
-    try:
-        _make(path, is_folder)
-    finally:
-        _change_root(set_=_RDONLY)
+    """Create a missing mount point in the writable layer over an image."""
+    if not os.path.exists(path):
+        _make(os.path.realpath(path), is_folder)
 
 
 def make_on_host(path: str, is_folder: bool) -> None:
@@ -330,11 +342,6 @@ def _make(path: str, is_folder: bool) -> None:
     os.makedirs(path if is_folder else os.path.dirname(path), exist_ok=True)
     if not is_folder:
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644))
-
-
-def _change_root(set_: int = 0, clear: int = 0) -> None:
-    wanted = numbers(8, set_, clear, 0, 0)
-    _call(_SYS_MOUNT_SETATTR, _AT_FDCWD, b"/", 0, wanted, len(wanted))
 
 
 def _call(number: int, *arguments: object) -> int:
