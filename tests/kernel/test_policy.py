@@ -25,8 +25,10 @@ from swarmnet.api.v1.flows_pb2 import Verdict
 from swarmnet.core.network import policy
 from swarmnet.core.network.datapath.balancing import VirtualIp
 from swarmnet.core.network.datapath.desired import network_name
+from swarmnet.core.network.enforcement import ruleset
 from swarmnet.core.network.enforcement.ruleset import MAX_FLOWS
 from swarmnet.worker.network.firewall import libnftables
+from swarmnet.worker.network.overlay.links import Links
 
 SYN, ACK = 0x02, 0x10
 RULES: Final[Rules] = {"web": [], "api": [], "db": ["api:80", "api:53/udp"]}
@@ -333,3 +335,33 @@ def test_a_port_scan_is_bounded_and_does_not_evict_other_flows(lab: Lab, tiers: 
         assert host.run(host.datapath.reconcile()).repairs == {}
     assert not wire.passes(api, web, Packet(port=81))
     assert flows(lab)[:2] == ["api web 80/tcp DENIED 1", "api web 81/tcp DENIED 1"]
+
+
+def test_a_task_with_too_many_udp_flows_affects_no_other(
+    lab: Lab, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ruleset, "_MAX_UDP_FLOWS", 2)
+    host = lab.host("w1")
+    *clients, db = tasks = Task("api", host, 11), Task("api", host, 12), Task("db", host, 13)
+    deploy(tasks, RULES)
+    requests = [Packet("udp", 53, client_port=40000 + each) for each in range(5)]
+    for client in clients:
+        assert all(wire.delivered(client, db, requests))
+        assert wire.delivered(db, client, [each._replace(reply=True) for each in requests]) == [True] * 4 + [
+            False
+        ]
+
+
+def test_a_moving_address_has_no_identity_until_it_is_bound_to_its_new_node(
+    lab: Lab, tiers: Tiers, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOMEM, "no memory")
+
+    web, api, db = tiers
+    deploy(tiers, RULES, "off", on=[web.host])
+    tasks = Task("api", lab.bare("w3"), web.number), api, db
+    monkeypatch.setattr(Links, "put_forwards", refuse)
+    db.host.apply(state_of(db.host, tasks, make_policy(tasks, RULES)))
+    assert not wire.passes(web, db)
+    assert flows(lab) == ["@unknown db 80/tcp DENIED 1"]

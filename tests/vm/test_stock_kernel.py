@@ -81,6 +81,24 @@ def test_names_virtual_ips_and_published_ports_work(swarm: Swarm) -> None:
     assert virtual_ip not in probe.vm.run(probe.inside("getent hosts tasks.web")).split()
 
 
+def test_a_denied_connection_is_listed_by_service_name(swarm: Swarm) -> None:
+    first, second = swarm.probes()
+    fetch = first.inside(f"{CURL} --connect-timeout 5 http://{second.address}:8000/")
+    swarm.vm1.run("swarmnet service update --quiet --allow-from-add probe:80 web")
+    swarm.vm1.run(f"swarmnet network update --policy enforce {NETWORK}")
+    try:
+        first.vm.until(f"! {fetch}")
+        check_services(swarm)
+        listed = swarm.vm1.run(f"swarmnet network flows {NETWORK}")
+        print(listed)
+        flows = [line.split()[:4] for line in listed.splitlines()]
+        assert ["probe", "probe", "8000/tcp", "denied"] in flows
+        assert ["probe", "web", "80/tcp", "allowed"] in flows
+    finally:
+        swarm.vm1.run(f"swarmnet network update --policy off {NETWORK}")
+    first.vm.until(fetch)
+
+
 def test_encryption_verify_passes_with_esp_offload(swarm: Swarm) -> None:
     """The quick start has already run this command without the esp4_offload module."""
     link = "$(ip -o route show default | grep -Po 'dev \\K\\S+')"

@@ -348,6 +348,7 @@ class Worker:
         try:
             await datapath.start()
             await datapath.prepare_egress()
+            await datapath.can_enforce_policy()
         except (SwarmnetError, OSError) as error:
             await datapath.close()
             log.warning("failed to prepare the data path; joining will retry", error=str(error))

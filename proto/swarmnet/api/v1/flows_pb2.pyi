@@ -44,7 +44,7 @@ Global___Verdict: _TypeAlias = Verdict  # noqa: Y015
 
 @_typing.final
 class FlowsQuestion(_message.Message):
-    """The flows of a network with a policy, counted by the kernel of each receiving node."""
+    """The flows of a network with a policy. The receiving node counts a packet, or the node that drops it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -111,7 +111,7 @@ class Flow(_message.Message):
     packets: _builtins.int
     @_builtins.property
     def last_seen(self) -> _timestamp_pb2.Timestamp:
-        """by the receiving node's clock"""
+        """by the counting node's clock"""
 
     def __init__(
         self,
