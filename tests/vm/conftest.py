@@ -10,8 +10,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from tests import registries
 from tests.vm.machine import KVM, Machine, choose_accelerator
-from tests.vm.swarm import Swarm
+from tests.vm.swarm import MIRROR, Swarm
 from tests.vm.wire import Wire
 
 ROOT = Path(__file__).parents[2]
@@ -36,6 +37,13 @@ def prepare_packages(folder: Path) -> None:
     subprocess.run(["sh", "-ec", repack, built], cwd=folder / "next", check=True)
 
 
+def prepare_registry(folder: Path) -> None:
+    """Put a registry with the README's image in `folder`, which the VMs see as /packages/registry."""
+    registries.add_web_server(folder)
+    (folder / "config.yml").write_text(registries.configuration(Path("/packages/registry"), MIRROR))
+    shutil.copy("/usr/bin/docker-registry", folder)
+
+
 def shut_down(vm: Machine) -> None:
     try:
         (RUN / f"{vm.name}.journal").write_text(vm.journal())
@@ -49,6 +57,7 @@ def swarm() -> Iterator[Swarm]:
     """Yield the swarm after the README's quick start. Console logs and journals stay in out/vm/run."""
     shutil.rmtree(RUN, ignore_errors=True)
     prepare_packages(RUN / "packages")
+    prepare_registry(RUN / "packages/registry")
     accelerator = choose_accelerator(IMAGE)
     print("\nqemu uses", "KVM" if accelerator == KVM else "software emulation")
     with ExitStack() as stack:
@@ -63,6 +72,7 @@ def swarm() -> Iterator[Swarm]:
             stack.callback(shut_down, vm)
         cluster = Swarm(*vms, wire)
         cluster.on_both(Machine.wait_for_boot)
+        cluster.start_mirrors()
         cluster.install()
         cluster.run_quick_start()
         cluster.start_probes()

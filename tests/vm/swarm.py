@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -18,6 +19,7 @@ T = TypeVar("T")
 
 HERE = Path(__file__).parent
 NETWORK = "my-multi-host-network"
+MIRROR = "127.0.0.1:5000"
 MARKER = b"PLAINTXT"
 """The payload of every ping between tasks."""
 
@@ -60,6 +62,13 @@ class Swarm:
         with ThreadPoolExecutor() as pool:
             return list(pool.map(step, self.vms))
 
+    def start_mirrors(self) -> None:
+        """Replace Docker Hub, which the VMs cannot reach, with a registry on each of them."""
+        for vm in self.vms:
+            vm.write("/etc/default/swarmnet", f"SWARMNET_REGISTRY_MIRROR={MIRROR}\n")
+            vm.run("systemd-run /packages/registry/docker-registry serve /packages/registry/config.yml")
+        self.on_both(lambda vm: vm.until(f"curl -fs http://{MIRROR}/v2/"))
+
     def install(self) -> None:
         """Follow the README's "Install". The workers use nftables alone on vm1, and also iptables on vm2."""
         build, install, start_manager, start_worker = readme_commands("Install")
@@ -76,6 +85,8 @@ class Swarm:
         # The manual's advice for slow hosts. The tests also freeze workers for longer than the default 15 s.
         self.vm1.run("swarmnet swarm update --dispatcher-heartbeat 30s")
         self.on_both(lambda vm: vm.run(f"{join} --worker" if vm is self.vm1 else join))
+        if os.environ.get("FROM_DEB"):  # 0.1.0 and 0.2.0 cannot pull
+            others = [each.replace(" nginx", " host python3 -m http.server 80") for each in others]
         for command in others:
             self.vm1.run(command)
 
@@ -111,7 +122,7 @@ class Swarm:
         return Probe(vm, int(pid), address)
 
     def task_pids(self) -> list[str]:
-        return self.on_both(lambda vm: vm.run("pgrep -u nobody python3"))
+        return self.on_both(lambda vm: vm.run("pgrep -u nobody python3; pgrep busybox || true"))
 
     def wait_until_healthy(self) -> None:
         self.vm1.until("swarmnet status --wait")
