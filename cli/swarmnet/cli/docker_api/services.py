@@ -85,6 +85,8 @@ async def update_service(request: web.Request) -> web.Response:
     wanted = control.UpdateServiceRequest(
         ref=ref, spec=parsed.spec, as_given=parsed.as_given, version=version, registry_auth=auth
     )
+    if parsed.spec.force_update:  # a forced update also picks up a tag that has moved
+        wanted.resolve_image = parsed.spec.force_update != (await _find(request)).service.spec.force_update
     with _only_swarm_networks():
         done = await swarm.UpdateService(wanted)
     warnings = [*map(with_docker_commands, done.warnings), *parsed.warnings]

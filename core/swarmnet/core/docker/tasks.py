@@ -11,7 +11,13 @@ from swarmnet.core.docker.http_errors import with_docker_commands
 from swarmnet.core.docker.objects import Document, enum_name, format_time, meta
 from swarmnet.core.docker.service_document import port_document, template_document
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.task_display import desired_state, published_on_node, task_name
+from swarmnet.core.orchestrator.task_display import (
+    PULLING,
+    desired_state,
+    is_starting,
+    published_on_node,
+    task_name,
+)
 
 _STATE: Final = "TASK_STATE_"
 _DOCKER_STATES: Final = (
@@ -57,7 +63,7 @@ def task_document(task: types.Task, networks: Mapping[str, str], *, awaited: boo
     `awaited` numbers a job's slots from 0. A docker CLI that waits for a job to finish hangs without a slot
     0.
     """
-    state = enum_name(types.TaskState, task.state, _STATE)
+    state = "starting" if is_starting(task) else enum_name(types.TaskState, task.state, _STATE)
     status: Document = {
         "Timestamp": format_time(task.state_at),
         "State": state,
@@ -66,9 +72,12 @@ def task_document(task: types.Task, networks: Mapping[str, str], *, awaited: boo
     }
     if ports := published_on_node(task):
         status["PortStatus"] = {"Ports": [port_document(port) for port in ports]}
-    if task.message:
+    if state == "starting" or (state == "preparing" and task.message.startswith(PULLING)):
+        status["Message"] = task.message  # progress, which clients would show as a failure in Err
+    elif task.message:
         status["Err"] = with_docker_commands(task.message)
-    if task.state >= types.TASK_STATE_RUNNING:  # includes rejected tasks: Ansible reads this field
+    # Rejected tasks have this field too, because Ansible reads it.
+    if task.container_id or task.state >= types.TASK_STATE_RUNNING:
         status["ContainerStatus"] = {"ContainerID": task.container_id, "PID": 0, "ExitCode": task.exit_code}
     document = meta(task.meta) | {
         "Labels": {},

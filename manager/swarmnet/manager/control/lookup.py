@@ -8,7 +8,7 @@ from typing import NoReturn, TypeVar
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NotFound
 from swarmnet.core.orchestrator.placement import Placement
-from swarmnet.core.orchestrator.task_display import task_name
+from swarmnet.core.orchestrator.task_display import is_starting, task_name
 from swarmnet.core.orchestrator.task_table import find_task
 from swarmnet.core.store.state import TABLES, State, Transaction
 
@@ -46,9 +46,13 @@ def task(state: State, ref: str) -> types.Task:
 
 
 def running_tasks(state: State, ref: str) -> list[types.Task]:
-    """Return the running tasks that match `ref`: a name such as web.1 if it has a dot, else an ID prefix."""
+    """Return the running tasks that match `ref`: a name such as web.1 if it has a dot, else an ID prefix.
+
+    If there are none, return those whose process runs but is not healthy yet.
+    """
     matches = named_tasks(state, ref) if "." in ref else tasks_with_prefix(state, ref)
-    return [task for task in matches if task.state == types.TASK_STATE_RUNNING]
+    running = [task for task in matches if task.state == types.TASK_STATE_RUNNING]
+    return running or list(filter(is_starting, matches))
 
 
 def named_tasks(state: State, name: str) -> list[types.Task]:

@@ -13,6 +13,7 @@ from tests.unit.local_raft import put, remove, service
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.parsing.filters import Filter, has_label
 from swarmnet.core.docker.streams import log_frame
+from swarmnet.core.orchestrator.task_display import starting_message
 
 
 @pytest.fixture
@@ -79,3 +80,19 @@ async def test_incomplete_logs_end_with_an_error(docker: Docker) -> None:
 def test_terminal_output_is_not_framed() -> None:
     task = types.Task(spec=types.ServiceSpec(tty=True))
     assert log_frame(types.LogLine(data=b"a"), task, timestamps=False, details=False) == b"a\n"
+
+
+async def test_task_that_is_not_healthy_yet_is_starting(docker: Docker) -> None:
+    task = types.Task(meta=types.Meta(id="c"), service_id="svc-web", slot=4, state=types.TASK_STATE_PREPARING)
+    task.message = starting_message("refused")
+    put(docker.store.state, task)
+    status = (await docker.get("/tasks/web.4")).body["Status"]
+    assert (status["State"], status["Message"], "Err" in status) == ("starting", task.message, False)
+
+
+async def test_only_a_forced_update_resolves_the_image_again(docker: Docker) -> None:
+    for forced in (True, False):
+        web = (await docker.get("/services/web")).body
+        web["Spec"]["TaskTemplate"]["ForceUpdate"] = 1
+        await docker.post("/services/web/update", web["Spec"], version=str(web["Version"]["Index"]))
+        assert dict(docker.swarm.asked)["UpdateService"].resolve_image is forced
