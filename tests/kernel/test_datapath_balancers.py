@@ -65,7 +65,8 @@ class Task:
         return self.inside(lambda: subprocess.check_output(["nft", *options, "list", "ruleset"], text=True))
 
     def put(self, *virtuals: VirtualIp) -> None:
-        self.balancers.put("t-1", balancer(virtuals))
+        with self.balancers.updating():
+            self.balancers.put("t-1", balancer(virtuals))
 
     def inside(self, work: Callable[[], T]) -> T:
         with self.namespaces.entered("t-1"):
@@ -290,7 +291,7 @@ def test_udp_flow_follows_backend_change_after_worker_is_killed(
         task.put(VirtualIp(WEB, TASKS[:1]))
         assert udp_reaches(client, WEB, one)
         with monkeypatch.context() as killed:
-            killed.setattr(balancers, "delete_udp_flows", lambda *_: True)
+            killed.setattr(balancers, "delete_udp_flows", lambda *_: None)
             task.balancers.put("t-1", wanted)
         task.balancers = task.new_balancers()
         assert task.balancers.read(["t-1"]) != {"t-1": wanted}
@@ -304,7 +305,7 @@ def test_conntrack_is_scanned_only_for_tasks_with_udp_flows(
 ) -> None:
     task, listed = Task(tmp_path, 2), []
 
-    def counting_delete(*arguments: Any) -> bool:
+    def counting_delete(*arguments: Any) -> set[str] | None:
         listed.append(task)
         return delete_udp_flows(*arguments)
 
@@ -322,6 +323,8 @@ def test_conntrack_is_scanned_only_for_tasks_with_udp_flows(
         with task.inside(lambda: bound("127.0.0.1", 0)) as client:
             client.sendto(b"web?", (RESOLVER_ADDRESS, 53))
             assert updates() == 0, "DNS queries do not count"
+            client.sendto(b"metric", (TASKS[2], 8125))
+            assert updates() == 1, "a flow to another address is listed only once"
             client.sendto(b"else", (WEB, 53))
             assert updates()
     task.close()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import struct
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
@@ -196,6 +197,9 @@ class FakeKernel:
 
     def put(self, task: str, balancer: Balancer) -> None:
         self.balancers[task] = balancer
+
+    def updating(self) -> AbstractContextManager[None]:
+        return nullcontext()
 
     def forget(self, task: str) -> None:
         self.balancers.pop(task, None)

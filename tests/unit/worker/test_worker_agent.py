@@ -820,7 +820,7 @@ async def test_task_resolves_local_and_remote_endpoints(bench: Bench) -> None:
     bench.gossip.remote = (there,)
     await bench.after(named)
     view = bench.views[TASK]
-    assert view.hostname == "web.1"
+    assert view.hostname == "web-1"
     assert view.find("web") == (ip_address("10.0.1.2"),)
     assert view.find("tasks.web") == (there.ip,)
     assert view.find("own") == (), "it does not run yet"

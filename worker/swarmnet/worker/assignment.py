@@ -19,6 +19,7 @@ from swarmnet.core.network.datapath.desired import Peer
 from swarmnet.core.network.dns_names import EndpointGroup
 from swarmnet.core.network.enforcement.rules import policy_of
 from swarmnet.core.orchestrator.task_display import task_name
+from swarmnet.core.orchestrator.task_names import hostname_of
 from swarmnet.worker.network.interface import (
     AssignedNetwork,
     GossipConfig,
@@ -27,7 +28,6 @@ from swarmnet.worker.network.interface import (
     local_endpoints,
 )
 from swarmnet.worker.network.keys.scopes import parse_scopes
-from swarmnet.worker.orchestrator.process.executor import hostname_of
 from swarmnet.worker.orchestrator.reconciler import AssignedTask, TaskAssignment
 
 _PROTOCOLS: Final = {types.PORT_PROTOCOL_TCP: "tcp", types.PORT_PROTOCOL_UDP: "udp"}

@@ -96,7 +96,11 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("Networks", [networks.get(each, each) for each in spec.networks]),
         ("Allow From", [format_rule(rule) for rule in spec.allow_from]),
         ("Endpoint Mode", enum_name(types.EndpointMode, spec.endpoint.mode, "ENDPOINT_MODE_")),
-        ("Ports", [port_text(port) for port in spec.endpoint.ports]),
+        ("Endpoint Locality", "prefer-node" if spec.endpoint.prefer_local else ""),
+        (
+            "Ports",
+            [port_text(e) + " client-address=keep" * e.keep_client_address for e in spec.endpoint.ports],
+        ),
     ]
     return [(heading, value) for heading, value in lines if value]
 

@@ -101,6 +101,13 @@ class Change:
         lost = any(frontend not in new or not targets <= new[frontend] for frontend, targets in old.items())
         return lost or any(targets and not old.get(frontend) for frontend, targets in new.items())
 
+    def affects_udp(self, destinations: Collection[str]) -> bool:
+        """Report whether a UDP port of the mesh changes, or a virtual IP among `destinations`."""
+        ports, virtuals = self.removed.ports + self.added.ports, self.removed.virtuals + self.added.virtuals
+        return any(each.protocol == "udp" for each in ports) or any(
+            e.address in destinations for e in virtuals
+        )
+
 
 class ChangeCache:
     """Recent changes between balancers, so that each is computed once for all sandboxes that share it."""

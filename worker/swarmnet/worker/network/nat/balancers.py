@@ -8,8 +8,8 @@ tracking. A sandbox that has used NAT keeps it, so that its connections survive.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from contextlib import closing
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -63,8 +63,9 @@ class _Installed:
 
     balancer: Balancer
     nat: Translation | None = None
-    count_without_udp: int | None = None
-    """The UDP flow counter at a time when the sandbox had no such flow."""
+    udp_destinations: set[str] | None = None
+    udp_flow_count: int | None = None
+    """The destinations of the sandbox's UDP flows when they were last listed, and its flow counter then."""
 
 
 class Balancers:
@@ -75,6 +76,23 @@ class Balancers:
         self._kinds: tuple[type[NftablesNat | XtablesNat], ...] = (NftablesNat, XtablesNat)
         self._installed: dict[str, _Installed] = {}
         self._changes = ChangeCache()
+        self._postponed: list[tuple[str, Change]] | None = None
+
+    @contextmanager
+    def updating(self) -> Iterator[None]:
+        """Postpone the slow search for stale UDP flows until all sandboxes have their new backends."""
+        self._postponed = postponed = list[tuple[str, Change]]()
+        try:
+            yield
+        finally:
+            self._postponed = None
+            for sandbox, change in postponed:
+                try:
+                    if sandbox in self._installed:
+                        self._delete_stale_flows(sandbox, change)
+                except OSError as error:
+                    log.warning("failed to delete stale UDP flows", task=sandbox, error=str(error))
+                    self.forget(sandbox)  # the next repair tries again
 
     def put(self, sandbox: str, balancer: Balancer) -> None:
         """Install or update a sandbox's balancer. After an OSError, the next call installs it in full."""
@@ -88,7 +106,7 @@ class Balancers:
                 installed.nat.update(before, balancer, change)
                 installed.balancer = balancer
                 if change.leaves_stale_flows:
-                    self._delete_stale_flows(sandbox, before)
+                    self._delete_stale_flows(sandbox, change)
             self._route(sandbox, before, balancer)
         except BaseException:
             self.forget(sandbox)
@@ -160,9 +178,9 @@ class Balancers:
         with self._namespaces.entered(sandbox):
             if had_nat:
                 legacy_ipvs.clear()
-            nat.install(balancer, self._changes.between(_EMPTY, balancer))
+            nat.install(balancer, everything := self._changes.between(_EMPTY, balancer))
             set_timeouts()
-        self._delete_stale_flows(sandbox)
+        self._delete_stale_flows(sandbox, everything)
 
     def _route(self, sandbox: str, before: Balancer, after: Balancer) -> None:
         """Set up forwarding in a mesh sandbox, and the return path in a sandbox behind the mesh."""
@@ -178,18 +196,24 @@ class Balancers:
                     return_path.install(path)
             return_path.admit_clients(self._namespaces.netlink(path.ingress.network), sandbox, path)
 
-    def _delete_stale_flows(self, sandbox: str, before: Balancer = _EMPTY) -> None:
-        """Delete a sandbox's stale UDP flows. Skip the costly conntrack dump if it has only DNS flows."""
+    def _delete_stale_flows(self, sandbox: str, change: Change) -> None:
+        """Delete a sandbox's stale UDP flows. Skip the costly conntrack dump if the change affects none."""
+        if self._postponed is not None:
+            self._postponed.append((sandbox, change))
+            return
         installed = self._installed[sandbox]
         assert installed.nat is not None
-        opened = installed.nat.udp_flow_count()  # flows opened from now on use the new rules
-        ports = *before.ports, *installed.balancer.ports
-        has_udp = any(each.protocol == "udp" for each in ports)  # the counter misses incoming flows
-        if opened is None or opened != installed.count_without_udp or has_udp:
-            with self._namespaces.entered(sandbox):
-                netlink = Netlink(NETLINK_NETFILTER)
-                try:
-                    has_udp |= delete_udp_flows(netlink, stale_flow_test(installed.balancer, before))
-                finally:
-                    close_later(netlink)
-        installed.count_without_udp = None if has_udp else opened
+        count = installed.nat.udp_flow_count()  # flows opened from now on use the new rules
+        known = (
+            installed.udp_destinations if count is not None and count == installed.udp_flow_count else None
+        )
+        if known is not None and not change.affects_udp(known):
+            return
+        is_stale = stale_flow_test(installed.balancer, change.removed)
+        with self._namespaces.entered(sandbox):
+            netlink = Netlink(NETLINK_NETFILTER)
+            try:
+                installed.udp_destinations = delete_udp_flows(netlink, is_stale)
+                installed.udp_flow_count = count
+            finally:
+                close_later(netlink)

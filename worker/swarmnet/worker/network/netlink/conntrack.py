@@ -16,7 +16,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import Flow
 from swarmnet.core.network.firewall.quotas import UDP_IDLE_H
 from swarmnet.host.system.files import replace_file
@@ -111,18 +110,18 @@ def restore_half_closed_timeout(memory: Path) -> None:
         memory.unlink()
 
 
-def delete_udp_flows(netlink: Netlink, is_stale: Callable[[Flow], bool], port: int = 0) -> bool:
+def delete_udp_flows(netlink: Netlink, is_stale: Callable[[Flow], bool], port: int = 0) -> set[str] | None:
     """Delete the stale UDP conntrack entries, only those to `port` if it is set.
 
-    Return whether any UDP flow other than DNS queries may exist. The dump walks the whole host's table once
-    per IP version: 20 ms of CPU for 262,144 buckets, even if they are empty.
+    Return the destinations of all UDP flows, or None if they cannot be listed. The dump walks the whole
+    host's table once per IP version: 20 ms of CPU for 262,144 buckets, even if they are empty.
     """
     if _has_none():
-        return False
+        return set()
     with suppress(NetlinkError):
         found = _delete_stale(netlink, is_stale, ORIGINAL, port)
-        return any(flow.destination != RESOLVER_ADDRESS for flow in found)
-    return True
+        return {flow.destination for flow in found}
+    return None
 
 
 def delete_udp_flows_from(netlink: Netlink, is_gone: Callable[[str], bool], port: int) -> None:
