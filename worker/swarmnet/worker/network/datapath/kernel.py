@@ -111,6 +111,10 @@ class Kernel:
                 self._put_forwards(network, group, outcome)
             case DropForward(network):
                 self._drop_forwards(network, group, outcome)
+            case Balance():
+                with self._balancers.updating():
+                    for step in group:
+                        self._balance(step, outcome)
             case _:
                 for step in group:
                     self._execute_one(step, outcome)
@@ -178,13 +182,8 @@ class Kernel:
                 self._links.remove_egress()
                 outcome.actual.egress = None
 
-    def _sandbox_step(
-        self, step: BuildSandbox | ResizeSandbox | RemoveSandbox | Balance, outcome: Outcome
-    ) -> None:
+    def _sandbox_step(self, step: BuildSandbox | ResizeSandbox | RemoveSandbox, outcome: Outcome) -> None:
         name = step.sandbox
-        if isinstance(step, Balance):
-            self._balance(step, outcome)
-            return
         if isinstance(step, RemoveSandbox):
             with outcome.recording_errors(name, "container"):
                 self._balancers.forget(name)

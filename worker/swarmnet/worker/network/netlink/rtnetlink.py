@@ -399,9 +399,9 @@ def _vxlan(data: bytes) -> dict[str, Any]:
     }
 
 
-def list_addresses(netlink: Netlink) -> list[Address]:
-    """Return all IPv4 and IPv6 addresses as CIDRs, except link-local ones."""
-    found = map(_READ_ADDRESS, netlink.dump(GET_ADDRESS, bytes(8)))
+def list_addresses(netlink: Netlink, only_family: int = 0) -> list[Address]:
+    """Return the addresses of one IP version, or of both, as CIDRs, except link-local ones."""
+    found = map(_READ_ADDRESS, netlink.dump(GET_ADDRESS, bytes([only_family]) + bytes(7)))
     return [
         Address(index, f"{_ip(local or address)}/{length}")
         for family, length, scope, index, address, local in found

@@ -29,7 +29,7 @@ from swarmnet.core.network.datapath.layout import VXLAN, Forward, NetworkLinks
 from swarmnet.worker.network.nat import egress
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
-from swarmnet.worker.network.netlink.netlink import Message, Netlink, NetlinkError
+from swarmnet.worker.network.netlink.netlink import Message, Netlink, NetlinkError, family_of
 from swarmnet.worker.network.overlay.carrier import wait_for_carriers
 from swarmnet.worker.network.overlay.classifiers import (
     Direction,
@@ -95,7 +95,7 @@ class Links:
         return link.name
 
     def _with_address(self, address: str) -> rt.Link | None:
-        for link_address in rt.list_addresses(self._underlay):
+        for link_address in rt.list_addresses(self._underlay, family_of(address)):
             if link_address.address.partition("/")[0] == address:
                 return rt.link_at(self._underlay, link_address.index)
         return None
