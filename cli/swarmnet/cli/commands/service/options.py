@@ -459,7 +459,8 @@ COLLECTIONS: Final[Sequence[Collection]] = (
                "Allow connections on networks with a policy, e.g. api:5432 or '*:53/udp'.",
                policy.parse_rules, policy.format_rule, is_named=_is_rule_named),
     Collection("publish", "endpoint.ports", "PORT",
-               "Publish 8080:80[/udp] or published=8080,target=80,mode=host.",
+               "Publish [ADDRESS:]8080:80[/udp], or published=8080,target=80 with any of mode=host, "
+               "host-ip=CIDR and client-address=keep.",
                list, str, "-p", change_ports),
 )  # fmt: skip
 
