@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -90,14 +90,33 @@ def read_header(raw: bytes) -> BackupHeader:
 def unseal(raw: bytes, key: SecretBytes) -> Backup:
     """Decrypt a backup file. Raise FailedPrecondition for a wrong key, InvalidArgument for a damaged file."""
     header, start = _parse_header(raw)
-    key = _file_key(header, key)
-    if SecretBytes(_expand(key, b"check", _CHECK_BYTES)) != SecretBytes(header.key_check):
-        raise FailedPrecondition(
-            "this is not the passphrase or recovery key of the backup",
-            hint="Use the passphrase or recovery key that the backup was made with.",
-        )
-    cipher = AESGCM(_expand(key, b"seal", KEY_BYTES))
+    if not _is_key_of(header, key):
+        raise _wrong_key()
+    cipher = AESGCM(_expand(_file_key(header, key), b"seal", KEY_BYTES))
     return Backup(header, b"".join(_decrypt_frames(raw, start, cipher)))
+
+
+def matching_key(header: BackupHeader, passphrases: Iterable[SecretBytes]) -> SecretBytes:
+    """Return the backup's key from the first passphrase that fits. Raise FailedPrecondition if none does."""
+    tried: list[SecretBytes] = []
+    for passphrase in passphrases:
+        if len(passphrase) >= MIN_PASSPHRASE_BYTES and passphrase not in tried:
+            if _is_key_of(header, key := derive_key(passphrase, header.salt)):
+                return key
+            tried.append(passphrase)
+    raise _wrong_key()
+
+
+def _is_key_of(header: BackupHeader, key: SecretBytes) -> bool:
+    check = _expand(_file_key(header, key), b"check", _CHECK_BYTES)
+    return SecretBytes(check) == SecretBytes(header.key_check)
+
+
+def _wrong_key() -> FailedPrecondition:
+    return FailedPrecondition(
+        "this is not the passphrase or recovery key of the backup",
+        hint="Use the passphrase or recovery key that the backup was made with.",
+    )
 
 
 def _parse_header(raw: bytes) -> tuple[BackupHeader, bytes]:

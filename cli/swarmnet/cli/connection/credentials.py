@@ -20,6 +20,7 @@ from swarmnet.cli.output.printing import echo
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.core.identity.certificates import is_anchored
 from swarmnet.core.secret import SecretBytes
+from swarmnet.core.text.saved_text import unindented
 from swarmnet.host.node.identity import signing_request
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ def renew(certify: Callable[[str], IssueCertificateResponse], credentials: Crede
         with _locked(credentials.certificate) as acquired:
             if not acquired:  # another process is renewing it
                 return
-            key = serialization.load_pem_private_key(Path(credentials.key).read_bytes(), None)
+            key = serialization.load_pem_private_key(unindented(Path(credentials.key).read_bytes()), None)
             if not isinstance(key, ec.EllipticCurvePrivateKey):
                 raise InvalidArgument(f"{credentials.key} is not an ECDSA key")
             answer = certify(signing_request(key).decode())
@@ -85,9 +86,9 @@ def _locked(file: str) -> Iterator[bool]:
 def diagnose_credentials(credentials: Credentials) -> str:
     """Return why a manager would reject these credentials, or an empty string if they look valid."""
     try:
-        certificate = x509.load_pem_x509_certificate(Path(credentials.certificate).read_bytes())
-        roots = Path(credentials.root).read_bytes()
-        anchored = is_anchored(Path(credentials.certificate).read_bytes(), roots)
+        certificate = x509.load_pem_x509_certificate(unindented(Path(credentials.certificate).read_bytes()))
+        roots = unindented(Path(credentials.root).read_bytes())
+        anchored = is_anchored(unindented(Path(credentials.certificate).read_bytes()), roots)
     except (OSError, ValueError) as error:
         return f"cannot read the certificates: {error}"
     now = datetime.now(UTC)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import MANAGER_PORT
 from swarmnet.core.text import hostport
+from swarmnet.core.text.saved_text import unindented
 
 
 class Credentials(NamedTuple):
@@ -76,7 +77,7 @@ def _bad_host(text: str) -> InvalidArgument:
 def read_pem(path: str) -> bytes:
     try:
         with open(path, "rb") as file:
-            return file.read()
+            return unindented(file.read())
     except OSError as error:
         raise InvalidArgument(
             f"cannot read {path}: {error.strerror}",

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
+from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
+from contextlib import suppress
 from typing import Final
 
 _BOM: Final = "\ufeff"
@@ -30,3 +31,23 @@ def saved_text(raw: bytes) -> str:
         raise ValueError("the file contains NUL bytes: expected UTF-8, or UTF-16 with a byte order mark")
     lines = text.replace("\r\n", "\n").replace("\r", "\n").removesuffix(_DOS_EOF).split("\n")
     return "\n".join(line.lstrip(_BOM) for line in lines)
+
+
+def unindented(raw: bytes) -> bytes:
+    """Return a key file, such as PEM, as UTF-8 without blank lines or spaces around its lines.
+
+    A file that is not text is returned unchanged, for its parser to reject.
+    """
+    try:
+        lines = saved_text(raw).split("\n")
+    except ValueError:
+        return raw
+    return "".join(f"{line}\n" for line in map(str.strip, lines) if line).encode()
+
+
+def first_line(raw: bytes) -> bytes:
+    """Return the password in a file's first line. Its bytes are kept, unless it has a byte order mark."""
+    if raw.startswith((BOM_UTF8, BOM_UTF16_LE, BOM_UTF16_BE)):
+        with suppress(ValueError):
+            raw = saved_text(raw).encode()
+    return raw.partition(b"\n")[0].rstrip(b"\r")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from io import StringIO
+from io import BytesIO, TextIOWrapper
 
 import pytest
 from tests.unit.fake_swarm import Host, Result
@@ -17,7 +17,7 @@ KEY = "SWMKEY-1-" + "k" * 43
 def test_the_unlock_key_comes_from_stdin(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     fake = host.manager()
     fake.answers["Unlock"] = [local_pb2.UnlockResponse()]
-    monkeypatch.setattr("sys.stdin", StringIO(f"{KEY}\nmore\n"))
+    monkeypatch.setattr("sys.stdin", TextIOWrapper(BytesIO(f"\ufeff{KEY}\nmore\n".encode())))
     assert host.swarmnet("swarm", "unlock") == Result(0, "", "")
     assert fake.requests["Unlock"] == [local_pb2.UnlockRequest(unlock_key=KEY)]
 

@@ -172,9 +172,9 @@ def test_failed_backup_leaves_no_file(host: Host, tmp_path: Path) -> None:
     assert {each.name for each in tmp_path.iterdir()} == {"manager.sock", "there"}
 
 
-def _file(tmp_path: Path) -> tuple[str, bytes]:
+def _file(tmp_path: Path, passphrase: str = PASSPHRASE) -> tuple[str, bytes]:
     salt = bytes(32)
-    key = backup.derive_key(SecretBytes(PASSPHRASE.encode()), salt)
+    key = backup.derive_key(SecretBytes(passphrase.encode()), salt)
     raw = b"".join(backup.seal(BackupHeader(cluster_id="c" * 25, salt=salt), b"state" * 500_000, key))
     (tmp_path / "b").write_bytes(raw)
     (tmp_path / "passphrase").write_text(PASSPHRASE)
@@ -211,6 +211,23 @@ def test_restore_sends_the_file_and_its_key(
     assert backup.unseal(raw, SecretBytes(requests[0].key)).state == b"state" * 500_000
 
 
+@pytest.mark.parametrize(
+    ("passphrase", "saved"),
+    [
+        ("SWMREC-1-abcdef", b"recovery key:\n\n    SWMREC-1-abcdef\n"),
+        (PASSPHRASE, f"{PASSPHRASE}\r\n".encode("utf-16")),
+        (f"\ufeff {PASSPHRASE}", f"\ufeff {PASSPHRASE}\n".encode()),
+    ],
+)
+def test_restore_reads_the_key_as_saved(host: Host, tmp_path: Path, passphrase: str, saved: bytes) -> None:
+    fake = host.manager()
+    fake.answers["Restore"] = [local_pb2.RestoreResponse(address="10.0.0.1:2378")]
+    path, raw = _file(tmp_path, passphrase)
+    (tmp_path / "key").write_bytes(saved)
+    assert host.swarmnet("swarm", "restore", path, "--passphrase-file", str(tmp_path / "key")).status == 0
+    assert backup.unseal(raw, SecretBytes(fake.requests["Restore"][0].key)).state
+
+
 def test_restore_errors(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fake = host.manager()
     fake.answers["Restore"] = [FailedPrecondition("This node is already part of a swarm.", hint="Leave it.")]
@@ -222,7 +239,7 @@ def test_restore_errors(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPa
         ([str(tmp_path / "text")], "not a swarm backup"),
         ([path], "passphrase or recovery key is needed"),
         ([path, "--passphrase-file", str(tmp_path / "nowhere")], "cannot read"),
-        ([path, "--passphrase-file", "/dev/null"], "could be guessed"),
+        ([path, "--passphrase-file", "/dev/null"], "not the passphrase"),
         ([path, "--passphrase-file", str(tmp_path / "passphrase")], "already part of a swarm"),
     ):
         result = host.swarmnet("swarm", "restore", *arguments)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import stat
-from io import StringIO
+from io import BytesIO, TextIOWrapper
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from swarmnet.manager.server.identity import CallerRole
 
 TOKEN = f"SWMTKN-1-{'d' * 50}-{'s' * 25}"
 REFUSAL = SwarmScoped(
-    "swarm-scoped network (net) is not compatible with `swarmnet create` or `swarmnet run`. "
+    "swarm-scoped network (net) is not compatible with `swarmnet run` or `docker run`. "
     "This network can only be used by a swarm service.",
     hint="swarmnet service create --name NAME --network net my-image",
 )
@@ -73,7 +73,7 @@ def test_join_reads_the_token_from_option_file_or_stdin(
     fake = _joinable(host.worker())
     file = host.run_dir / "token"
     file.write_text(f"{TOKEN}\n")
-    monkeypatch.setattr("sys.stdin", StringIO(f"{TOKEN}\n"))
+    monkeypatch.setattr("sys.stdin", TextIOWrapper(BytesIO(f"{TOKEN}\n".encode("utf-16"))))
     arguments = how.replace("TOKEN", TOKEN).replace("FILE", str(file)).split()
     result = host.swarmnet("swarm", "join", *arguments, "10.0.0.1:2378", "10.0.0.2")
     assert (result.status, result.out) == (0, "This node joined a swarm as a worker.\n")
@@ -416,7 +416,7 @@ def test_ca_rotate_follows_every_node_and_prints_the_new_root(host: Host, tmp_pa
         "NEW",
     ]
     (request,) = fake.requests["RotateRootCertificate"]
-    assert (request.root_certificate_pem, request.root_key_pem) == ("CERT", "KEY")
+    assert (request.root_certificate_pem, request.root_key_pem) == ("CERT\n", "KEY\n")
     assert request.certificate_lifetime.seconds == 7200
     assert request.request_id
 

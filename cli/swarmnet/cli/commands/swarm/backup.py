@@ -7,13 +7,17 @@ the backup before sending it.
 from __future__ import annotations
 
 import os
+import shlex
 import sys
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from typing import BinaryIO, Final
 
 import click
 
 from swarmnet.api.v1 import control_pb2, local_pb2
+from swarmnet.cli.commands.swarm.key_files import MAX_KEY_FILE_BYTES, find_key
 from swarmnet.cli.connection.contexts import create_private
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
@@ -24,6 +28,7 @@ from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import InvalidArgument, Unavailable
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.hostport import host_of
+from swarmnet.core.text.saved_text import first_line
 from swarmnet.host.daemon.manual import page
 
 _PIECE_BYTES: Final = 1024 * 1024
@@ -51,7 +56,7 @@ def backup(session: Session, path: str, passphrase_file: str) -> None:
     if os.path.lexists(path):
         raise InvalidArgument(f"{path} already exists", hint="Choose another file name.")
     recovery_key = "" if passphrase_file else format_.make_recovery_key(os.urandom(32)).reveal().decode()
-    passphrase = SecretBytes(recovery_key.encode()) if recovery_key else _read_passphrase(passphrase_file)
+    passphrase = SecretBytes(recovery_key.encode()) if recovery_key else next(_passphrases(passphrase_file))
     salt = os.urandom(format_.SALT_BYTES)
     request = control_pb2.BackupRequest(key=format_.derive_key(passphrase, salt).reveal(), salt=salt)
     size = _write_new(path, _complete_data(session.manager.Backup(request)))
@@ -60,8 +65,8 @@ def backup(session: Session, path: str, passphrase_file: str) -> None:
     echo(f"Backup of swarm {header.cluster_id} as of entry {header.index} written to {path} ({size} bytes).")
     if recovery_key:
         echo(
-            f"\nTo restore it, run `swarmnet swarm restore {path}` on a fresh manager and provide this "
-            f"recovery key:\n\n    {recovery_key}\n\n"
+            f"\nTo restore it, run `swarmnet swarm restore {shlex.quote(path)}` on a fresh manager and "
+            f"provide this recovery key:\n\n    {recovery_key}\n\n"
             "Store the key in a password manager, apart from the file. The backup cannot be restored "
             "without it."
         )
@@ -91,8 +96,9 @@ def restore(session: Session, path: str, passphrase_file: str, *, keep_workers: 
     with _open_file(path) as file:
         header = format_.read_header(file.read(_PIECE_BYTES))
     daemon = find_daemon(session.run_dir, "manager")
-    passphrase = _read_passphrase(passphrase_file) if passphrase_file else _prompt_passphrase()
-    key = format_.derive_key(passphrase, header.salt)
+    key = format_.matching_key(
+        header, _passphrases(passphrase_file) if passphrase_file else [_prompt_passphrase()]
+    )
     answer = daemon.call(lambda local: local.Restore, _requests(path, key, keep_workers=keep_workers))
     echo(
         f"Swarm {answer.cluster_id} restored as of {rfc3339(answer.created_at)} (entry {answer.index}): "
@@ -106,7 +112,7 @@ def restore(session: Session, path: str, passphrase_file: str, *, keep_workers: 
             "each one that was not removed since the backup, run:\n"
             "  swarmnet node update --availability active WORKER"
         )
-    host = host_of(answer.address)
+    host = shlex.quote(host_of(answer.address))
     echo(
         "- Workers reconnect automatically if this manager has a previous manager's address. Otherwise run "
         f"'swarmnet swarm reconnect {host}' on each. Their tasks keep running, but are rescheduled if a "
@@ -192,11 +198,17 @@ def _open_file(path: str) -> BinaryIO:
         ) from None
 
 
-def _read_passphrase(path: str) -> SecretBytes:
-    if path == "-":
-        return SecretBytes(sys.stdin.buffer.readline(_MAX_PASSPHRASE_BYTES).rstrip(b"\r\n"))
-    with _open_file(path) as file:
-        return SecretBytes(file.readline(_MAX_PASSPHRASE_BYTES).rstrip(b"\r\n"))
+def _passphrases(path: str) -> Iterator[SecretBytes]:
+    """Yield what a passphrase file may mean. The first is its first line, which new backups use."""
+    with nullcontext(sys.stdin.buffer) if path == "-" else _open_file(path) as file:
+        raw = line = file.readline(_MAX_PASSPHRASE_BYTES)
+        if line.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):  # a newline byte may be half of a character
+            raw += file.read(MAX_KEY_FILE_BYTES)
+        yield SecretBytes(first_line(raw))
+        yield SecretBytes(line.rstrip(b"\r\n"))  # up to 0.2.0, a byte order mark was part of the passphrase
+        if not file.isatty():
+            raw += file.read(MAX_KEY_FILE_BYTES)
+        yield SecretBytes(find_key(raw, "SWMREC").encode())
 
 
 def _prompt_passphrase() -> SecretBytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from typing import TYPE_CHECKING, Final
 
@@ -17,6 +18,7 @@ from swarmnet.cli.output.progress import follow, newer_of
 from swarmnet.cli.parsing.arguments import FILE, read_text
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import Conflict, InvalidArgument
+from swarmnet.core.text.saved_text import unindented
 
 if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
@@ -101,9 +103,8 @@ def _print_root(manager: Manager) -> None:
 
 def _pem(file: str, kind: str) -> str:
     """Read a PEM file, if one is given. `kind` is the openssl subcommand suggested for converting DER."""
-    return (
-        read_text(file, file, f"Convert it to PEM: `openssl {kind} -inform DER -in {file}`.") if file else ""
-    )
+    hint = f"Convert it to PEM: `openssl {kind} -inform DER -in {shlex.quote(file)}`."
+    return unindented(read_text(file, file, hint).encode()).decode() if file else ""
 
 
 _BAR_WIDTH: Final = 50

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -13,6 +14,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.swarm import backup
 from swarmnet.cli.commands.swarm.ca import ca
 from swarmnet.cli.commands.swarm.credentials import credentials
+from swarmnet.cli.commands.swarm.key_files import find_key, read_key
 from swarmnet.cli.commands.swarm.lock import (
     autolock_option,
     fetch_unlock_key,
@@ -148,7 +150,7 @@ def _print_recovered(answer: local_pb2.InitResponse) -> None:
 def _print_join(role: str, token: str, address: str) -> None:
     echo(
         f"To add a {role} to this swarm, run the following command:\n\n"
-        f"    swarmnet swarm join --token {token} {address}\n"
+        f"    swarmnet swarm join --token {token} {shlex.quote(address)}\n"
     )
 
 
@@ -214,10 +216,10 @@ def _read_token(token: str, token_file: str) -> str:
             "To get it, run `swarmnet swarm join-token worker` on a manager.",
         )
     if "-" in {token, token_file}:
-        return sys.stdin.readline().strip()
+        return read_key(sys.stdin.buffer, "SWMTKN")
     if token:
         return token
-    return read_text(token_file, f"the token file {token_file}").strip()
+    return find_key(read_text(token_file, f"the token file {token_file}").encode(), "SWMTKN")
 
 
 @swarm.command("join-token")

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from typing import Final
 
 import click
 
 from swarmnet.api.v1 import control_pb2, local_pb2
+from swarmnet.cli.commands.swarm.key_files import read_key
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.groups import DockerCommand
 
-_MAX_KEY_BYTES: Final = 4096
 autolock_option = click.option("--autolock", type=bool, is_flag=False, flag_value=True, default=None,
                                metavar="[true|false]",
                                help="Require an unlock key after a manager restarts.")  # fmt: skip
@@ -39,7 +38,7 @@ def unlock(session: Session) -> None:
 def _read_key() -> str:
     if sys.stdin.isatty():
         return str(click.prompt("Please enter unlock key", hide_input=True, err=True)).strip()
-    return sys.stdin.readline(_MAX_KEY_BYTES).strip()
+    return read_key(sys.stdin.buffer, "SWMKEY")
 
 
 @click.command("unlock-key", cls=DockerCommand)

@@ -26,6 +26,7 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.hkdf import hkdf
 from swarmnet.core.network.keys.rotation import progress
 from swarmnet.core.secret import SecretBytes
+from swarmnet.core.text.saved_text import unindented
 
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
@@ -36,7 +37,7 @@ _KEY_FILE_HINT: Final = "Make one with `head -c 32 /dev/urandom | base64`, and g
 def parse_keys(text: bytes) -> tuple[SecretBytes, ...]:
     """Return the keys in a key file. Raise InvalidArgument unless each line is 32 bytes in base64."""
     try:
-        raw = [b64decode(line, validate=True) for line in text.split()]
+        raw = [b64decode(line, validate=True) for line in unindented(text).split()]
     except Error:
         raw = []
     if not raw or any(len(each) != KEY_BYTES for each in raw):

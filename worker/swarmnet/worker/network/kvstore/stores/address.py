@@ -11,6 +11,7 @@ from typing import Final
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text import hostport
+from swarmnet.core.text.saved_text import first_line
 
 PORTS: Final = {"etcd": 2379, "zk": 2181, "consul": 8500}
 _CA, _CERTIFICATE, _KEY = "kv.cacertfile", "kv.certfile", "kv.keyfile"
@@ -93,7 +94,7 @@ def parse(url: str, options: Sequence[str]) -> StoreAddress:
         raise InvalidArgument(
             f"{_USER} and {_PASSWORD} must be given together", hint="The password is the file's first line."
         )
-    secret = SecretBytes((password or b"").splitlines()[0] if password else b"")
+    secret = SecretBytes(first_line(password or b""))
     return StoreAddress(kind, servers, prefix, _tls(given), user, secret, _ttl(given, kind))
 
 
