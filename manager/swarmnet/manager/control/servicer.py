@@ -6,6 +6,7 @@ from swarmnet.manager.control.backup import BackupHandlers
 from swarmnet.manager.control.clients import ClientHandlers
 from swarmnet.manager.control.cluster import ClusterHandlers
 from swarmnet.manager.control.configs import ConfigHandlers
+from swarmnet.manager.control.dry_run import DryRunHandlers
 from swarmnet.manager.control.events import EventHandlers
 from swarmnet.manager.control.keys import KeyHandlers
 from swarmnet.manager.control.locking import LockHandlers
@@ -36,6 +37,7 @@ class Control(
     ConfigHandlers,
     SecretHandlers,
     ServiceHandlers,
+    DryRunHandlers,
     LogHandlers,
     ExecutionHandlers,
     UsageHandlers,
