@@ -57,6 +57,8 @@ def is_encrypted(options: Mapping[str, str], *, by_default: bool) -> bool:
 
     Raise InvalidArgument for a value that is not a boolean.
     """
+    if options.get(ENCRYPTED, "").lower() in ("true", "yes", "on", "1"):  # docker encrypts even for "no"
+        return True
     return _parse_flag(options, ENCRYPTED, "an encrypted network", "a plain one", default=by_default)
 
 

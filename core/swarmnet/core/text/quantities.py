@@ -16,10 +16,11 @@ _UNITS_NS: Final = {
     "h": 3600 * 10**9,
     "d": 24 * 3600 * 10**9,
 }
-_NUMBER: Final = r"(\d+\.?\d*|\.\d+)"
+_NUMBER: Final = r"(\d+(?:\.\d*)?|\.\d+)"
 _PART: Final = re.compile(rf"{_NUMBER}({'|'.join(_UNITS_NS)})", re.ASCII)
 _SIZE: Final = re.compile(rf"{_NUMBER}\s*([bkmgtp]?)(?:i?b)?", re.ASCII | re.IGNORECASE)
 _POWERS: Final = {"": 0, "b": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
+_MAX_CHARACTERS: Final = 64
 _LIMIT: Final = 2**63
 """The API and the kernel use signed 64-bit integers."""
 
@@ -29,11 +30,14 @@ def duration_ns(text: str) -> int | None:
     if text == "0":
         return 0
     text = text.removeprefix("+")
-    parts = _PART.findall(text)
+    parts = _PART.findall(text[:_MAX_CHARACTERS])
     if not parts or "".join(number + unit for number, unit in parts) != text:
         return None
-    numbers = [float(number) * _UNITS_NS[unit] for number, unit in parts]
-    return sum(map(round, numbers)) if sum(numbers) < _LIMIT else None
+    total = 0
+    for number, unit in parts:
+        whole, _, fraction = number.partition(".")
+        total += int(whole + fraction) * _UNITS_NS[unit] // 10 ** len(fraction)
+    return total if total < _LIMIT else None
 
 
 def size_bytes(text: str, base: int = 1024) -> int | None:
@@ -41,6 +45,6 @@ def size_bytes(text: str, base: int = 1024) -> int | None:
 
     As in docker, units are powers of 1024, except for log sizes, which use 1000.
     """
-    found = _SIZE.fullmatch(text)
+    found = _SIZE.fullmatch(text) if len(text) <= _MAX_CHARACTERS else None
     size = float(found[1]) * base ** _POWERS[found[2].lower()] if found else _LIMIT
     return int(size) if size < _LIMIT else None

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
+import grpc
 import pytest
-from google.protobuf.message import Message
-from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, make_api, make_swarm
+from tests.tools.stack_state import connect
+from tests.unit.control_api import make_swarm
 from tests.unit.docker_gateway import serving
-from tests.unit.fake_swarm import METHODS, Host, Result, make_host
+from tests.unit.fake_swarm import Host, Result, make_host
+from tests.unit.local_raft import set_version
 
+from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.stack.files import load_stack
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.manager.store import Store
 
@@ -44,13 +47,8 @@ def host(
 ) -> Iterator[Host]:
     (tmp_path / "stack.yml").write_text(FILE)
     (tmp_path / "key").write_text("s3cret")
-    api = make_api(swarm, FakeManagers({HERE: True, "node-m2": False}))
-
-    def answer(name: str, request: Message) -> Message:
-        return asyncio.run(getattr(api, name)(request, NO_CONTEXT))  # type: ignore[no-any-return]
-
     for host in make_host(tmp_path, capsys, monkeypatch):
-        host.manager().answers |= {each.name: [partial(answer, each.name)] for each in METHODS.values()}
+        connect(host.manager(), swarm)
         yield host
 
 
@@ -133,6 +131,103 @@ def test_invalid_stack_file_changes_nothing(
     refused = deploy(host)
     assert (refused.status, says in refused.err, refused.out) == (1, True, "")
     assert swarm.state.index == before
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "says"),
+    [
+        (
+            "    configs:",
+            "    deploy: {placement: {constraints: [a]}}\n    configs:",
+            "update service shop_web",
+        ),
+        ("    configs:", "    deploy: {mode: global}\n    configs:", "mode change"),
+        (
+            "services:",
+            "services:\n  a: &a {image: host, ports: ['80:80']}\n  b: *a",
+            "in use by service 'shop_a'",
+        ),
+        ("secrets: {key: {file: key", "secrets: {key: {file: stack.yml", "only updates to Labels"),
+        ('"false"', '"yes"', "network shop_back exists and differs from the file in `encrypted`"),
+        ("{back: {", "{back: {internal: true, ", "`internal`"),
+        ("{back: {", "{back: {external: true, name: host, ", "local to each host"),
+    ],
+)
+def test_invalid_update_prunes_nothing(host: Host, swarm: Store, old: str, new: str, says: str) -> None:
+    deploy(host)
+    before = swarm.state.index
+    (host.run_dir / "stack.yml").write_text(FILE.replace("  db:", "  other:").replace(old, new))
+    refused = deploy(host, "--prune")
+    assert (refused.status, refused.out, swarm.state.index) == (1, "", before)
+    assert says in refused.err
+
+
+def test_pruned_service_frees_its_port(host: Host) -> None:
+    for name in ("a", "b"):
+        (host.run_dir / "stack.yml").write_text(f"services: {{{name}: {{image: host, ports: ['80:80']}}}}")
+        assert deploy(host, "--prune").status == 0
+
+
+def test_remaining_differences_cause_warnings(host: Host) -> None:
+    deploy(host)
+    (host.run_dir / "stack.yml").write_text(
+        FILE.replace("  db:", "  other:").replace("{back: {", "{back: {attachable: true, ")
+    )
+    kept, network = deploy(host).err.splitlines()
+    assert ("shop_db is not in the file" in kept, "`attachable`" in network) == (True, True)
+
+
+def test_configs_may_exceed_one_message(host: Host, swarm: Store) -> None:
+    (host.run_dir / "key").write_bytes(b"x" * 450_000)
+    configs = "".join(f"c{number}: {{file: key}}, " for number in range(10))
+    (host.run_dir / "stack.yml").write_text(FILE.replace("{site:", f"{{{configs}site:"))
+    assert (deploy(host).err, deploy(host).err) == ("", "")
+    assert {len(each.data) for each in swarm.state.all(types.Config)} == {450_000}
+
+
+def test_older_manager_deploys_with_a_warning(host: Host) -> None:
+    host.fakes[0].answers["CheckChanges"] = [grpc.StatusCode.UNIMPLEMENTED]
+    result = deploy(host)
+    assert (result.status, "cannot check a stack first" in result.err) == (0, True)
+
+
+def test_policy_is_enforced_after_the_rules_and_lifted_before(host: Host, swarm: Store) -> None:
+    set_version(swarm.state, CURRENT)
+    deploy(host)
+    rules = "    deploy: {labels: {swarmnet.allow-from: 'api:80 typo'}}\n  api: {image: host}\n  db:"
+    path = host.run_dir / "stack.yml"
+    path.write_text(FILE.replace("  db:", rules).replace("{encrypted", "{policy: enforce, encrypted"))
+    enforced = deploy(host)
+    assert enforced.out.endswith("Updating network shop_back (policy: enforce)\n")
+    assert ["shop_typo" in each for each in enforced.err.splitlines()] == [True]
+    path.write_text(FILE)
+    assert "keeps its policy (enforce)" in deploy(host).err
+    path.write_text(FILE.replace("{encrypted", "{policy: off, encrypted"))
+    assert deploy(host).out.startswith("Updating network shop_back (policy: off)\n")
+
+
+@pytest.mark.parametrize(
+    ("events", "error"),
+    [
+        ("web- web- web- db+ web- web+", ""),
+        ("db+ web- web- web-", "shop_web: a task failed 3 times: exit 1"),
+    ],
+)
+def test_deploy_waits_for_the_services(
+    host: Host, swarm: Store, monkeypatch: pytest.MonkeyPatch, events: str, error: str
+) -> None:
+    monkeypatch.setattr("swarmnet.cli.commands.stack.progress.STABLE_S", 0)
+    deploy(host)
+    for index, event in enumerate(events.split(), 1):
+        (service,) = swarm.state.named(types.Service, f"shop_{event[:-1]}")
+        task = types.Task(meta=types.Meta(id=f"t{index}", version=index), service_id=service.meta.id, slot=1)
+        task.state = task.desired_state = types.TASK_STATE_RUNNING
+        if event.endswith("-"):
+            task.state, task.message = types.TASK_STATE_FAILED, "exit 1"
+        host.fakes[0].events.put(control.WatchEvent(index=index, task=task))
+    result = deploy(host, "--detach=false")
+    assert (result.status, error in result.err) == (bool(error), True)
+    assert result.out.endswith("verify: Stack shop converged\n") != bool(error)
 
 
 def test_stack_config_output_is_idempotent(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -79,7 +79,7 @@ def test_non_text_file_is_rejected_with_the_reason(
 def test_env_file_is_parsed_as_in_docker(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file.write_text("  # a comment\n  A=1 \n\t\nB='x # y'\nC=\nD=a#b\nE=2 # two\nF=“x”\nNOWHERE\n")
     known = {"A": "1 ", "B": "'x # y'", "C": "", "D": "a#b", "E": "2 # two", "F": "“x”"}
-    assert read(file) == [known, known | {"NOWHERE": None}]
+    assert read(file) == [known, known]
     warnings = capsys.readouterr().err.splitlines()
     assert [each.split(": ")[2] for each in warnings[:4]] == [
         "the trailing spaces are part of the value",

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 import yaml
 
+from swarmnet.core.docker.compose.context import Location, StackContext
 from swarmnet.core.docker.compose.interpolation import interpolate
-from swarmnet.core.docker.compose.services import StackContext
-from swarmnet.core.docker.compose.stack import Plan, Stack, ignored_key_warnings, read_stack
+from swarmnet.core.docker.compose.plan import Plan
+from swarmnet.core.docker.compose.stack import Stack, ignored_key_warnings, read_stack
 from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.errors import InvalidArgument
 
@@ -46,7 +48,6 @@ def recorded_requests(which: str, path: str) -> dict[str, Any]:
 )
 def test_requests_match_the_docker_cli(which: str, files: list[str]) -> None:
     plan = Plan("st", read(*files))
-    required_objects = plan.required_objects()
     names = [each["SecretName"] for each in secrets_of(plan)]
     ids = {f"secrets/{name}": f"id-{name}" for name in names} | {
         f"configs/{name}": f"id-{name}" for name in ("st_site", "given-2")
@@ -55,11 +56,11 @@ def test_requests_match_the_docker_cli(which: str, files: list[str]) -> None:
     assert {each["Name"]: without_unset(each) for each in plan.services(ids)} == recorded_requests(
         which, "services/create"
     )
-    assert {each["Name"]: without_unset(each) for each in required_objects.networks} == recorded_requests(
+    assert {each["Name"]: without_unset(each) for each in plan.networks()} == recorded_requests(
         which, "networks/create"
     )
     assert {
-        name: without_unset({"Name": name, "Labels": own}) for name, own, *_ in required_objects.secrets
+        name: without_unset({"Name": name, "Labels": own}) for name, own, *_ in plan.blobs("secrets")
     } == {
         name: {key: value for key, value in body.items() if key != "Data"}
         for name, body in recorded_requests(which, "secrets/create").items()
@@ -82,10 +83,9 @@ def test_ignored_keys_produce_dockers_warnings() -> None:
 
 
 def test_external_objects_are_not_created() -> None:
-    external = Plan("st", read("tools.yml")).required_objects().external
-    assert external == {
+    plan = Plan("st", read("tools.yml"))
+    assert {kind: plan.external(kind) for kind in ("networks", "secrets", "configs")} == {
         "networks": ["my-multi-host-network"],
-        "volumes": [],
         "secrets": ["given"],
         "configs": ["given-2"],
     }
@@ -108,8 +108,8 @@ def test_services_can_be_jobs() -> None:
 def test_configs_and_secrets_can_be_templates() -> None:
     blob = {"key": {"file": "./key", "template_driver": "golang"}}
     stack = read_stack([{"services": {"web": {"image": "a"}}, "configs": blob, "secrets": blob}], CONTEXT)
-    required_objects = Plan("st", stack).required_objects()
-    assert [each.template_driver for each in (*required_objects.configs, *required_objects.secrets)] == [
+    plan = Plan("st", stack)
+    assert [each.template_driver for each in (*plan.blobs("configs"), *plan.blobs("secrets"))] == [
         "golang",
         "golang",
     ]
@@ -136,7 +136,7 @@ def test_merged_stack_round_trips_as_a_stack_file() -> None:
 @pytest.mark.parametrize(
     ("value", "found"),
     [
-        ("$A-${A}", "1-1"),
+        ("$A.${A}", "1.1"),
         ("${B:-x}${B-y}${NONE-z}", "xz"),
         ("$$A $${A}", "$A ${A}"),
         ("${NONE}", ""),
@@ -144,19 +144,19 @@ def test_merged_stack_round_trips_as_a_stack_file() -> None:
     ],
 )
 def test_variables_are_interpolated(value: object, found: object) -> None:
-    assert interpolate(value, {"A": "1", "B": ""}) == found
+    assert interpolate(value, Location(replace(CONTEXT, environment={"A": "1", "B": ""}))) == found
 
 
 @pytest.mark.parametrize(
     ("service", "message"),
     [
         ({"imaeg": "x"}, "services.web.imaeg"),
-        ({"image": "x", "ports": ["127.0.0.1:80:80"]}, "ports listen on all node addresses"),
+        ({"image": "$A-b"}, "'-' after a variable without braces is ambiguous"),
         (
             {"image": "x", "ports": ["a:b"]},
-            "services.web.ports must be a port mapping such as 8080:80, not 'a:b'",
+            "services.web.ports[0] must be a port mapping such as 8080:80, not 'a:b'",
         ),
-        ({"image": "x", "ports": ["80-82:80"]}, "ranges of equal length"),
+        ({"image": "x", "ports": ["80:80-82"]}, "ranges of equal length"),
         ({"image": "${A:?say A}"}, "required variable A is missing a value: say A"),
         ({"image": "${A"}, "invalid interpolation format for services.web.image"),
         (
@@ -179,8 +179,8 @@ def test_variables_are_interpolated(value: object, found: object) -> None:
         ),
         ({"image": "x", "networks": ["nowhere"]}, "undefined network 'nowhere'"),
         ({"image": "x", "volumes": ["data:/data"]}, "undefined volume 'data'"),
-        ({"image": "x", "volumes": ["/srv:/srv:ro,z"]}, "services.web.volumes: unknown volume mode 'z'"),
-        ({"image": "x", "command": "a 'b"}, "No closing quotation"),
+        ({"image": "x", "volumes": ["/srv:/srv:ro,q"]}, "services.web.volumes[0]: unknown volume mode 'q'"),
+        ({"image": "x", "command": "a 'b"}, "unclosed quote"),
         ({"build": "."}, "services.web has no image"),
         ("x", "services.web must be a map"),
     ],
@@ -201,11 +201,8 @@ def test_invalid_service_error_names_the_key(service: object, message: str) -> N
 )
 def test_invalid_network_error_names_the_key(ranges: object, message: str) -> None:
     service = {"image": "x", "networks": ["n"]}
-    stack = read_stack(
-        [{"services": {"web": service}, "networks": {"n": {"ipam": {"config": ranges}}}}], CONTEXT
-    )
     with pytest.raises(InvalidArgument) as refused:
-        Plan("st", stack).required_objects()
+        read_stack([{"services": {"web": service}, "networks": {"n": {"ipam": {"config": ranges}}}}], CONTEXT)
     assert message in refused.value.message
 
 

@@ -29,7 +29,7 @@ from swarmnet.core.errors import (
 )
 
 ATTACH = (
-    "swarm-scoped network (front) is not compatible with `swarmnet create` or `swarmnet run`. "
+    "swarm-scoped network (front) is not compatible with `swarmnet run` or `docker run`. "
     "This network can only be used by a swarm service."
 )
 
@@ -65,9 +65,9 @@ REFUSALS: list[tuple[str, Call, type[SwarmnetError], str, str]] = [
     ),
     (
         "option value",
-        create_network(options={"encrypted": "yes"}),
+        create_network(options={"encrypted": "no"}),
         InvalidArgument,
-        "option encrypted cannot be 'yes'",
+        "option encrypted cannot be 'no'",
         "--opt encrypted",
     ),
     ("MTU", create_network(options={"mtu": "575"}), InvalidArgument, "mtu cannot be '575'", "576 to 65000"),

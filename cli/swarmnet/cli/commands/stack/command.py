@@ -37,34 +37,42 @@ def stack() -> None:
 @_FILES
 @click.option("--prune", is_flag=True, help="Remove services that are no longer in the files.")
 @click.option("--with-registry-auth", is_flag=True, help="Send the registry credentials from `docker login`.")
+@click.option("-d", "--detach/--no-detach", default=True,
+              help="Exit at once (default). With --detach=false, wait for the services.")  # fmt: skip
+@click.option("-q", "--quiet", is_flag=True, help="Suppress progress output.")
+@click.option("--resolve-image", type=click.Choice(("always", "changed", "never")), default="always",
+              help="With always (default), look up the tags of unchanged images again.")  # fmt: skip
 @click.argument("name", metavar="STACK")
 @click.pass_obj
-def deploy(
-    session: Session, *, files: tuple[str, ...], prune: bool, with_registry_auth: bool, name: str
-) -> None:
-    """Deploy a new stack or update an existing one.
+def deploy(session: Session, *, files: tuple[str, ...], prune: bool, with_registry_auth: bool, detach: bool,
+           quiet: bool, resolve_image: str, name: str) -> None:  # fmt: skip
+    """Deploy a new stack or update an existing one. Nothing changes unless the whole stack is valid.
 
     \b
     Example:
       swarmnet stack deploy -c stack.yml shop
     """
     from swarmnet.cli.commands.service.registry_auth import config_file, registry_auth
-    from swarmnet.cli.commands.stack.deploy import Deployment
-    from swarmnet.cli.commands.stack.files import STDIN, load_stack
-    from swarmnet.core.docker.compose.stack import Plan, ignored_key_warnings
+    from swarmnet.cli.commands.stack.deploy import Deployment, DeployOptions
+    from swarmnet.cli.commands.stack.files import folder_of, load_stack, read
+    from swarmnet.core.docker.compose.plan import Plan
+    from swarmnet.core.docker.compose.stack import ignored_key_warnings
 
     check_name(name, "stack")
     stack_ = load_stack(files, os.environ)
     for line in ignored_key_warnings(stack_):
         echo(f"{line}\n", err=True)
-    folder = os.getcwd() if files[0] == STDIN else os.path.dirname(os.path.abspath(files[0]))
-    file = config_file()
-    Deployment(
-        session.manager,
-        Plan(name, stack_),
-        folder,
-        lambda spec: registry_auth(spec.image, file) if with_registry_auth else None,
-    ).run(prune=prune)
+    options = DeployOptions(
+        read=lambda file: read(folder_of(files), file),
+        auth=lambda spec: registry_auth(spec.image, config_file()) if with_registry_auth else None,
+        prune=prune,
+        resolve_image=resolve_image == "always",
+    )
+    deployed = Deployment(session.manager, Plan(name, stack_), options).run()
+    if not detach:
+        from swarmnet.cli.commands.stack.progress import wait_for_stack
+
+        wait_for_stack(session.manager, name, deployed, quiet=quiet)
 
 
 @stack.command()
@@ -77,11 +85,9 @@ def config(files: tuple[str, ...]) -> None:
       swarmnet stack config -c base.yml -c production.yml
     """
     from swarmnet.cli.commands.stack.files import load_stack
+    from swarmnet.cli.commands.stack.yaml_text import format_yaml
 
-    stack_ = load_stack(files, os.environ)
-    import yaml
-
-    print_line(yaml.safe_dump(stack_.document(), sort_keys=True, allow_unicode=True).rstrip())
+    print_line(format_yaml(load_stack(files, os.environ).document()).rstrip())
 
 
 @stack.command()

@@ -1,152 +1,252 @@
-"""The API calls of `stack deploy` and `stack rm`, in the same order as docker's client makes them."""
+"""The API calls of `stack deploy` and `stack rm`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.commands.stack.files import read
+from swarmnet.cli.commands.service.convergence import Convergence
+from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo
 from swarmnet.core.docker.blobs import BlobRequest, config_update, secret_update
+from swarmnet.core.docker.compose.context import MAX_BLOB_TOTAL_BYTES, SPLIT_HINT
+from swarmnet.core.docker.compose.existing_networks import compare_network
+from swarmnet.core.docker.compose.plan import Plan
 from swarmnet.core.docker.compose.specs import NAMESPACE
-from swarmnet.core.docker.networks import network_request
+from swarmnet.core.docker.networks import BUILT_IN, local_network_error, network_request
 from swarmnet.core.docker.service_request import ServiceRequest, service_request
-from swarmnet.core.errors import NotFound
-from swarmnet.core.limits import NETWORK_REMOVAL_S
+from swarmnet.core.errors import InvalidArgument, NotAManager, NotFound, NotSupportedHere
+from swarmnet.core.limits import NETWORK_REMOVAL_S, PIPELINE_CALL_BYTES
+from swarmnet.core.network import policy
 from swarmnet.core.network.networks import check_request
 from swarmnet.core.orchestrator.mounts import check_options
 
-if TYPE_CHECKING:
-    from swarmnet.cli.connection.manager import Manager
-    from swarmnet.core.docker.compose.stack import BlobFile, Plan
-
-Auth = Callable[[types.ServiceSpec], types.RegistryAuth | None]
 _LIST_ALL: Final = control.ListRequest()
+_CHECK_TIMEOUT_S: Final = 300.0
+"""The time for checking a stack, during which the managers may look up each image in its registry."""
+_LARGE_BLOB_BYTES: Final = 1024
+
+
+@dataclass(frozen=True)
+class DeployOptions:
+    """The options of a deploy. `read` returns the contents of a file that the stack names."""
+
+    read: Callable[[str], bytes]
+    auth: Callable[[types.ServiceSpec], types.RegistryAuth | None]
+    prune: bool
+    resolve_image: bool
+
+
+class _Step(NamedTuple):
+    """One API call. `kind` is its field in PlannedChange, and `line` is printed before the call."""
+
+    kind: str
+    request: Any
+    line: str = ""
 
 
 class Deployment:
-    """One run of `stack deploy`. Relative paths in the stack are resolved against `folder`."""
+    """One run of `stack deploy`."""
 
-    def __init__(self, manager: Manager, plan: Plan, folder: str, auth: Auth) -> None:
+    def __init__(self, manager: Manager, plan: Plan, options: DeployOptions) -> None:
         self._manager = manager
         self._plan = plan
-        self._folder = folder
-        self._auth = auth
+        self._options = options
+        self._warnings = list(plan.warnings())
+        self._obsolete_warnings: Sequence[str] = ()
+        self._blob_bytes = 0
 
-    def run(self, *, prune: bool) -> None:
-        """Validate the whole stack, then create or update its networks, secrets, configs and services."""
-        required_objects = self._plan.required_objects()
-        networks = [network_request(each) for each in required_objects.networks]
-        for network in networks:
-            check_request(network)
-        secrets, configs = map(self._read, (required_objects.secrets, required_objects.configs))
-        specs = [service_request(each).spec for each in self._plan.services({})]
-        for mount in (mount for spec in specs for mount in spec.mounts):
-            check_options(mount)
-        names = [spec.name for spec in specs]
-        self._check_external(required_objects.external)
-        if prune:
-            remove_services(self._manager, (each for each in self._services() if each.spec.name not in names))
-        self._make_networks(networks)
-        known_secrets = {each.name: each for each in self._manager.ListSecrets(_LIST_ALL).secrets}
-        for blob in secrets:
-            self._put_secret(blob, known_secrets.get(blob.name))
-        known_configs = {each.name: each for each in self._manager.ListConfigs(_LIST_ALL).configs}
-        for blob in configs:
-            self._put_config(blob, known_configs.get(blob.name))
-        known = {each.spec.name: each for each in self._services()}
-        for spec in self._plan.services(self._ids()):
-            self._put_service(service_request(spec), known)
-
-    def _read(self, required_objects: Iterable[BlobFile]) -> list[BlobRequest]:
-        return [
-            BlobRequest(blob.name, blob.labels, read(self._folder, blob.file), blob.template_driver)
-            for blob in required_objects
-        ]
-
-    def _check_external(self, external: dict[str, list[str]]) -> None:
-        existing = {
-            "networks": {each.name for each in self._manager.ListNetworks(_LIST_ALL).networks},
-            "secrets": {each.name for each in self._manager.ListSecrets(_LIST_ALL).secrets},
-            "configs": {each.name for each in self._manager.ListConfigs(_LIST_ALL).configs},
+    def run(self) -> dict[str, Convergence]:
+        """Check all changes, then make them. Return the progress of each service, by name."""
+        requests = list(self._service_requests({}))
+        known = {each.spec.name: each for each in services_of(self._manager, self._plan.name)}
+        steps = [*self._prune(known, requests), *self._networks(), *self._secrets(), *self._configs()]
+        # A policy is enforced only once the services have their rules.
+        first, last = ([each for each in steps if _enforces(each) is late] for late in (False, True))
+        self._check([*first, *self._services(known, requests), *last])
+        for warning in (*self._warnings, *(each for request in requests for each in request.warnings)):
+            echo(f"Warning: {warning}", err=True)
+        for step in first:
+            self._apply(step)
+        progress = {
+            step.request.spec.name: _convergence(self._apply(step))
+            for step in self._services(known, list(self._service_requests(self._blob_ids())))
         }
-        for kind, known in existing.items():
-            if missing := [name for name in external[kind] if name not in known]:
-                noun = kind.removesuffix("s")
-                raise NotFound(
-                    f'{noun} "{missing[0]}" is declared as external, but could not be found',
-                    hint=f"Create it first with `swarmnet {noun} create`.",
+        for step in last:
+            self._apply(step)
+        return progress
+
+    def _check(self, steps: Sequence[_Step]) -> None:
+        """Have the managers check the steps. Large secrets and configs go first, each in its own message."""
+        request = control.CheckChangesRequest()
+        try:
+            for step in steps:
+                change = request.changes.add(**{step.kind: step.request})
+                if len(getattr(step.request, "data", b"")) > _LARGE_BLOB_BYTES:
+                    self._manager.CheckChanges(control.CheckChangesRequest(changes=[change]))
+                    _omit_data(getattr(change, step.kind))
+            if request.ByteSize() > PIPELINE_CALL_BYTES:
+                raise InvalidArgument(
+                    f"the stack's specs are larger than {PIPELINE_CALL_BYTES} bytes", hint=SPLIT_HINT
                 )
+            self._obsolete_warnings = self._manager.CheckChanges(
+                request, timeout_s=_CHECK_TIMEOUT_S
+            ).obsolete_warnings
+        except (NotAManager, NotSupportedHere):  # this manager, or the leader, lacks the RPC
+            self._warnings.append(
+                "managers before 0.3.0 cannot check a stack first, so an error may stop it partway"
+            )
 
-    def _make_networks(self, required_objects: Iterable[control.CreateNetworkRequest]) -> None:
-        known = {each.name for each in self._manager.ListNetworks(_LIST_ALL).networks}
-        for network in required_objects:
-            if network.name not in known:
-                echo(f"Creating network {network.name}")
-                self._manager.CreateNetwork(network)
+    def _apply(self, step: _Step) -> Any:
+        if step.line:
+            echo(step.line)
+        response = getattr(self._manager, step.kind.title().replace("_", ""))(step.request)
+        for warning in getattr(response, "warnings", ()):
+            if warning not in self._obsolete_warnings:
+                echo(f"Warning: {warning}", err=True)
+        return response
 
-    def _put_secret(self, request: BlobRequest, known: types.Secret | None) -> None:
-        if known is None:
-            echo(f"Creating secret {request.name}")
-            self._manager.CreateSecret(control.CreateSecretRequest(**request._asdict()))
-        else:
-            self._manager.UpdateSecret(secret_update(request, known, known.meta.version))
+    def _prune(
+        self, known: Mapping[str, types.Service], requests: Sequence[ServiceRequest]
+    ) -> Iterator[_Step]:
+        for name in sorted(known.keys() - {each.spec.name for each in requests}):
+            if self._options.prune:
+                yield _Step(
+                    "remove_service", control.GetRequest(ref=known[name].meta.id), f"Removing service {name}"
+                )
+            else:
+                self._warnings.append(f"service {name} is not in the file and is kept; --prune removes it")
 
-    def _put_config(self, request: BlobRequest, known: types.Config | None) -> None:
-        if known is None:
-            echo(f"Creating config {request.name}")
-            self._manager.CreateConfig(control.CreateConfigRequest(**request._asdict()))
-        else:
-            # unlike ListConfigs, includes the data
-            current = self._manager.GetConfig(control.GetRequest(ref=known.meta.id))
-            self._manager.UpdateConfig(config_update(request, current, current.meta.version))
+    def _networks(self) -> Iterator[_Step]:
+        known = {each.name: each for each in self._manager.ListNetworks(_LIST_ALL).networks}
+        for name in self._plan.external("networks"):
+            if name in BUILT_IN and name not in known:
+                raise local_network_error(name)
+        self._check_external("networks", known)
+        for request in map(network_request, self._plan.networks()):
+            check_request(request)
+            if (network := known.get(request.name)) is None:
+                yield _Step("create_network", request, f"Creating network {request.name}")
+                continue
+            self._warnings += compare_network(request, network, self._plan.name)
+            mode = request.options.get(policy.OPTION)
+            if mode and mode != policy.mode_of(network.options):
+                update = control.UpdateNetworkRequest(ref=network.name, policy=mode)
+                yield _Step("update_network", update, f"Updating network {network.name} (policy: {mode})")
 
-    def _ids(self) -> dict[str, str]:
+    def _secrets(self) -> Iterator[_Step]:
+        known = {each.name: each for each in self._manager.ListSecrets(_LIST_ALL).secrets}
+        self._check_external("secrets", known)
+        for blob in self._read_blobs("secrets"):
+            if (secret := known.get(blob.name)) is None:
+                yield _Step(
+                    "create_secret",
+                    control.CreateSecretRequest(**blob._asdict()),
+                    f"Creating secret {blob.name}",
+                )
+            else:
+                yield _Step("update_secret", secret_update(blob, secret, secret.meta.version))
+
+    def _configs(self) -> Iterator[_Step]:
+        known = {each.name: each for each in self._manager.ListConfigs(_LIST_ALL).configs}
+        self._check_external("configs", known)
+        for blob in self._read_blobs("configs"):
+            if blob.name not in known:
+                yield _Step(
+                    "create_config",
+                    control.CreateConfigRequest(**blob._asdict()),
+                    f"Creating config {blob.name}",
+                )
+            else:
+                config = self._manager.GetConfig(control.GetRequest(ref=blob.name))  # lists omit the data
+                yield _Step("update_config", config_update(blob, config, config.meta.version))
+
+    def _check_external(self, kind: str, known: Mapping[str, object]) -> None:
+        if missing := [name for name in self._plan.external(kind) if name not in known]:
+            noun = kind.removesuffix("s")
+            raise NotFound(
+                f'{noun} "{missing[0]}" is declared as external, but could not be found',
+                hint=f"Create it first with `swarmnet {noun} create`.",
+            )
+
+    def _read_blobs(self, kind: str) -> Iterator[BlobRequest]:
+        for blob in self._plan.blobs(kind):
+            data = self._options.read(blob.file)
+            self._blob_bytes += len(data)
+            if self._blob_bytes > MAX_BLOB_TOTAL_BYTES:
+                raise InvalidArgument(
+                    f"the stack's secrets and configs are larger than {MAX_BLOB_TOTAL_BYTES} bytes",
+                    hint=SPLIT_HINT,
+                )
+            yield BlobRequest(blob.name, blob.labels, data, blob.template_driver)
+
+    def _blob_ids(self) -> dict[str, str]:
         secrets = self._manager.ListSecrets(_LIST_ALL).secrets
         configs = self._manager.ListConfigs(_LIST_ALL).configs
         return {f"secrets/{each.name}": each.meta.id for each in secrets} | {
             f"configs/{each.name}": each.meta.id for each in configs
         }
 
-    def _services(self) -> Sequence[types.Service]:
-        return services_of(self._manager, self._plan.name)
+    def _service_requests(self, ids: Mapping[str, str]) -> Iterator[ServiceRequest]:
+        for document in self._plan.services(ids):
+            try:
+                request = service_request(document)
+                for mount in request.spec.mounts:
+                    check_options(mount)
+            except InvalidArgument as error:
+                raise InvalidArgument(
+                    f"service {document['Name']}: {error.message}", hint=error.hint
+                ) from None
+            yield request
 
-    def _put_service(self, request: ServiceRequest, known: dict[str, types.Service]) -> None:
-        spec, auth = request.spec, self._auth(request.spec)
-        if (current := known.get(spec.name)) is None:
-            echo(f"Creating service {spec.name}")
-            created = self._manager.CreateService(
-                control.CreateServiceRequest(spec=spec, as_given=request.as_given, registry_auth=auth)
-            )
-            warnings = created.warnings
-        else:
-            echo(f"Updating service {spec.name} (id: {current.meta.id})")
-            spec.force_update = current.spec.force_update  # Compose files cannot set this counter
-            done = self._manager.UpdateService(
-                control.UpdateServiceRequest(
-                    ref=current.meta.id,
-                    spec=spec,
-                    as_given=request.as_given,
-                    version=current.meta.version,
-                    registry_auth=auth,
+    def _services(
+        self, known: Mapping[str, types.Service], requests: Sequence[ServiceRequest]
+    ) -> Iterator[_Step]:
+        """Yield the updates first, because they may free a port for a new service."""
+        for request in sorted(requests, key=lambda each: each.spec.name not in known):
+            spec = request.spec
+            fields: dict[str, Any] = {
+                "spec": spec,
+                "as_given": request.as_given,
+                "registry_auth": self._options.auth(spec),
+            }
+            if (current := known.get(spec.name)) is None:
+                yield _Step(
+                    "create_service", control.CreateServiceRequest(**fields), f"Creating service {spec.name}"
                 )
+                continue
+            spec.force_update = current.spec.force_update  # Compose files cannot set this counter
+            # No version: the file replaces the whole spec, and a rolling update keeps raising it.
+            update = control.UpdateServiceRequest(
+                ref=current.meta.id, resolve_image=self._options.resolve_image, **fields
             )
-            warnings = done.warnings
-        for warning in (*warnings, *request.warnings):
-            echo(f"Warning: {warning}", err=True)
+            yield _Step("update_service", update, f"Updating service {spec.name} (id: {current.meta.id})")
+
+
+def _enforces(step: _Step) -> bool:
+    return step.kind == "update_network" and step.request.policy == policy.Mode.ENFORCE
+
+
+def _omit_data(request: Any) -> None:
+    """Shrink a checked secret or config request. Checking a service needs the data of templates only."""
+    if isinstance(request, control.UpdateSecretRequest):
+        request.ClearField("data")
+    elif not request.template_driver:
+        request.data = b"-"
+
+
+def _convergence(response: control.CreateServiceResponse | control.UpdateServiceResponse) -> Convergence:
+    if isinstance(response, control.CreateServiceResponse):
+        return Convergence(response.id)
+    return Convergence.of_update(response.service.service)
 
 
 def services_of(manager: Manager, stack: str) -> list[types.Service]:
     found = (each.service for each in manager.ListServices(_LIST_ALL).services)
     return [each for each in found if each.spec.labels.get(NAMESPACE) == stack]
-
-
-def remove_services(manager: Manager, services: Iterable[types.Service]) -> None:
-    for service in services:
-        echo(f"Removing service {service.spec.name}")
-        manager.RemoveService(control.GetRequest(ref=service.meta.id))
 
 
 def remove_stack(manager: Manager, stack: str) -> None:
@@ -162,7 +262,9 @@ def remove_stack(manager: Manager, stack: str) -> None:
     ]
     if not (services or secrets or configs or networks):
         raise NotFound(f"Nothing found in stack: {stack}", hint="Run `swarmnet stack ls` to list stacks.")
-    remove_services(manager, services)
+    for service in services:
+        echo(f"Removing service {service.spec.name}")
+        manager.RemoveService(control.GetRequest(ref=service.meta.id))
     for secret in secrets:
         echo(f"Removing secret {secret.name}")
         manager.RemoveSecret(control.GetRequest(ref=secret.meta.id))

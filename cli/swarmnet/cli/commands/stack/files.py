@@ -1,4 +1,4 @@
-"""Loading of Compose files from disk or standard input, with the YAML rules of docker's client."""
+"""Loading of Compose files, and of the files that they name, from disk or standard input."""
 
 from __future__ import annotations
 
@@ -6,53 +6,69 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from functools import cache
+from typing import Any, BinaryIO, Final
 
+from swarmnet.cli.commands.stack.yaml_text import parse_yaml
 from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.arguments import SAVE_AS_TEXT
+from swarmnet.core.docker.compose.context import MAX_FILE_BYTES, Budget, StackContext
+from swarmnet.core.docker.compose.stack import Stack, read_stack
 from swarmnet.core.docker.env_files import env_file_warnings
-from swarmnet.core.errors import InvalidArgument, NotSupportedHere
+from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.saved_text import saved_text
 
-if TYPE_CHECKING:
-    from swarmnet.core.docker.compose.stack import Stack
-
-STDIN: Final = "-"
-_MAX_BYTES: Final = 4 * 1024 * 1024
+_STDIN: Final = "-"
 _NO_BREAK: Final = re.compile(r"^ *(?:- *)?(?:[\w.-]+: *)?\u00a0", re.MULTILINE)
 """Matches a no-break space in indentation or after a key, where YAML would treat it as a letter."""
 
 
 def load_stack(files: Sequence[str], environment: Mapping[str, str]) -> Stack:
-    """Load and merge Compose files, resolving paths against the first. Raise InvalidArgument if invalid."""
-    from swarmnet.core.docker.compose.services import StackContext
-    from swarmnet.core.docker.compose.stack import read_stack
+    """Load and merge Compose files, and print their warnings. Raise InvalidArgument if one is invalid."""
+    folder = folder_of(files)
+    read_env_file = cache(lambda name: _read_env_file(folder, name, environment))
+    context = StackContext(folder, os.path.expanduser("~"), environment, read_env_file)
+    stack = read_stack(map(_parse_file, files), context)
+    for warning in dict.fromkeys(stack.warnings):
+        echo(f"Warning: {warning}", err=True)
+    return stack
 
-    folder = os.getcwd() if files[0] == STDIN else os.path.dirname(os.path.abspath(files[0]))
-    place = StackContext(
-        folder, os.path.expanduser("~"), environment, lambda name: _read_env_file(folder, name, environment)
-    )
-    return read_stack([_parse_file(each) for each in files], place)
+
+def folder_of(files: Sequence[str]) -> str:
+    """Return the folder against which a stack's relative paths are resolved: that of its first file.
+
+    Like docker, prefer $PWD, in which symbolic links are not resolved.
+    """
+    folder, logical = os.path.dirname(files[0]), os.environ.get("PWD", "")
+    if not os.path.isabs(folder) and os.path.realpath(logical) == os.getcwd():
+        folder = os.path.join(logical, folder)
+    return os.path.abspath(folder)
 
 
 def read(folder: str, name: str) -> bytes:
     """Read a file relative to `folder`. Raise InvalidArgument if it is unreadable or too large."""
+    if "\0" in name:
+        raise InvalidArgument(f"invalid file name {name!r}")
     path = os.path.join(folder, os.path.expanduser(name))
     try:
         with open(path, "rb") as file:
-            content = file.read(_MAX_BYTES + 1)
+            return _read_limited(file, path)
     except OSError as error:
         raise InvalidArgument(
             f"cannot read {path}: {error.strerror}", hint="Check the paths in the command and the stack file."
         ) from None
-    if len(content) > _MAX_BYTES:
-        raise InvalidArgument(f"{path} is larger than {_MAX_BYTES} bytes")
+
+
+def _read_limited(file: BinaryIO, name: str) -> bytes:
+    if len(content := file.read(MAX_FILE_BYTES + 1)) > MAX_FILE_BYTES:
+        raise InvalidArgument(f"{name} is larger than {MAX_FILE_BYTES} bytes")
     return content
 
 
 def _read_env_file(folder: str, name: str, environment: Mapping[str, str]) -> str:
     """Return the text of an `env_file`, and print warnings about suspicious lines."""
     text = _text(read(folder, name), name)
+    Budget().charge(name, text.count("\n"))
     for warning in env_file_warnings(text, name, environment):
         echo(f"Warning: {warning}", err=True)
     return text
@@ -66,51 +82,12 @@ def _text(raw: bytes, name: str) -> str:
 
 
 def _parse_file(file: str) -> Any:
-    try:
-        import yaml
-    except ImportError:
-        raise NotSupportedHere(
-            "stack files need PyYAML, which is not installed", hint="pip install 'swarmnet[stack]'"
-        ) from None
-    raw = sys.stdin.buffer.read(_MAX_BYTES + 1) if file == STDIN else read("", file)
-    text = _text(raw, file)
+    name = "standard input" if file == _STDIN else file
+    text = _text(_read_limited(sys.stdin.buffer, name) if file == _STDIN else read("", file), name)
     if match := _NO_BREAK.search(text):
         line = text.count("\n", 0, match.end()) + 1
         raise InvalidArgument(
-            f"line {line} of {file} contains a no-break space where YAML needs a regular space",
+            f"line {line} of {name} contains a no-break space where YAML needs a regular space",
             hint="Text copied from a web page often has them. Retype the spaces on that line.",
         )
-    try:
-        return yaml.load(text, _loader())  # noqa: S506 - derived from SafeLoader
-    except (yaml.YAMLError, ValueError, RecursionError) as error:
-        raise InvalidArgument(f"{file} is not valid YAML: {error}") from None
-
-
-def _loader() -> Any:
-    """Return a safe YAML loader that behaves like docker's client.
-
-    `on`, `22:22` and `2026-01-01` are strings, and a duplicate key is an error.
-    """
-    import yaml
-
-    class Loader(yaml.SafeLoader):  # type: ignore[misc]
-        yaml_implicit_resolvers: dict[str, Any] = {}  # noqa: RUF012
-
-        def compose_mapping_node(self, anchor: Any) -> Any:
-            node = super().compose_mapping_node(anchor)
-            names = [each.value for each, _ in node.value if isinstance(each, yaml.ScalarNode)]
-            if duplicates := {name for name in names if names.count(name) > 1}:
-                raise ValueError(
-                    f"duplicate key {min(duplicates)} in the mapping at line {node.start_mark.line + 1}"
-                )
-            return node
-
-    for tag, form, first in (
-        ("bool", r"true|True|TRUE|false|False|FALSE", "tTfF"),
-        ("int", r"[-+]?(0|[1-9]\d*|0o?[0-7]+|0x[0-9a-fA-F]+)", "-+0123456789"),
-        ("float", r"[-+]?(\d+\.\d*|\.\d+|\d+(\.\d*)?[eE][-+]?\d+)", "-+.0123456789"),
-        ("null", r"~|null|Null|NULL|", ["~", "n", "N", ""]),
-        ("merge", r"<<", "<"),
-    ):
-        Loader.add_implicit_resolver(f"tag:yaml.org,2002:{tag}", re.compile(f"^(?:{form})$"), list(first))
-    return Loader
+    return parse_yaml(text, name)

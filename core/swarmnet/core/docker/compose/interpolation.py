@@ -3,59 +3,81 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from typing import Any, Final
 
+from swarmnet.core.docker.compose.context import Location
+from swarmnet.core.docker.compose.numerals import Numeral
 from swarmnet.core.errors import InvalidArgument
 
 _VARIABLE: Final = re.compile(
-    r"\$(?:(?P<dollar>\$)|(?P<name>[_a-zA-Z]\w*)|\{(?P<braced>[_a-zA-Z]\w*)(?:(?P<sign>:?[-?])(?P<word>[^}]*))?\}"
-    r"|(?P<wrong>))",
+    r"\$(?:(?P<dollar>\$)|(?P<name>[_a-zA-Z]\w*)(?P<unbraced>:?[-?])?"
+    r"|\{(?P<braced>[_a-zA-Z]\w*)(?:(?P<sign>:?[-?])(?P<word>[^}]*))?\}|(?P<wrong>))",
     re.ASCII,
 )
+_SIGNS: Final = (":-", "-", ":?", "?")
+"""The operators, in the order in which docker searches the whole expression for them."""
 
 
-def interpolate(value: Any, environment: Mapping[str, str], path: str = "") -> Any:
+def interpolate(value: Any, at: Location) -> Any:
     """Return `value` with variables substituted recursively. An unset variable becomes an empty string.
 
     Raise InvalidArgument for bad syntax or an unset required variable.
     """
     if isinstance(value, dict):
-        return {
-            name: interpolate(field, environment, f"{path}.{name}" if path else str(name))
-            for name, field in value.items()
-        }
+        return {name: interpolate(each, at / name) for name, each in value.items()}
     if isinstance(value, list):
-        return [interpolate(each, environment, path) for each in value]
+        return [interpolate(each, at / index) for index, each in enumerate(value)]
     if not isinstance(value, str) or "$" not in value:
         return value
 
     def substitute(match: re.Match[str]) -> str:
-        if match["wrong"] is not None:
-            raise InvalidArgument(
-                f"invalid interpolation format for {path}: {value!r}",
-                hint="Write $$ for a literal dollar sign.",
-            )
-        return "$" if match["dollar"] else _resolve_variable(match, environment, path)
+        _check_syntax(match, at)
+        result = "$" if match["dollar"] else _resolve_variable(match, at)
+        at.charge(1, len(result))
+        return result
 
     return _VARIABLE.sub(substitute, value)
 
 
 def escape_dollars(value: Any) -> Any:
-    """Return `value` with every `$` doubled, so that interpolation restores the original."""
+    """Return `value` as plain data with every `$` doubled, so that interpolation restores the original."""
     if isinstance(value, dict):
         return {name: escape_dollars(each) for name, each in value.items()}
     if isinstance(value, list):
         return [escape_dollars(each) for each in value]
+    if isinstance(value, Numeral):
+        return value.value
     return value.replace("$", "$$") if isinstance(value, str) else value
 
 
-def _resolve_variable(match: re.Match[str], environment: Mapping[str, str], path: str) -> str:
+def _check_syntax(match: re.Match[str], at: Location) -> None:
+    """Refuse a malformed expression, and one that docker reads differently from a shell."""
+    if match["wrong"] is not None:  # the error omits the value, which is often a password
+        raise InvalidArgument(
+            f"invalid interpolation format for {at}, at character {match.start() + 1}",
+            hint="Write $$ for a literal dollar sign.",
+        )
+    if sign := match["unbraced"]:
+        raise InvalidArgument(
+            f"{at}: {sign!r} after a variable without braces is ambiguous: docker takes it for an operator",
+            hint=f"Write ${{NAME}}{sign}text or ${{NAME{sign}text}}.",
+        )
+    if match["sign"] and (sign := next(each for each in _SIGNS if each in match[0])) != match["sign"]:
+        raise InvalidArgument(
+            f"{at}: {sign!r} in the text after {match['braced']}{match['sign']} is ambiguous: "
+            "docker takes it for the operator",
+            hint=f"Remove {sign!r} from the text.",
+        )
+
+
+def _resolve_variable(match: re.Match[str], at: Location) -> str:
     groups = match.groupdict(default="")
     name, sign, word = groups["name"] or groups["braced"], groups["sign"], groups["word"]
-    value = environment.get(name)
+    if "$" in word and sign.endswith("-"):
+        at.warn(f"variables in the default value of {name} are not substituted, as in docker")
+    value = at.context.environment.get(name)
     if value is None or (not value and sign.startswith(":")):
         if sign.endswith("?"):
-            raise InvalidArgument(f"{path}: required variable {name} is missing a value: {word}".rstrip(": "))
-        return word if sign else ""
+            raise InvalidArgument(f"{at}: required variable {name} is missing a value: {word}".rstrip(": "))
+        return word
     return value

@@ -1,353 +1,292 @@
 """Conversion of a stack file's services to the specs that the docker CLI would send for them.
 
-Matching the docker CLI lets either tool update a stack that the other deployed.
+Matching the docker CLI, down to the order of lists, lets either tool update a stack that the other deployed
+without replacing its tasks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Any, Final
 
-from swarmnet.core.docker.compose.services import Service
-from swarmnet.core.docker.compose.values import (
-    Section,
-    duration,
-    flag,
-    labels,
-    number,
-    ratio,
-    size,
-    text,
-    texts,
-)
+from swarmnet.core.docker.compose.context import Budget
 from swarmnet.core.docker.objects import Document
+from swarmnet.core.docker.option_labels import HOST_IP
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.orchestrator.image_names import familiar
 from swarmnet.core.orchestrator.modes import MODES
+from swarmnet.core.text.quantities import duration_ns, size_bytes
 
 NAMESPACE: Final = "com.docker.stack.namespace"
 IMAGE: Final = "com.docker.stack.image"
+_ALL_ADDRESSES: Final = (None, "0.0.0.0", "::")  # noqa: S104
 _FILE_MODE: Final = 0o444
-_RESTARTS: Final = {"always": "any", "unless-stopped": "any", "on-failure": "on-failure"}
 
 
+@dataclass(frozen=True)
 class Scope:
-    """A stack's namespace: maps names in the stack file to swarm object names and secret or config IDs."""
+    """A stack's namespace: what the names in its files stand for in the swarm."""
 
-    def __init__(self, stack: str, names: Mapping[str, Mapping[str, str]], ids: Mapping[str, str]) -> None:
-        self.stack = stack
-        self._names = names
-        self._ids = ids
+    stack: str
+    names: Mapping[str, Mapping[str, str]]
+    """Swarm-wide names, by top-level section and key."""
+    ids: Mapping[str, str] = field(default_factory=dict)
+    """IDs, by `secrets/NAME` and `configs/NAME`."""
+    volumes: Mapping[str, Document] = field(default_factory=dict)
+    """The VolumeOptions of the stack's own volumes, by key."""
+    budget: Budget = field(default_factory=Budget)
 
-    def named(self, kind: str, name: str, path: str) -> str:
-        """Return the swarm-wide name of an object in the stack file. Raise InvalidArgument if it is
-        undefined.
-
-        `kind` is "networks", "volumes", "secrets" or "configs".
-        """
-        if name not in self._names[kind]:
+    def named(self, kind: str, key: str, path: str) -> str:
+        """Return the swarm-wide name of an object. Raise InvalidArgument if the stack does not define it."""
+        if key not in self.names[kind]:
             raise InvalidArgument(
-                f"{path}: undefined {kind.removesuffix('s')} {name!r}",
+                f"{path}.{kind}: undefined {kind.removesuffix('s')} {key!r}",
                 hint=f"Define it in the top-level `{kind}` section.",
             )
-        return self._names[kind][name]
+        self.budget.charge(path, characters=len(self.names[kind][key]))
+        return self.names[kind][key]
 
-    def id_of(self, kind: str, name: str) -> str:
-        return self._ids.get(f"{kind}/{name}", "")
-
-    def labelled(self, given: Mapping[str, str]) -> dict[str, str]:
-        return dict(sorted({**given, NAMESPACE: self.stack}.items()))
+    def labels_of(self, definition: Document) -> dict[str, str]:
+        return dict(sorted({**definition.get("labels", {}), NAMESPACE: self.stack}.items()))
 
 
-def service_spec(name: str, service: Service, scope: Scope, volumes: Mapping[str, Document]) -> Document:
-    """Convert a stack file's service to a Docker API ServiceSpec. Raise InvalidArgument for invalid values.
-
-    `volumes` maps each volume in the file to its VolumeOptions.
-    """
-    path = f"services.{name}"
+def service_spec(name: str, service: Document, scope: Scope) -> Document:
+    """Convert a service in the long syntax to a Docker API ServiceSpec, or raise InvalidArgument."""
+    path, deploy = f"services.{name}", service.get("deploy", {})
     if not service.get("image"):
         raise InvalidArgument(f"{path} has no image", hint="Set `image`. Stacks do not build images.")
-    deploy = Section(service.get("deploy"), f"{path}.deploy")
-    service_labels = labels(deploy.take("labels"), deploy.where("labels")) | {IMAGE: service["image"]}
+    if service["image"].endswith((":", "@")):
+        raise InvalidArgument(f"{path}.image has an empty tag", hint="Check that its variables are set.")
     template: Document = {
-        "ContainerSpec": _container(service, path, scope, volumes),
-        "Resources": _resources(deploy.section("resources")),
-        "Placement": _placement(deploy.section("placement")),
+        "ContainerSpec": _container(service, path, scope),
+        "Resources": {key.title(): _resources(each) for key, each in deploy.get("resources", {}).items()},
+        "Placement": _placement(deploy.get("placement", {})),
         "Networks": _networks(name, service, path, scope),
         "ForceUpdate": 0,
     }
-    if restart := _restart(service, deploy):
+    if restart := _restart(service, path):
         template["RestartPolicy"] = restart
     if logging := service.get("logging"):
-        options = labels(logging.get("options"), f"{path}.logging.options")
-        template["LogDriver"] = {"Name": text(logging.get("driver"), path), "Options": options}
+        template["LogDriver"] = {"Name": logging.get("driver", ""), "Options": logging.get("options", {})}
     document: Document = {
         "Name": f"{scope.stack}_{name}",
-        "Labels": scope.labelled(service_labels),
+        "Labels": dict(
+            sorted((scope.labels_of(deploy) | {IMAGE: service["image"]} | _host_ips(service)).items())
+        ),
         "TaskTemplate": template,
-        "Mode": _mode(deploy),
-        "EndpointSpec": _endpoint(service, deploy),
+        "Mode": _mode(deploy, f"{path}.deploy"),
+        "EndpointSpec": _compact(Mode=deploy.get("endpoint_mode", "").lower(), Ports=_ports(service)),
     }
     for key, into in (("update_config", "UpdateConfig"), ("rollback_config", "RollbackConfig")):
         if key in deploy:
-            document[into] = _policy(deploy.section(key))
-    deploy.end()
+            document[into] = _update_policy(deploy[key])
     return document
 
 
-def _container(service: Service, path: str, scope: Scope, volumes: Mapping[str, Document]) -> Document:
-    """Build the Docker API ContainerSpec, omitting unset fields as the docker CLI does."""
-    stop = service.get("stop_grace_period")
-    dns = {"Nameservers": service.get("dns"), "Search": service.get("dns_search")}
-    container = {
-        "Image": _tagged(service["image"]),
-        "Labels": scope.labelled(service.get("labels", {})),
-        "Command": service.get("entrypoint"),
-        "Args": service.get("command"),
-        "Hostname": service.get("hostname"),
-        "Env": sorted(
-            name if value is None else f"{name}={value}"
-            for name, value in service.get("environment", {}).items()
-        ),
-        "Dir": service.get("working_dir"),
-        "User": service.get("user"),
-        "Init": service.get("init"),
-        "StopSignal": service.get("stop_signal"),
-        "StopGracePeriod": duration(stop, f"{path}.stop_grace_period") if stop is not None else None,
-        "TTY": service.get("tty"),
-        "OpenStdin": service.get("stdin_open"),
-        "ReadOnly": service.get("read_only"),
-        "Isolation": service.get("isolation"),
-        "Privileges": {"CredentialSpec": service["credential_spec"]}
-        if service.get("credential_spec")
-        else None,
-        "Mounts": [_mount(each, path, scope, volumes) for each in service.get("volumes", ())],
-        "Hosts": [" ".join(reversed(each.split(":", 1))) for each in service.get("extra_hosts", ())],
-        "DNSConfig": {name: value for name, value in dns.items() if value},
-        "Secrets": _files(service, "secrets", path, scope),
-        "Configs": _files(service, "configs", path, scope),
-        "Sysctls": service.get("sysctls"),
-        "CapabilityAdd": _capabilities(service.get("cap_add", ())),
-        "CapabilityDrop": _capabilities(service.get("cap_drop", ())),
-        "Ulimits": _ulimits(service.get("ulimits", {}), f"{path}.ulimits"),
-        "Healthcheck": _health(Section(service["healthcheck"], f"{path}.healthcheck"))
-        if service.get("healthcheck")
-        else None,
-    }
-    return {
-        name: value for name, value in container.items() if value or (name == "Init" and value is not None)
-    }
+def networks_of(service: Document) -> dict[str, Document | None]:
+    return service.get("networks") or {"default": None}
+
+
+def _compact(**fields: Any) -> Document:
+    """Return the fields that are not empty, zero or false."""
+    return {name: value for name, value in fields.items() if value}
+
+
+def _present(section: Document, *keys: str) -> Document:
+    """Return those of the keys that the section has, under their Docker API names."""
+    return {key.title().replace("_", ""): section[key] for key in keys if key in section}
+
+
+def _durations(section: Document, *keys: str) -> Document:
+    return {name: duration_ns(each) for name, each in _present(section, *keys).items()}
+
+
+def _container(service: Document, path: str, scope: Scope) -> Document:
+    added = _capabilities(service.get("cap_add", ()))
+    variables = service.get("environment", {}).items()
+    container = _compact(
+        Image=_tagged(service["image"]),
+        Labels=scope.labels_of(service),
+        Command=service.get("entrypoint"),
+        Args=service.get("command"),
+        Hostname=service.get("hostname"),
+        Env=sorted(name if value is None else f"{name}={value}" for name, value in variables),
+        Dir=service.get("working_dir"),
+        User=service.get("user"),
+        StopSignal=service.get("stop_signal"),
+        TTY=service.get("tty"),
+        OpenStdin=service.get("stdin_open"),
+        ReadOnly=service.get("read_only"),
+        Isolation=service.get("isolation"),
+        Privileges=_compact(CredentialSpec=service.get("credential_spec")),
+        Mounts=[_mount(each, path, scope) for each in service.get("volumes", ())],
+        Hosts=[" ".join(reversed(each.split(":", 1))) for each in service.get("extra_hosts", ())],
+        DNSConfig=_compact(Nameservers=service.get("dns"), Search=service.get("dns_search")),
+        Secrets=_files(service, "secrets", path, scope),
+        Configs=_files(service, "configs", path, scope),
+        Sysctls=dict(sorted(service.get("sysctls", {}).items())),
+        CapabilityAdd=added,
+        CapabilityDrop=sorted(set(_capabilities(service.get("cap_drop", ()))) - set(added)),
+        Ulimits=[_ulimit(*each) for each in sorted(service.get("ulimits", {}).items())],
+        OomScoreAdj=service.get("oom_score_adj"),
+    )
+    if "healthcheck" in service:
+        container["Healthcheck"] = _health(service["healthcheck"])
+    return container | _present(service, "init") | _durations(service, "stop_grace_period")
 
 
 def _tagged(image: str) -> str:
     """Return the short image name, with `:latest` added if it has no tag or digest."""
-    image = familiar(image)
-    return image if "@" in image or ":" in image.rpartition("/")[2] else f"{image}:latest"
+    image = re.sub(r"^((index\.)?docker\.io/)?(library/(?!.*/))?", "", image)
+    is_id = re.fullmatch(r"[0-9a-f]{64}", image)
+    return image if is_id or "@" in image or ":" in image.rpartition("/")[2] else f"{image}:latest"
 
 
-def _capabilities(names: Any) -> list[str]:
+def _capabilities(names: Iterable[str]) -> list[str]:
     """Return the capability names sorted, in upper case and with the CAP_ prefix, or just ["ALL"]."""
-    upper = {each.upper().removeprefix("CAP_") for each in names}
+    upper = {each.strip().upper().removeprefix("CAP_") for each in names}
     return ["ALL"] if "ALL" in upper else sorted(f"CAP_{each}" for each in upper)
 
 
-def _ulimits(given: Document, path: str) -> list[Document]:
-    limits = []
-    for name, value in sorted(given.items()):
-        one = not isinstance(value, dict)
-        soft, hard = (value, value) if one else (value.get("soft"), value.get("hard"))
-        limits.append(
-            {"Name": name, "Soft": number(soft, f"{path}.{name}"), "Hard": number(hard, f"{path}.{name}")}
-        )
-    return limits
+def _ulimit(name: str, limit: int | Document) -> Document:
+    soft, hard = (limit["soft"], limit["hard"]) if isinstance(limit, dict) else (limit, limit)
+    return {"Name": name, "Soft": soft, "Hard": hard}
 
 
-def _health(check: Section) -> Document:
-    if "disable" in check and flag(check.take("disable"), check.where("disable")):
+def _health(check: Document) -> Document:
+    if check.get("disable"):
         return {"Test": ["NONE"]}
-    test = check.take("test")
-    health: Document = {
-        "Test": ["CMD-SHELL", test] if isinstance(test, str) else texts(test, check.where("test"))
-    }
-    for name, key in (
-        ("interval", "Interval"),
-        ("timeout", "Timeout"),
-        ("start_period", "StartPeriod"),
-        ("start_interval", "StartInterval"),
-    ):
-        if name in check:
-            health[key] = duration(check.take(name), check.where(name))
-    if "retries" in check:
-        health["Retries"] = number(check.take("retries"), check.where("retries"))
-    check.end()
-    return {name: value for name, value in health.items() if value}
+    times = _durations(check, "interval", "timeout", "start_period", "start_interval")
+    return _compact(**_present(check, "test", "retries"), **times)
 
 
-def _files(service: Service, kind: str, path: str, scope: Scope) -> list[Document]:
-    """Return a service's secret or config references, sorted by name as the docker CLI sorts them.
-
-    A different order would count as a spec change and replace the tasks.
-    """
-    found = [_file(each, kind, path, scope) for each in service.get(kind, ())]
-    return sorted(found, key=lambda each: str(each[f"{kind.removesuffix('s').capitalize()}Name"]))
-
-
-def _file(value: Document, kind: str, path: str, scope: Scope) -> Document:
-    """Build a Docker API reference to a secret or config. `kind` is "secrets" or "configs"."""
-    section, what = Section(value, f"{path}.{kind}"), kind.removesuffix("s").capitalize()
-    source = text(section.take("source"), path)
-    name = scope.named(kind, source, f"{path}.{kind}")
-    mode = section.take("mode")
-    file = {
-        "Name": text(section.take("target"), path) or source,
-        "UID": text(section.take("uid"), path) or "0",
-        "GID": text(section.take("gid"), path) or "0",
-        "Mode": _FILE_MODE if mode is None else number(mode, f"{path}.{kind}.mode"),
-    }
-    section.end()
-    return {"File": file, f"{what}ID": scope.id_of(kind, name), f"{what}Name": name}
+def _files(service: Document, kind: str, path: str, scope: Scope) -> list[Document]:
+    """Return a service's references to "secrets" or "configs"."""
+    what = kind.removesuffix("s").capitalize()
+    references: list[Document] = []
+    for each in service.get(kind, ()):
+        name = scope.named(kind, each["source"], path)
+        file = {
+            "Name": each.get("target") or each["source"],
+            "UID": each.get("uid") or "0",
+            "GID": each.get("gid") or "0",
+            "Mode": each.get("mode", _FILE_MODE),
+        }
+        references.append(
+            {"File": file, f"{what}ID": scope.ids.get(f"{kind}/{name}", ""), f"{what}Name": name}
+        )
+    return sorted(references, key=lambda each: str(each[f"{what}Name"]))
 
 
-def _mount(value: Document, path: str, scope: Scope, volumes: Mapping[str, Document]) -> Document:
-    section = Section(value, f"{path}.volumes")
-    kind, source = text(section.take("type"), path) or "volume", text(section.take("source"), path)
-    mount: Document = {"Type": kind, "Source": source, "Target": text(section.take("target"), path)}
-    if "read_only" in section:
-        mount["ReadOnly"] = flag(section.take("read_only"), section.where("read_only"))
-    tmpfs, bind, volume = (section.section(name) for name in ("tmpfs", "bind", "volume"))
-    if "size" in tmpfs:
-        mount["TmpfsOptions"] = {"SizeBytes": size(tmpfs.take("size"), tmpfs.where("size"))}
-    if "propagation" in bind:
-        mount["BindOptions"] = {"Propagation": text(bind.take("propagation"), bind.path)}
-    options: Document = {}
-    if "nocopy" in volume and flag(volume.take("nocopy"), volume.where("nocopy")):
-        options["NoCopy"] = True
-    if kind == "volume" and source:
-        mount["Source"] = scope.named("volumes", source, f"{path}.volumes")
-        options |= volumes[source]
-    if options:
-        mount["VolumeOptions"] = options
-    for each in (tmpfs, bind, volume, section):
-        each.end()
-    return {name: each for name, each in mount.items() if each}
+def _mount(mount: Document, path: str, scope: Scope) -> Document:
+    source, tmpfs_size = mount.get("source"), mount.get("tmpfs", {}).get("size")
+    options = _compact(NoCopy=mount.get("volume", {}).get("nocopy"))
+    if mount["type"] == "volume" and source:
+        options |= scope.volumes.get(source, {})
+        scope.budget.charge(path, characters=len(str(options)))
+        source = scope.named("volumes", source, path)
+    return _compact(
+        Type=mount["type"],
+        Source=source,
+        Target=mount["target"],
+        ReadOnly=mount.get("read_only"),
+        Consistency=mount.get("consistency"),
+        TmpfsOptions=tmpfs_size and {"SizeBytes": size_bytes(tmpfs_size)},
+        BindOptions=_present(mount.get("bind", {}), "propagation"),
+        VolumeOptions=options,
+    )
 
 
-def _networks(name: str, service: Service, path: str, scope: Scope) -> list[Document]:
+def _networks(name: str, service: Document, path: str, scope: Scope) -> list[Document]:
     """Return a service's network attachments, each with the service's short name added as an alias."""
-    networks = []
-    for network, options in (service.get("networks") or {"default": {}}).items():
-        target = scope.named("networks", network, f"{path}.networks")
-        networks.append({"Target": target, "Aliases": [*options.get("aliases", ()), name]})
+    networks = [
+        {"Target": scope.named("networks", key, path), "Aliases": [*(options or {}).get("aliases", ()), name]}
+        for key, options in networks_of(service).items()
+    ]
     return sorted(networks, key=lambda each: str(each["Target"]))
 
 
-def _resources(section: Section) -> Document:
-    resources = {}
-    for name, into in (("limits", "Limits"), ("reservations", "Reservations")):
-        if name in section:
-            amounts = section.section(name)
-            document: Document = {}
-            if "cpus" in amounts:
-                document["NanoCPUs"] = round(ratio(amounts.take("cpus"), amounts.where("cpus")) * 1e9)
-            if "memory" in amounts:
-                document["MemoryBytes"] = size(amounts.take("memory"), amounts.where("memory"))
-            if generic := amounts.sections("generic_resources"):
-                document["GenericResources"] = [_generic(resource) for resource in generic]
-            if "pids" in amounts:
-                document["Pids"] = number(amounts.take("pids"), amounts.where("pids"))
-            amounts.end()
-            resources[into] = document
-    section.end()
-    return resources
+def _resources(amounts: Document) -> Document:
+    return _compact(
+        NanoCPUs=round(float(amounts.get("cpus") or 0) * 1e9),
+        MemoryBytes=size_bytes(amounts.get("memory", "0")),
+        Pids=amounts.get("pids"),
+        GenericResources=[
+            {"DiscreteResourceSpec": _present(each["discrete_resource_spec"], "kind", "value")}
+            for each in amounts.get("generic_resources", ())
+        ],
+    )
 
 
-def _generic(resource: Section) -> Document:
-    discrete = resource.section("discrete_resource_spec")
-    spec = {
-        "Kind": text(discrete.take("kind"), discrete.where("kind")),
-        "Value": number(discrete.take("value"), discrete.where("value")),
-    }
-    discrete.end()
-    resource.end()
-    return {"DiscreteResourceSpec": spec}
+def _placement(placement: Document) -> Document:
+    return _compact(
+        Constraints=placement.get("constraints"),
+        Preferences=[
+            {"Spread": {"SpreadDescriptor": each["spread"]}} for each in placement.get("preferences", ())
+        ],
+        MaxReplicas=placement.get("max_replicas_per_node"),
+    )
 
 
-def _placement(section: Section) -> Document:
-    preferences = section.sections("preferences")
-    spread = [text(each.take("spread"), each.where("spread")) for each in preferences]
-    for each in preferences:
-        each.end()
-    placement = {
-        "Constraints": texts(section.take("constraints"), section.where("constraints")),
-        "Preferences": [{"Spread": {"SpreadDescriptor": each}} for each in spread],
-        "MaxReplicas": number(
-            section.take("max_replicas_per_node") or 0, section.where("max_replicas_per_node")
-        ),
-    }
-    section.end()
-    return {name: value for name, value in placement.items() if value}
+def _restart(service: Document, path: str) -> Document:
+    """Build the RestartPolicy from `deploy.restart_policy`, or else from `restart`."""
+    if (policy := service.get("deploy", {}).get("restart_policy")) is not None:
+        return (
+            {"Condition": ""}
+            | _present(policy, "condition", "max_attempts")
+            | _durations(policy, "delay", "window")
+        )
+    restart = service.get("restart") or "no"
+    if not (match := re.fullmatch(r"(no|always|unless-stopped|on-failure)(?::([0-9]{0,9}))?", restart)):
+        raise InvalidArgument(
+            f"{path}.restart: unknown restart policy {restart!r}",
+            hint="Use no, always, unless-stopped or on-failure[:ATTEMPTS].",
+        )
+    if match[1] == "on-failure":
+        return _compact(Condition=match[1], MaxAttempts=int(match[2] or 0))
+    return {} if match[1] == "no" else {"Condition": "any"}
 
 
-def _restart(service: Service, deploy: Section) -> Document:
-    """Build the RestartPolicy from `deploy.restart_policy`, or from the supported values of `restart`."""
-    if "restart_policy" not in deploy:
-        kind, _, attempts = text(service.get("restart"), "restart").partition(":")
-        document: Document = {"Condition": _RESTARTS[kind]} if kind in _RESTARTS else {}
-        return document | ({"MaxAttempts": number(attempts, "restart")} if attempts else {})
-    policy = deploy.section("restart_policy")
-    document = {"Condition": text(policy.take("condition"), policy.path)}
-    for name, into in (("delay", "Delay"), ("window", "Window")):
-        if name in policy:
-            document[into] = duration(policy.take(name), policy.where(name))
-    if "max_attempts" in policy:
-        document["MaxAttempts"] = number(policy.take("max_attempts"), policy.where("max_attempts"))
-    policy.end()
-    return document
-
-
-def _mode(deploy: Section) -> Document:
-    mode, replicas = text(deploy.take("mode"), deploy.where("mode")), deploy.take("replicas")
+def _mode(deploy: Document, path: str) -> Document:
+    mode, count = deploy.get("mode") or "replicated", deploy.get("replicas")
+    if mode not in MODES:
+        raise InvalidArgument(f"{path}: unknown mode {mode!r}", hint=f"Use {', '.join(MODES)}.")
     if mode in ("global", "global-job"):
-        if replicas is not None:
-            raise InvalidArgument(
-                f"{deploy.path}: replicas can only be used with replicated or replicated-job mode"
-            )
+        if count is not None:
+            raise InvalidArgument(f"{path}: replicas can only be used with replicated or replicated-job mode")
         return {"Global": {}} if mode == "global" else {"GlobalJob": {}}
-    if mode not in ("", "replicated", "replicated-job"):
-        raise InvalidArgument(f"{deploy.path}: unknown mode {mode!r}", hint=f"Use {', '.join(MODES)}.")
-    count = None if replicas is None else number(replicas, deploy.where("replicas"))
     if mode == "replicated-job":
         return {"ReplicatedJob": {} if count is None else {"MaxConcurrent": count, "TotalCompletions": count}}
-    return {"Replicated": {} if count is None else {"Replicas": count}}
+    return {"Replicated": _present(deploy, "replicas")}
 
 
-def _policy(section: Section) -> Document:
-    document: Document = {"Parallelism": 1}
-    if "parallelism" in section:
-        document["Parallelism"] = number(section.take("parallelism"), section.where("parallelism"))
-    for name, into in (("delay", "Delay"), ("monitor", "Monitor")):
-        if name in section:
-            document[into] = duration(section.take(name), section.where(name))
-    if "failure_action" in section:
-        document["FailureAction"] = text(section.take("failure_action"), section.path)
-    document["MaxFailureRatio"] = ratio(
-        section.take("max_failure_ratio") or 0, section.where("max_failure_ratio")
+def _update_policy(policy: Document) -> Document:
+    return (
+        {"Parallelism": 1, "MaxFailureRatio": 0, "Order": ""}
+        | _present(policy, "parallelism", "failure_action", "max_failure_ratio", "order")
+        | _compact(**_durations(policy, "delay", "monitor"))
     )
-    document["Order"] = text(section.take("order"), section.path)
-    section.end()
-    return document
 
 
-def _endpoint(service: Service, deploy: Section) -> Document:
-    ports = [
-        {
-            "Protocol": port["protocol"],
-            "TargetPort": port["target"],
-            "PublishedPort": port["published"],
-            "PublishMode": port["mode"],
-        }
+def _host_ips(service: Document) -> dict[str, str]:
+    """Return the label that carries the ports' host addresses, for which the Docker API has no field."""
+    entries = [
+        f"{each['published'] or ':' + str(each['target'])}/{each.get('protocol') or 'tcp'}={each['host_ip']}"
+        for each in service.get("ports", ())
+        if each.get("host_ip") not in _ALL_ADDRESSES
+    ]
+    given = service.get("deploy", {}).get("labels", {}).get(HOST_IP)
+    return {HOST_IP: ", ".join([given, *entries] if given else entries)} if entries and given != "" else {}
+
+
+def _ports(service: Document) -> list[Document]:
+    return [
+        _compact(
+            Protocol=port.get("protocol"),
+            TargetPort=port["target"],
+            PublishedPort=port["published"],
+            PublishMode=port.get("mode"),
+        )
         for port in sorted(service.get("ports", ()), key=lambda each: int(each["published"]))
     ]
-    mode = text(deploy.take("endpoint_mode"), deploy.where("endpoint_mode"))
-    compact = [{name: value for name, value in port.items() if value} for port in ports]
-    return ({"Mode": mode} if mode else {}) | ({"Ports": compact} if compact else {})

@@ -1,132 +1,158 @@
 """Parsers for stack file values, which accept alternative forms: `80` or `"80"`, a list or a map.
 
-Each raises InvalidArgument with the path of a bad value.
+Each returns one canonical form, or raises InvalidArgument with the path of a bad value.
 """
 
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeAlias
 
+from swarmnet.core.docker.compose.context import MAX_KEY_CHARACTERS, Location
+from swarmnet.core.docker.compose.numerals import Numeral, format_number
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.quantities import duration_ns, size_bytes
 
-_FLAGS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+Parser: TypeAlias = Callable[[Any, Location], Any]
+_FLAGS: Final = dict.fromkeys(("true", "yes", "y", "on"), True) | dict.fromkeys(
+    ("false", "no", "n", "off"), False
+)
+_MAX_RATIO: Final = 1e9
+_MEANINGFUL_EXTENSIONS: Final = ("x-swarmnet", "x-cluster-spec")
+"""Prefixes of the `x-` keys that swarmnet or docker act on, which therefore must not be skipped."""
 
 
-class Section:
-    """A YAML map whose keys are consumed as they are read, so that unknown keys can be reported."""
+def record(parsers: Mapping[str, Parser], required: tuple[str, ...] = ()) -> Parser:
+    """Return a parser for a map with fixed keys. It omits null values and other tools' `x-` extensions."""
 
-    def __init__(self, value: Any, path: str) -> None:
-        if value is not None and not isinstance(value, dict):
-            raise type_error(path, "a map")
-        self.path = path
-        self._values = {str(name): each for name, each in (value or {}).items()}
-
-    def __contains__(self, name: str) -> bool:
-        return name in self._values
-
-    def take(self, name: str) -> Any:
-        return self._values.pop(name, None)
-
-    def where(self, name: str) -> str:
-        return f"{self.path}.{name}"
-
-    def items(self) -> list[tuple[str, Any]]:
-        """Return the unconsumed entries, except `x-` extension keys."""
-        return [(name, each) for name, each in self._values.items() if not name.startswith("x-")]
-
-    def section(self, name: str) -> Section:
-        return Section(self.take(name), self.where(name))
-
-    def sections(self, name: str) -> list[Section]:
-        """Consume the key `name`, which must hold a list of maps, and return a Section for each map."""
-        given = self.take(name)
-        if not isinstance(given, list | None):
-            raise type_error(self.where(name), "a list")
-        return [Section(each, f"{self.where(name)}[{index}]") for index, each in enumerate(given or ())]
-
-    def unread(self) -> list[str]:
-        """Return the paths of the unconsumed keys, except `x-` extension keys."""
-        return [self.where(name) for name in self._values if not name.startswith("x-")]
-
-    def end(self) -> None:
-        """Raise InvalidArgument if this stack file section has unsupported keys, which no parser read."""
-        if unknown := self.unread():
+    def parse(value: Any, at: Location) -> dict[str, Any]:
+        given = mapping(value, at)
+        if unknown := [str(at / key) for key in given if key not in parsers and not _is_extension(key)]:
             raise InvalidArgument(
-                f"unsupported keys: {', '.join(unknown)}",
-                hint="Remove the key, or prefix it with `x-`.",
+                f"unsupported keys: {', '.join(unknown[:10])}",
+                hint="Check the spelling and the indentation. Prefix keys of your own with `x-`.",
             )
+        if missing := [key for key in required if given.get(key) is None]:
+            raise InvalidArgument(f"{at} has no {missing[0]}", hint=f"Set `{missing[0]}`.")
+        return {
+            key: parsers[key](each, at / key)
+            for key, each in given.items()
+            if key in parsers and each is not None
+        }
+
+    return parse
 
 
-def type_error(path: str, what: str) -> InvalidArgument:
-    return InvalidArgument(f"{path} must be {what}")
+def _is_extension(key: str) -> bool:
+    return key.startswith("x-") and not key.startswith(_MEANINGFUL_EXTENSIONS)
 
 
-def text(value: Any, path: str) -> str:
+def list_of(parser: Parser) -> Parser:
+    def parse(value: Any, at: Location) -> list[Any]:
+        if not isinstance(value, list):
+            raise at.must_be("a list")
+        return [parser(each, at / index) for index, each in enumerate(value)]
+
+    return parse
+
+
+def map_of(parser: Parser) -> Parser:
+    """Return a parser for a map whose keys the user chooses."""
+    return lambda value, at: {key: parser(each, at / key) for key, each in mapping(value, at).items()}
+
+
+def mapping(value: Any, at: Location) -> dict[str, Any]:
+    if not isinstance(value, dict | None):
+        raise at.must_be("a map")
+    return value or {}
+
+
+def anything(value: Any, _at: Location) -> Any:
+    return value
+
+
+def without_effect(value: Any, at: Location) -> Any:
+    """Accept, with a warning, a key that docker drops silently."""
+    at.warn("has no effect in a stack")
+    return value
+
+
+def text(value: Any, at: Location) -> str:
+    """Parse a string. An unquoted number keeps its spelling."""
     if isinstance(value, bool) or not isinstance(value, str | int | float | None):
-        raise type_error(path, "a string or a number")
-    if isinstance(value, float):
-        return f"{value:.15g}"
+        raise at.must_be("a string or a number", "Put the value in quotes.")
     return "" if value is None else str(value)
 
 
-def number(value: Any, path: str) -> int:
-    raw = text(value, path)
-    if not re.fullmatch(r"-?\d{1,18}", raw, re.ASCII):
-        raise type_error(path, "a whole number")
+def object_name(value: Any, at: Location) -> str:
+    if len(name := text(value, at)) > MAX_KEY_CHARACTERS:
+        raise at.must_be(f"at most {MAX_KEY_CHARACTERS} characters long")
+    return name
+
+
+def scalar(value: Any, at: Location) -> str:
+    """Parse a string, or a number that docker prints anew. Warn if that changes its spelling."""
+    if not isinstance(value, Numeral):
+        return text(value, at)
+    if (printed := format_number(value.value)) != value:  # the warning omits the value, which may be a secret
+        at.warn("the unquoted number is reformatted, as in docker; quote it to keep its spelling")
+    return printed
+
+
+def number(value: Any, at: Location) -> int:
+    if isinstance(value, Numeral) and value.value == int(value.value):
+        value = int(value.value)
+    if not re.fullmatch(r"[-+]?[0-9]{1,19}", raw := text(value, at)):
+        raise at.must_be("a whole number")
     return int(raw)
 
 
-def ratio(value: Any, path: str) -> float:
+def ratio(value: Any, at: Location) -> float:
     try:
-        return float(text(value, path))
+        parsed = float(value.value if isinstance(value, Numeral) else text(value, at))
     except ValueError:
-        raise type_error(path, "a number") from None
+        raise at.must_be("a number") from None
+    if not 0 <= parsed < _MAX_RATIO:
+        raise at.must_be("a number such as 0.5")
+    return int(parsed) if parsed.is_integer() else parsed
 
 
-def flag(value: Any, path: str) -> bool:
-    if isinstance(value, bool):
-        return value
-    if str(value).lower() not in _FLAGS:
-        raise type_error(path, "true or false")
-    return _FLAGS[str(value).lower()]
+def flag(value: Any, at: Location) -> bool:
+    if (parsed := _FLAGS.get(str(value).lower())) is None:
+        raise at.must_be("true or false")
+    return parsed
 
 
-def texts(value: Any, path: str) -> list[str]:
+def texts(value: Any, at: Location) -> list[str]:
     """Parse a single string or a list of strings into a list."""
-    if value is None:
-        return []
-    return [text(each, path) for each in value] if isinstance(value, list) else [text(value, path)]
+    if isinstance(value, list):
+        return [text(each, at / index) for index, each in enumerate(value)]
+    return [text(value, at)]
 
 
-def pairs(value: Any, path: str) -> dict[str, str | None]:
+def pairs(value: Any, at: Location) -> dict[str, str | None]:
     """Parse a map or a list of KEY=VALUE strings. A key without a value maps to None."""
     if isinstance(value, dict):
-        return {
-            str(name): None if each is None else text(each, f"{path}.{name}") for name, each in value.items()
-        }
-    entries: dict[str, str | None] = {}
-    for each in texts(value, path):
-        name, equals, raw = each.partition("=")
-        entries[name] = raw if equals else None
-    return entries
+        return {name: None if each is None else scalar(each, at / name) for name, each in value.items()}
+    entries = (each.partition("=") for each in texts(value, at))
+    return {name: raw if equals else None for name, equals, raw in entries}
 
 
-def labels(value: Any, path: str) -> dict[str, str]:
-    return {name: each or "" for name, each in pairs(value, path).items()}
+def labels(value: Any, at: Location) -> dict[str, str]:
+    return {name: each or "" for name, each in pairs(value, at).items()}
 
 
-def size(value: Any, path: str) -> int:
-    """Parse a size such as `128M` into bytes."""
-    if (in_bytes := size_bytes(text(value, path).strip())) is None:
-        raise type_error(path, "a size such as 128M")
-    return in_bytes
+def size(value: Any, at: Location) -> str:
+    """Check a size such as `128M`, and return its text."""
+    raw = str(number(value, at)) if isinstance(value, Numeral) else text(value, at).strip()
+    if size_bytes(raw) is None:
+        raise at.must_be("a size such as 128M")
+    return raw
 
 
-def duration(value: Any, path: str) -> int:
-    """Parse a duration such as `1m30s` into nanoseconds."""
-    raw = text(value, path).strip()
-    if (in_ns := duration_ns(raw)) is None:
-        raise type_error(path, "a duration such as 1m30s")
-    return in_ns
+def duration(value: Any, at: Location) -> str:
+    """Check a duration such as `1m30s`, and return its text."""
+    if duration_ns(raw := text(value, at).strip()) is None:
+        raise at.must_be("a duration such as 1m30s")
+    return raw

@@ -1,0 +1,54 @@
+"""Comparison of a stack file's networks with those that exist already, whose settings are immutable."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from typing import Final
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.network import policy
+from swarmnet.core.network.networks import build_network, has_open_egress, is_encrypted
+
+_PROTECTIONS: Final = {"encrypted": True, "internal": True, "open-egress": False}
+"""The settings that protect tasks, with the value that does."""
+
+
+def compare_network(
+    request: control.CreateNetworkRequest, network: types.Network, stack: str
+) -> Iterator[str]:
+    """Yield a warning for each setting in which an existing network differs from its definition.
+
+    Raise FailedPrecondition if the network lacks a protection that the definition has.
+    """
+    encrypted = is_encrypted(request.options, by_default=network.encrypted)
+    wanted = _settings(build_network(request, "", (), encrypted=encrypted, scope="swarm"))
+    for key, actual in _settings(network).items():
+        if wanted[key] == actual or (key == "ipam" and not request.subnets):
+            continue
+        difference = (
+            f"network {network.name} exists and differs from the file in `{key}`, which cannot change"
+        )
+        if wanted[key] is _PROTECTIONS.get(key):
+            raise FailedPrecondition(
+                difference,
+                hint="Give the network a new `name` in the file, which moves the services to a new network. "
+                f"Or run `swarmnet stack rm {shlex.quote(stack)}` first.",
+            )
+        yield f"{difference}; give it a new `name` to replace it"
+    if policy.OPTION not in request.options and (mode := policy.mode_of(network.options)) != policy.Mode.OFF:
+        yield f"network {network.name} keeps its policy ({mode}), because the file sets none"
+
+
+def _settings(network: types.Network) -> dict[str, object]:
+    return {
+        "encrypted": network.encrypted,
+        "internal": network.internal,
+        "open-egress": has_open_egress(network.options),
+        "attachable": network.attachable,
+        "mtu": network.mtu,
+        "ipam": {each.cidr: each for each in network.subnets},
+        "labels": dict(network.labels),
+    }

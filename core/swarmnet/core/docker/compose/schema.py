@@ -1,0 +1,290 @@
+"""The keys of a stack file. Reading a file checks them all and converts it to the long syntax."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from swarmnet.core.docker.compose.context import Location
+from swarmnet.core.docker.compose.interpolation import interpolate
+from swarmnet.core.docker.compose.short_syntax import (
+    absolute_source,
+    expand_mount,
+    expand_ports,
+    host_address,
+    split_command,
+)
+from swarmnet.core.docker.compose.values import (
+    Parser,
+    anything,
+    duration,
+    flag,
+    labels,
+    list_of,
+    map_of,
+    number,
+    object_name,
+    pairs,
+    ratio,
+    record,
+    scalar,
+    size,
+    text,
+    texts,
+    without_effect,
+)
+from swarmnet.core.docker.env_files import parse_env_file
+from swarmnet.core.docker.objects import Document
+from swarmnet.core.errors import InvalidArgument
+
+IGNORED: Final = (
+    "build",
+    "cgroup_parent",
+    "cgroupns_mode",
+    "devices",
+    "domainname",
+    "external_links",
+    "ipc",
+    "links",
+    "mac_address",
+    "network_mode",
+    "pid",
+    "privileged",
+    "restart",
+    "security_opt",
+    "shm_size",
+    "tmpfs",
+    "userns_mode",
+)
+"""Keys that docker ignores in stacks."""
+DEPRECATED: Final = {
+    "container_name": "Setting the container name is not supported.",
+    "expose": "Exposing ports is unnecessary - services on the same network can access each other's "
+    "containers on any port.",
+}
+
+
+def read_file(value: Any, at: Location) -> Document:
+    """Return a parsed YAML file in the long syntax. Raise InvalidArgument for a bad key or value."""
+    return dict(_FILE(interpolate(value, at), at))
+
+
+def _service(value: Any, at: Location) -> Document:
+    service: Document = _SERVICE(value, at)
+    if (files := service.pop("env_file", ())) or "environment" in service:
+        service["environment"] = _environment(files, service.get("environment", {}), at)
+    return service
+
+
+def _environment(files: list[str], given: dict[str, str | None], at: Location) -> dict[str, str | None]:
+    """Merge a service's env files with its `environment` key, which takes precedence.
+
+    As in docker, a variable whose value is missing or empty takes it from the deploying user's environment.
+    """
+    variables: dict[str, str | None] = {}
+    for file in files:
+        content = at.context.read(file)
+        (at / "env_file").charge(content.count("\n") + 1, len(content))
+        settings = parse_env_file(content, file)
+        variables |= pairs([each for each in settings if "=" in each or each in at.context.environment], at)
+    variables |= given
+    for name, value in variables.items():
+        if not value and (inherited := at.context.environment.get(name)) is not None:
+            if inherited and value is not None:
+                (at / "environment" / name).warn("is empty and takes your environment's value, as in docker")
+            at.charge(characters=len(inherited))
+            variables[name] = inherited
+    return variables
+
+
+def _command(value: Any, at: Location) -> list[str]:
+    return texts(value, at) if isinstance(value, list) else split_command(text(value, at), at)
+
+
+def _health_test(value: Any, at: Location) -> list[str]:
+    return texts(value, at) if isinstance(value, list) else ["CMD-SHELL", text(value, at)]
+
+
+def _hosts(value: Any, at: Location) -> list[str]:
+    """Parse `extra_hosts` into NAME:ADDRESS entries."""
+    if isinstance(value, dict):
+        return sorted(_host(f"{name}={text(each, at / name)}", at) for name, each in value.items())
+    return [_host(each, at) for each in texts(value, at)]
+
+
+def _host(entry: str, at: Location) -> str:
+    name, _, address = entry.partition("=" if "=" in entry else ":")
+    if not name or not address:
+        raise at.must_be(f"NAME=ADDRESS or NAME:ADDRESS, not {entry!r}")
+    return f"{name}:{address[1:-1] if address[0] + address[-1] == '[]' else address}"
+
+
+def _attachments(value: Any, at: Location) -> dict[str, Document | None]:
+    """Parse a service's networks. None, unlike an empty map, keeps the aliases of an earlier file."""
+    if not isinstance(value, dict):
+        return dict.fromkeys(texts(value, at))
+    return {name: None if each is None else _ATTACHMENT(each, at / name) for name, each in value.items()}
+
+
+def _ports(value: Any, at: Location) -> list[Document]:
+    return [port for entry in list_of(_port_entry)(value, at) for port in entry]
+
+
+def _port_entry(value: Any, at: Location) -> list[Document]:
+    if isinstance(value, dict):
+        return [{"published": 0} | _PORT(value, at)]
+    return expand_ports(scalar(value, at), at)
+
+
+def _mount(value: Any, at: Location) -> Document:
+    mount: Document = _MOUNT(value, at) if isinstance(value, dict) else expand_mount(text(value, at), at)
+    kind = mount["type"] = mount.get("type") or "volume"
+    if other := [each for each in ("bind", "volume", "tmpfs") if each in mount and each != kind]:
+        raise InvalidArgument(f"{at}: a {kind} mount cannot have {other[0]} options", hint="Remove them.")
+    if kind == "bind" and mount.get("source"):
+        mount["source"] = absolute_source(mount["source"], at)
+    if kind == "volume" and mount.get("source") == "":
+        at.warn("the source is empty, so the volume is anonymous and is deleted with its task")
+    if not mount.get("source") and mount.pop("volume", None):
+        at.warn("the options of an anonymous volume have no effect in a stack")
+    return mount
+
+
+def _file_reference(value: Any, at: Location) -> Any:
+    return _FILE_REFERENCE(value, at) if isinstance(value, dict) else {"source": text(value, at)}
+
+
+def _file_mode(value: Any, at: Location) -> int:
+    if type(value) is str and value.startswith("0"):  # as a string, it would be read in base 10
+        raise at.must_be("a number such as 0440", "Remove the quotes.")
+    return number(value, at)
+
+
+def _ulimit(value: Any, at: Location) -> Any:
+    return _ULIMIT(value, at) if isinstance(value, dict) else number(value, at)
+
+
+def _cpus(value: Any, at: Location) -> str:
+    return "" if value == "" else f"{ratio(value, at):.9f}".rstrip("0").removesuffix(".")
+
+
+def _external(value: Any, at: Location) -> Any:
+    return record({"name": object_name})(value, at) if isinstance(value, dict) else flag(value, at)
+
+
+_ATTACHMENT: Final = record(
+    {"aliases": texts, "ipv4_address": without_effect, "ipv6_address": without_effect}
+)
+_PORT: Final = record(
+    {
+        "target": number,
+        "published": lambda value, at: number(value or 0, at),
+        "protocol": text,
+        "host_ip": host_address,
+        "mode": text,
+    },
+    ("target",),
+)
+_MOUNT: Final = record(
+    {
+        **dict.fromkeys(("type", "source", "target"), text),
+        "read_only": flag,
+        "consistency": without_effect,
+        "bind": record({"propagation": text}),
+        "volume": record({"nocopy": flag}),
+        "tmpfs": record({"size": size}),
+    },
+    ("target",),
+)
+_FILE_REFERENCE: Final = record(
+    {**dict.fromkeys(("source", "target", "uid", "gid"), text), "mode": _file_mode}, ("source",)
+)
+_ULIMIT: Final = record({"soft": number, "hard": number}, ("soft", "hard"))
+_HEALTHCHECK: Final = record(
+    {
+        "test": _health_test,
+        **dict.fromkeys(("interval", "timeout", "start_period", "start_interval"), duration),
+        "retries": number,
+        "disable": flag,
+    }
+)
+_GENERIC_RESOURCE: Final = record(
+    {"discrete_resource_spec": record({"kind": text, "value": number}, ("kind", "value"))},
+    ("discrete_resource_spec",),
+)
+_RESOURCES: Final = record(
+    {"cpus": _cpus, "memory": size, "pids": number, "generic_resources": list_of(_GENERIC_RESOURCE)}
+)
+_UPDATE: Final = record(
+    {
+        "parallelism": number,
+        **dict.fromkeys(("delay", "monitor"), duration),
+        **dict.fromkeys(("failure_action", "order"), text),
+        "max_failure_ratio": ratio,
+    }
+)
+_PLACEMENT: Final = record(
+    {
+        "constraints": texts,
+        "preferences": list_of(record({"spread": text}, ("spread",))),
+        "max_replicas_per_node": number,
+    }
+)
+_DEPLOY: Final = record(
+    {
+        **dict.fromkeys(("mode", "endpoint_mode"), text),
+        "replicas": number,
+        "labels": labels,
+        **dict.fromkeys(("update_config", "rollback_config"), _UPDATE),
+        "resources": record({"limits": _RESOURCES, "reservations": _RESOURCES}),
+        "restart_policy": record(
+            {"condition": text, "delay": duration, "window": duration, "max_attempts": number}
+        ),
+        "placement": _PLACEMENT,
+    }
+)
+_SERVICE: Final = record(
+    {
+        **dict.fromkeys((*IGNORED, *DEPRECATED, "credential_spec"), anything),
+        **dict.fromkeys(("image", "user", "hostname", "working_dir", "stop_signal", "isolation"), text),
+        **dict.fromkeys(("init", "read_only", "tty", "stdin_open"), flag),
+        **dict.fromkeys(("cap_add", "cap_drop", "dns", "dns_search", "env_file"), texts),
+        **dict.fromkeys(("command", "entrypoint"), _command),
+        **dict.fromkeys(("labels", "sysctls"), labels),
+        **dict.fromkeys(("secrets", "configs"), list_of(_file_reference)),
+        "depends_on": without_effect,
+        "deploy": _DEPLOY,
+        "environment": pairs,
+        "extra_hosts": _hosts,
+        "healthcheck": _HEALTHCHECK,
+        "logging": record({"driver": text, "options": labels}),
+        "networks": _attachments,
+        "oom_score_adj": number,
+        "ports": _ports,
+        "restart": text,
+        "stop_grace_period": duration,
+        "ulimits": map_of(_ulimit),
+        "volumes": list_of(_mount),
+    }
+)
+_OBJECT: Final[dict[str, Parser]] = {"name": object_name, "external": _external, "labels": labels}
+_DRIVER: Final[dict[str, Parser]] = {"driver": text, "driver_opts": labels}
+_SUBNET: Final = record({**dict.fromkeys(("subnet", "gateway", "ip_range"), text), "aux_addresses": labels})
+_NETWORK: Final = record(
+    {
+        **_OBJECT,
+        **_DRIVER,
+        **dict.fromkeys(("attachable", "internal", "enable_ipv6"), flag),
+        "ipam": record({"driver": text, "config": list_of(_SUBNET)}),
+    }
+)
+_BLOB: Final = record({**_OBJECT, "file": text, "template_driver": text})
+_FILE: Final = record(
+    {
+        "version": anything,
+        "name": without_effect,
+        "services": map_of(_service),
+        "networks": map_of(_NETWORK),
+        "volumes": map_of(record(_OBJECT | _DRIVER)),
+        **dict.fromkeys(("secrets", "configs"), map_of(_BLOB)),
+    }
+)

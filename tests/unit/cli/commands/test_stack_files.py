@@ -1,0 +1,118 @@
+"""Stack files: values that are easily misread, merges, and limits."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.stack.files import load_stack
+from swarmnet.cli.commands.stack.yaml_text import format_yaml
+from swarmnet.core.docker.compose.plan import Plan
+from swarmnet.core.docker.compose.stack import Stack
+from swarmnet.core.docker.service_request import service_request
+from swarmnet.core.errors import InvalidArgument
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def web(keys: str) -> str:
+    return f"services:\n  x-web: {{image:\thost, {keys}}}\n"
+
+
+def load(*texts: str) -> Stack:
+    for number, text in enumerate(texts):
+        Path(f"{number}.yml").write_text(text)
+    return load_stack([f"{number}.yml" for number in range(len(texts))], {"BIG": "x" * 100_000})
+
+
+def spec_of(stack: Stack) -> types.ServiceSpec:
+    return service_request(Plan("st", stack).services({})[0]).spec
+
+
+def test_values_keep_their_meaning() -> None:
+    stack = load(
+        web(
+            "command: [echo, 4129e37, 0755], environment: {A: 123e456, B: 1.10}, stop_grace_period: 0s,"
+            "extra_hosts: [db=192.0.2.5], volumes: ['/srv/:/srv:z']"
+        )
+    )
+    spec = spec_of(stack)
+    assert (spec.command, spec.env) == (["echo", "4129e37", "0755"], ["A=123e456", "B=1.1"])
+    assert (spec.dns.hosts, spec.mounts[0].source) == (["db:192.0.2.5"], "/srv/")
+    assert spec.HasField("stop_grace_period")
+    assert [each.split(":")[0] for each in stack.warnings] == [
+        "services.x-web.environment.B",
+        "services.x-web.volumes[0]",
+    ]
+    assert spec_of(load(format_yaml(stack.document()))) == spec
+
+
+def test_ports_are_published_on_their_host_address() -> None:
+    ports = (
+        "'127.0.0.1::79', '[::1]:80:80/udp', {target: 1, published: 81, host_ip: 10.0.0.0/8}, 82:82, 83:83"
+    )
+    spec = spec_of(load(web(f"ports: [{ports}], deploy: {{labels: [swarmnet.host-ip=83=10.1.1.1]}}")))
+    assert [each.host_ip for each in spec.endpoint.ports] == [
+        "127.0.0.1",
+        "::1",
+        "10.0.0.0/8",
+        "",
+        "10.1.1.1",
+    ]
+
+
+def test_override_that_docker_ignores_causes_a_warning() -> None:
+    stack = load(
+        web("read_only: true, deploy: {replicas: 2}"), web("read_only: false, deploy: {replicas: 0}")
+    )
+    assert (spec_of(stack).read_only, spec_of(stack).replicas) == (True, 0)
+    assert [each.split(":")[0] for each in stack.warnings] == ["services.x-web.read_only"]
+
+
+def chain(levels: int, value: str) -> str:
+    """Return anchors of which each has `value`, with * standing for the one before."""
+    return "x-0: &a0 {a: b}\n" + "".join(
+        f"x-{n + 1}: &a{n + 1} {value.replace('*', f'*a{n}')}\n" for n in range(levels)
+    )
+
+
+REFUSED = {
+    "port range": ([web("ports: ['1-999999999']")], "a port up to 65535"),
+    "many port ranges": ([web("ports: ['1-60000:1-60000']")], "more than 100000 values"),
+    "aliases": ([chain(9, "[*, *, *, *, *, *, *, *, *]")], "more than 100000 values"),
+    "merge keys": ([chain(30, "{<<: [*, *]}")], "more than 100000 values"),
+    "nesting": (["[" * 500], "more than 64 levels"),
+    "nesting by aliases": ([chain(70, "[*]")], "more than 64 levels"),
+    "cycle": (["x-a: &a [*a]"], "undefined anchor"),
+    "variables": ([web(f"user: {'$BIG' * 100}")], "more than 8388608 characters"),
+    "long duration": ([web(f"stop_grace_period: {'1' * 100_000}")], "must be a duration"),
+    "size": (["#" * (4 * 1024 * 1024 + 1)], "larger than 4194304 bytes"),
+    "second document": ([f"{web('')}---\n{web('')}"], "line 4 of 0.yml: a second YAML document"),
+    "tag": ([web("ports: !reset []")], "unsupported tag"),
+    "unset volume": ([web("volumes: ['${UNSET}:/srv']")], "empty section"),
+    "unset address": ([web("ports: ['${UNSET}:80:80']")], "an IP address"),
+    "own extension": ([web("x-swarmnet-allow-from: [a]")], "unsupported keys"),
+    "lost port": ([web("ports: ['53:53', '53:53/udp']"), web("")], "would keep only one"),
+    "lost encryption": (
+        [web("") + "networks: {n: {driver_opts: {encrypted: ''}}}", "networks: {n: {attachable: true}}"],
+        "networks.n: .* encrypted",
+    ),
+}
+
+
+@pytest.mark.parametrize(("texts", "message"), REFUSED.values(), ids=REFUSED)
+def test_file_is_refused_with_the_cause(texts: list[str], message: str) -> None:
+    with pytest.raises(InvalidArgument, match=message):
+        load(*texts)
+
+
+@pytest.mark.parametrize("value", ["s3cret$", "'s3cret", "!s3cret x", "*s3cret"])
+def test_error_omits_the_value(value: str) -> None:
+    with pytest.raises(InvalidArgument) as refused:
+        load(web(f"environment: {{A: {value}}}"))
+    assert "s3cret" not in str(refused.value)
