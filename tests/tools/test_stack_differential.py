@@ -1,0 +1,122 @@
+"""Generated stack files give the same swarm with docker's client and with `swarmnet stack deploy`.
+
+STACKS=2000 runs more of them, and SEED=n starts at that seed. With a client before release 28, the files omit
+merges and the spellings whose meaning has changed since.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+from collections import Counter
+from collections.abc import Iterator
+from difflib import unified_diff
+from pathlib import Path
+from typing import Final
+
+import pytest
+from tests.tools.client import Docker
+from tests.tools.stack_generator import ENVIRONMENT, OTHER_FILES, Generator
+from tests.tools.stack_state import connect, snapshot, snapshot_lines, stack_swarm
+from tests.tools.swarm import serve
+from tests.unit.fake_swarm import Host, make_host
+
+from swarmnet.manager.store import Store
+
+COUNT: Final = int(os.environ.get("STACKS", "40"))
+FIRST: Final = int(os.environ.get("SEED") or 0)
+REFUSED: Final = {
+    "docker drops an entry when merging": r"would keep only one|replaces the whole definition",
+    "docker misreads the variable": r"is ambiguous: docker takes",
+    "docker drops the input": r"unsupported tag|unknown volume mode|must be NAME=ADDRESS|published on an IP"
+    r"|unsupported keys: \S+(colour|tmpfs.mode|x-cluster-spec)$",
+    "docker sends port 0": r"ports\S+ has no target",
+    "docker misreads ~user": r"cannot expand ~USER",
+    "docker truncates a fraction, or reads 1/2": r"(retries must be a whole|cpus must be a) number$",
+}
+"""Why swarmnet refuses a file that docker deploys, with a pattern for swarmnet's error."""
+ACCEPTED: Final = {
+    "a value of another type": r"must be a |Does not match format 'duration'|json: unsupported",
+    "a path with .. is normalized": r"invalid mount source '/srv/\.\./",
+    "a key without effect causes a warning": r"property name is not allowed|conflicting parameters",
+    "a repeated list entry": r"must be unique",
+    "a default is implied": r"type is required",
+}
+"""Why swarmnet deploys a file that docker refuses, with a pattern for docker's error."""
+DIFFERENT: Final = {
+    "100": "docker 28.2 drops oom_score_adj",
+    "[{source: one, target: u}, {source: one, target: s}]": "docker orders equal sources at random",
+    ".inf": "docker rewrites .inf as +Inf",
+    "2026-01-01": "docker 28 rewrites a date as a Go timestamp",
+    '"127.0.0.1:8085:80"': "docker publishes on all addresses",
+}
+"""The values that swarmnet deploys as written, unlike docker."""
+
+
+@pytest.fixture
+def host(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Host]:
+    for host in make_host(tmp_path, capsys, monkeypatch):
+        for name, value in ENVIRONMENT.items():
+            monkeypatch.setenv(name, value)
+        for name, content in OTHER_FILES.items():
+            (tmp_path / name).write_bytes(content)
+        yield host
+
+
+@pytest.mark.timeout(120 + 2 * COUNT)
+async def test_generated_stacks_have_no_unexplained_difference(host: Host) -> None:
+    ours, theirs = await asyncio.to_thread(stack_swarm), await asyncio.to_thread(stack_swarm)
+    connect(host.manager(), ours)
+    empty, outcomes, unexplained = ours.freeze()(), Counter[str](), []
+    async with serve(theirs, host.run_dir, shutil.which("docker") or "docker") as docker:
+        release = (await docker.words("--version"))[2]
+        for seed in range(FIRST, FIRST + COUNT):
+            ours.restore(empty)
+            theirs.restore(empty)
+            stack = Generator(seed, new=int(release.partition(".")[0]) >= 28)
+            outcome, evidence = await _compare(stack, host, docker, ours, theirs)
+            outcomes[outcome or "unexplained"] += 1
+            if not outcome:
+                unexplained.append(f"SEED={seed} {stack.rare}: {evidence}")
+    with host.capsys.disabled():
+        print(
+            f"\ndocker {release}", *(f"{count:5} {name}" for name, count in outcomes.most_common()), sep="\n"
+        )
+    if unexplained:
+        pytest.fail("\n".join([*unexplained, *(stack.texts if COUNT == 1 else ())]), pytrace=False)
+    assert outcomes["same"] >= COUNT // 2
+
+
+async def _compare(
+    stack: Generator, host: Host, docker: Docker, ours: Store, theirs: Store
+) -> tuple[str, str]:
+    """Deploy with both tools. Return the outcome, which is empty if unexplained, and the evidence for it."""
+    command, before = ["stack", "deploy", "--resolve-image=never", "st"], ours.state.index
+    for number, content in enumerate(stack.files):
+        (path := host.run_dir / f"{number}.yml").write_bytes(content)
+        command += ["-c", str(path)]
+    status, _, error = await docker.run(*command, given=b"", **ENVIRONMENT)
+    result = await asyncio.to_thread(host.swarmnet, *command)
+    if result.status:
+        refusal = result.err[result.err.find("Error") :].strip()
+        if ours.state.index != before or "unexpected" in refusal:
+            return "", f"swarmnet failed partway: {refusal}"
+        return "both refuse" if status else _explain("refused", REFUSED, refusal), refusal
+    if status:
+        error = " ".join(error.strip().splitlines()[-2:])
+        return _explain("accepted", ACCEPTED, error), f"only docker refuses: {error}"
+    if snapshot(theirs) != snapshot(ours):
+        difference = list(unified_diff(snapshot_lines(theirs), snapshot_lines(ours), lineterm="", n=1))
+        return DIFFERENT.get(stack.rare, ""), " ".join(" ".join(difference[2:]).split())
+    return "same", ""
+
+
+def _explain(verdict: str, reasons: dict[str, str], error: str) -> str:
+    return next(
+        (f"{verdict}: {why}" for why, pattern in reasons.items() if re.search(pattern, error, re.MULTILINE)),
+        "",
+    )
