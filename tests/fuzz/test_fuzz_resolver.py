@@ -9,8 +9,8 @@ import dns.rrset
 from tests.fuzz.rounds import rounds
 from tests.unit.worker.network.dns.samples import ForwardQuery, answer, web_zone
 
+from swarmnet.core.network.dns_messages import SERVFAIL, Query, alias_response, with_name
 from swarmnet.core.network.dns_names import View
-from swarmnet.worker.network.dns.answers import SERVFAIL, Query, alias_response, with_name
 
 VIEW = View("web-1", (), (web_zone(),))
 

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from ipaddress import IPv4Address, IPv6Address, ip_network
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, TypeAlias
 
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.balancing import HostPort
@@ -76,7 +76,8 @@ class Members:
 def _index_endpoints(endpoints: Iterable[Endpoint]) -> dict[_Key, list[Endpoint]]:
     index: dict[_Key, list[Endpoint]] = {}
     for endpoint in endpoints:
-        for key in (endpoint.ip.packed, endpoint.id, *map(str.lower, endpoint.names)):
+        keys: set[_Key] = {endpoint.ip.packed, endpoint.id, *map(str.lower, endpoint.names)}
+        for key in keys:
             index.setdefault(key, []).append(endpoint)
     return index
 
@@ -89,10 +90,8 @@ class _Precedence(IntEnum):
     OTHER_ENDPOINT = auto()
 
 
-class _Match(NamedTuple):
-    precedence: _Precedence
-    stack: str
-    addresses: tuple[Address, ...]
+_Match: TypeAlias = tuple[_Precedence, str, tuple[Address, ...]]
+"""The kind, stack and addresses of one owner of a name."""
 
 
 class Zone:
@@ -107,7 +106,6 @@ class Zone:
         """The groups and their endpoints by `service_mark`. Read-only."""
         self.version = 0
         """The number of changes so far."""
-        self.targets: Backends = {}
         self._suffix = f".{network.lower()}"
         self._blocks = [ip_network(each) for each in subnets]
         self._marks: dict[_Key, tuple[str, ...]] = {}
@@ -140,22 +138,24 @@ class Zone:
         """Report cheaply whether `matches` may find the name."""
         return name in self._marks or name.removesuffix(self._suffix) in self._marks
 
-    def matches(self, name: str, starting_mark: str) -> Iterator[_Match]:
-        """Yield the owners of a name. The group `starting_mark` includes endpoints that do not serve."""
-        for key in dict.fromkeys((name, name.removesuffix(self._suffix))):
+    def matches(self, name: str, starting_mark: str) -> list[_Match]:
+        """Return the owners of a name. The group `starting_mark` includes endpoints that do not serve."""
+        found: list[_Match] = []
+        for key in [name, name.removesuffix(self._suffix)] if name.endswith(self._suffix) else [name]:
             for members in self._owners(key):
-                group = members.group
-                if group and group.virtual and key in members.group_names:
-                    yield _Match(_Precedence.GROUP, group.stack, group.virtual)
-                elif group and (key in members.group_names or key in members.backend_names):
-                    yield _Match(
-                        _Precedence.GROUP, group.stack, self._backends(members, group, starting_mark)
-                    )
-                elif group and key in members.endpoints:
-                    yield _Match(_Precedence.GROUP_ENDPOINT, group.stack, self._pick(members.endpoints[key]))
-                # Workers choose their attachments' names, which must not hide a domain outside the swarm.
-                elif key in members.endpoints and (key != name or "." not in key):
-                    yield _Match(_Precedence.OTHER_ENDPOINT, "", self._pick(members.endpoints[key]))
+                if (group := members.group) is None:
+                    # Workers choose their attachments' names, which must not hide a domain outside the swarm.
+                    if key in members.endpoints and (key != name or "." not in key):
+                        found.append((_Precedence.OTHER_ENDPOINT, "", self._pick(members.endpoints[key])))
+                elif key in members.group_names and group.virtual:
+                    found.append((_Precedence.GROUP, group.stack, group.virtual))
+                elif key in members.group_names or key in members.backend_names:
+                    backends = self._backends(members, group, starting_mark)
+                    found.append((_Precedence.GROUP, group.stack, backends))
+                elif key in members.endpoints:
+                    addresses = self._pick(members.endpoints[key])
+                    found.append((_Precedence.GROUP_ENDPOINT, group.stack, addresses))
+        return found
 
     def names_of(self, address: Address) -> Iterator[str]:
         """Yield the names that may lead to an address on this network, best first."""
@@ -173,8 +173,9 @@ class Zone:
     def covers(self, address: Address) -> bool:
         return any(address in block for block in self._blocks)
 
-    def _owners(self, key: _Key) -> Iterator[Members]:
-        return filter(None, map(self.members.get, self._marks.get(key, ())))
+    def _owners(self, key: _Key) -> list[Members]:
+        found = [self.members.get(mark) for mark in self._marks.get(key, ())]
+        return [each for each in found if each is not None]
 
     def _backends(self, members: Members, group: EndpointGroup, starting_mark: str) -> tuple[Address, ...]:
         mark, confirmed = service_mark(group.id), with_ipv6(members.confirmed, self.subnets)
@@ -225,13 +226,16 @@ class View:
 
     def _find_in_zones(self, name: str) -> tuple[Address, ...] | None:
         """Return the addresses of a name's best owners: by precedence, own stack, then network order."""
+        mark = self.mark if self.starting else ""
+        matches = [(at, match) for at, zone in enumerate(self.zones) for match in zone.matches(name, mark)]
+        if len(matches) <= 1:
+            return matches[0][1][2] if matches else None
         own = (zone.members.get(self.mark) for zone in self.zones)
         stack = next((each.group.stack for each in own if each and each.group), "")
         ranked: dict[tuple[int, bool, int], list[Address]] = defaultdict(list)
-        for position, zone in enumerate(self.zones):
-            for match in zone.matches(name, self.mark if self.starting else ""):
-                ranked[match.precedence, bool(stack) and match.stack != stack, position] += match.addresses
-        return tuple(dict.fromkeys(ranked[min(ranked)])) if ranked else None
+        for at, (precedence, owner_stack, addresses) in matches:
+            ranked[precedence, bool(stack) and owner_stack != stack, at] += addresses
+        return tuple(dict.fromkeys(ranked[min(ranked)]))
 
     def name_of(self, address: Address) -> str | None:
         """Return the name of an address for a reverse lookup. On a network, it leads to no other endpoint.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from ipaddress import ip_address
 from random import Random
 
+from swarmnet.core.network.dns_messages import InvalidQuery, Query, find_records
 from swarmnet.core.network.dns_names import EndpointGroup, View, Zone
 from swarmnet.core.network.endpoints import Endpoint
-from swarmnet.worker.network.dns.answers import InvalidQuery, Query, find_records
 
 
 def put_service(zone: Zone, name: str, virtual: str = "", tasks: int = 0) -> Zone:

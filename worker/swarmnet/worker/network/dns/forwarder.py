@@ -9,8 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
-from swarmnet.core.network.dns_names import View, is_domain_name
-from swarmnet.worker.network.dns.answers import (
+from swarmnet.core.network.dns_messages import (
     AAAA,
     NOERROR,
     SERVFAIL,
@@ -20,6 +19,7 @@ from swarmnet.worker.network.dns.answers import (
     alias_response,
     with_name,
 )
+from swarmnet.core.network.dns_names import View, is_domain_name
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.upstream import TIMEOUT_S, Upstream
 

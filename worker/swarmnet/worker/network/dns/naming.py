@@ -1,8 +1,7 @@
-"""Pure construction of DNS data: a zone for each network, and a view of the zones for each sandbox."""
+"""Pure construction of each sandbox's view of the DNS zones."""
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
 
@@ -10,33 +9,11 @@ from swarmnet.core.ids import service_mark
 from swarmnet.core.network.dns_names import (
     UNCONNECTED_ADDRESS,
     Address,
-    EndpointGroup,
     View,
     Zone,
-    select_backends,
 )
-from swarmnet.core.network.endpoints import Endpoint, with_ipv6
 from swarmnet.core.text.cidr import ip_of
 from swarmnet.worker.network.interface import AssignedNetwork, Sandbox
-
-
-def build_zone(
-    network: str,
-    subnets: tuple[str, ...],
-    groups: tuple[EndpointGroup, ...],
-    confirmed: tuple[Endpoint, ...],
-    unconfirmed: tuple[Endpoint, ...],
-) -> Zone:
-    """Build a network's DNS zone. `unconfirmed` endpoints are on nodes that have stopped responding."""
-    zone, by_mark = Zone(network, subnets), {service_mark(each.id): each for each in groups}
-    known, stale = defaultdict[str, list[Endpoint]](list), defaultdict[str, list[Endpoint]](list)
-    for endpoints, table in ((confirmed, known), (unconfirmed, stale)):
-        for each in endpoints:
-            table[service_mark(each.id)].append(each)
-    for mark in {**by_mark, **known, **stale}:
-        zone.update(mark, by_mark.get(mark), tuple(known[mark]), tuple(stale[mark]))
-    zone.targets = select_backends(with_ipv6(confirmed, subnets), with_ipv6(unconfirmed, subnets))
-    return zone
 
 
 def build_view(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones: Mapping[str, Zone]) -> View:

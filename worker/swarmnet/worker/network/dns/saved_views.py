@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import fields
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -96,7 +97,9 @@ def _endpoints(rows: Iterable[list[Any]]) -> tuple[Endpoint, ...]:
 
 
 def _view_row(view: View) -> dict[str, Any]:
-    return {name: getattr(view, name) for name in View.__slots__} | {"zones": list(map(id, view.zones))}
+    return {each.name: getattr(view, each.name) for each in fields(view)} | {
+        "zones": list(map(id, view.zones))
+    }
 
 
 def _view(row: dict[str, Any], zones: Mapping[int, Zone]) -> View:

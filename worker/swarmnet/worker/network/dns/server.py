@@ -18,8 +18,8 @@ from typing import Final, TypeAlias, cast
 
 import structlog
 
+from swarmnet.core.network.dns_messages import HEADER_BYTES, InvalidQuery, Query, find_records
 from swarmnet.core.network.dns_names import View
-from swarmnet.worker.network.dns.answers import HEADER_BYTES, InvalidQuery, Query, find_records
 from swarmnet.worker.network.dns.forwarder import Forwarder
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.streams import Stream
@@ -37,10 +37,12 @@ _IDLE_S: Final = TIMEOUT_S + 1
 _MAX_QUERY_BYTES: Final = 1232
 _WINDOW_S: Final = 0.02
 _BUDGET: Final = 400
-"""The work that a sandbox may cause in one window. An answer from the cache, or _UNIT_S of CPU, costs 1."""
+"""The work that a sandbox may cause in one window. An answer from the cache, or _UNIT_S of work, costs 1."""
 _UNIT_S: Final = 15e-6
-_SOCKET_COST: Final = 4
-_MAX_CACHED_RECORDS: Final = 2048
+_SOCKET_COST: Final = 8
+_MAX_COST: Final = 4 * _BUDGET
+"""The most that one query costs, because its time includes any in which the thread did not run."""
+_MAX_CACHED_RECORDS: Final = 8192
 _MIN_CACHED: Final = 8
 """The number of responses that the cache holds however many records they have."""
 _KEY_TAIL_BYTES: Final = 16
@@ -132,9 +134,8 @@ class Server:
             query = Query(raw, tcp)
         except InvalidQuery as error:
             return error.response
-        started_at = time.thread_time()
-        found = find_records(query, self.view, _RNG)
-        if found is None:
+        started_at = time.monotonic()
+        if (found := find_records(query, self.view, _RNG)) is None:
             self._budget -= _SOCKET_COST
             return query
         query.raw = raw[:HEADER_BYTES] + name.lower() + raw[end:]
@@ -144,7 +145,7 @@ class Server:
             responses = query.responses(found)
         if end == query.end - 5:  # a zero byte in a label would cut the key short
             self._remember(cache, key, responses, 0 if isinstance(found, int) else len(found))
-        self._budget -= int((time.thread_time() - started_at) / _UNIT_S)
+        self._budget -= min(int((time.monotonic() - started_at) / _UNIT_S), _MAX_COST)
         response = next(responses)
         return raw[:2] + response[:10] + name + response[end - 2 :]
 

@@ -36,8 +36,7 @@ class Stream:
         """Send a message. Drop it if the peer has stopped reading, or the connection has ended."""
         data = len(message).to_bytes(2, "big") + message
         if not self.unsent:
-            self._write(data)
-            if self.unsent:
+            if not self._write(data):
                 self.resume()
         elif len(self.unsent) < _MAX_UNSENT_BYTES:
             self.unsent += data
@@ -55,13 +54,15 @@ class Stream:
         self._poller.close(self._socket)
         self._on_data = self._on_end = _ignore  # break the reference cycle with the owner
 
-    def _write(self, data: bytes) -> None:
+    def _write(self, data: bytes) -> bool:
+        """Write as much as the socket takes, and report whether nothing is left."""
         try:
             self.unsent = data[self._socket.send(data) :]
         except BlockingIOError:
             self.unsent = data
         except OSError:
             self.unsent = b""  # the next read reports the end
+        return not self.unsent
 
     def _flush(self) -> None:
         self._write(self.unsent)

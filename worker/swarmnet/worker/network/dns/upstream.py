@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from swarmnet.worker.network.dns.answers import (
+from swarmnet.core.network.dns_messages import (
     HEADER_BYTES,
     MAX_TCP_BYTES,
     NOERROR,
@@ -73,19 +73,6 @@ class Upstream:
 
 class Exchange:
     """One forwarded query. It has a random id and its own ports, so that a response is hard to forge."""
-
-    __slots__ = (
-        "_done",
-        "_fallback",
-        "_next",
-        "_open",
-        "_query",
-        "_sent",
-        "_servers",
-        "_started_at",
-        "_upstream",
-        "due_at",
-    )
 
     def __init__(
         self, upstream: Upstream, query: Query, servers: Sequence[str], done: Callable[[bytes], None]
@@ -170,13 +157,13 @@ class Exchange:
     def _read(self, position: int, sock: socket.socket) -> None:
         buffer = self._upstream.buffer
         try:
-            response = buffer[: sock.recv_into(buffer)].tobytes()
+            size = sock.recv_into(buffer)
         except BlockingIOError:
             return
         except OSError:
             self._on_response(position, b"")
             return
-        if self._matches(response):
+        if self._matches(response := buffer[:size].tobytes()):
             self._on_response(position, response)
 
     def _on_messages(self, position: int, messages: list[bytes]) -> None:

@@ -10,14 +10,25 @@ import re
 import struct
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address
-from itertools import cycle
+from itertools import cycle, islice, repeat
 from random import Random
 from typing import Final
 
 from swarmnet.core.network.dns_names import Address, View
 
-NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, _BADVERS = 0, 1, 2, 3, 4, 5, 16
-A, AAAA, _CNAME, _PTR, _OPT = 1, 28, 5, 12, 41
+NOERROR: Final = 0
+FORMERR: Final = 1
+SERVFAIL: Final = 2
+NXDOMAIN: Final = 3
+NOTIMP: Final = 4
+REFUSED: Final = 5
+_BADVERS: Final = 16
+A: Final = 1
+AAAA: Final = 28
+_CNAME: Final = 5
+_PTR: Final = 12
+_OPT: Final = 41
+_IP_VERSIONS: Final = {A: 4, AAAA: 6}
 HEADER_BYTES: Final = 12
 MAX_TCP_BYTES: Final = 65_535
 _PLAIN_UDP_BYTES: Final = 512
@@ -25,8 +36,12 @@ _MAX_UDP_BYTES: Final = 4096
 _MAX_NAME_BYTES: Final = 255
 _MAX_LABEL_BYTES: Final = 63
 _IN: Final = 1
-_RESPONSE, _OPCODE, _AUTHORITATIVE, _TRUNCATED = 0x8000, 0x7800, 0x400, 0x200
-_RECURSION_DESIRED, _RECURSION_AVAILABLE = 0x100, 0x80
+_RESPONSE: Final = 0x8000
+_OPCODE: Final = 0x7800
+_AUTHORITATIVE: Final = 0x400
+_TRUNCATED: Final = 0x200
+_RECURSION_DESIRED: Final = 0x100
+_RECURSION_AVAILABLE: Final = 0x80
 _POINTER: Final = 0xC000
 _HEADER: Final = struct.Struct("!HHHHH")
 """The header after the id: the flags, and the number of entries in each section."""
@@ -53,8 +68,6 @@ class Query:
     `name` is in lower case without a trailing dot, and `end` is the offset after the question.
     """
 
-    __slots__ = ("edns", "end", "flags", "max_bytes", "name", "raw", "tcp", "type")
-
     def __init__(self, raw: bytes, tcp: bool = False) -> None:
         if len(raw) < HEADER_BYTES or raw[2] & 0x80:
             raise InvalidQuery(b"")  # answering a response could start a loop
@@ -62,17 +75,18 @@ class Query:
         self.raw, self.tcp, self.end, self.edns = raw, tcp, HEADER_BYTES, False
         self.flags: int = flags & (_OPCODE | _RECURSION_DESIRED) | _RESPONSE | _RECURSION_AVAILABLE
         self.max_bytes = MAX_TCP_BYTES if tcp else _PLAIN_UDP_BYTES
-        dotted, at = bytearray(raw), HEADER_BYTES
+        labels: list[bytes] = []
+        at, size = HEADER_BYTES, 0
         try:
             while 0 < (size := raw[at]) <= _MAX_LABEL_BYTES:
-                dotted[at] = 46  # a dot
+                labels.append(raw[at + 1 : at + 1 + size])
                 at += size + 1
             self.type, class_ = raw[at + 1] << 8 | raw[at + 2], raw[at + 3] << 8 | raw[at + 4]
         except IndexError:
             raise self._invalid(FORMERR) from None
         if size or questions != 1 or at >= HEADER_BYTES + _MAX_NAME_BYTES:
             raise self._invalid(FORMERR)
-        self.name, self.end = dotted[HEADER_BYTES + 1 : at].decode("latin-1").lower(), at + 5
+        self.name, self.end = b".".join(labels).decode("latin-1").lower(), at + 5
         if flags & _OPCODE:
             raise self._invalid(NOTIMP)
         if additional and not answers and not authorities:
@@ -104,17 +118,23 @@ class Query:
         that do not retry over TCP.
         """
         opt, size = self._opt(NOERROR), len(records[0]) if records else 1
-        count = min(len(records), (self.max_bytes - self.end - len(alias) - len(opt)) // size)
+        count = min(len(records), max(self.max_bytes - self.end - len(alias) - len(opt), 0) // size)
         flags = self.flags | _AUTHORITATIVE | (_TRUNCATED if count < len(records) else 0)
         head = _HEADER.pack(flags, 1, count + bool(alias), 0, self.edns) + self.raw[HEADER_BYTES : self.end]
-        head, twice, length = head + alias, b"".join(records) * 2, count * size
-        starts = range(0, max(len(records), 1) * size, size)
-        if len(records) <= _MAX_PREBUILT_RECORDS:
-            return cycle(head + twice[at : at + length] + opt for at in starts)
-        return (head + twice[at : at + length] + opt for at in cycle(starts))
+        if len(records) <= 1:
+            return repeat(b"".join((head, alias, *records[:count], opt)))
+        rotations = _rotate(head + alias, records, count, opt)
+        return cycle(islice(rotations, len(records))) if len(records) <= _MAX_PREBUILT_RECORDS else rotations
 
     def _opt(self, rcode: int) -> bytes:
         return _OPT_RECORD.pack(0, _OPT, _MAX_UDP_BYTES, rcode >> 4, 0, 0, 0) if self.edns else b""
+
+
+def _rotate(head: bytes, records: Sequence[bytes], count: int, tail: bytes) -> Iterator[bytes]:
+    twice, size = b"".join(records) * 2, len(records[0])
+    while True:
+        for at in range(0, len(records) * size, size):
+            yield head + twice[at : at + count * size] + tail
 
 
 def find_records(query: Query, view: View, rng: Random) -> list[bytes] | int | None:
@@ -127,13 +147,14 @@ def find_records(query: Query, view: View, rng: Random) -> list[bytes] | int | N
     addresses = view.hosts.get(name, _LOCALHOST) if name == "localhost" else view.find(name)
     if addresses is None:
         return None if view.forwards else NXDOMAIN
-    rng.shuffle(records := address_records(query, addresses))
+    if len(records := address_records(query, addresses)) > 1:
+        rng.shuffle(records)
     return records
 
 
 def address_records(query: Query, addresses: Sequence[Address]) -> list[bytes]:
     """Return the records of those addresses that have the type that the query asks for."""
-    version = {A: 4, AAAA: 6}.get(query.type)
+    version = _IP_VERSIONS.get(query.type)
     return [_record(query.type, each.packed) for each in addresses if each.version == version]
 
 
