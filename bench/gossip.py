@@ -6,10 +6,11 @@
 Each side is one process in its own network namespace (gossip_fleet.py, memberlist/main.go). The sides
 alternate, so that other load on the machine affects both. A swarmnet node is the worker's gossip transport,
 with its sockets, keys and signatures. A memberlist node uses the LAN defaults, AES-256 and updates of the
-same size, rebroadcast as serf does.
+same size, rebroadcast as serf does. Joins and failure detection are also compared with release 0.1.0, which
+is compiled once under out/upgrade.
 
 Bytes count all loopback traffic, including headers, TCP and idle probes. CPU time is that of the process. An
-operation that times out counts as its timeout. A smoke run omits memberlist, which needs a Go toolchain.
+operation that times out counts as its timeout. A smoke run omits memberlist and release 0.1.0.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from bench.gossip_pieces import measure_pieces
-from bench.gossip_process import OURS, PEER, Answer, Fleet, update_bytes
+from bench.gossip_process import FIRST_RELEASE, OURS, PEER, Answer, Fleet, update_bytes
 from bench.gossip_simulated import measure_simulated
 from bench.report import NO_PEER, Report, Target, new_parser, reporting
 
@@ -178,7 +179,7 @@ def report_rate(report: Report, nodes: int, plan: Plan, ours: Results, peer: Res
     report_figure(
         report, f"{case}: arrived at every node", "%", arrived[0], Target(100.0, at_least=True), arrived[1]
     )
-    for unit, key, max_ratio in (("s of CPU", "cpu_s", 1.0), ("bytes", "bytes", 1.5)):
+    for unit, key, max_ratio in (("s of CPU", "cpu_s", 0.8), ("bytes", "bytes", 1.5)):
         report_figure(
             report,
             case,
@@ -199,6 +200,9 @@ def measure_joins(report: Report, plan: Plan) -> None:
     )
     case = f"{plan.join_nodes} nodes join at once"
     report_figure(report, case, "s", _durations(ours, plan), Target(3.0, of="max"), _durations(peer, plan))
+    if not report.smoke:
+        first = joins(FIRST_RELEASE, plan.join_nodes, plan.joins, plan)
+        report_beside_first_release(report, case, _durations(ours, plan), _durations(first, plan))
     if plan.quick:
         return
     ours, peer = (joins(side, MANY_NODES, 1, plan) for side in (OURS, PEER))
@@ -233,9 +237,15 @@ def measure_kills(report: Report, plan: Plan) -> None:
     ours, peer = (
         kills(report, side, times, plan) for side, times in ((OURS, plan.kills), (PEER, plan.peer_kills))
     )
-    report_figure(
-        report, f"a node killed, known to all of {plan.join_nodes}", "s", ours, Target(3.0, of="max"), peer
-    )
+    case = f"a node killed, known to all of {plan.join_nodes}"
+    report_figure(report, case, "s", ours, Target(3.0, of="max"), peer)
+    if ours and not report.smoke:
+        report_beside_first_release(report, case, ours, kills(report, FIRST_RELEASE, plan.kills, plan))
+
+
+def report_beside_first_release(report: Report, case: str, ours: list[float], first: list[float]) -> None:
+    case = f"{case}, beside release {FIRST_RELEASE}"
+    report.figure(case, "s", ours, Target(1.0, of="ratio"), peer=first, peer_name=FIRST_RELEASE)
 
 
 def kills(report: Report, side: str, times: int, plan: Plan) -> list[float]:

@@ -29,13 +29,14 @@ import structlog
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.endpoints import Endpoint, mac_of, public_key, sign_all
 from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.gossip.probe_order import probe_phase
 from swarmnet.core.network.gossip.signatures import statement
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, Derivation, EpochSecret
 from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role, epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.vouchers import vouch
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.memory import enable_memory_wiping
+from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
 from swarmnet.worker.network.gossip.transport import Gossip
 
 NETWORK: Final = make_id(bytes(range(16)))
@@ -171,8 +172,13 @@ class Fleet:
         return {}
 
     async def kill(self, *, timeout_s: float, **_: Any) -> Answer:
-        """Stop a random node without a leave message, and time until all others declare it dead."""
+        """Stop a random node without a leave message, and time until all others declare it dead.
+
+        The wait for the next probe is uniform over a second, which would swamp a comparison of a few runs. So
+        the node stops halfway between two probes, once the schedule has adapted to the previous kill.
+        """
         victim = self.nodes.pop(random.randrange(len(self.nodes)))
+        await asyncio.sleep(1 + (probe_phase(victim.node_id) + 0.5 - time.time()) % 1)
         began = time.perf_counter()
         await victim.gossip.stop()
         return {"s": await self._until(lambda: self._is_declared_dead(victim), began, timeout_s)}
@@ -336,6 +342,7 @@ async def serve() -> None:
 
 def main() -> None:
     enable_memory_wiping()
+    make_full_collections_rare()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

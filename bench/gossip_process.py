@@ -1,4 +1,4 @@
-"""Control of the two fleet processes that bench/gossip.py compares, each in its own network namespace."""
+"""Control of the fleet processes that bench/gossip.py compares, each in its own network namespace."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from bench.gossip_fleet import NETWORK, Managers
+from bench.previous_release import install_release
 
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.gossip.messages import delta_frames
@@ -18,6 +19,7 @@ from swarmnet.core.network.gossip.table import Delta, Entry
 ROOT: Final = Path(__file__).parents[1]
 OURS: Final = "swarmnet"
 PEER: Final = "memberlist"
+FIRST_RELEASE: Final = "0.1.0"
 _COMMANDS: Final = {
     OURS: [sys.executable, "-m", "bench.gossip_fleet"],
     PEER: [str(ROOT / "out/bench-memberlist")],
@@ -27,12 +29,19 @@ ALONE: Final = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"'
 Answer = dict[str, Any]
 
 
+def _command(side: str) -> list[str]:
+    if side != FIRST_RELEASE:
+        return _COMMANDS[side]
+    python = install_release(side, compiled=True).with_name("python")
+    return ["env", f"PYTHONPATH={python.parents[2]}", str(python), "-P", "bench/gossip_first_release.py"]
+
+
 class Fleet:
     """A fleet's process, which ends with the `with` block."""
 
     def __init__(self, side: str) -> None:
         self._process = subprocess.Popen(
-            [*ALONE, *_COMMANDS[side]], stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=ROOT, text=True
+            [*ALONE, *_command(side)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=ROOT, text=True
         )
 
     def __enter__(self) -> Self:

@@ -1,4 +1,4 @@
-"""Installation of a previous release under out/upgrade, from source and uncompiled, which is faster."""
+"""Installation of a previous release under out/upgrade, from source."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ def commit_of(release: str) -> str:
     return found[1] if found else release
 
 
-def install_release(release: str) -> Path:
+def install_release(release: str, *, compiled: bool = False) -> Path:
     """Install a release or commit if necessary, and return its `swarmnet` executable.
 
-    The installation takes half a minute.
+    The installation takes half a minute, or several minutes if it is `compiled` with mypyc as in production.
     """
     commit = commit_of(release)
     name = subprocess.check_output(["git", "rev-parse", "--short", commit], cwd=ROOT, text=True).strip()
-    folder = ROOT / "out/upgrade" / name
+    folder = ROOT / "out/upgrade" / (f"{name}-compiled" if compiled else name)
     command = folder / ".venv/bin/swarmnet"
     if not command.exists():
         folder.mkdir(parents=True, exist_ok=True)
         archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=True)
         subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
         uv = str(Path(sys.executable).with_name("uv"))
-        variables = os.environ | {"HATCH_BUILD_NO_HOOKS": "1"}
+        variables = os.environ | {"HATCH_BUILD_NO_HOOKS": "0" if compiled else "1"}
         subprocess.run([uv, *_SYNC.split()], cwd=folder, env=variables, check=True)
     return command

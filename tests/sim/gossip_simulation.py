@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from tests.sim.cluster import Clock, Cluster, Node, signed
+from tests.sim.cluster import Clock, Cluster, Node, paired_epochs, signed
 from tests.sim.gossip_wire import groups
 
 from swarmnet.core.network.gossip.outbox import Event, MemberDown, MemberUp
@@ -34,12 +34,12 @@ class Outcome:
 
 
 class Simulation:
-    """One run. All randomness comes from the seed, so it is reproducible."""
+    """One run. All randomness comes from the seed, so it is reproducible. Every third seed uses pair keys."""
 
     def __init__(self, seed: int, size: int) -> None:
         self.seed = seed
         self.trace: list[str] = []
-        self.cluster = Cluster(seed, timing=TIMING)
+        self.cluster = Cluster(seed, timing=TIMING, gossip=None if seed % 3 else paired_epochs(1))
         self.cluster.on_event = self._on_event
         self.cluster.peers = frozenset(f"n{index:03}" for index in range(size))
         self._names = sorted(self.cluster.peers)

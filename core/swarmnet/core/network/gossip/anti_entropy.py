@@ -9,6 +9,7 @@ rejoins   when a peer comes back, immediately compare the two rows that it and t
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import inf
 
 from swarmnet.api.v1 import gossip_pb2 as pb
 from swarmnet.core.network.gossip import messages
@@ -18,6 +19,7 @@ from swarmnet.core.network.gossip.network import Network
 from swarmnet.core.network.gossip.outbox import Outbox
 from swarmnet.core.network.gossip.swim import Swim
 from swarmnet.core.network.gossip.timing import Timing
+from swarmnet.core.network.gossip.wire_ids import handle_number
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 
 
@@ -62,6 +64,8 @@ class AntiEntropy:
         """
         if not digest:
             return  # a relayed ack has no digest
+        if self._swim.joining and self._swim.is_growing(now):
+            return  # the joiner is already fetching the list
         mine = self._swim.digest
         if mine != self._digest:
             self._digest, self._changed_at = mine, now
@@ -103,7 +107,8 @@ class AntiEntropy:
         if digest == network.digest:
             network.agreed_at = now
             return
-        if network.broadcast and now - network.compared_at < self._timing.sync_period_s:
+        busy = bool(network.broadcast) or network.advertisements.due < inf
+        if busy and now - network.compared_at < self._timing.sync_period_s:
             return
         network.compared_at = now
         network.counters["tables_compared"] += 1
@@ -127,9 +132,23 @@ class AntiEntropy:
 
         If the peer asks for an answer, also send a version vector that shows the updates this node lacks.
         """
-        if member.node_id not in network.peers or network.refute_vector(vector, now):
+        if (
+            member.node_id not in network.peers
+            or network.matches(vector)
+            or network.refute_vector(vector, now)
+        ):
             return
-        for body in pack_frames(network.repairs(vector), self._out.room):
+        for body in pack_frames(network.repairs(vector, member.node_id), self._out.room):
             self._out.send(network.id, member, body)
         if vector.answer and (lacking := network.lacking(vector)) is not None:
             self._out.send(network.id, member, messages.vector_frame(lacking))
+            if not vector.whole:
+                # Ask other peers too, in case this request or its reply is lost.
+                for owner in sorted(set(map(handle_number, network.peers)).intersection(lacking.owners)):
+                    network.advertisements.add(owner, now)
+
+    def advertise(self, network: Network, now: float) -> None:
+        """Send a few peers the versions of the rows that recently changed."""
+        body = messages.vector_frame(network.advertisement(self._out.room, now))
+        for member in network.fanout.of(network.targets(self._swim.members), self._timing.busy_fanout):
+            self._out.send(network.id, member, body)

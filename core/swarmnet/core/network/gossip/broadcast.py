@@ -37,17 +37,18 @@ _SLACK_S = 0.005
 
 
 class _Item:
-    __slots__ = ("due", "duplicated", "frame", "transmits")
+    __slots__ = ("due", "duplicated", "frame", "to_all", "transmits")
 
-    def __init__(self, frame: bytes, due: float) -> None:
+    def __init__(self, frame: bytes, due: float, *, to_all: int) -> None:
         self.frame = frame
+        self.to_all = to_all
         self.due = due
         self.transmits = 0
         self.duplicated = False
 
 
 class Body(NamedTuple):
-    """The frames of one datagram, to be sent to `fanout` members.
+    """The frames of one datagram, to be sent to `fanout` members, or `to_all`.
 
     `first` is set if any of the frames has never been sent.
     """
@@ -55,22 +56,25 @@ class Body(NamedTuple):
     frames: bytes
     first: bool
     fanout: int
+    to_all: bool = False
 
 
 class _Pack:
     """Queued gossip updates that share a datagram. `first` is set if any of them has never been sent."""
 
-    __slots__ = ("bytes", "first", "items")
+    __slots__ = ("bytes", "first", "items", "to_all")
 
     def __init__(self) -> None:
         self.items: list[tuple[Hashable, _Item]] = []
         self.bytes = 0
         self.first = False
+        self.to_all = False
 
     def add(self, key: Hashable, item: _Item) -> None:
         self.items.append((key, item))
         self.bytes += len(item.frame)
         self.first = self.first or not item.transmits
+        self.to_all = self.to_all or item.transmits < item.to_all
 
 
 class Broadcast:
@@ -97,12 +101,15 @@ class Broadcast:
         """Report whether any queued frame has never been sent."""
         return any(not item.transmits for item in self._items.values())
 
-    def put(self, key: Hashable, frame: bytes, now: float) -> None:
-        """Queue a frame for the next round, which is due immediately unless the rate limit delays it."""
+    def put(self, key: Hashable, frame: bytes, now: float, *, to_all: int = 0) -> None:
+        """Queue a frame for the next round, which is due immediately unless the rate limit delays it.
+
+        Its first `to_all` transmissions go to every member.
+        """
         self._items.pop(key, None)
         if len(self._items) >= MAX_QUEUED:
             del self._items[next(iter(self._items))]
-        self._items[key] = _Item(frame, now)
+        self._items[key] = _Item(frame, now, to_all=to_all)
         self.due = min(self.due, self._pace.ready(now))
 
     def mark_duplicate(self, key: Hashable) -> None:
@@ -133,7 +140,10 @@ class Broadcast:
             for key, item in pack.items:
                 self._count_transmit(key, item, rounds, busy=busy, now=now)
         self._schedule(now)
-        return [Body(b"".join(item.frame for _, item in pack.items), pack.first, fanout) for pack in packs]
+        return [
+            Body(b"".join(item.frame for _, item in pack.items), pack.first, fanout, pack.to_all)
+            for pack in packs
+        ]
 
     def clear(self) -> None:
         self._items.clear()

@@ -55,7 +55,7 @@ After that, the sender's rumors that need a signature check are dropped.
 MAX_INVALID_DELTAS: Final = 1000
 """The most deltas with invalid signatures that are checked per sender and Timing.cleanup_period_s.
 
-Checking this many takes 1% of a CPU. Honest members send some too, when an owner's new key is not known here
+Checking this many takes 3% of a CPU. Honest members send some too, when an owner's new key is not known here
 yet.
 """
 
@@ -70,6 +70,8 @@ MAX_OWN_DELTAS: Final = 32
 """The number of incremental deltas after which a node broadcasts its full row instead."""
 MAX_SIGNED_DELTAS_PER_OWNER: Final = 4096
 """The most signed deltas kept for another owner. An owner that observes MAX_OWN_DELTAS never has more."""
+MAX_REPAIR_VERIFICATIONS: Final = 128
+"""The most deferred signature checks made for one reply to a version vector. A sync delivers the rest."""
 MAX_GAPS: Final = 64
 """The most out-of-order deltas kept per owner. Further ones are left to anti-entropy."""
 MAX_CACHED_SIGNATURES: Final = 50_000
@@ -77,6 +79,8 @@ MAX_CACHED_SIGNATURES: Final = 50_000
 # Queues.
 MAX_QUEUED: Final = 4096
 """The most queued broadcasts per scope. Overflow drops the oldest, and anti-entropy repairs the loss."""
+MAX_DIRECT_PEERS: Final = 256
+"""The most peers to which an owner sends its deltas itself, in a few ms. Larger networks relay them."""
 MAX_ROUND_DATAGRAMS: Final = 8
 """The most datagram bodies in one broadcast round. The rest is sent in the next round."""
 MAX_SYNCS_PER_SCOPE: Final = 4

@@ -260,9 +260,14 @@ def parse_delta(network_id: str, raw: bytes) -> Delta:
     return Delta(owner, since, message.until, tuple(entries), message.rest)
 
 
+def has_signature(raw: bytes) -> bool:
+    """Report whether an encoded delta ends with a signature, valid or not."""
+    return raw[-_TRAILER_BYTES:-_SIGNATURE_BYTES] == _SIGNATURE_TAG
+
+
 def split_signature(raw: bytes) -> tuple[bytes, bytes]:
     """Split an encoded delta into its content and its owner's trailing signature, which may be empty."""
-    if raw[-_TRAILER_BYTES:-_SIGNATURE_BYTES] != _SIGNATURE_TAG:
+    if not has_signature(raw):
         return raw, b""
     return raw[:-_TRAILER_BYTES], raw[-_SIGNATURE_BYTES:]
 

@@ -1,4 +1,9 @@
-"""Gossip state of one overlay network: its endpoint table, broadcast queue and peers."""
+"""Gossip state of one overlay network: its endpoint table, broadcast queue and peers.
+
+An owner sends each delta to all peers itself, which costs a receiver one datagram and no check of the owner's
+signature. Receivers do not relay it, but advertise it to a few peers (advertisements.py). A delta that comes
+from a third node is verified and relayed, as is every delta of a network with more than MAX_DIRECT_PEERS.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +14,14 @@ from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import gossip_pb2 as pb
 from swarmnet.core.network.endpoints import Endpoint, latest
+from swarmnet.core.network.gossip.advertisements import Advertisements
 from swarmnet.core.network.gossip.broadcast import Broadcast, Fanout
 from swarmnet.core.network.gossip.limits import (
+    MAX_DIRECT_PEERS,
     MAX_ENTRIES,
     MAX_OWN_DELTAS,
     MAX_REPAIR_DATAGRAMS,
+    MAX_REPAIR_VERIFICATIONS,
     MAX_SIGNED_DELTAS_PER_OWNER,
     SYNC_BATCH_SIZE,
 )
@@ -23,10 +31,11 @@ from swarmnet.core.network.gossip.messages import (
     FRAME_HEAD_BYTES,
     delta_frames,
     frame,
+    has_signature,
     parse_delta,
-    split_signature,
 )
-from swarmnet.core.network.gossip.signatures import Statements, Verifier
+from swarmnet.core.network.gossip.outbox import EndpointsChanged
+from swarmnet.core.network.gossip.signatures import Statements, Verifier, verify_delta
 from swarmnet.core.network.gossip.table import Delta, LamportClock, Outcome, Row, SignedDeltas, Table
 from swarmnet.core.network.gossip.wire_ids import handle_number, short_tag
 
@@ -39,8 +48,8 @@ _VECTOR_BYTES: Final = 16
 class Network:
     """One network's endpoint table, with verification and dissemination of its deltas.
 
-    Another node's entry is accepted only if the managers signed the endpoint and the owner signed the delta.
-    Rejected deltas are counted.
+    Another node's entry is accepted only if the managers signed the endpoint and the owner signed the delta
+    or sent it under their pair key. Rejected deltas are counted.
     """
 
     def __init__(
@@ -49,6 +58,7 @@ class Network:
         me: str,
         *,
         broadcast: Broadcast,
+        advertisements: Advertisements,
         fanout: Fanout,
         clock: LamportClock,
         verifier: Verifier,
@@ -58,6 +68,7 @@ class Network:
         self.id = network_id
         self.tag = short_tag(network_id)
         self.broadcast = broadcast
+        self.advertisements = advertisements
         self.fanout = fanout
         self.peers: frozenset[str] = frozenset()
         self._targets: tuple[object, object, list[Member]] = (None, None, [])
@@ -66,6 +77,13 @@ class Network:
         """The time at which this table last matched a peer's."""
         self.compared_at = -inf
         """The time at which this node last asked a peer for missing deltas."""
+        self.awaiting_sync: list[str] = []
+        """The peers whose repair was cut short at MAX_REPAIR_VERIFICATIONS."""
+        self.verifying = False
+        """True while deferred signatures are checked in batches for those peers."""
+        self._distrusted: set[str] = set()
+        """The peers that signed a delta of their own wrongly. Their signatures are checked on arrival."""
+        self.changed_event = EndpointsChanged(network_id)
         self._me = me
         self._verifier = verifier
         self._statements = statements
@@ -93,17 +111,18 @@ class Network:
         if self._table.known(self._me):
             self._broadcast_own(self._table.reissue(now), now)
 
-    def apply_deltas(self, raws: Iterable[bytes], now: float, sender: str) -> bool:
+    def apply_deltas(self, raws: Iterable[bytes], now: float, sender: str, *, paired: bool = False) -> bool:
         """Verify and apply encoded deltas. Return True if other nodes' endpoints changed.
 
-        Raise Malformed at the first invalid delta; those before it stay applied.
+        `paired` is set if they came in a datagram under the pair key. Raise Malformed at the first invalid
+        delta; those before it stay applied.
         """
         changed = False
         for raw in raws:
             change = parse_delta(self.id, raw)
             if change.until <= self._table.known(change.owner):
                 self.broadcast.mark_duplicate((change.owner, change.until))
-            elif self._apply(change, raw, now, sender):
+            elif self._apply(change, raw, now, sender, paired=paired):
                 changed = True
         return changed
 
@@ -114,16 +133,16 @@ class Network:
 
     @property
     def due(self) -> float:
-        """Return when queued endpoint updates next need to be applied or broadcast."""
-        return -inf if self._backlog else self.broadcast.due
+        """Return when endpoint updates next need to be applied, verified, broadcast or advertised."""
+        if self._backlog or self._changed or self.verifying:
+            return -inf
+        return min(self.broadcast.due, self.advertisements.due)
 
     def process_backlog(self, now: float) -> bool:
         """Apply one batch of the endpoint updates queued by full state syncs, or raise Malformed.
 
         Return True only after the last batch, and only if endpoints changed, so that a sync causes one event.
         """
-        if not self._backlog:
-            return False
         for _ in range(min(len(self._backlog), SYNC_BATCH_SIZE)):
             raw, sender = self._backlog.popleft()
             self._changed = self.apply_deltas((raw,), now, sender) or self._changed
@@ -172,41 +191,57 @@ class Network:
         rows = (self._table.row(each) for each in (node_id, self._me))
         return _vector([row for row in rows if row is not None], answer=True, whole=False)
 
+    def advertisement(self, room: int, now: float) -> pb.Vector:
+        """Return the version vector of the rows that are due to be advertised, in at most `room` bytes."""
+        owners = self.advertisements.take(room // _VECTOR_BYTES - 1, now)
+        return pb.Vector(owners=owners, times=[self._known(each) for each in owners], answer=True)
+
+    def matches(self, vector: pb.Vector) -> bool:
+        """Report whether `vector` is partial and agrees with this table, as most advertisements do."""
+        return not vector.whole and [self._known(each) for each in vector.owners[:]] == vector.times[:]
+
     def lacking(self, vector: pb.Vector) -> pb.Vector | None:
         """Return a version vector that requests the updates in which a peer's `vector` is ahead, or None."""
-        mine = {row.handle: row for row in self._rows()}
-        ahead = [
-            (owner, mine[owner].known if owner in mine else 0)
-            for owner, time in zip(vector.owners, vector.times, strict=False)
-            if time > (mine[owner].known if owner in mine else 0)
-        ]
-        if not ahead:
-            return None
-        return pb.Vector(owners=[owner for owner, _ in ahead], times=[time for _, time in ahead])
+        theirs = zip(vector.owners, vector.times, strict=False)
+        ahead = [owner for owner, time in theirs if time > self._known(owner)]
+        return pb.Vector(owners=ahead, times=[self._known(each) for each in ahead]) if ahead else None
 
-    def repairs(self, vector: pb.Vector, limit: int = MAX_REPAIR_DATAGRAMS) -> list[bytes]:
-        """Return up to `limit` gossip frames with the endpoint updates that the sender of `vector` lacks."""
+    def repairs(self, vector: pb.Vector, peer: str, limit: int = MAX_REPAIR_DATAGRAMS) -> list[bytes]:
+        """Return up to `limit` gossip frames with the endpoint updates that `peer` lacks, by its `vector`.
+
+        They are the owners' signed deltas if all are available, and otherwise are built from the row.
+        """
         theirs = dict(zip(vector.owners, vector.times, strict=False))
+        whole, budget = vector.whole, MAX_REPAIR_VERIFICATIONS
+        behind = [
+            row for row in self._rows() if theirs.get(row.handle, 0 if whole else row.known) < row.known
+        ]
         frames: list[bytes] = []
-        for row in sorted(self._rows(), key=lambda row: -row.changed_at):
-            known = theirs.get(row.handle, 0 if vector.whole else row.known)
-            if known < row.known:
-                frames += self._frames(row, known)
-                if len(frames) >= limit:
-                    break
+        for row in sorted(behind, key=lambda row: -row.changed_at):
+            if len(frames) >= limit:
+                break
+            known, kept = theirs.get(row.handle, 0), self._signed_deltas.get(row.owner)
+            if kept is None or (signed := kept.between(known, row.known)) is None:
+                frames += [encoded for _, encoded in delta_frames(row.since(known))]
+                continue
+            signed = signed[: limit - len(frames)]
+            deferred = [raw for raw in signed if raw in kept.unverified]
+            if len(deferred) > budget:
+                self._postpone_repair(peer)
+                continue
+            budget -= len(deferred)
+            if self._verify_deferred(row.owner, deferred):
+                frames += [frame(DELTA, raw) for raw in signed]
         return frames[:limit]
 
-    def _frames(self, row: Row, known: int) -> list[bytes]:
-        """Return the gossip frames that update a peer's copy of one node's endpoints from Lamport time
-        `known`.
+    def _postpone_repair(self, peer: str) -> None:
+        self.verifying = True
+        if peer not in self.awaiting_sync:
+            self.awaiting_sync.append(peer)
 
-        They are the owner's signed deltas if all are available, and otherwise are built from the row.
-        """
-        kept = self._signed_deltas.get(row.owner)
-        signed = kept.between(known, row.known) if kept is not None else None
-        if signed is None:
-            return [encoded for _, encoded in delta_frames(row.since(known))]
-        return [frame(DELTA, raw) for raw in signed]
+    def _known(self, handle: int) -> int:
+        row = self._table.visible_row(handle)
+        return row.known if row is not None else 0
 
     def refute_vector(self, vector: pb.Vector, now: float) -> bool:
         """Republish this node's endpoints if a peer's `vector` claims a newer version. Return True if so."""
@@ -224,6 +259,7 @@ class Network:
     def set_peers(self, peers: frozenset[str]) -> bool:
         """Set the network's other nodes, as the managers list them. Return True if endpoints were dropped."""
         removed, self.peers = self.peers - peers, peers
+        self._distrusted &= peers
         for each in removed:
             self._signed_deltas.pop(each, None)
         return self._table.forget(removed)
@@ -260,23 +296,62 @@ class Network:
 
     # Verification
 
-    def _apply(self, change: Delta, raw: bytes, now: float, sender: str) -> bool:
-        if not self._verify(change, raw, sender):
+    def verify_batch(self) -> None:
+        """Check one batch of deferred signatures, and clear `verifying` if none is left."""
+        budget = SYNC_BATCH_SIZE
+        for owner, kept in list(self._signed_deltas.items()):
+            deferred = list(kept.unverified)[:budget]
+            self._verify_deferred(owner, deferred)
+            budget -= len(deferred)
+            if not budget:
+                return
+        self.verifying = False
+
+    def _verify_deferred(self, owner: str, raws: Sequence[bytes]) -> bool:
+        """Check the deferred signatures of an owner's deltas. If one is wrong, drop the row and return False.
+
+        Peers would refuse such a delta and penalise this node for sending it.
+        """
+        unverified = self._signed_deltas[owner].unverified
+        if all(verify_delta(unverified.pop(raw), self.id, raw) for raw in raws):
+            return True
+        self.counters["dropped_not_the_owners"] += 1
+        self._distrusted.add(owner)
+        del self._signed_deltas[owner]
+        self._changed = self._table.forget((owner,)) or self._changed
+        return False
+
+    def _apply(self, change: Delta, raw: bytes, now: float, sender: str, *, paired: bool) -> bool:
+        owner, signed = change.owner, has_signature(raw)
+        direct = paired and sender == owner and len(self.peers) <= MAX_DIRECT_PEERS
+        defer = direct and signed and owner not in self._distrusted
+        deferred_key = self._statements.signing_key(owner) if defer else b""
+        if not self._verify(change, raw, sender, authenticated=bool(deferred_key)):
             return False
         size = len(self._table)
         match self._table.apply(change, now):
             case Outcome.APPLIED:
-                if split_signature(raw)[1]:
-                    self._signed_deltas.setdefault(change.owner, SignedDeltas()).add(
-                        change.since, change.until, raw
-                    )
-                self.broadcast.put((change.owner, change.until), frame(DELTA, raw), now)
+                if signed:
+                    self._keep(change, raw, deferred_key)
+                if direct:
+                    self.advertisements.add(handle_number(owner), now)
+                else:
+                    self.broadcast.put((owner, change.until), frame(DELTA, raw), now)
                 return bool(change.entries) or len(self._table) != size
             case Outcome.DISPUTED:
                 self._refute(change, now)
             case Outcome.STALE:
                 pass
         return False
+
+    def _keep(self, change: Delta, raw: bytes, deferred_key: bytes = b"") -> None:
+        """Store a signed delta for repairs, with the key to verify it if that has not been done."""
+        kept = self._signed_deltas.get(change.owner)
+        if kept is None:
+            kept = self._signed_deltas[change.owner] = SignedDeltas()
+        kept.add(change.since, change.until, raw)
+        if deferred_key:
+            kept.unverified[raw] = deferred_key
 
     def _refute(self, change: Delta, now: float) -> bool:
         if self._table.apply(change, now) is not Outcome.DISPUTED:
@@ -285,7 +360,7 @@ class Network:
         self._broadcast_own(self._table.reissue(now), now)
         return True
 
-    def _verify(self, change: Delta, raw: bytes, sender: str) -> bool:
+    def _verify(self, change: Delta, raw: bytes, sender: str, *, authenticated: bool) -> bool:
         if change.owner == self._me:
             return True  # refute it without a signature check: this node had another key at its last boot
         if self._is_gone(change.owner):
@@ -293,7 +368,11 @@ class Network:
         too_many = (
             change.since > 0 and len(self._signed_deltas.get(change.owner, ())) >= MAX_SIGNED_DELTAS_PER_OWNER
         )
-        if too_many or not self._statements.is_signed_by_owner(self.id, change.owner, raw, sender):
+        if too_many or not (
+            self._statements.is_in_good_standing(sender)
+            if authenticated
+            else self._statements.is_signed_by_owner(self.id, change.owner, raw, sender)
+        ):
             self.counters["dropped_not_the_owners"] += 1
             return False
         live = [entry for entry in change.entries if entry.endpoint is not None]
@@ -313,11 +392,16 @@ class Network:
         """
         pieces = delta_frames(change)
         self._own_pieces = self._own_pieces if change.since else len(pieces)
-        signed = self._signed_deltas.setdefault(self._me, SignedDeltas())
+        to_all = 0
+        if len(self.peers) <= MAX_DIRECT_PEERS and self._statements.is_paired:
+            # A peer that misses a withdrawal loses connections. A full row may withdraw by omission.
+            only_adds = all(each.endpoint is not None and each.endpoint.serving for each in change.entries)
+            to_all = 1 if only_adds and (change.since or self._me not in self._signed_deltas) else 2
         for index, (piece, message) in enumerate(pieces):
             raw = self._statements.sign_delta(self.id, message[FRAME_HEAD_BYTES:])
-            signed.add(piece.since, piece.until, raw)
-            self.broadcast.put((piece.owner, piece.until if change.since else -index), frame(DELTA, raw), now)
+            self._keep(piece, raw)
+            key = piece.owner, piece.until if change.since else -index
+            self.broadcast.put(key, frame(DELTA, raw), now, to_all=to_all)
 
 
 def _vector(rows: Sequence[Row], *, answer: bool, whole: bool) -> pb.Vector:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TypeAlias
 
 from swarmnet.core.network.gossip.broadcast import Broadcast, Fanout
 from swarmnet.core.network.gossip.limits import MAX_DATAGRAM_BYTES, MIN_DATAGRAM_BYTES
 from swarmnet.core.network.gossip.members import Member
 from swarmnet.core.network.gossip.randomness import Randomness, sample_up_to
-from swarmnet.core.network.gossip.seal import OVERHEAD_BYTES, Refused, Sealer
+from swarmnet.core.network.gossip.seal import OVERHEAD_BYTES, Refusal, Refused, Sealer
 
 Datagram: TypeAlias = tuple[str, bytes]
 """A destination (IP:port) and a payload to send over UDP."""
@@ -61,13 +61,13 @@ class EndpointsChanged:
 Event: TypeAlias = MemberUp | MemberChanged | MemberDown | EndpointsChanged
 
 
-@dataclass(slots=True)
 class Output:
     """The datagrams, sync requests and events produced since the last `take`."""
 
-    datagrams: list[Datagram] = field(default_factory=list)
-    syncs: list[SyncRequest] = field(default_factory=list)
-    events: list[Event] = field(default_factory=list)
+    def __init__(self) -> None:
+        self.datagrams: list[Datagram] = []
+        self.syncs: list[SyncRequest] = []
+        self.events: list[Event] = []
 
 
 class Outbox:
@@ -118,6 +118,17 @@ class Outbox:
             queue.clear()  # a member that joins later catches up by anti-entropy
             return
         for body in queue.round(self.room, len(members), now):
+            if body.to_all:
+                self._send_to_all(scope, members, body.frames)
+                continue
             planned = body.first and fanout.of(members, body.fanout)
             for member in planned or sample_up_to(self._randomness, members, body.fanout):
                 self.send(scope, member, body.frames)
+
+    def _send_to_all(self, scope: str, members: Sequence[Member], body: bytes) -> None:
+        if not self._sealer.can_seal(scope):
+            return
+        addresses = {member.to: member.rumor.address for member in members}
+        sealed = self._sealer.seal_for_all(scope, body, addresses)
+        self._out.datagrams += [(addresses[to], payload) for to, payload in sealed.items()]
+        self._counters[Refusal.UNVOUCHED.value] += len(addresses) - len(sealed)

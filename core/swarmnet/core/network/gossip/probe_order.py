@@ -29,18 +29,16 @@ class ProbeOrder:
     def start(self, now: float) -> None:
         self._since = now
 
-    def next(
-        self, members: Iterable[str], version: object, now: float, *, rest: int = 0
-    ) -> tuple[str | None, float]:
-        """Return the member to probe now and the time of the next probe, after skipping `rest` periods.
+    def next(self, members: Iterable[str], version: object, now: float) -> tuple[str | None, float]:
+        """Return the member to probe now and the time of the next probe.
 
         The ring is cached by the identity of `version`: pass another object whenever `members` changes.
         """
         if version is not self._version:
             self._ring, self._version = sorted(members), version
         period = int((self._started_s + now - self._since) / self._period_s)
-        after = period + 1 + rest
-        at = (after + _phase(self._target(after))) * self._period_s - self._started_s + self._since
+        after = period + 1
+        at = (after + probe_phase(self._target(after))) * self._period_s - self._started_s + self._since
         return self._target(period), at
 
     def _target(self, period: int) -> str | None:
@@ -53,6 +51,6 @@ class ProbeOrder:
         return self._ring[target - (target > place)]
 
 
-def _phase(node_id: str | None) -> float:
+def probe_phase(node_id: str | None) -> float:
     """Return when a node is probed within each SWIM period, from 0.05 to 0.95 to allow for clock skew."""
     return 0.05 + 0.9 * (handle_number(node_id) >> 32) / 2**32 if node_id is not None else 0.5

@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum, auto
-from functools import partial
 from math import inf
 
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.gossip import messages
+from swarmnet.core.network.gossip.advertisements import Advertisements
 from swarmnet.core.network.gossip.anti_entropy import AntiEntropy
 from swarmnet.core.network.gossip.broadcast import Broadcast, Fanout, Pace
 from swarmnet.core.network.gossip.early_datagrams import EarlyDatagrams
@@ -27,7 +27,7 @@ from swarmnet.core.network.gossip.limits import MAX_META_BYTES
 from swarmnet.core.network.gossip.members import Member, Rumor, State
 from swarmnet.core.network.gossip.messages import Ack, Nack, Ping, PingRequest
 from swarmnet.core.network.gossip.network import Network
-from swarmnet.core.network.gossip.outbox import EndpointsChanged, Event, MemberDown, MemberUp, Outbox, Output
+from swarmnet.core.network.gossip.outbox import Event, MemberDown, MemberUp, Outbox, Output
 from swarmnet.core.network.gossip.pairing import Derive, gossip_cipher
 from swarmnet.core.network.gossip.randomness import Randomness, sample_up_to
 from swarmnet.core.network.gossip.seal import Opened, Refusal, Refused, Sealer
@@ -112,8 +112,7 @@ class Gossip:
             counters=self._counters,
             out=self._out,
         )
-        sync_members = partial(self._syncer.start, GOSSIP_SCOPE)
-        self._joiner = Joiner(self._swim, self._timing, randomness, sync_members)
+        self._joiner = Joiner(self._swim, self._timing, randomness, self._syncer)
         self._anti_entropy = AntiEntropy(
             swim=self._swim,
             networks=self._networks,
@@ -181,6 +180,8 @@ class Gossip:
             for network in self._networks.values():
                 network.republish(now)
         self._incoming_rumors.process_backlog(now)
+        if self._swim.joining and self._incoming_rumors.due > now:
+            self._joiner.fetch_more()
         for datagram in self._early.take(now):
             self._handle_datagram(datagram, now, retry=True)
         while (due := self._periodic.due(now)) is not None:
@@ -192,6 +193,8 @@ class Gossip:
         for network in self._networks.values():
             if network.due <= now:
                 self._tick_network(network, now)
+            while network.awaiting_sync and not network.verifying and not self._syncer.peers(network.id):
+                self._syncer.start(network.id, network.awaiting_sync.pop(0))
 
     def next_deadline(self) -> float:
         timers = self._swim.timers.next_deadline()
@@ -258,7 +261,7 @@ class Gossip:
         peers -= {self.node_id}
         self._peers[network_id] = peers
         if (network := self._networks.get(network_id)) is not None and network.set_peers(peers):
-            self._out.emit(EndpointsChanged(network_id))
+            self._emit_endpoints_changed(network)
 
     def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]], now: float) -> None:
         """Replace this node's signed endpoints on a network, and join the network's table if necessary."""
@@ -342,7 +345,7 @@ class Gossip:
         if network is None:
             self._counters["dropped_not_joined"] += 1
             return
-        if network.apply_deltas(deltas, now, opened.sender):
+        if network.apply_deltas(deltas, now, opened.sender, paired=opened.paired):
             self._emit_endpoints_changed(network)
         if vector is not None and (member := self._swim.members.get(opened.sender)) is not None:
             self._anti_entropy.answer_vector(network, member, vector, now)
@@ -353,11 +356,15 @@ class Gossip:
                 self._emit_endpoints_changed(network)
         except Malformed as refused:
             self._count_drop(refused)
+        if network.verifying:
+            network.verify_batch()
+        if network.advertisements.due <= now:
+            self._anti_entropy.advertise(network, now)
         if network.broadcast.due <= now:
             self._send_deltas(network, now)
 
     def _emit_endpoints_changed(self, network: Network) -> None:
-        self._out.emit(EndpointsChanged(network.id))
+        self._out.emit(network.changed_event)
 
     def _on_sync_from(self, sender: str, now: float) -> None:
         """Record that `sender` is alive, because a TCP state sync with it succeeded.
@@ -391,7 +398,7 @@ class Gossip:
             case _Periodic.JOIN:
                 self._periodic.set(now + self._joiner.retry_join(), job)
             case _Periodic.SETTLE:
-                if (next_at := self._joiner.settle(now, self._syncer.agreed_at)) < inf:
+                if (next_at := self._joiner.settle(now)) < inf:
                     self._periodic.set(next_at, job)
             case _Periodic.RECONNECT:
                 self._joiner.contact_some(1)
@@ -407,7 +414,7 @@ class Gossip:
 
     def _start_first_sync(self, network: Network, node_id: str) -> None:
         """Start the first sync of the network's table with `node_id`, unless one is running or done."""
-        if not network.agreed_at and not self._syncer.in_progress(network.id):
+        if not network.agreed_at and not self._syncer.peers(network.id):
             self._syncer.start(network.id, node_id)
 
     def _clean_up(self, now: float) -> None:
@@ -427,6 +434,7 @@ class Gossip:
             network_id,
             self.node_id,
             broadcast=queue,
+            advertisements=Advertisements(self._timing),
             fanout=Fanout(self.node_id),
             clock=self._clock,
             verifier=self._verifier,

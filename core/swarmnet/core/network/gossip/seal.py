@@ -1,7 +1,7 @@
 """Authenticated encryption (sealing) of gossip messages. gossip.proto describes the layout.
 
   key      known only to sender and receiver (pairing.py); with a 0.1.0 worker, derived from the sender's id
-  nonce    the sender's boot id (32 random bits, new at each start) and a 64-bit counter; never repeats
+  nonce    the sender's boot id (32 random bits, new at each start) and a 64-bit counter; unique per key
   binding  the receiver and its boot id, or the receiver's fresh challenge; authenticated but not sent
   epochs   any live epoch may open a message; only the current one seals
 
@@ -15,7 +15,7 @@ id.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum
 from typing import Final
 
@@ -88,11 +88,15 @@ class Refused(Exception):
 
 
 class Opened:
-    """A decrypted and authenticated gossip message. `to` identifies its sender, for sealing a reply."""
+    """A decrypted and authenticated gossip message. `to` identifies its sender, for sealing a reply.
 
-    __slots__ = ("body", "scope", "sender", "to")
+    `paired` is set if only the sender can have sealed it. Any member can forge the common form.
+    """
 
-    def __init__(self, scope: str, sender: str, body: bytes, to: bytes) -> None:
+    __slots__ = ("body", "paired", "scope", "sender", "to")
+
+    def __init__(self, scope: str, sender: str, body: bytes, to: bytes, form: int) -> None:
+        self.paired = form == PAIRED
         self.scope = scope
         self.sender = sender
         self.body = body
@@ -208,6 +212,27 @@ class Sealer:
         header = head + nonce
         return header + cipher.encrypt(nonce, body, header + to)
 
+    def seal_for_all(self, scope: str, body: bytes, receivers: Iterable[bytes]) -> dict[bytes, bytes]:
+        """Return a datagram for each of the distinct receivers, except those for which there is no cipher.
+
+        Paired receivers have different keys, so they share one counter value. Otherwise a few updates to a
+        large network would push a message that is still in flight out of its receiver's replay window.
+        """
+        ciphers, sealed = self._outbound_ciphers[scope], {}
+        self._counter += 1
+        nonce = _NONCE.pack(self._boot, self._counter)
+        for to in receivers:
+            try:
+                head, cipher = ciphers.get(to) or self._outbound(scope, to)
+            except Refused:
+                continue
+            if head[0] >> 4 == PAIRED:
+                header = head + nonce
+                sealed[to] = header + cipher.encrypt(nonce, body, header + to)
+            else:
+                sealed[to] = self.seal(scope, body, to)
+        return sealed
+
     def open(self, message: bytes) -> Opened:
         """Decrypt a datagram. Raise Refused unless it is authentic and not a replay."""
         if len(message) < OVERHEAD_BYTES or message[0] not in _DATAGRAMS:
@@ -225,7 +250,7 @@ class Sealer:
         except InvalidTag as error:
             raise Refused(Refusal.FORGED) from error
         sender.window.accept(counter)
-        return Opened(channel.scope, sender.node_id, body, sender.binding)
+        return Opened(channel.scope, sender.node_id, body, sender.binding, message[0] >> 4)
 
     # Syncs over TCP
 
@@ -299,7 +324,7 @@ class Sealer:
         self.set_peer_key(sender, public)
         boot, counter = _NONCE.unpack(message[16:HEADER_BYTES])
         self.key_reused = self.key_reused or self._channels.is_key_reused(sender, boot, counter)
-        return Opened(epochs.scope, sender, body, handle(sender) + message[16:20])
+        return Opened(epochs.scope, sender, body, handle(sender) + message[16:20], form)
 
     # Lazily created state
 

@@ -4,6 +4,9 @@ Updates are relayed by other members, so they are trusted only for their signatu
 us. The managers' signatures are therefore cached, and a member's is checked only when a rumor has a new
 incarnation or says that the member left. Other rumors are mere suspicions, which alone never cause a member
 to be declared dead.
+
+A delta that arrives from its owner under their pair key is already authenticated. Its signature is checked
+only before it is passed on.
 """
 
 from __future__ import annotations
@@ -11,13 +14,16 @@ from __future__ import annotations
 import struct
 from collections import Counter, OrderedDict
 from collections.abc import Callable
-from hashlib import sha256
 from typing import Final
 
-from swarmnet.core.network.endpoints import Claim, Endpoint, claim, verify_claim
+from nacl.bindings import crypto_sign_open
+from nacl.exceptions import BadSignatureError
+
+from swarmnet.core.network import endpoints
+from swarmnet.core.network.endpoints import Claim, Endpoint, claim
 from swarmnet.core.network.gossip.limits import MAX_CACHED_SIGNATURES, MAX_INVALID_DELTAS, MAX_INVALID_RUMORS
 from swarmnet.core.network.gossip.members import Rumor, State
-from swarmnet.core.network.gossip.messages import split_signature, with_signature
+from swarmnet.core.network.gossip.messages import has_signature, split_signature, with_signature
 from swarmnet.core.network.gossip.seal import Sealer
 from swarmnet.core.network.keys import vouchers
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -25,6 +31,7 @@ from swarmnet.core.network.keys.pair_key import PairKey
 _LABEL: Final = b"swarmnet/1 gossip member"
 _LABEL_DELTA: Final = b"swarmnet/1 gossip delta"
 _FIXED: Final = struct.Struct("!QI?")
+_SIGNATURE_BYTES: Final = 64
 _MIN_CACHED: Final = 1024
 """The number of verified signatures that always stay cached."""
 
@@ -51,6 +58,27 @@ def delta_statement(network_id: str, content: bytes) -> bytes:
     return _LABEL_DELTA + len(network).to_bytes(2, "big") + network + content
 
 
+def verify_claim(public: bytes, signed: Claim) -> bool:
+    """Verify an Ed25519 signature with libsodium, which is twice as fast as OpenSSL.
+
+    OpenSSL has the last word on a rejection. It accepts a few degenerate signatures that libsodium does not,
+    and 0.2.0 workers, which use it, must not be penalised for relaying those.
+    """
+    if len(public) != vouchers.KEY_BYTES or len(signed.ed25519) != _SIGNATURE_BYTES:
+        return False
+    try:
+        crypto_sign_open(signed.ed25519 + signed.message, public)
+    except BadSignatureError:
+        return endpoints.verify_claim(public, signed)
+    return True
+
+
+def verify_delta(public: bytes, network_id: str, raw: bytes) -> bool:
+    """Report whether an encoded delta ends with a valid signature by the key `public`."""
+    content, signature = split_signature(raw)
+    return verify_claim(public, Claim(delta_statement(network_id, content), signature))
+
+
 class Verifier:
     """Verifies the managers' signatures, and rejects everything until it has their key.
 
@@ -60,7 +88,7 @@ class Verifier:
     def __init__(self) -> None:
         self._public_keys: frozenset[bytes] = frozenset()
         self._verified: OrderedDict[bytes, bytes] = OrderedDict()
-        """The signing key of each verified signature, by a hash of the signature and its message."""
+        """The signing key of each verified signature, by the signature and its message."""
 
     def set_key(self, *public_keys: bytes) -> bool:
         """Set the managers' public keys, of which there are several during a rotation.
@@ -69,8 +97,8 @@ class Verifier:
         """
         removed = self._public_keys - set(public_keys)
         if removed:
-            for digest in [digest for digest, key in self._verified.items() if key in removed]:
-                del self._verified[digest]
+            for cached in [cached for cached, key in self._verified.items() if key in removed]:
+                del self._verified[cached]
         self._public_keys = frozenset(filter(None, public_keys))
         return bool(removed)
 
@@ -101,14 +129,14 @@ class Verifier:
             self._verified.popitem(last=False)
 
     def _verify(self, signed: Claim) -> bool:
-        digest = sha256(signed.ed25519 + signed.message).digest()
-        if digest in self._verified:
-            self._verified.move_to_end(digest)
+        cached = signed.ed25519 + signed.message
+        if cached in self._verified:
+            self._verified.move_to_end(cached)
             return True
         key = next((each for each in self._public_keys if verify_claim(each, signed)), None)
         if key is None:
             return False
-        self._verified[digest] = key
+        self._verified[cached] = key
         if len(self._verified) > MAX_CACHED_SIGNATURES:
             self._verified.popitem(last=False)
         return True
@@ -173,14 +201,26 @@ class Statements:
 
         A sender that has delivered too many invalid updates is refused until `reset_penalties`.
         """
-        content, signature = split_signature(raw)
-        known = self.known(owner)
-        if not signature or known is None or not known.voucher:
+        key = self.signing_key(owner)
+        if not key or not has_signature(raw):
             return not self._sealer.pairing.requires_pair_keys(owner)
-        if self._invalid_deltas[sender] >= MAX_INVALID_DELTAS:
+        if not self.is_in_good_standing(sender):
             return False
-        signed = Claim(delta_statement(network_id, content), signature)
-        return verify_claim(vouchers.signing_key(known.voucher), signed) or self.refuse_delta(sender)
+        return verify_delta(key, network_id, raw) or self.refuse_delta(sender)
+
+    def signing_key(self, node_id: str) -> bytes:
+        """Return a member's public signing key, or b"" if it has none."""
+        known = self.known(node_id)
+        return vouchers.signing_key(known.voucher) if known is not None else b""
+
+    @property
+    def is_paired(self) -> bool:
+        """Report whether this node gossips under pair keys, which prove to a receiver who sent a message."""
+        return self._had_paired_epoch
+
+    def is_in_good_standing(self, sender: str) -> bool:
+        """Report whether a sender is below the limit of wrongly signed endpoint updates."""
+        return self._invalid_deltas.get(sender, 0) < MAX_INVALID_DELTAS
 
     def refuse_delta(self, sender: str) -> bool:
         """Count a wrongly signed endpoint update against its sender, and return False (rejected)."""

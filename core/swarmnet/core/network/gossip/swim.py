@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 from dataclasses import dataclass
+from math import inf
 from typing import TypeAlias
 
 from swarmnet.core.network.gossip.awareness import Awareness
@@ -66,7 +67,7 @@ class ProbeOver:
 
 @dataclass(frozen=True, slots=True)
 class PingLost:
-    """Timer: stop waiting for the ack of a ping to a suspect. This does not count against the member."""
+    """Timer: stop waiting for the ack of a ping whose loss does not count against the member."""
 
     sequence: int
 
@@ -146,6 +147,9 @@ class Swim:
         self.rumors = rumors
         self.timers: Timers[Timer] = Timers()
         self.awareness = Awareness(timing.max_awareness)
+        self.joining = False
+        """True from this node's start until a peer has confirmed its member list (join.py)."""
+        self._grown_at = -inf
         self._timing = timing
         self._randomness = randomness
         self._callbacks = callbacks
@@ -163,9 +167,11 @@ class Swim:
         self.timers.set(now + self._timing.probe_period_s * self._randomness.random(), ProbeDue())
 
     def tick(self, now: float) -> None:
+        stalled = False
         while (due := self.timers.due(now)) is not None:
             if now - due.at > self._timing.late_s and not due.postponed:
-                self.awareness.add(1)
+                self.awareness.add(0 if stalled else 1)  # one stall makes many timers late
+                stalled = True
                 self.timers.set(now + self._timing.late_s, due.value, postponed=True)
             else:
                 self._on_timer(due.value, now)
@@ -199,6 +205,10 @@ class Swim:
             self._own_hash = hash_version(handle_number(self.me.node_id), self.me.incarnation)
         return self.members.digest ^ self._own_hash
 
+    def is_growing(self, now: float) -> bool:
+        """Report whether this node learned of a new member within the last probe period."""
+        return now - self._grown_at < self.awareness.scale(self._timing.probe_period_s)
+
     def pending_pings(self) -> int:
         """Return the number of own and relayed pings that await an ack."""
         return len(self._probes) + len(self._relays)
@@ -222,7 +232,8 @@ class Swim:
         elif (probe := self._probes.pop(ack.sequence, None)) is not None:
             self.timers.drop(probe.timer)
             self.awareness.add(-1)
-            self.awareness.record_rtt(now - probe.at)
+            if not self.joining:  # verifying the member list delays acks
+                self.awareness.record_rtt(now - probe.at)
             if (target := self.members.get(probe.target)) is not None and target.suspicion is not None:
                 target.suspicion.answered()
 
@@ -326,6 +337,7 @@ class Swim:
         if member is None:
             if len(self.members) >= MAX_MEMBERS:
                 return
+            self._grown_at = now
         elif rumor.incarnation <= member.rumor.incarnation:
             return
         is_up = member is None or not member.reachable
@@ -336,7 +348,9 @@ class Swim:
             self._callbacks.on_event(MemberUp(rumor.node_id))
         elif changed:
             self._callbacks.on_event(MemberChanged(rumor.node_id))
-        self._broadcast(rumor, now)
+        # To a joining node all members are new, but rarely news to others. Relaying a few is cheap.
+        if member is not None or not self.joining or len(self.members) <= self._timing.fanout:
+            self._broadcast(rumor, now)
 
     def _suspect(
         self, member: Member, rumor: Rumor, now: float, accuser: str, *, verdict_left: bool | None = None
@@ -414,13 +428,16 @@ class Swim:
     # Probes
 
     def _probe_next(self, now: float) -> None:
-        reachable, rest = self.members.reachable(), self.awareness.score
-        target, next_at = self._probe_order.next(
-            (member.node_id for member in reachable), reachable, now, rest=rest
-        )
+        reachable = self.members.reachable()
+        target, next_at = self._probe_order.next((member.node_id for member in reachable), reachable, now)
         self.timers.set(next_at, ProbeDue())
         member = self.members.get(target) if target is not None else None
-        if member is not None and member.suspicion is None:
+        if member is None or member.suspicion is not None:
+            return
+        if self.joining and self.is_growing(now):
+            # The member may not know this node yet, so its silence proves nothing.
+            self._probe(member, self._timing.probe_period_s, PingLost, now)
+        else:
             self._probe(member, self.awareness.timeout(self._timing.probe_timeout_s) / 2, PingAgain, now)
 
     def _probe(self, member: Member, wait_s: float, then: type[PingAgain | PingLost], now: float) -> None:

@@ -89,9 +89,9 @@ class Syncer:
     def __len__(self) -> int:
         return len(self._tickets)
 
-    def in_progress(self, scope: str) -> bool:
-        """Report whether this node has an outgoing TCP state sync in progress for the key scope."""
-        return any(each.scope == scope for each in self._tickets.values())
+    def peers(self, scope: str) -> list[str]:
+        """Return the nodes with which an outgoing sync of the key scope is in progress."""
+        return [each.node_id for each in self._tickets.values() if each.scope == scope]
 
     # Caller
 
@@ -106,7 +106,7 @@ class Syncer:
         address = address or (member.address if member else "")
         if not address or not self._sealer.can_seal(scope):
             return
-        peers = [each.node_id for each in self._tickets.values() if each.scope == scope]
+        peers = self.peers(scope)
         if len(peers) < MAX_SYNCS_PER_SCOPE and node_id not in peers:
             self._last_ticket += 1
             self._tickets[self._last_ticket] = Ticket(self._last_ticket, scope, node_id, frames)
@@ -183,7 +183,7 @@ class Syncer:
         deltas, _ = messages.parse_network(frames)
         network.enqueue_deltas(deltas, opened.sender)
         network.agreed_at = now
-        if ticket.frames is None and (lacking := network.repairs(head.vector, MAX_ENTRIES)):
+        if ticket.frames is None and (lacking := network.repairs(head.vector, opened.sender, MAX_ENTRIES)):
             self._send_missing(ticket, lacking)
 
     def _send_missing(self, ticket: Ticket, lacking: Sequence[bytes]) -> None:
@@ -227,7 +227,7 @@ class Syncer:
         deltas, _ = messages.parse_network(frames)
         network.enqueue_deltas(deltas, opened.sender)
         network.refute_vector(head.vector, now)
-        lacking = network.repairs(head.vector, MAX_ENTRIES) if head.HasField("vector") else []
+        lacking = network.repairs(head.vector, opened.sender, MAX_ENTRIES) if head.HasField("vector") else []
         return network_body(head.ticket, network.lacking(head.vector), lacking)
 
 

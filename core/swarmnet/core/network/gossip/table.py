@@ -110,6 +110,7 @@ class Row:
         "awaited",
         "changed_at",
         "deleted_at",
+        "digest",
         "entries",
         "full_at",
         "gaps",
@@ -124,6 +125,7 @@ class Row:
         self.owner = owner
         self.handle = handle_number(owner)
         self.known = 0
+        self.digest = 0
         self.reaped = 0
         self.hidden = False
         self.changed_at = 0.0
@@ -220,6 +222,7 @@ class Table:
         self._me = me
         self._clock = clock
         self._rows: dict[str, Row] = {}
+        self._by_handle: dict[int, Row] = {}
         self._size = 0
         self.digest = 0
         """A digest of the version vector of the rows that are not hidden."""
@@ -237,6 +240,11 @@ class Table:
 
     def row(self, owner: str) -> Row | None:
         return self._rows.get(owner)
+
+    def visible_row(self, handle: int) -> Row | None:
+        """Return the row of the owner that has this handle in version vectors, unless it is hidden."""
+        row = self._by_handle.get(handle)
+        return None if row is None or row.hidden else row
 
     def known(self, owner: str) -> int:
         row = self._rows.get(owner)
@@ -291,9 +299,8 @@ class Table:
         row = self._rows.get(owner)
         if row is None or row.hidden is hidden:
             return False
-        self._toggle_digest(row)
         row.hidden = hidden
-        self._toggle_digest(row)
+        self._update_digest(row)
         return bool(row.live())
 
     def reap(self, before: float) -> None:
@@ -327,7 +334,9 @@ class Table:
         was_visible = False
         for owner in owners:
             if (row := self._rows.pop(owner, None)) is not None:
-                self._toggle_digest(row)
+                self._by_handle.pop(row.handle, None)
+                self.digest ^= row.digest
+                self.changes += 1
                 self._size -= len(row.entries)
                 was_visible = was_visible or (not row.hidden and bool(row.live()))
         return was_visible
@@ -336,11 +345,11 @@ class Table:
         row = self._rows.get(delta.owner)
         if row is None:
             row = self._rows[delta.owner] = Row(delta.owner)
-        self._toggle_digest(row)
+            self._by_handle[row.handle] = row
         size = len(row.entries)
         row.merge(delta, now)
         self._size += len(row.entries) - size
-        self._toggle_digest(row)
+        self._update_digest(row)
         return delta
 
     def _has_room(self, row: Row | None, delta: Delta) -> bool:
@@ -358,27 +367,35 @@ class Table:
     def _fits(self, row: Row, more: int) -> bool:
         return len(row.entries) + more <= MAX_ENTRIES_PER_OWNER and self._size + more <= MAX_ENTRIES
 
-    def _toggle_digest(self, row: Row) -> None:
-        """XOR a visible row into or out of the table's digest. Call before and after changing the row."""
+    def _update_digest(self, row: Row) -> None:
+        """Replace a changed row's part of the table's digest."""
         self.changes += 1
-        if row.known and not row.hidden:
-            self.digest ^= hash_version(row.handle, row.known)
+        self.digest ^= row.digest
+        row.digest = hash_version(row.handle, row.known) if row.known and not row.hidden else 0
+        self.digest ^= row.digest
 
 
 class SignedDeltas:
     """One node's signed endpoint table deltas, kept as received: (since, until, encoded delta)."""
 
-    __slots__ = ("_deltas",)
+    __slots__ = ("_deltas", "unverified")
 
     def __init__(self) -> None:
         self._deltas: list[tuple[int, int, bytes]] = []
+        self.unverified: dict[bytes, bytes] = {}
+        """The deltas whose signature has not been checked, each with the owner's key when it arrived."""
 
     def __len__(self) -> int:
         return len(self._deltas)
 
     def add(self, since: int, until: int, raw: bytes) -> None:
-        self._deltas = [each for each in self._deltas if each[0] < since or each[1] > until]
-        insort(self._deltas, (since, until, raw))
+        if self._deltas and since <= self._deltas[-1][0]:
+            self._deltas = [each for each in self._deltas if each[0] < since or each[1] > until]
+            kept = {each[2] for each in self._deltas}
+            self.unverified = {each: key for each, key in self.unverified.items() if each in kept}
+            insort(self._deltas, (since, until, raw))
+        else:
+            self._deltas.append((since, until, raw))
 
     def between(self, known: int, end: int) -> list[bytes] | None:
         """Return the encoded deltas from the Lamport time `known` to `end`, or None if one is missing."""

@@ -53,6 +53,8 @@ class Timing:
     """The interval between broadcast rounds under load, while this node keeps up."""
     slowest_round_period_s: float = 0.5
     """The longest interval between broadcast rounds, for a node that falls behind."""
+    advertise_period_s: float = 0.3
+    """The least interval between a node's advertisements of the deltas that it got from their owners."""
     sync_period_s: float = 3.0
     """The time for which digests may differ before a TCP sync repairs the difference."""
     first_sync_s: float = 0.4

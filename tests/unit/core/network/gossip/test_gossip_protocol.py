@@ -35,7 +35,7 @@ def address(name: str) -> str:
 
 def ask(caller: Gossip, target: str) -> SyncRequest:
     caller.join([(target, address(target))])
-    (request,) = caller.take().syncs
+    (request,) = (each for each in caller.take().syncs if each.address == address(target))
     return request
 
 
@@ -182,17 +182,17 @@ def test_early_datagram_is_processed_once_its_sender_is_known() -> None:
 
 
 def test_new_node_syncs_again_after_membership_settles() -> None:
-    a, synced = node("a"), list[str]()
-    introduce(a, node("b"))
-    contacts, timing = a._joiner, Timing()
-    contacts._start_sync = lambda node_id, address: synced.append(node_id)
-    calm_at = contacts.settle(1.0, -inf)
-    assert (calm_at, synced) == (1.0 + timing.quiet_s, [])
-    again_at = contacts.settle(calm_at, -inf)
-    assert synced == ["b"]
-    assert contacts.settle(again_at, again_at) < inf
-    assert contacts.settle(1.1 + timing.settled_s, again_at) == inf
-    assert synced == ["b"]
+    a, b = node("a"), node("b")
+    introduce(a, b)
+    joiner, timing = a._joiner, Timing()
+    quiet_at = joiner.settle(1.0)
+    assert (quiet_at, a.take().syncs) == (1.0 + timing.quiet_s, [])
+    again_at = joiner.settle(quiet_at)
+    (request,) = a.take().syncs
+    a.sync_answered(request.ticket, sync(a, request, b), again_at)
+    assert joiner.settle(again_at) < inf
+    assert joiner.settle(1.1 + timing.settled_s) == inf
+    assert not a.take().syncs
 
 
 def test_leaving_a_network_is_announced_right_after_other_updates() -> None:

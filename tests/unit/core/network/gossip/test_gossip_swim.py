@@ -355,3 +355,39 @@ def test_missed_acks_raise_the_health_score() -> None:
     harness.swim.start(0.0)
     harness.run_until(5.0)
     assert harness.swim.awareness.score > 0
+
+
+def test_one_stall_raises_the_health_score_once() -> None:
+    harness = Harness(*"abcde")
+    for member in "abc":
+        harness.receive_rumor(member, State.SUSPECT, by="e")
+    harness.swim.tick(30.0)
+    assert harness.swim.awareness.score == 1
+
+
+def test_health_recovers_by_one_point_each_probe_period() -> None:
+    harness = Harness("a")
+    harness.swim.awareness.add(8)
+    harness.swim.start(0.0)
+    while (now := harness.swim.timers.next_deadline()) < 8:
+        harness.swim.tick(now)
+        harness.answer("a", now)
+    assert harness.swim.awareness.score == 0
+
+
+def test_joining_node_relays_only_the_first_few_members() -> None:
+    harness = Harness()
+    harness.swim.joining = True
+    for member in "abcdef":
+        harness.receive_rumor(member, State.ALIVE)
+    assert [each.node_id for each in harness.queued_rumors()] == ["a", "b", "c"]
+
+
+def test_joining_node_suspects_nobody_until_its_list_stops_growing() -> None:
+    harness = Harness("a")
+    harness.swim.joining = True
+    harness.swim.start(0.0)
+    harness.run_until(1.0)
+    assert harness.state("a") is State.ALIVE
+    harness.run_until(4.0)
+    assert harness.state("a") is State.DEAD

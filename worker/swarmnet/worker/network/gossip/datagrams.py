@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import select
 import socket
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -41,6 +42,8 @@ class DatagramSocket:
         except OSError:
             self._socket.close()
             raise
+        self._poller = select.poll()
+        self._poller.register(self._socket, select.POLLIN)
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -54,7 +57,9 @@ class DatagramSocket:
         The buffer is reused, because each allocation of 1 KiB or more makes glibc consolidate its free lists.
         """
         buffer, receive = self._buffer, self._socket.recv_into
-        for _ in range(MAX_BATCH_DATAGRAMS):
+        for count in range(MAX_BATCH_DATAGRAMS):
+            if count == 1 and not self._poller.poll(0):
+                return  # most datagrams come alone, and polling is cheaper than an exception
             try:
                 size = receive(buffer)
             except BlockingIOError:

@@ -68,6 +68,7 @@ class Gossip:
             meta=meta,
             pair_key=pair_key,
         )
+        self._loop: asyncio.AbstractEventLoop  # set by `start`: looking it up costs a system call
         self._udp: DatagramSocket | None = None
         self._tcp: Listener | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -76,7 +77,7 @@ class Gossip:
 
     async def start(self) -> None:
         """Open the sockets and start gossiping. Raise FailedPrecondition if the address cannot be bound."""
-        loop = asyncio.get_running_loop()
+        loop = self._loop = asyncio.get_running_loop()
         host, port = split_address(self._bind)
         try:
             self._udp = DatagramSocket(host, port, self._counters)
@@ -177,9 +178,9 @@ class Gossip:
     def _transmit(self) -> None:
         if self._udp is None:
             return  # `start` sends the pending output
-        self._core.tick(self._now())
+        self._core.tick(self._loop.time())
         out = self._core.take()
-        for max_bytes in self._udp.send(out.datagrams):
+        for max_bytes in self._udp.send(out.datagrams) if out.datagrams else ():
             self._core.limit_datagrams(max_bytes)
         for request in out.syncs:
             sync = asyncio.create_task(self._sync(request))
@@ -195,7 +196,7 @@ class Gossip:
             if self._timer.when() == deadline:
                 return
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_at(deadline, self._on_timer)
+        self._timer = self._loop.call_at(deadline, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -203,11 +204,12 @@ class Gossip:
 
     def _dispatch(self, events: Sequence[Event]) -> None:
         """Log one line per kind of membership event, and call `changed` once per changed network."""
-        networks, members = dict[str, None](), defaultdict[str, list[str]](list)
+        networks: dict[str, None] = {}
+        members: dict[str, list[str]] = defaultdict(list)
         for event in events:
             match event:
-                case EndpointsChanged(network_id):
-                    networks[network_id] = None
+                case EndpointsChanged():
+                    networks[event.network_id] = None
                 case MemberUp(node_id):
                     members["member up"].append(node_id)
                 case MemberChanged(node_id):
@@ -223,7 +225,7 @@ class Gossip:
         """Process one batch of received datagrams. The socket stays readable if there are more."""
         if self._udp is None:
             return
-        now = self._now()
+        now = self._loop.time()
         for payload in self._udp.receive():
             self._core.receive(payload, now)
         self._transmit()
