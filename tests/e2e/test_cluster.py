@@ -127,6 +127,14 @@ print(time.monotonic())
 """A script that resolves a name until an address disappears, then prints the system-wide monotonic time."""
 
 
+def test_peers_resolve_each_task_by_hostname_and_by_address(web: Swarm) -> None:
+    client, *others = web.running_tasks("web")
+    for task in others:
+        hostname = task["Name"].replace(".", "-")
+        assert web.addresses_of(hostname, client) == {address(task)}
+        assert web.as_task(client, ["getent", "hosts", address(task)]).stdout.split()[1] == f"{hostname}.net"
+
+
 def test_dns_drops_dead_task_while_all_managers_are_down(web: Swarm) -> None:
     tasks = web.running_tasks("web")
     client, others = tasks[0], {address(each) for each in tasks[1:]}

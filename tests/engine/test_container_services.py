@@ -84,7 +84,7 @@ def test_containers_and_processes_reach_each_other(swarm: tuple[Swarm, Engine]) 
     refused = engine.refusal("run", "--rm", "--network", "front", IMAGE, "true")
     assert "swarm-scoped network (front) is not compatible with `docker create` or `docker run`" in refused
     for task in (web[0], client[0]):
-        assert cli.ask(f"exec {task['ID']} hostname") == f"{task['Name']}\n"
+        assert cli.ask(f"exec {task['ID']} hostname") == task["Name"].replace(".", "-") + "\n"
     _check_exec(run_dir(cli.lab, "m1"), web[0]["ID"])
     engine.stop()
     assert cli.reaches(client[0], web[0])

@@ -111,7 +111,10 @@ class Server:
                 self._udp.sendto(result, client)
         except OSError:
             pass  # nothing to read, or the client is unreachable
-        self.spend(1)
+        if self._budget > 1:
+            self._budget -= 1
+        else:
+            self.spend(1)
 
     def _send(self, client: tuple[str, int], response: bytes) -> None:
         try:  # noqa: SIM105 - suppress() takes a microsecond
