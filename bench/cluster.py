@@ -6,7 +6,7 @@ Networks are plain on the host kernel and encrypted on the ESP kernel. Each run 
 cluster_run.py in it. A smoke run uses only the host kernel.
 
 With --beside, runs alternate with those of a previous release, and starting a task must be at most 10% slower
-than in that release. Both then run uncompiled.
+than in that release. Beside 0.1.0, a new service must take at most 0.8 times as long. Both run uncompiled.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ import subprocess
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bench.cluster_run import STARTED
-from bench.previous_release import install_release
+from bench.cluster_run import NEW_SERVICE, STARTED
+from bench.previous_release import commit_of, install_release
 from bench.report import Report, Target, new_parser, parse, reporting
 
 ROOT: Final = Path(__file__).parents[1]
@@ -45,7 +45,7 @@ TARGET: Final = {
     "worker joined, by the API": ("s", 0.1, 0.5),
     "worker joined, by the CLI": ("s", 0.25, 1.0),
     "network created, by the CLI": ("s", 0.25, 1.0),
-    "service of 3 created until all reach each other": ("s", 1.0, 3.0),
+    NEW_SERVICE: ("s", 1.0, 3.0),
     "scaled up until the new task answers on another host": ("s", 0.7, 2.0),
     STARTED: ("s", 0.4, 1.5),
     "leading manager killed until the next write": ("s", 1.5, 3.0),
@@ -57,28 +57,19 @@ TARGET: Final = {
 
 def measure(kernel: str, release: Release, *, smoke: bool) -> dict[str, list[float]]:
     """Run cluster_run.py once in a new lab, and return its samples by case."""
+    lab = "--managers", "3", "--workers", "3", "--kernel", kernel, "--no-join"
+    arguments = "plain" if kernel == "host" else "encrypted", *(["--smoke"] if smoke else [])
+    return run_in_lab(release, lab, "bench.cluster_run", arguments)
+
+
+def run_in_lab(
+    release: Release, options: Sequence[str], module: str, arguments: Sequence[str]
+) -> dict[str, list[float]]:
+    """Run a module in a new lab, and return the samples that it writes to the file in its first argument."""
     with tempfile.TemporaryDirectory() as folder:
         figures = Path(folder) / "figures.json"
-        lab = [
-            str(release.swarmnet),
-            "lab",
-            "run",
-            "--managers",
-            "3",
-            "--workers",
-            "3",
-            "--kernel",
-            kernel,
-            "--no-join",
-        ]
-        inside = [
-            sys.executable,
-            "-m",
-            "bench.cluster_run",
-            str(figures),
-            "plain" if kernel == "host" else "encrypted",
-            *(["--smoke"] if smoke else []),
-        ]
+        lab = [str(release.swarmnet), "lab", "run", *options]
+        inside = [sys.executable, "-m", module, str(figures), *arguments]
         done = subprocess.run(
             [*lab, "--logs", f"{folder}/logs", "--", *inside],
             stderr=subprocess.PIPE,
@@ -87,7 +78,7 @@ def measure(kernel: str, release: Release, *, smoke: bool) -> dict[str, list[flo
             check=False,
         )
         if done.returncode:
-            sys.exit(f"a run on the {kernel} kernel failed:\n{done.stderr.decode(errors='replace')}")
+            sys.exit(f"{module} {' '.join(arguments)} failed:\n{done.stderr.decode(errors='replace')}")
         samples: dict[str, list[float]] = json.loads(figures.read_text())
         return samples
 
@@ -124,6 +115,8 @@ def _report_case(
     ours, *previous = (each[case] for each in samples)
     if previous:
         target = _MAX_SLOWDOWN if case == STARTED else None
+        if case == NEW_SERVICE and commit_of(beside)[:7] == commit_of("0.1.0")[:7]:
+            target = Target(0.8, "ratio")
         report.figure(name, unit, ours, target, peer=previous[0], peer_name=beside, in_turns=True)
     else:
         report.figure(name, unit, ours, targets[kernel == "uml"])

@@ -29,6 +29,7 @@ from swarmnet.cli.lab.demo.pinger import Pinger
 from swarmnet.cli.lab.instance import Host, Lab
 
 NETWORK: Final = "bench"
+NEW_SERVICE: Final = "service of 3 created until all reach each other"
 STARTED: Final = "one more task, until it runs"
 TIMEOUT_S: Final = 60.0
 JOIN_PAUSE_S: Final = 1.0
@@ -54,6 +55,8 @@ class Cluster:
         self.lab = lab
         self.smoke = smoke
         self.leader = lab.host("m1")
+        self._controls: dict[Path, ControlStub] = {}
+        self._hostnames: dict[str, str] = {}
 
     def pause(self, seconds: float) -> None:
         if not self.smoke:
@@ -63,8 +66,10 @@ class Cluster:
         return LocalStub(grpc.insecure_channel(f"unix://{self.lab.socket(host)}"))
 
     def control(self, host: Host | None = None) -> ControlStub:
-        channel = grpc.insecure_channel(f"unix://{self.lab.socket(host or self.leader)}")
-        return ControlStub(channel)
+        """Return a stub for a manager. Its channel is reused, so that connecting is not timed."""
+        if (socket := self.lab.socket(host or self.leader)) not in self._controls:
+            self._controls[socket] = ControlStub(grpc.insecure_channel(f"unix://{socket}"))
+        return self._controls[socket]
 
     def cli(self, host: str, *arguments: str) -> float:
         """Run a `swarmnet` command on a host, and return its duration in seconds."""
@@ -112,10 +117,11 @@ class Cluster:
             return time.monotonic()
 
     def pinger(self, client: types_pb2.Task, server: types_pb2.Task, rate_per_s: int) -> Pinger:
-        nodes = self.control().ListNodes(control_pb2.ListNodesRequest(), timeout=TIMEOUT_S).nodes
-        names = {view.node.meta.id: view.node.hostname for view in nodes}
+        if client.node_id not in self._hostnames:
+            nodes = self.control().ListNodes(control_pb2.ListNodesRequest(), timeout=TIMEOUT_S).nodes
+            self._hostnames = {view.node.meta.id: view.node.hostname for view in nodes}
         namespace = f"/run/swarmnet/netns/t-{client.meta.id[:12]}"
-        file = self.lab.network_namespace(self.lab.host(names[client.node_id]), namespace)
+        file = self.lab.network_namespace(self.lab.host(self._hostnames[client.node_id]), namespace)
         return Pinger(file, server.attachments[0].address.split("/")[0], rate_per_s)
 
 
@@ -150,7 +156,7 @@ def run_service(cluster: Cluster, encrypted: bool, figures: Figures) -> list[typ
     control.CreateService(control_pb2.CreateServiceRequest(spec=spec, request_id="web"), timeout=TIMEOUT_S)
     tasks = cluster.wait_for_tasks("web", 3)
     reached = cluster.reached(list(permutations(tasks, 2)))
-    figures["service of 3 created until all reach each other"] = [reached - started]
+    figures[NEW_SERVICE] = [reached - started]
     started = time.monotonic()
     control.ScaleService(control_pb2.ScaleServiceRequest(ref="web", replicas=4), timeout=TIMEOUT_S)
     tasks = cluster.wait_for_tasks("web", 4)
