@@ -63,7 +63,8 @@ class NftablesNat:
             self._netlink = Netlink(NETLINK_NETFILTER)
         self._capacities: dict[BackendMap, int] = {}
         self._rule_count = 0
-        self._checked_generation = b""
+        self._checked_generation = 0
+        """The nftables generation at which the rules are known to be intact."""
 
     def install(self, balancer: Balancer, everything: Change) -> None:
         needed, elements = _encode(everything)
@@ -77,6 +78,7 @@ class NftablesNat:
         self._put_rules(balancer, udp_timeouts=UDP_TIMEOUT_TABLE not in tables)
         if TABLE not in tables:
             nft_sets.commit(self._netlink, elements)
+        self._checked_generation = self._generation()
 
     def update(self, before: Balancer, after: Balancer, change: Change) -> None:
         needed, elements = _encode(change)
@@ -84,10 +86,12 @@ class NftablesNat:
         if grown or _rule_inputs(before) != _rule_inputs(after):
             self._capacities |= grown
             self._put_rules(after)
+            self._checked_generation = self._generation()
         nft_sets.commit(self._netlink, elements)
+        self._checked_generation += bool(elements)  # each transaction adds one
 
     def is_intact(self) -> bool:
-        generation = nft_sets.generation(self._netlink)
+        generation = self._generation()
         if generation != self._checked_generation and self._count_rules() != self._rule_count:
             return False
         self._checked_generation = generation
@@ -124,6 +128,9 @@ class NftablesNat:
                     run(commands + transaction(sandbox_udp_timeouts(conntrack.table_size())))
                     return
             run(commands)
+
+    def _generation(self) -> int:
+        return int.from_bytes(nft_sets.generation(self._netlink), "big")
 
     def _count_rules(self) -> int:
         return len(self._netlink.dump(_GET_RULE, _INET + text(_TABLE_NAME, TABLE)))
