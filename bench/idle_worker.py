@@ -65,7 +65,8 @@ def measure_cpu(report: Report, folder: Path, tasks: int) -> None:
         options = f"--replicas {tasks} --network net --constraint node.hostname==w1"
         swarm.ask(f"service create -q --name idle {options} host sleep infinity")
         time.sleep(report.wait_s(_SETTLE_S))
-        workers = [daemon_pids(f"{lab.root()}/run/netns/{host}") for host in ("w1", "w2")]
+        workers = [daemon_pids(lab.network_namespace(lab.host(host))) for host in ("w1", "w2")]
+        assert all(workers), "cannot find the workers' processes"
         before = list(map(cpu_s, workers))
         time.sleep(seconds := report.wait_s(REPAIR_PERIOD_S))
         full, empty = (1e3 * (cpu_s(pids) - was) / seconds for pids, was in zip(workers, before, strict=True))
