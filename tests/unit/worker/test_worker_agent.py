@@ -858,3 +858,19 @@ async def test_mesh_task_forwards_published_ports(bench: Bench) -> None:
     (desired,) = bench.kernel.desired[-1].sandboxes
     assert desired.ports == (MeshPort("udp", 8080, 80, ("10.0.1.4",)),)
     assert bench.views[TASK].find("web") is None
+
+
+async def test_routing_options_reach_the_data_path(bench: Bench) -> None:
+    service = "s" * 16 + TASK[-9:]
+    mesh = task(NET, meta=types.Meta(id="m" * 25), spec=types.ServiceSpec(mesh=True))
+    assignment = assigned(mesh, task(NET, service_id=service))
+    assignment.networks[0].network.ingress = True
+    port = types.PublishedPort(published=8080, target=80, host_ip="10.0.0.0/8", keep_client_address=True)
+    assignment.networks[0].services.add(id=service, name="web", ports=[port], prefer_local=True)
+    bench.gossip.remote = (replace(ENDPOINT, id="r" + TASK[1:]),)
+    for _ in range(2):
+        await bench.after(assignment)
+    forwarder, server = bench.kernel.desired[-1].sandboxes
+    assert forwarder.ports == (MeshPort("tcp", 8080, 80, ("10.0.1.3",), keep_client_address=True),)
+    assert [each.host_ip for each in forwarder.host_ports] == ["10.0.0.0/8"]
+    assert server.client_ports == {("tcp", 80)}
