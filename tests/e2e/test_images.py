@@ -1,4 +1,4 @@
-"""Load an image from an archive onto every node and run a service from it."""
+"""Services of images that are loaded from an archive, or pulled from a registry."""
 
 from __future__ import annotations
 
@@ -7,9 +7,14 @@ import json
 import re
 import secrets
 import subprocess
+from base64 import b64encode
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
+import pytest
 from tests.e2e.labs import Swarm, eventually
+from tests.registries import Storage, busybox, password_auth, serving
 from tests.unit.image_layouts import file, packed
 
 from swarmnet.worker.orchestrator.images.oci import this_architecture
@@ -44,3 +49,36 @@ def test_image_is_loaded_on_all_nodes_run_and_removed(swarm: Swarm, tmp_path: Pa
     swarm.ask("image rm registry.example/app")
     assert not swarm.rows("image ls")
     assert swarm.lab.run("w1", ["ls", "-A", store]).stdout == ""
+
+
+def test_tasks_pull_the_digest_that_the_tag_had_at_creation(
+    swarm: Swarm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address, storage = "127.0.0.1:5017", Storage(tmp_path, "app")
+    login = {"auths": {address: {"auth": b64encode(b"me:correct horse").decode()}}}
+    (tmp_path / "config.json").write_text(json.dumps(login))
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+
+    def push(version: bytes) -> None:
+        storage.tag("latest", storage.image(packed([*busybox(), file("version", version)])))
+
+    with ExitStack() as stack:
+        for host in swarm.lab.hosts:
+            stack.enter_context(
+                serving(tmp_path, address, partial(swarm.lab.popen, host.name), auth=password_auth(tmp_path))
+            )
+        push(b"old")
+        swarm.ask(
+            f"service create -d --name app --replicas 0 --with-registry-auth {address}/app busybox sleep 600"
+        )
+        push(b"new")
+        swarm.ask("service scale app=1")
+        assert swarm.ask("exec app.1 busybox cat /version") == "old"
+        swarm.ask(f"service update -d --image {address}/app --health-cmd false --health-start-period 10m app")
+        eventually(lambda: "Starting" in swarm.ask("service ps app"), "the new task's process runs")
+        assert swarm.ask("exec app.1 busybox cat /version") == "new"
+    assert [row["Name"].partition("@")[0] for row in swarm.rows("image ls")] == [f"{address}/app"] * 2
+    swarm.ask("service rm app")
+    eventually(lambda: not any(row["Tasks"] for row in swarm.rows("image ls")), "the tasks have ended")
+    swarm.ask(f"image rm {address}/app")
+    assert not swarm.rows("image ls")
