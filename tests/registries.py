@@ -6,6 +6,7 @@ import hashlib
 import json
 import re
 import subprocess
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -134,3 +135,8 @@ def use_lab_mirror(monkeypatch: pytest.MonkeyPatch) -> str:
     for variable in (settings.MIRROR, settings.ALLOWED, settings.INSECURE):
         monkeypatch.setenv(variable, address)
     return address
+
+
+if __name__ == "__main__":  # for packaging/try-units
+    add_web_server(Path(sys.argv[1]))
+    Path(sys.argv[1], "config.yml").write_text(configuration(Path(), "127.0.0.1:5000"))

@@ -40,7 +40,9 @@ _with_auth = click.option(
     help="Send the registry credentials from `docker login` to the workers.",
 )
 _no_resolve_image = click.option(
-    "--no-resolve-image", is_flag=True, help="Accepted as in docker; image digests are never resolved."
+    "--no-resolve-image",
+    is_flag=True,
+    help="Keep an unchanged image's digest. New images are always resolved.",
 )
 _detach = click.option(
     "-d", "--detach", is_flag=True, help="Exit immediately instead of waiting for the service to converge."
@@ -185,7 +187,7 @@ def _update_request(
         ref=service_.meta.id,
         spec=spec,
         version=service_.meta.version,
-        resolve_image=given["image"] is not None,
+        resolve_image=given["image"] is not None and not given["no_resolve_image"],
         registry_auth=_find_auth(spec) if given["with_registry_auth"] else None,
     )
 
