@@ -6,6 +6,7 @@ It covers a daemon that starts after the tasks and uses directories outside the 
 from __future__ import annotations
 
 import asyncio
+import os
 import subprocess
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -44,12 +45,14 @@ def hide_new_directories(state_dir: Path, own: Collection[Path], before: Hidden)
 
     A task that has no process yet is left for the next call.
     """
-    tasks = taskdir.directories(state_dir)
-    if not tasks:
+    folder = state_dir / "tasks"
+    if not (task_ids := set(os.listdir(folder)) if folder.is_dir() else set()):
         return {}
     wanted = frozenset(each for each in private.directories(own) if _SCRATCH.isdisjoint(each.parents))
+    if task_ids == before.keys() and all(each is None or wanted <= each for each in set(before.values())):
+        return before
     after = {}
-    for task in tasks:
+    for task in taskdir.directories(state_dir):
         if task.task_id in before:
             hidden = before[task.task_id]
         elif (status := task.status()).state in ("", "starting") and not status.init:
@@ -59,7 +62,7 @@ def hide_new_directories(state_dir: Path, own: Collection[Path], before: Hidden)
             hidden = saved_spec.hidden if saved_spec.root == Path("/") else None
         if hidden is not None and not wanted <= hidden and _hide(task, wanted - hidden):
             hidden |= wanted
-        after[task.task_id] = hidden
+        after[task.task_id] = wanted if hidden == wanted else hidden  # a shared set compares quickly
     return after
 
 
