@@ -25,6 +25,7 @@ from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.api.v1.execution_pb2 import ExecSpec
 from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
+from swarmnet.core.ids import ID_LENGTH
 from swarmnet.core.limits import STOP_GRACE_PERIOD_S
 from swarmnet.core.orchestrator.image_names import pinned
 from swarmnet.core.orchestrator.task_display import starting_message, task_name
@@ -223,6 +224,8 @@ class Executor:
         """Take over the tasks that a previous worker process started, and start the background checks."""
         await self._threads.run(shutdown.clear, self._state_dir)
         self._jobs.start(self._threads.run(compile_default_filter))
+        example = taskdir.directory(self._state_dir, "0" * ID_LENGTH)
+        self._jobs.start(self._threads.run(self._starter.prepare, example))
         self._jobs.start(private_watch.run(self._threads, self._state_dir, self._hidden))
         for directory, saved_spec in await self._threads.run(taskdir.recover, self._state_dir):
             status = TaskStatus(task_id=directory.task_id)

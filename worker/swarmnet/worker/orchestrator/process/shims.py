@@ -63,12 +63,17 @@ async def readable(descriptor: int) -> None:
 
 
 class ShimStarter:
-    """A thread-safe starter of shims. The first start launches the fork server, and later ones reuse it."""
+    """A thread-safe starter of shims. It launches the fork server when first needed, and reuses it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._server: ForkServer | None = None
         self._closed = False
+
+    def prepare(self, example: TaskDirectory) -> None:
+        """Launch the fork server in advance, so that the first task need not wait for an interpreter."""
+        with suppress(OSError):  # `start` tries again, and reports the error
+            self._server_for(_request(_shim_command(example)))
 
     def start(self, directory: TaskDirectory, launch: Launch, files: int) -> tuple[int, int]:
         """Create the task directory and start its shim.
@@ -77,12 +82,7 @@ class ShimStarter:
         `files` is the memfd with the task's secrets and configs, or -1.
         """
         directory.create(launch)
-        command = [
-            *program("swarmnet.worker.orchestrator.shim.shim"),
-            str(directory.path),
-            str(READY_FD),
-            str(LOCK_FD),
-        ]
+        command = _shim_command(directory)
         with ExitStack() as cleanup:
             lock = directory.lock()
             cleanup.callback(os.close, lock)
@@ -102,7 +102,7 @@ class ShimStarter:
 
     def _fork(self, command: Sequence[str], lock: int, error_log: int, files: int) -> tuple[int, int] | None:
         """Start a shim through the fork server. Return None if none was started, as when the server died."""
-        line = b"".join(os.fsencode(word) + b"\0" for word in command)
+        line = _request(command)
         server = self._server_for(line)
         if server is None:
             return None
@@ -164,6 +164,15 @@ class ForkServer:
                 os.kill(self._pid, signal.SIGKILL)
                 self._status = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
             return self._status
+
+
+def _shim_command(directory: TaskDirectory) -> list[str]:
+    shim = program("swarmnet.worker.orchestrator.shim.shim")
+    return [*shim, str(directory.path), str(READY_FD), str(LOCK_FD)]
+
+
+def _request(command: Sequence[str]) -> bytes:
+    return b"".join(os.fsencode(word) + b"\0" for word in command)
 
 
 def _spawn_shim(command: Sequence[str], lock: int, error_log: int, files: int) -> tuple[int, int]:
