@@ -18,7 +18,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH)
 
-.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-applications test-compose test-docker-tools product demo bench-cli bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-idle-connections bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-applications test-compose test-docker-tools product demo bench-cli bench-dns bench-idle-worker bench-policy bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-idle-connections bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use:
@@ -69,13 +69,16 @@ Benchmark (prints JSON lines):
   bench-cli               Command latency
   bench-cluster           A small cluster, then bench-scale [ARGS="--beside COMMIT" to compare]
   bench-datapath          The data path, compared with hand-configured tunnels [ARGS=--quick]
+  bench-dns               CPU time of a DNS answer, compared with dnsmasq
   bench-docker-api        Load on a manager from a waiting Docker client
   bench-gossip            Gossip, compared with memberlist [ARGS=--quick or "--only update --nodes 50"]
   bench-idle-connections  Call latency with 10,000 idle unauthenticated connections
+  bench-idle-worker       An idle worker with 100 tasks, and the cost of br_netfilter
   bench-keys              Rotation of 1,000 scopes on 200 workers, and of one key on 1,000
   bench-kvstore           Store mode on etcd, ZooKeeper and a Consul test double
   bench-logs              Cost of a 10 GB task log to a worker
   bench-loops             Cost of one change to the control loops, at two swarm sizes
+  bench-policy            Cost of 1,000 policy rules
   bench-raft              Raft, compared with etcd [ARGS=--quick]
   bench-scale             10,000 tasks on 500 simulated workers, and a drained node
   bench-size              Failover and latency with hundreds of simulated workers
@@ -275,8 +278,7 @@ test-vm: setup out/vm/image/root.img
 	$(PYTEST) -m vm -v -s -x --durations=0 tests/vm $(ARGS)
 
 out/applications/built: tests/applications/build-images
-	@$(INSTALL) debootstrap
-	tests/applications/build-images $(@D)
+	@tests/applications/build-images $(@D)
 
 test-applications: setup out/applications/built
 	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m applications tests/applications $(ARGS)
@@ -306,6 +308,15 @@ bench-cluster: setup
 	$(BIN)/python -m bench.cluster $(ARGS) || status=1
 	[ -n "$(ARGS)" ] || $(BIN)/python -m bench.scale || status=1
 	exit $$status
+
+bench-dns: setup
+	@$(BIN)/python -m bench.dns $(ARGS)
+
+bench-idle-worker: setup
+	@$(BIN)/python -m bench.idle_worker $(ARGS)
+
+bench-policy: setup
+	@$(BIN)/python -m bench.policy $(ARGS)
 
 bench-docker-api: setup
 	@$(BIN)/python -m bench.docker_api $(ARGS)
