@@ -155,6 +155,7 @@ def test_port_is_published_only_on_its_host_addresses(
 def test_host_process_keeps_the_port_on_another_address(hosts: tuple[Host, Host, Host]) -> None:
     one, two, outside = hosts
     with one.here(lambda: socket.create_server(("127.0.0.53", 8080))) as private:
+        private.settimeout(5)
         assert one.apply(publishing(one, two, HostPort("tcp", 8080, 80, one.address))).unpublished == {}
         with serving(one, 80) as server:
             reached_from(outside, one.address, 8080, server)
