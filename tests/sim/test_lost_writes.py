@@ -48,6 +48,8 @@ def needless_truncation(net: Nets) -> list[bytes]:
         net["A"].put(b"%d" % number + bytes(30_000))
     net.deliver("A", "B")
     net.deliver("B", "A", 1)
+    if isinstance(net, Net):  # rewind as the plain library does, and so a leader of 0.1.0 or 0.2.0
+        net["A"].raft._library._SyncObj__raftNextIndex["B"] = net["A"].raft.matched()["B"] + 1
     net["A"].step()
     net.deliver("B", "A")
     net["A"].step()

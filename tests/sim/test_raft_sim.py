@@ -23,9 +23,9 @@ from swarmnet.manager.raft.storage.disk import File
 from swarmnet.manager.raft.storage.journal import Journal
 from swarmnet.manager.raft.storage.segments import Segments, _Segment
 
-SEEDS = (*range(20), 102, 121, 192, 285, 908)
-SEEDS_WITH_COPIES = (*range(10), *range(46, 51))
-SEEDS_WITH_SNAPSHOTS = (*range(6), *range(26, 32))
+SEEDS = (*range(20), 54, 66, 83, 171, 2)
+SEEDS_WITH_COPIES = (*range(10), *range(26, 31))
+SEEDS_WITH_SNAPSHOTS = (*range(6), *range(37, 43))
 """These include the seeds that fail below when a safeguard is removed."""
 
 
@@ -51,7 +51,7 @@ async def test_restored_directories_violate_no_invariant() -> None:
 
 @pytest.mark.sources
 @pytest.mark.parametrize(
-    ("where", "name", "seeds"), [(directory, "is_copy", range(5, 11)), (Journal, "join_at", range(50, 56))]
+    ("where", "name", "seeds"), [(directory, "is_copy", range(30, 36)), (Journal, "join_at", range(7, 13))]
 )
 async def test_restored_directory_violates_an_invariant_without_recovery(
     where: object, name: str, seeds: range, monkeypatch: pytest.MonkeyPatch
@@ -72,7 +72,7 @@ async def test_restored_machine_violates_an_invariant_without_rollback_detection
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Ages, "reminder", lambda *_: None)
-    assert any(run(seed, snapshots=True).violation for seed in range(29, 35))
+    assert any(run(seed, snapshots=True).violation for seed in range(42, 48))
 
 
 async def test_simulation_is_deterministic() -> None:
@@ -130,12 +130,12 @@ def follow_members_only(patch: pytest.MonkeyPatch) -> None:
 
 PROTECTIONS: list[tuple[Patch, range]] = [
     (cut_what_matches, range(1, 40)),
-    (promise_before_the_disk_has_it, range(102, 110)),
+    (promise_before_the_disk_has_it, range(66, 74)),
     (forget_to_sync, range(40)),
-    (read_without_asking, range(192, 202)),
-    (begin_two_changes, range(121, 151)),
-    (make_changes_again, range(285, 300)),
-    (follow_members_only, range(908, 913)),
+    (read_without_asking, range(54, 64)),
+    (begin_two_changes, range(83, 113)),
+    (make_changes_again, range(2, 17)),
+    (follow_members_only, range(171, 176)),
 ]
 
 

@@ -49,7 +49,14 @@ from swarmnet.manager.raft.transport import codec
 
 log = structlog.get_logger()
 
-_TICK_S: Final = 0.05
+_BUSY_TICK_S: Final = 0.05
+"""The longest pause between steps while work is unfinished."""
+_IDLE_TICK_S: Final = 0.2
+"""The longest pause otherwise. It exceeds a heartbeat period, so an idle follower only wakes for those,
+but is short enough to notice a pause of the host before it looks like an election timeout.
+"""
+_ALONE_TICK_S: Final = 2.0
+"""The pause of an idle leader without peers, whose only timer is the age of its log."""
 
 
 class Engine:
@@ -78,6 +85,7 @@ class Engine:
         self._clock = clock
         self._journal = storage.journal
         self._posted: deque[Callable[[], None]] = deque()
+        self._proposals: list[tuple[bytes, Callback]] = []
         self._pacer: StepScheduler = pacer or NullScheduler()
         self._stopping = False
         self._fatal_error: Exception | None = None
@@ -87,7 +95,7 @@ class Engine:
         self._ignorable = 0
         self._results = Results(self._to_loop, self._state_machine_failed, clock)
         self._result = self._results.add
-        self._replication = Replication()
+        self._replication = Replication(tuning.defer_s)
         self._presumed_members = PresumedMembers()
         self._election = Election(tuning.election_min_s, tuning.election_max_s, uniform, self._clock())
         self._handed_over = False
@@ -217,18 +225,14 @@ class Engine:
         """Append a command to the log. `outcome` is called on the event loop right after it is applied or
         fails.
         """
-        if (refusal := self._acceptance.check_command(len(command), self._clock())) is not None:
-            self.metrics.failed += 1
-            self._result(partial(outcome, refusal))
-        else:
-            self._raft.submit(command, partial(self._proposal_done, outcome, self._clock()))
+        self._proposals.append((command, outcome))
 
     def change(self, change: Change, appended: Callback, committed: Callback) -> None:
         """Append a membership change. It takes effect when appended and is final when committed."""
+        self._append_proposals()
         refusal = self._acceptance.check_change(self._clock())
         if refusal is None:
             self._raft.change(change, lambda error: self._result(partial(committed, error)))
-            self._raft.take_commands()
             is_member = change.member.node_id in self._raft.peers
             if is_member is change.remove:
                 refusal = NotLeader("this manager has only just been elected", hint="Try again in a moment.")
@@ -239,6 +243,7 @@ class Engine:
 
     def transfer(self, node_id: str | None = None) -> None:
         """Start a leadership transfer to `node_id`, or to the most up-to-date follower."""
+        self._append_proposals()
         if self._raft.leads:
             self._handover.begin(node_id, self._clock())
 
@@ -316,10 +321,26 @@ class Engine:
             self._pacer.wake_local()
 
     def _pause_s(self) -> float:
-        due_at = self._election.deadline
-        if self._raft.leads:
-            due_at = min(self._replication.due_at, self._quorum.deferred_until)
-        return min(_TICK_S, max(0.0, due_at - self._clock()))
+        """Return the seconds until the next step, if no message or request arrives first."""
+        raft_, now = self._raft, self._clock()
+        if not raft_.leads:
+            pause_s = min(_IDLE_TICK_S, self._election.deadline - now)
+        else:
+            pause_s = min(_IDLE_TICK_S, raft_.heartbeat_in_s()) if raft_.peers else _ALONE_TICK_S
+            pause_s = min(pause_s, min(self._replication.due_at, self._quorum.deferred_until) - now)
+        if pause_s > _BUSY_TICK_S and self._is_busy(now):
+            return _BUSY_TICK_S
+        return max(0.0, pause_s)
+
+    def _is_busy(self, now: float) -> bool:
+        """Report whether there is unfinished work that only further steps advance."""
+        return (
+            self._raft.applied_index < self._journal.last.index
+            or not self._reads.idle
+            or self._handover.in_progress(now)
+            or self._erasure.in_progress
+            or self._journal.size_bytes > LOG_BYTES
+        )
 
     def _step(self) -> None:
         if not self._run_posted():
@@ -348,7 +369,7 @@ class Engine:
 
     def _tick(self) -> None:
         raft_, journal = self._raft, self._journal
-        raft_.take_commands()
+        self._append_proposals()
         if not raft_.peers:
             self._sync()
         replicates = raft_.leads and self._replication.is_due(journal, self._clock())
@@ -360,6 +381,26 @@ class Engine:
             self._replication.sent(journal, raft_)
         elif raft_.leads:
             self._replication.note_commit(raft_, self._clock())
+
+    def _append_proposals(self) -> None:
+        """Append or refuse the queued proposals: together if all fit on the disk, or else one by one."""
+        if not self._proposals:
+            return
+        proposals, self._proposals = self._proposals, []
+        size_bytes = sum(len(command) for command, _ in proposals)
+        if self._journal.has_space(size_bytes, len(proposals)):
+            self._append_or_refuse(proposals, size_bytes)
+        else:
+            for each in proposals:
+                self._append_or_refuse([each], len(each[0]))
+
+    def _append_or_refuse(self, proposals: list[tuple[bytes, Callback]], size_bytes: int) -> None:
+        now, done = self._clock(), self._proposal_done
+        if (refusal := self._acceptance.check_command(size_bytes, now)) is None:
+            self._raft.append([(command, partial(done, outcome, now)) for command, outcome in proposals])
+        else:
+            for _, outcome in proposals:
+                done(outcome, now, refusal)
 
     def _send_deferred(self) -> None:
         """Once they are due, send the log appends held back from followers that the quorum did not need."""

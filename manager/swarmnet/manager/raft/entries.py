@@ -20,6 +20,7 @@ COMMAND: Final = 0
 NO_OP: Final = 1
 MEMBERSHIP: Final = 2
 FIRST_INDEX: Final = 1
+_COMMAND_PREFIX: Final = bytes([COMMAND, COMMAND])
 CHANGE_BYTES: Final = 1024
 """An upper bound on the size of an encoded membership change."""
 
@@ -65,6 +66,11 @@ def decode_payload(payload: bytes) -> bytes | Change:
     if not message.member.node_id:
         raise ValueError("Raft membership change has no node id")
     return Change(message.remove, member_of(message.member))
+
+
+def command_entry(command: bytes, index: int, term: int) -> Entry:
+    """Return the entry that holds a state machine command."""
+    return Entry(_COMMAND_PREFIX + command, index, term)
 
 
 def command_of(entry: bytes) -> bytes:

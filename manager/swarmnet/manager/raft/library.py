@@ -1,10 +1,11 @@
 """The adapter for pysyncobj 0.3.17, and the only module that uses the library's names.
 
 It replaces three module globals that have no setting: the journal factory, the serializer and `pickle`. It
-writes three private attributes: the poller (the library has no sockets here), the time of the next append (to
-replicate immediately) and the followers' last response times. It reads two: the match indexes and the peer
-set. Commands go straight into the library's queue and out to the state machine, bypassing its replicated
-methods. A test checks that the installed source is the one this was written for.
+writes five private attributes: the poller (the library has no sockets here), the time of the next append (to
+replicate immediately), the followers' last response times and next indexes, and the callbacks that await a
+commit. `_Library` declares those that it reads. Commands go straight into the log and out to the state
+machine, bypassing the library's queue and replicated methods. A test checks that the installed source is the
+one this was written for.
 """
 # ruff: noqa: SLF001  the library's hooks for its owner have leading underscores
 
@@ -26,7 +27,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
-from swarmnet.core.errors import Internal, NotLeader, OutcomeUnknown, ResourceExhausted, SwarmnetError
+from swarmnet.core.errors import Internal, NotLeader, OutcomeUnknown, SwarmnetError
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.manager.raft import entries
 from swarmnet.manager.raft.entries import Change, Entry
@@ -41,6 +42,7 @@ socket.inet_ntop, socket.inet_pton = _socket.inet_ntop, _socket.inet_pton
 SUPPORTED_VERSION: Final = "0.3.17"
 _NEVER_S: Final = 1e9
 """The library's own election timeout, effectively infinite: candidacy.py decides when to campaign."""
+_LEADER: Final[int] = syncobj._RAFT_STATE.LEADER
 _APPEND_BYTES: Final = 1024 * 1024
 assert _APPEND_BYTES > MAX_COMMAND_BYTES + 2, "the library would cut such an entry into pickled pieces"
 
@@ -56,7 +58,8 @@ class Tuning:
     is detected much sooner (election.py), so the timeout can be long enough for a busy machine. A leader
     without a quorum steps down after `fallback_s`. The log is compacted after `log_entries` entries, or after
     `log_age_s` if it has any. Appends to followers that the quorum does not need are deferred by `defer_s`,
-    which is also the most that a failed follower can delay a write.
+    which is also the most that a failed follower can delay a write. A new commit index waits as long for an
+    entry to carry it.
     """
 
     heartbeat_s: float = 0.15
@@ -65,7 +68,7 @@ class Tuning:
     fallback_s: float = 1.0
     log_entries: int = 16_384
     log_age_s: float = 600.0
-    defer_s: float = 0.005
+    defer_s: float = 0.02
 
 
 class SnapshotStatus(IntEnum):
@@ -112,6 +115,7 @@ class Consensus:
     ) -> None:
         if VERSION != SUPPORTED_VERSION:
             raise ImportError(f"pysyncobj {VERSION} is installed; swarmnet is made for {SUPPORTED_VERSION}")
+        self._journal = journal
         self._transport = _HostTransport(host)
         self._cached_for: object = None
         self._peers: Mapping[str, Member] = {}
@@ -121,19 +125,19 @@ class Consensus:
 
     @property
     def term(self) -> int:
-        return cast("int", self._library.raftCurrentTerm)
+        return self._library._SyncObj__raftCurrentTerm
 
     @property
     def commit_index(self) -> int:
-        return cast("int", self._library.raftCommitIndex)
+        return self._library._SyncObj__raftCommitIndex
 
     @property
     def applied_index(self) -> int:
-        return cast("int", self._library.raftLastApplied)
+        return self._library._SyncObj__raftLastApplied
 
     @property
     def leads(self) -> bool:
-        return bool(self._library._isLeader())
+        return self._library._SyncObj__raftState == _LEADER
 
     @property
     def leader_id(self) -> str | None:
@@ -156,13 +160,16 @@ class Consensus:
 
     def can_commit(self) -> bool:
         """Report whether a quorum has entries beyond the commit index, which the next tick may commit."""
+        if self.commit_index >= self._journal.entries[-1].index:
+            return False
         matched = sorted(self.matched().values(), reverse=True)
         followers_needed = (len(matched) + 1) // 2
         return not matched or matched[followers_needed - 1] > self.commit_index
 
-    def take_commands(self) -> None:
-        """Append the submitted commands and membership changes to the log."""
-        self._library._checkCommandsToApply()
+    def heartbeat_in_s(self) -> float:
+        """Return the seconds until a leader's tick sends the next heartbeat."""
+        now: float = syncobj.monotonicTime()
+        return self._library._SyncObj__newAppendEntriesTime - now
 
     def tick(self) -> None:
         """Commit and apply entries, and send the messages that are due."""
@@ -178,18 +185,32 @@ class Consensus:
         """Make the next tick replicate new entries, instead of waiting for the heartbeat period."""
         self._library._SyncObj__newAppendEntriesTime = 0
 
-    def submit(self, command: bytes, callback: Callback) -> None:
-        """Queue a command for `take_commands` to append. Leader only."""
-        payload = entries.encode_payload(command)
-        self._library._applyCommand(payload, _adapt_callback(callback), entries.COMMAND)
+    def append(self, commands: Iterable[tuple[bytes, Callback]]) -> None:
+        """Append commands to the log, each with the callback for its outcome. Leader only."""
+        assert self.leads, "only a leader may create entries"
+        waiting, term = self._library._SyncObj__commandsWaitingCommit, self.term
+        for index, (command, callback) in enumerate(commands, self._journal.last.index + 1):
+            self._journal.append(entries.command_entry(command, index, term))
+            waiting[index].append((term, _adapt_callback(callback)))
 
     def change(self, change: Change, callback: Callback) -> None:
-        """Queue a membership change for `take_commands` to append. Leader only, one change at a time."""
+        """Append a membership change to the log. Leader only, one change at a time."""
         method = self._library.removeNodeFromCluster if change.remove else self._library.addNodeToCluster
         method(_node(change.member), callback=_adapt_callback(callback))
+        self._library._checkCommandsToApply()
 
     def receive(self, node_id: str, message: Message) -> None:
-        self._transport._onMessageReceived(_node_by_id(node_id), message)
+        """Pass a peer's message to pysyncobj.
+
+        The library rewinds a follower's next index at each acknowledgement, and so resends all entries in
+        flight. That is undone unless the follower's disk is full. If they were lost, it rejects the next
+        append.
+        """
+        node, next_indexes = _node_by_id(node_id), self._library._SyncObj__raftNextIndex
+        before = next_indexes.get(node, 0)
+        self._transport._onMessageReceived(node, message)
+        if message.get("success") and not message["full"] and next_indexes.get(node, 0) < before:
+            next_indexes[node] = before
 
     def connected(self, node_id: str) -> None:
         self._transport._onNodeConnected(_node_by_id(node_id))
@@ -243,6 +264,15 @@ def _configuration(journal: _HostJournal, snapshots: _HostSnapshots, tuning: Tun
 
 
 class _Library(SyncObj):  # type: ignore[misc]  # untyped
+    # A step reads these dozens of times, so the library's accessors are bypassed.
+    _SyncObj__raftCurrentTerm: int
+    _SyncObj__raftCommitIndex: int
+    _SyncObj__raftLastApplied: int
+    _SyncObj__raftState: int
+    _SyncObj__raftMatchIndex: dict[Node, int]
+    _SyncObj__otherNodes: set[Node]
+    _SyncObj__newAppendEntriesTime: float
+
     def __init__(
         self, host: Host, me: Node, others: list[Node], conf: SyncObjConf, transport: Transport
     ) -> None:
@@ -257,7 +287,7 @@ class _Library(SyncObj):  # type: ignore[misc]  # untyped
         changes in the log.
         """
         if command[0] == entries.COMMAND:
-            self._host.apply(self.raftLastApplied + 1, entries.command_of(command))
+            self._host.apply(self._SyncObj__raftLastApplied + 1, entries.command_of(command))
 
 
 class _HostTransport(Transport):  # type: ignore[misc]  # untyped
@@ -432,10 +462,6 @@ def _error_for(reason: int) -> SwarmnetError | None:
     """
     if reason == FAIL_REASON.SUCCESS:
         return None
-    if reason == FAIL_REASON.QUEUE_FULL:
-        return ResourceExhausted(
-            "too many changes are waiting to be committed", hint="Try again in a moment."
-        )
     if reason == FAIL_REASON.UNKNOWN_OUTCOME:
         return OutcomeUnknown(
             "the change may or may not have been made",

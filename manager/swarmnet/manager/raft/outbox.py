@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from swarmnet.api.v1 import raft_pb2 as raft
+from swarmnet.manager.raft.entries import Entry
 from swarmnet.manager.raft.guard import Message, Position, is_promise
 from swarmnet.manager.raft.results import EngineEvents
 from swarmnet.manager.raft.storage.journal import Journal
@@ -21,7 +22,28 @@ from swarmnet.manager.raft.transport import codec
 Messages = list[tuple[str, raft.RaftMessage]]
 _Waiting = tuple[str, raft.RaftMessage, bool]
 
-_COMMIT_DELAY_S: Final = 0.005
+_MERGED_BYTES: Final = 256 * 1024
+"""The size up to which deferred appends are merged, far below the transport's frame limit."""
+
+
+class _Deferred:
+    """A deferred append, which absorbs the appends that continue it, so the follower handles only one."""
+
+    def __init__(self, message: Message, term: int) -> None:
+        self._entries: list[Entry] = list(message["entries"])
+        self._size_bytes = sum(len(each[0]) for each in self._entries)
+        self.message: Message = {**message, "entries": self._entries}
+        self.term = term
+
+    def absorb(self, later: _Deferred) -> bool:
+        """Add the entries and commit index of `later`. Return False if it does not follow directly or fit."""
+        follows = later.term == self.term and later.message["prevLogIdx"] == self._entries[-1][1]
+        if not follows or self._size_bytes + later._size_bytes > _MERGED_BYTES:
+            return False
+        self._entries.extend(later._entries)
+        self._size_bytes += later._size_bytes
+        self.message["commit_index"] = later.message["commit_index"]
+        return True
 
 
 class Outbox:
@@ -31,24 +53,26 @@ class Outbox:
         self._events = events
         self._sync = sync
         self._waiting: list[_Waiting] = []
-        self._held: dict[str, list[_Waiting]] = {}
+        self._held: dict[str, list[_Deferred]] = {}
         self._last: tuple[int, Message, raft.RaftMessage] | None = None
 
     def add(self, node_id: str, message: Message, term: int) -> None:
         """Queue a message, after any deferred messages to the same peer."""
-        self._waiting += self._held.pop(node_id, [])
+        self._release_to(node_id)
         self._waiting.append(self._encoded(node_id, message, term))
 
     def hold(self, node_id: str, message: Message, term: int) -> None:
-        """Defer a Raft message until `release`, or until the next `add` for the same peer."""
-        self._held.setdefault(node_id, []).append(self._encoded(node_id, message, term))
+        """Defer an append with entries until `release`, or until the next `add` for the same peer."""
+        held, deferred = self._held.setdefault(node_id, []), _Deferred(message, term)
+        if not held or not held[-1].absorb(deferred):
+            held.append(deferred)
 
     def release(self) -> list[str]:
         """Queue all deferred Raft messages for sending, and return their recipients' node ids."""
-        held, self._held = self._held, {}
-        for messages in held.values():
-            self._waiting += messages
-        return list(held)
+        node_ids = list(self._held)
+        for node_id in node_ids:
+            self._release_to(node_id)
+        return node_ids
 
     def flush(self) -> None:
         if not self._waiting:
@@ -64,6 +88,10 @@ class Outbox:
                 synced = True
             ready.append((node_id, message))
         self._send(ready)
+
+    def _release_to(self, node_id: str) -> None:
+        for each in self._held.pop(node_id, []):
+            self._waiting.append(self._encoded(node_id, each.message, each.term))
 
     def _encoded(self, node_id: str, message: Message, term: int) -> _Waiting:
         """Encode a message, reusing the previous encoding if the same message goes to another peer."""
@@ -147,11 +175,12 @@ class ThriftyQuorum:
 class Replication:
     """Decides when the leader sends appends. Times are monotonic seconds.
 
-    New entries are sent immediately. A new commit index waits briefly, because under load it can go with the
-    next entry.
+    New entries are sent immediately. A new commit index waits for `delay_s`, because under load it can go
+    with the next entry.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, delay_s: float) -> None:
+        self._delay_s = delay_s
         self._sent_last = self._sent_committed = 0
         self.due_at = math.inf
 
@@ -167,4 +196,4 @@ class Replication:
     def note_commit(self, position: Position, now: float) -> None:
         """Schedule an append if the commit index has advanced since the last one."""
         if self.due_at == math.inf and position.commit_index != self._sent_committed:
-            self.due_at = now + _COMMIT_DELAY_S
+            self.due_at = now + self._delay_s

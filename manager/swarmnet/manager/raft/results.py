@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 
 import structlog
 
 from swarmnet.api.v1 import raft_pb2 as raft
-from swarmnet.manager.loops.slices import SLICE_S
 from swarmnet.manager.raft.library import Consensus
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.presumed_members import PresumedMembers
@@ -21,6 +20,10 @@ from swarmnet.manager.raft.storage.journal import Journal
 log = structlog.get_logger()
 
 Action = Callable[[], None]
+SLICE_S: Final = 0.006
+"""The longest run of callbacks. The clients answered in one slice send their next writes together, so a
+shorter one splits them into small batches, each with its own round of messages and syncs.
+"""
 
 
 class StateMachine(Protocol):

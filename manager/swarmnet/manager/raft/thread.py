@@ -17,6 +17,7 @@ T = TypeVar("T")
 _ITERATIONS: Final = 10
 _RESOLUTION_S: Final = 0.001
 """uvloop rounds to whole milliseconds; adding one keeps timers from firing early."""
+_REARM_S: Final = 0.1
 
 _STALL_S: Final = 0.2
 """A step that is later than this means that the thread was starved or the host was paused."""
@@ -134,6 +135,7 @@ class Pacer:
         self._woken = False
         self._due_at = math.inf
         self._timer: asyncio.TimerHandle | None = None
+        self._armed_at = 0.0
         self._timer_for = math.inf
         """The deadline for which the timer was set."""
 
@@ -170,13 +172,18 @@ class Pacer:
             self.run()
 
     def _set_timer(self) -> None:
-        """Arm the timer for the next Raft step. Keep one that fires too early, as re-arming costs more."""
-        if self._timer is not None and self._due_at < self._timer_for:
+        """Arm the timer for the next Raft step.
+
+        Under load, a timer that fires too early costs less than re-arming at every step. When idle, the extra
+        wake-up costs more.
+        """
+        now = time.monotonic()
+        if self._timer is not None and (self._due_at < self._timer_for or now > self._armed_at + _REARM_S):
             self._timer.cancel()
             self._timer = None
         if self._timer is None and self._due_at < math.inf:
-            self._timer_for = self._due_at
-            pause_s = self._due_at - time.monotonic() + _RESOLUTION_S
+            self._timer_for, self._armed_at = self._due_at, now
+            pause_s = self._due_at - now + _RESOLUTION_S
             self._timer = self._thread.loop.call_later(pause_s, self._on_timer)
 
     def _on_timer(self) -> None:

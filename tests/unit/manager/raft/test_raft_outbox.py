@@ -7,6 +7,7 @@ import pytest
 from tests.unit import raft_replay
 from tests.unit.raft_replay import Net
 
+from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.manager.raft.entries import command_of
 from swarmnet.manager.raft.outbox import ThriftyQuorum
 from swarmnet.manager.raft.thread import NullScheduler
@@ -104,6 +105,60 @@ class Led:
         self.net["A"].engine._step_or_fail()
 
 
+def appended(net: Net, follower: str) -> list[int]:
+    """Return the number of entries in each append that is on its way from A to the follower."""
+    messages = map(raft.RaftMessage.FromString, net.queues["A", follower])
+    return [len(each.append.entries) for each in messages if each.HasField("append")]
+
+
+async def test_large_deferred_appends_are_not_merged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    led = Led(tmp_path, monkeypatch)
+    for _ in range(3):
+        led.net["A"].put(bytes(100_000))
+    led.later(0.005)
+    assert appended(led.net, "C") == [2, 1]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_entries_in_flight_are_resent_only_if_lost(tmp_path: Path, is_lost: bool) -> None:
+    net = Net("AB", tmp_path)
+    net["A"].campaign()
+    net.settle()
+    net["A"].put(b"1")
+    net.deliver("A", "B")
+    net["A"].put(b"2")
+    net.deliver("B", "A")
+    net["A"].put(b"3")
+    assert sum(appended(net, "B")) == 2
+    if is_lost:
+        net.drop("A", "B")
+    net.settle()
+    assert net["B"].applied == [b"1", b"2", b"3"]
+
+
+@pytest.mark.parametrize(("names", "idle_s"), [("A", 2.0), ("ABC", 0.2)])
+async def test_engine_sleeps_longer_when_no_work_is_unfinished(
+    tmp_path: Path, names: str, idle_s: float
+) -> None:
+    net = Net(names, tmp_path)
+    net["A"].campaign()
+    net.settle()
+    assert {net[each].engine._step_or_fail() for each in names} == {idle_s}
+    net["A"].engine.renew_data_key()
+    assert net["A"].engine._step_or_fail() == 0.05
+
+
+async def test_idle_leader_wakes_for_its_next_heartbeat(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(raft_replay, "NO_TIMEOUTS", replace(raft_replay.NO_TIMEOUTS, heartbeat_s=0.15))
+    monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: 50.0)
+    net = Net("ABC", tmp_path)
+    net["A"].campaign()
+    net.settle()
+    assert net["A"].engine._step_or_fail() == pytest.approx(0.15)
+
+
 async def test_deferred_follower_gets_several_writes_in_one_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,6 +170,7 @@ async def test_deferred_follower_gets_several_writes_in_one_batch(
     assert net["A"].acknowledged == [b"1", b"2"]
     assert not net.queues["A", "C"]
     led.later(0.005)
+    assert [count for count in appended(net, "C") if count] == [2]
     net.deliver("A", "C")
     assert [command_of(each.command) for each in net["C"].stored.journal.entries[-2:]] == [b"1", b"2"]
 

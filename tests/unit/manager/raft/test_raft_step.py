@@ -94,7 +94,7 @@ def test_large_batch_is_split() -> None:
 def test_results_are_delivered_in_order_in_time_slices() -> None:
     done: list[int] = []
     loop: deque[Callable[[], None]] = deque()
-    results = Results(loop.append, lambda error: pytest.fail(str(error)), clock=lambda: len(done) * 0.001)
+    results = Results(loop.append, lambda error: pytest.fail(str(error)), clock=lambda: len(done) * 0.004)
 
     def add(*numbers: int) -> None:
         for number in numbers:

@@ -38,6 +38,10 @@ class Erasure:
         self._clock = clock
         self._retry_at = 0.0
 
+    @property
+    def in_progress(self) -> bool:
+        return bool(self._keys.old)
+
     def begin(self, applied_index: int) -> None:
         """Create a new data key, to erase everything deleted up to `applied_index`.
 

@@ -215,7 +215,7 @@ class Segments:
 
     def _track_indexes(self, frame: raft.RaftJournalFrame) -> None:
         """Update the next log index and each segment's lowest index from a frame written to the Raft log."""
-        for record in frame.records:
+        for record in frame.records[:]:
             match record.WhichOneof("record"):
                 case "truncate_from":
                     self._next_index = low = record.truncate_from

@@ -145,12 +145,13 @@ def _encode_append(message: Message, append: raft.RaftAppend) -> None:
     append.commit_index = message["commit_index"]
     append.previous_index = message["prevLogIdx"]
     append.previous_term = message["prevLogTerm"]
+    add = append.entries.add
     for each in message["entries"]:
-        entries.fill(append.entries.add(), each)
+        entries.fill(add(), each)
 
 
 def _decode_append(append: raft.RaftAppend, term: int) -> Message:
-    appended = [entries.from_proto(each) for each in append.entries]
+    appended = [entries.from_proto(each) for each in append.entries[:]]
     expected = range(append.previous_index + 1, append.previous_index + 1 + len(appended))
     if append.previous_index < entries.FIRST_INDEX or [each.index for each in appended] != list(expected):
         raise ValueError("Raft append has entries whose indexes are invalid or not consecutive")

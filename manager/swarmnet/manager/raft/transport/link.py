@@ -268,15 +268,18 @@ async def _connect(member: Member, context: ssl.SSLContext, handler: Link | _Nul
 
 def batches(messages: Sequence[raft.RaftMessage]) -> Iterator[bytes]:
     """Yield the messages, in order, as encoded RaftBatches of limited size."""
-    batch, size = raft.RaftBatch(), 0
+    parts: list[bytes] = []
+    size = 0
     for message in messages:
-        batch.messages.append(message)
-        size += message.ByteSize()
+        batch = raft.RaftBatch()
+        batch.messages.add().CopyFrom(message)  # `append` and `ByteSize` would each encode it once more
+        parts.append(batch.SerializeToString())
+        size += len(parts[-1])
         if size >= _BATCH_BYTES:
-            yield batch.SerializeToString()
-            batch, size = raft.RaftBatch(), 0
-    if batch.messages:
-        yield batch.SerializeToString()
+            yield b"".join(parts)
+            parts, size = [], 0
+    if parts:
+        yield b"".join(parts)
 
 
 class Absence(enum.IntEnum):

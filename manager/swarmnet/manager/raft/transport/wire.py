@@ -425,7 +425,7 @@ class Wire:
 
     def _handle_batch(self, connection: Connection, node_id: str, batch: raft.RaftBatch) -> None:
         """Deliver a batch, entirely or not at all, if it came over the peer's newest connection."""
-        decoded = [(message.term, codec.decode(message)) for message in batch.messages]
+        decoded = [(message.term, codec.decode(message)) for message in batch.messages[:]]
         if self._sessions.get(node_id) is not connection or self._events is None:
             return
         if batch.HasField("hello"):
