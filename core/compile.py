@@ -23,9 +23,9 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 CORE: Final = (
     "audit",
     *(f"network/{each}" for each in ("addresses", "endpoints", "entitlement", "index", "gossip/*")),
-    "network/keys/replay",
+    *(f"network/{each}" for each in ("dns_messages", "dns_names", "keys/replay")),
     *(f"orchestrator/{each}" for each in ("placement", "references", "task_endpoints")),
-    *(f"store/{each}" for each in ("conflicts", "events", "history", "requests", "state")),
+    *(f"store/{each}" for each in ("calls", "conflicts", "events", "history", "requests", "state")),
 )
 RAFT: Final = (
     *("acceptance", "candidacy", "election", "engine", "entries", "guard", "node", "outbox", "pending"),

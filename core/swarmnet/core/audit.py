@@ -37,20 +37,22 @@ class Audit:
     def facts(self, changes: Sequence[Event]) -> list[Facts]:
         """Return the audit events of the command's changes, after they were applied."""
         events = CollectedEvents()
-        scopes = {_id_of(each): each for each in changes if each.kind is types.KeyScope}
-        nodes = {_id_of(each): each for each in changes if each.kind is types.Node}
-        gained = self._add_entitlement_events(events, nodes)
-        for change in scopes.values():
+        gained = self._add_entitlement_events(events, changes)
+        for change in {_id_of(each): each for each in changes if each.kind is types.KeyScope}.values():
             _add_scope_events(events, self._state, change, gained)
         for change in changes:
             _add_object_events(events, change)
         return events.facts()
 
     def _add_entitlement_events(
-        self, events: CollectedEvents, nodes: Mapping[str, Event]
+        self, events: CollectedEvents, changes: Sequence[Event]
     ) -> set[tuple[str, str]]:
         """Add audit events for keys that nodes gained or lost. Return the gained (key scope, node) pairs."""
-        moves, gained = self._state.get_index(EndpointIndex).take_moves(), set()
+        moves = self._state.get_index(EndpointIndex).take_moves()
+        gained: set[tuple[str, str]] = set()
+        if not moves and not self._before:
+            return gained
+        nodes = {_id_of(each): each for each in changes if each.kind is types.Node}
         for node_id in sorted(self._before.keys() | moves.keys()):
             change, after = nodes.get(node_id), scopes_of(self._state, node_id)
             if (before := self._before.get(node_id)) is None:  # only its endpoints changed

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable
+from functools import cache
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -70,21 +71,30 @@ def call_of(request: Any, node_id: str = "") -> Call:
     return Call(request.request_id, sha256(encoded).digest()[:_DIGEST_BYTES], node_id)
 
 
-def _canonical(value: Any) -> object:
+def _canonical(value: Message) -> object:
     """Convert a message to lists and scalars. Its wire encoding may differ between protobuf libraries."""
-    if not isinstance(value, Message):
-        return value
     fields: list[tuple[int, object]] = []
     for field, content in value.ListFields():
-        if field.full_name in _NOT_DIGESTED:
-            fields.append((field.number, None))
-        elif not field.is_repeated:
-            fields.append((field.number, _canonical(content)))
-        elif field.message_type is not None and field.message_type.GetOptions().map_entry:
-            fields.append((field.number, [(key, _canonical(content[key])) for key in sorted(content)]))
-        else:
-            fields.append((field.number, [_canonical(each) for each in content]))
+        number, convert = _converter(field)
+        fields.append((number, content if convert is None else convert(content)))
     return fields
+
+
+@cache
+def _converter(field: Any) -> tuple[int, Callable[[Any], object] | None]:
+    """Return a field's number, and the function that makes its value canonical, or None for a scalar."""
+    kind = field.message_type
+    if field.full_name in _NOT_DIGESTED:
+        return field.number, lambda _: None
+    if kind is None:
+        return field.number, list if field.is_repeated else None
+    if not field.is_repeated:
+        return field.number, _canonical
+    if not kind.GetOptions().map_entry:
+        return field.number, lambda items: [_canonical(each) for each in items]
+    if kind.fields_by_name["value"].message_type is None:
+        return field.number, lambda items: [(key, items[key]) for key in sorted(items)]
+    return field.number, lambda items: [(key, _canonical(items[key])) for key in sorted(items)]
 
 
 def reused(request_id: str) -> InvalidArgument:

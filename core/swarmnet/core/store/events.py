@@ -81,7 +81,8 @@ class CollectedEvents:
         reason: str = "",
         **attributes: str,
     ) -> None:
-        group = (type_, action, tuple(sorted(nodes)), reason, tuple(sorted(attributes.items())))
+        pairs = tuple(sorted(attributes.items())) if attributes else ()
+        group = (type_, action, tuple(sorted(nodes)) if nodes else (), reason, pairs)
         self._subjects.setdefault(group, []).append(subject)
 
     def facts(self) -> list[Facts]:
@@ -212,7 +213,7 @@ class _Category:
         del self.events[event]
         self._size -= event.size
         share.size -= event.size
-        if not self._exceeds(share):
+        if source and not self._exceeds(share):
             self._over_share.discard(source)
         if not share.events:
             del self._shares[source]

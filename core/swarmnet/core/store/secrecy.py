@@ -14,12 +14,13 @@ from google.protobuf.message import Message
 
 from swarmnet.api.v1 import store_pb2 as store
 
-_KINDS: Final = (store.ClusterSecrets, store.ScopeSecrets, store.SecretData)
+SECRET_KINDS: Final = (store.ClusterSecrets, store.ScopeSecrets, store.SecretData)
 """The kinds that only managers may see, and whose secrets are erased from disk after removal. Marked fields
 of other kinds are only redacted.
 """
 _SECRETS: Final[Mapping[type[Message], Sequence[FieldDescriptor]]] = {
-    kind: [field for field in kind.DESCRIPTOR.fields if field.GetOptions().debug_redact] for kind in _KINDS
+    kind: [field for field in kind.DESCRIPTOR.fields if field.GetOptions().debug_redact]
+    for kind in SECRET_KINDS
 }
 
 

@@ -38,7 +38,7 @@ from swarmnet.core.store.objects import (
     event_as_change,
 )
 from swarmnet.core.store.requests import AppliedRequests
-from swarmnet.core.store.secrecy import secrets_in
+from swarmnet.core.store.secrecy import SECRET_KINDS, secrets_in
 
 __all__ = [
     "TABLES",
@@ -198,22 +198,27 @@ class State:
     def _change(self, written: Written, index: int, at: Timestamp) -> Event | None:
         """Apply one write and return its change event, or None if it only raises a conflict key's version."""
         name, new, remove = written
-        meta = new.meta
+        kind, meta = type(new), new.meta
+        id_ = meta.id
         self._versions[name] = index
-        if is_row(name, meta.id):
-            self._rows[meta.id] = index
+        if is_row(name, id_):
+            self._rows[id_] = index
             return None
-        old = self._tables[name].get(meta.id)
-        if old is not None and (held := secrets_in(old)) and held - (set() if remove else secrets_in(new)):
+        old = self._tables[name].get(id_)
+        if (
+            old is not None
+            and kind in SECRET_KINDS
+            and secrets_in(old) - (set() if remove else secrets_in(new))
+        ):
             self.erased_index = index
         if remove:
-            self._replace(name, old, None)
-            return Event(type(new), old, None, index)
+            self._replace(name, id_, old, None)
+            return Event(kind, old, None, index)
         meta.version = index
         meta.created_at.CopyFrom(old.meta.created_at if old is not None else at)
         meta.updated_at.CopyFrom(at)
-        self._replace(name, old, new)
-        return Event(type(new), old, new, index)
+        self._replace(name, id_, old, new)
+        return Event(kind, old, new, index)
 
     def _log_events(
         self, facts: Sequence[Facts], events: Sequence[types.Event], index: int, at: Timestamp
@@ -231,12 +236,12 @@ class State:
         self._versions["event"] = index
         return tuple(logged)
 
-    def _replace(self, table: str, old: Object | None, new: Object | None) -> None:
+    def _replace(self, table: str, id_: str, old: Object | None, new: Object | None) -> None:
         """Put or remove an object, and update the indexes. All table changes go through here."""
         if new is not None:
-            self._tables[table][new.meta.id] = new
+            self._tables[table][id_] = new
         elif old is not None:
-            del self._tables[table][old.meta.id]
+            del self._tables[table][id_]
         for update, index in self._updaters[table]:
             update(index, old, new)
         if (name_of := NAMES.get(table)) is None:
@@ -245,11 +250,11 @@ class State:
         name = name_of(new) if new is not None else None
         if old is not None and (old_name := name_of(old)) != name:
             same = names[old_name]
-            del same[old.meta.id]
+            del same[id_]
             if not same:
                 del names[old_name]
         if new is not None and name is not None:
-            names.setdefault(name, {})[new.meta.id] = new
+            names.setdefault(name, {})[id_] = new
 
     def freeze(self, join: Callable[[Iterable[bytes]], bytes] = b"".join) -> Callable[[], bytes]:
         """Take a cheap copy of the state, and return a function that encodes it as a Snapshot on any thread.
@@ -283,7 +288,7 @@ class State:
                 self._rows[written.object.meta.id] = written.object.meta.version
             else:
                 # Copied, because a submessage would keep the whole snapshot in memory.
-                self._replace(written.table, None, copy_of(written.object))
+                self._replace(written.table, written.object.meta.id, None, copy_of(written.object))
         for name, kind in self.schema.saved.items():
             if name in snapshot.indexes:
                 self._indexes[kind].restore(snapshot.indexes[name])
@@ -406,9 +411,10 @@ class Transaction:
         self._write(obj, remove=True)
 
     def _write(self, obj: Object, *, remove: bool) -> None:
-        table = TABLES[type(obj)]
-        self._read.setdefault((table, obj.meta.id), obj.meta.version)
-        self._changes[table, obj.meta.id] = change = store.Change(remove=remove)
+        table, meta = TABLES[type(obj)], obj.meta
+        key = (table, meta.id)
+        self._read.setdefault(key, meta.version)
+        self._changes[key] = change = store.Change(remove=True) if remove else store.Change()
         getattr(change, table).CopyFrom(obj)
 
     def add_event(self, event: types.Event) -> None:
@@ -432,7 +438,8 @@ class Transaction:
             command.changes.add().CopyFrom(change)  # `extend` encodes and decodes it
         for row in changed_rows(self._changes, self._state.stored, self._state.schema.conflict_keys):
             command.changes.add().scope_secrets.meta.id = row
-        command.events.extend(self._events)
+        if self._events:
+            command.events.extend(self._events)
         return command
 
 

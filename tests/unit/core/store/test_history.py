@@ -9,7 +9,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.store.history import KEPT_BYTES, KEPT_CHANGES, History
 from swarmnet.core.store.objects import WATCHABLE
-from swarmnet.core.store.secrecy import _KINDS as SECRET_KINDS
+from swarmnet.core.store.secrecy import SECRET_KINDS
 from swarmnet.core.store.state import Event
 
 

@@ -246,7 +246,7 @@ state.restore(sys.stdin.buffer.read())
 whole = resident_mib()
 configs = state._tables["config"]
 for id_ in list(configs)[1:]:
-    state._replace("config", configs[id_], None)
+    state._replace("config", id_, configs[id_], None)
 print(whole - resident_mib())
 """
 

@@ -145,7 +145,7 @@ async def renewals_after(manager_store: Store, files: Files, change: Callable[[]
     return waits.qsize()
 
 
-@pytest.mark.parametrize("kind", secrecy._KINDS, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", secrecy.SECRET_KINDS, ids=lambda kind: kind.__name__)
 async def test_removing_any_kind_of_secret_wakes_the_loop(kind: type[Object]) -> None:
     manager_store = Store(new_state())
     held = kind(meta=types.Meta(id="held"))
