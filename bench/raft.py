@@ -1,6 +1,7 @@
-"""Benchmark of three managers against three etcd members: writes, linearizable reads and failover.
+"""Benchmark of three managers against three etcd members: writes, linearizable reads, failover and idle CPU.
 
-    python -m bench.raft [--quick] [--rounds 5] [--seconds 3] [--kills 100] [--only writes|reads|failover]
+    python -m bench.raft [--quick] [--rounds 5] [--seconds 3] [--kills 100]
+                         [--only idle|writes|reads|failover]
 
 Both clusters run on loopback with mutual TLS, on the same disk, and sync before they acknowledge. One client
 process generates the same load for both (raft_load.py). swarmnet is measured through `swarmnet.client`, which
@@ -21,17 +22,21 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from bench.raft_etcd import Etcd
-from bench.raft_load import Client, Cluster, Load, failover, load
+from bench.raft_load import MEMBERS, Client, Cluster, Load, failover, idle_cpu, load
 from bench.raft_swarmnet import Swarmnet
 from bench.report import Report, Target, new_parser, parse, reporting
 
 ROOT: Final = Path(__file__).parents[1]
 TASKS: Final = (1, 16, 64, 256)
-AS_FAST: Final = Target(1.0, of="ratio", at_least=True)
+SETTLE_S: Final = 5.0
 TARGET: Final = {
     "1 writer, p50": Target(1.2, of="ratio"),
-    "64 writers, rate": AS_FAST,
-    "256 writers, rate": AS_FAST,
+    "16 writers, rate": Target(2.0, of="ratio", at_least=True),
+    "64 writers, rate": Target(1.5, of="ratio", at_least=True),
+    "256 writers, rate": Target(1.3, of="ratio", at_least=True),
+    "idle, alone, CPU": Target(5.0),
+    "idle, leader of three, CPU": Target(10.0),
+    "idle, follower, CPU": Target(10.0),
     "leader killed until the next write, p50": Target(0.7),
     "leader killed until the next write, longest": Target(1.5, of="max"),
 }
@@ -97,6 +102,35 @@ async def compare_failover(clusters: Clusters, plan: Plan) -> Figures:
     return {(f"{case}, p50", "s"): taken, (f"{case}, longest", "s"): taken}
 
 
+async def compare_idle(clusters: Clusters, folder: Path, plan: Plan, settle_s: float) -> Figures:
+    """Measure the CPU time of idle members, and of a single member of each kind, all at the same time."""
+    singles: Clusters = (
+        Swarmnet(folder / "one-swarmnet", 1, members=1),
+        Etcd(folder / "one-etcd", 1, members=1),
+    )
+    watched: dict[int, tuple[str, int]] = {}
+    figures: Figures = defaultdict(lambda: ([], []))
+    try:
+        for side in (0, 1):
+            await singles[side].start()
+            watched[singles[side].pid(0)] = "alone", side
+            leader = await clusters[side].leader()
+            for member in range(MEMBERS):
+                watched[clusters[side].pid(member)] = (
+                    "leader of three" if member == leader else "follower",
+                    side,
+                )
+        await asyncio.sleep(settle_s)
+        for _ in range(plan.rounds):
+            for pid, used in (await idle_cpu(watched, plan.seconds)).items():
+                role, side = watched[pid]
+                figures[f"idle, {role}, CPU", "ms/s"][side].append(used)
+    finally:
+        for single in singles:
+            await single.stop()
+    return figures
+
+
 def report_figures(report: Report, figures: Figures, peer_name: str) -> None:
     for (case, unit), (ours, peers) in figures.items():
         report.figure(case, unit, ours, TARGET.get(case), peer=peers, peer_name=peer_name)
@@ -114,6 +148,9 @@ async def measure(report: Report, plan: Plan, only: str) -> None:
         try:
             for cluster in clusters:
                 await cluster.start()
+            if only in ("", "idle"):
+                idle = await compare_idle(clusters, Path(folder), plan, report.wait_s(SETTLE_S))
+                report_figures(report, idle, clusters[1].name)
             if only in ("", "writes"):
                 report_figures(report, await compare_load(clusters, "writer", plan), clusters[1].name)
             if only in ("", "reads"):
@@ -131,7 +168,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--kills", type=int, default=100)
-    parser.add_argument("--only", choices=("writes", "reads", "failover"), default="")
+    parser.add_argument("--only", choices=("idle", "writes", "reads", "failover"), default="")
     options = parse(parser, rounds=1, seconds=0.05, kills=1)
     plan = Plan(1, 1.5, 5) if options.quick else Plan(options.rounds, options.seconds, options.kills)
     if options.smoke:

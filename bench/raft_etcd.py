@@ -1,4 +1,4 @@
-"""A three-member etcd cluster on loopback, with fsync and mutual TLS for peers and clients."""
+"""An etcd cluster on loopback, with fsync and mutual TLS for peers and clients."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class EtcdClient:
 
 
 class Etcd:
-    def __init__(self, folder: Path, keys: int) -> None:
+    def __init__(self, folder: Path, keys: int, members: int = MEMBERS) -> None:
         program = shutil.which("etcd")
         if program is None:
             sys.exit("etcd is not installed: `make bench-raft` installs Debian's etcd-server")
@@ -59,14 +59,15 @@ class Etcd:
         self._program = program
         self.keys = keys
         self._folder = folder
-        self._ports = [free_port() for _ in range(MEMBERS)]
-        self._peer_ports = [free_port() for _ in range(MEMBERS)]
+        self._members = range(members)
+        self._ports = [free_port() for _ in self._members]
+        self._peer_ports = [free_port() for _ in self._members]
         self._processes: dict[int, asyncio.subprocess.Process] = {}
 
     async def start(self) -> None:
         self._folder.mkdir()
         write_certificates(self._folder, _HOST)
-        for member in range(MEMBERS):
+        for member in self._members:
             await self._launch(member)
         await eventually(self._healthy)
         client = self.client(await self.leader())
@@ -76,8 +77,11 @@ class Etcd:
 
     async def leader(self) -> int:
         """Return the leader's index. Raise ValueError if there is no leader."""
-        statuses = [await self._status(member) for member in range(MEMBERS)]
+        statuses = [await self._status(member) for member in self._members]
         return [each.header.member_id for each in statuses].index(statuses[0].leader)
+
+    def pid(self, member: int) -> int:
+        return self._processes[member].pid
 
     def client(self, member: int) -> EtcdClient:
         return EtcdClient(self._folder, self._ports[member])
@@ -100,7 +104,7 @@ class Etcd:
     async def _healthy(self) -> bool:
         """Report whether all members agree on a leader and accept a write."""
         leaders = set()
-        for member in range(MEMBERS):
+        for member in self._members:
             client = self.client(member)
             leaders.add((await client.status()).leader)
             await client.write(0, "healthy")

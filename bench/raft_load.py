@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import count
 from typing import Final, Protocol
@@ -41,7 +41,7 @@ class Client(Protocol):
 
 
 class Cluster(Protocol):
-    """Three members on loopback, each a process with its own directory."""
+    """Members on loopback, each a process with its own directory."""
 
     name: str
     keys: int
@@ -50,6 +50,8 @@ class Cluster(Protocol):
         """Start the members, and return when there is a leader and every key has a value."""
 
     async def leader(self) -> int: ...
+
+    def pid(self, member: int) -> int: ...
 
     def client(self, member: int) -> Client:
         """Return the client that is recommended for high throughput."""
@@ -103,6 +105,18 @@ async def load(
     taken.sort()
     p50, p99 = (taken[len(taken) * percent // 100] * 1e3 for percent in (50, 99))
     return Load(len(taken) / seconds, p50, p99)
+
+
+async def idle_cpu(pids: Iterable[int], seconds: float) -> dict[int, float]:
+    """Wait, and return the milliseconds of CPU time per second that each process used meanwhile."""
+    began, before = time.monotonic(), {pid: _cpu_s(pid) for pid in pids}
+    await asyncio.sleep(seconds)
+    return {pid: 1e3 * (_cpu_s(pid) - used) / (time.monotonic() - began) for pid, used in before.items()}
+
+
+def _cpu_s(pid: int) -> float:
+    """Read a process's CPU clock, as from clock_getcpuclockid(3). /proc counts only in units of 10 ms."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 async def failover(cluster: Cluster) -> float:

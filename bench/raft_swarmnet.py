@@ -1,4 +1,4 @@
-"""Three managers on loopback with default settings, and clients with an operator's certificate."""
+"""Managers on loopback with default settings, and clients with an operator's certificate."""
 
 from __future__ import annotations
 
@@ -55,10 +55,10 @@ class UnaryClient:
 class Swarmnet:
     name = "swarmnet"
 
-    def __init__(self, folder: Path, keys: int) -> None:
+    def __init__(self, folder: Path, keys: int, members: int = MEMBERS) -> None:
         self.keys = keys
         self._folder = folder
-        self._managers = [Manager(folder / f"m{number}") for number in range(MEMBERS)]
+        self._managers = [Manager(folder / f"m{number}") for number in range(members)]
         self._credentials: Identity | None = None
 
     async def start(self) -> None:
@@ -84,6 +84,11 @@ class Swarmnet:
         nodes = await self._managers[0].nodes()
         (leader,) = (view.node.address for view in nodes if view.manager_status == "Leader")
         return [each.address for each in self._managers].index(leader)
+
+    def pid(self, member: int) -> int:
+        process = self._managers[member].process
+        assert process is not None, "not started"
+        return process.pid
 
     def client(self, member: int) -> SwarmnetClient:
         return SwarmnetClient(self._issued(), self._managers[member].address)
@@ -112,7 +117,7 @@ class Swarmnet:
         for manager in self._managers:
             nodes = await manager.nodes()
             statuses = sorted(view.manager_status for view in nodes)
-            if statuses != ["Leader", "Reachable", "Reachable"]:
+            if statuses != ["Leader"] + ["Reachable"] * (len(self._managers) - 1):
                 return False
         return True
 
