@@ -50,7 +50,13 @@ from swarmnet.manager.server.admission import Rpc
 from swarmnet.manager.server.bootstrap import BootstrapService, CertificateService, Issuer
 from swarmnet.manager.server.connection_limits import ConnectionLimiter
 from swarmnet.manager.server.identity import Caller, UnlistedKey, current_caller
-from swarmnet.manager.server.key_check import LocalKeyCheck, check_key, list_older_client, list_own_key
+from swarmnet.manager.server.key_check import (
+    ListedClients,
+    LocalKeyCheck,
+    check_key,
+    list_older_client,
+    list_own_key,
+)
 from swarmnet.manager.server.peer_tls import PeerSecurity
 from swarmnet.manager.server.peers import Peers
 from swarmnet.manager.server.pipeline import Pipelines
@@ -97,6 +103,7 @@ class ActiveManager:
         self._local_keys = LocalKeyCheck(self.store.state, self._is_current, self._note_unlisted_peer)
         self._security = PeerSecurity(lambda: self.credentials, self._local_keys.judge)
         self._wire = Wire(me, self._security, self.refused)
+        self._listed_clients = ListedClients(self.store.state)
         self._lag = LoopLag()
         self._refusals = Refusals(self._record_refusals)
         self._notices = ManagerNotices(self.store.state, self.store.record_events, self.leads)
@@ -173,12 +180,15 @@ class ActiveManager:
 
         Dispatcher calls are refused until the control loops run, because earlier reports would be lost.
         """
+        self._lag.expect_work()
         caller = current_caller()
         confirms_itself = hasattr(getattr(self._servicers[rpc.service], rpc.name), "confirms_itself")
         if not (confirms_itself and caller.is_client and not caller.via):
             await self.store.read_barrier()
         if rpc.service == DISPATCHER and not self._leadership.running:
             raise NoLeader
+        if self._listed_clients.includes(caller):
+            return
         self._check_member(caller, rpc.service)
         node = self.store.state.get(types.Node, caller.node_id) if rpc.service == DISPATCHER else None
         if node is not None and node.role != types.ROLE_WORKER:

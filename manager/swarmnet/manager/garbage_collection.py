@@ -22,7 +22,13 @@ from typing import Final
 
 from google.protobuf.message import Message
 
+from swarmnet.host.aio.ticks import until_tick_s
+
 _YOUNG_INTERVAL_S: Final = 0.1
+_YOUNG_OBJECTS: Final = 15_000
+_LONGEST_INTERVAL_S: Final = 0.5
+"""Fewer than _YOUNG_OBJECTS wait this long: most belong to calls in progress and need no collector."""
+_IDLE_OBJECTS: Final = 500
 _GROWTH_FACTOR: Final = 1.5
 _MIN_GROWTH_BLOCKS: Final = 500_000
 """The growth in allocated blocks (about 50 MiB) below which a full collection is not worthwhile."""
@@ -71,7 +77,7 @@ def freeze_startup_objects() -> None:
 
 
 async def collect_incrementally() -> None:
-    """Collect young objects every 0.1 s, and all objects after a long-lived connection closes or memory has
+    """Collect young objects on a timer, and all objects after a long-lived connection closes or memory has
     grown a lot. Never returns.
     """
     gc.disable()
@@ -82,13 +88,14 @@ async def collect_incrementally() -> None:
         clock() + _AT_LEAST_EVERY_S,
     )
     seen, wanted, idle_at = CLOSED_CONNECTIONS.count, False, 0.0
+    young = _IDLE_OBJECTS
     while True:
-        cpu_s = time.thread_time()
-        await asyncio.sleep(_YOUNG_INTERVAL_S)
-        _untrack_messages()
+        cpu_s, slept_at = time.thread_time(), clock()
+        await _wait_for_young_objects(is_idle=young < _IDLE_OBJECTS)
+        young = _untrack_messages()
         gc.collect(1)
         began = clock()
-        if time.thread_time() - cpu_s > _IDLE_SHARE * _YOUNG_INTERVAL_S:
+        if time.thread_time() - cpu_s > _IDLE_SHARE * min(began - slept_at, _LONGEST_INTERVAL_S):
             idle_at = began + _ENDING_S
         if not wanted and CLOSED_CONNECTIONS.count != seen:
             seen, wanted, due = CLOSED_CONNECTIONS.count, True, max(due, began + _ENDING_S)
@@ -104,12 +111,25 @@ async def collect_incrementally() -> None:
             latest = began + _AT_LEAST_EVERY_S
 
 
-def _untrack_messages() -> None:
-    """Hide new protobuf messages, and small dicts of them, from the collector. Reference
-    counting frees them."""
-    for young in gc.get_objects(0):
+async def _wait_for_young_objects(*, is_idle: bool) -> None:
+    """Sleep until a young collection is due. An idle manager does not wake up to count its objects."""
+    interval_s = _LONGEST_INTERVAL_S if is_idle else _YOUNG_INTERVAL_S
+    for _ in range(round(_LONGEST_INTERVAL_S / interval_s)):
+        await asyncio.sleep(until_tick_s(interval_s))
+        if len(gc.get_objects(0)) >= _YOUNG_OBJECTS:
+            return
+
+
+def _untrack_messages() -> int:
+    """Hide new protobuf messages, and small dicts of them, from the collector. Reference counting frees them.
+
+    Return the number of young objects.
+    """
+    objects = gc.get_objects(0)
+    for young in objects:
         if isinstance(young, Message) or (type(young) is dict and _is_index(young)):
             _untrack(young)
+    return len(objects)
 
 
 def _is_index(table: dict[object, object]) -> bool:

@@ -32,6 +32,7 @@ class Cycle:
 async def blocks(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> AsyncIterator[list[int]]:
     """Run the collector, and yield the allocated block count that it sees."""
     allocated = [100]
+    monkeypatch.setattr(garbage_collection, "_LONGEST_INTERVAL_S", 0.1)
     for name, value in getattr(request, "param", {}).items():
         monkeypatch.setattr(garbage_collection, name, value)
     monkeypatch.setattr(garbage_collection, "CLOSED_CONNECTIONS", garbage_collection.ClosedConnections())
@@ -47,6 +48,12 @@ async def blocks(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 async def test_young_garbage_is_freed_promptly(blocks: list[int]) -> None:
     dropped = weakref.ref(Cycle())
     await until(lambda: dropped() is None)
+
+
+@pytest.mark.parametrize("blocks", [{"_LONGEST_INTERVAL_S": 1e6}], indirect=True)
+async def test_many_young_objects_are_collected_early(blocks: list[int]) -> None:
+    dropped = [weakref.ref(Cycle()) for _ in range(garbage_collection._YOUNG_OBJECTS)]
+    await until(lambda: dropped[0]() is None)
 
 
 async def test_old_garbage_is_freed_once_memory_has_grown(blocks: list[int]) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import time
 from pathlib import Path
 
+import pytest
 from tests.unit.local_raft import commit, fill, node
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -52,6 +53,34 @@ async def test_blocking_work_counts_as_busy_and_descheduling_does_not() -> None:
     assert late > 0.25 > working
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
+
+
+@pytest.mark.parametrize(
+    ("cpu_share", "requested", "ticks"), [(0.0, False, 2), (0.5, False, 50), (0.0, True, 25)]
+)
+async def test_probe_slows_down_only_while_the_manager_is_idle(
+    monkeypatch: pytest.MonkeyPatch, cpu_share: float, requested: bool, ticks: int
+) -> None:
+    clock = Clock()
+    lag = LoopLag(clock, lambda: cpu_share * clock.now)
+
+    async def ticks_in_a_second() -> int:
+        before = sum(lag.late.counts)
+        for _ in range(1000):
+            clock.now += 0.001
+            await asyncio.sleep(0)
+        return sum(lag.late.counts) - before
+
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "time", clock)
+        running = asyncio.create_task(lag.run())
+        await ticks_in_a_second()
+        if requested:
+            lag.expect_work()
+        counted = await ticks_in_a_second()
+        running.cancel()
+    assert counted == pytest.approx(ticks, rel=0.15, abs=1)
+    assert lag.responsive_time() == clock.now, "a long interval is not a stall"
 
 
 def test_lag_is_exported_as_metrics() -> None:

@@ -38,6 +38,7 @@ from swarmnet.core.identity.listed_keys import (
 )
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
+from swarmnet.host.aio.ticks import until_tick_s
 from swarmnet.manager.ca.authority import subject_of
 from swarmnet.manager.raft.transport.trust import Trust
 from swarmnet.manager.server.identity import NODE_ROLES, Caller, CallerRole, UnlistedKey
@@ -141,6 +142,30 @@ async def list_own_key(store: Store, node_id: str, credential: Credential) -> No
     await store.transact(decide)
 
 
+class ListedClients:
+    """A quick check for the usual caller: a current client that connects directly, with an allowlisted key.
+
+    Such a caller passes `check_recognized` and `check_key`, and needs no `list_older_client`.
+    """
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._last: Caller | None = None
+        self._last_index = 0
+
+    def includes(self, caller: Caller) -> bool:
+        """Report whether the caller is such a client. The last match holds until the state changes."""
+        if caller is self._last and self._state.index == self._last_index:  # `==` ignores the key
+            return True
+        client = known_client(self._state, caller.node_id) if caller.is_client and not caller.via else None
+        if client is None or client.removed or (client.read_only and caller.role is not CallerRole.READER):
+            return False
+        if not is_listed(client.listed_keys, caller.credential):
+            return False
+        self._last, self._last_index = caller, self._state.index
+        return True
+
+
 class LocalKeyCheck:
     """Checks keys against the local state, for Raft and for calls that are served without the leader.
 
@@ -169,7 +194,7 @@ class LocalKeyCheck:
         self._current_at = self._clock()
         while True:
             self.refresh()
-            await asyncio.sleep(_TICK_S)
+            await asyncio.sleep(until_tick_s(_TICK_S))
 
     def refresh(self) -> None:
         """Cache the state that `judge` needs to check peer certificates but cannot read on Raft's thread."""

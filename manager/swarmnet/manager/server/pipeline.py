@@ -32,7 +32,7 @@ from swarmnet.host.aio.outbox import Outbox
 from swarmnet.host.daemon.tracing import TRACEPARENT, TRACING
 from swarmnet.manager.server.admission import FORWARDED_CREDENTIAL, FORWARDED_NODE, FORWARDED_ROLE, RPCS, Rpc
 from swarmnet.manager.server.forward import Gateway
-from swarmnet.manager.server.identity import current_caller, set_caller
+from swarmnet.manager.server.identity import Caller, current_caller, set_caller
 from swarmnet.manager.server.interceptor import Interceptor
 from swarmnet.manager.server.quotas import Release, nothing_to_release
 
@@ -52,6 +52,8 @@ _STOPPING: Final = "this manager is stopping"
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 Metadata: TypeAlias = tuple[tuple[str, str], ...]
+Admitted: TypeAlias = dict[tuple[str, Metadata], Caller]
+"""The admitted callers, by path and metadata. Only calls that arrived together share it."""
 
 
 class Pipelines:
@@ -219,18 +221,17 @@ class _Stream:
 
     async def _read_calls(self) -> None:
         while (raw := await self._context.read()) is not grpc.aio.EOF:
+            admitted: Admitted = {}
             for number, call in enumerate(_decoded(raw).calls, start=1):
-                await self._wait_for_capacity()
-                self._begin(call)
+                while self._unwritten >= PIPELINE_CALLS:
+                    self._capacity_freed.clear()
+                    await self._capacity_freed.wait()
+                    admitted = {}
+                self._begin(call, admitted)
                 if number % _BATCH == 0:
                     await asyncio.sleep(0)
 
-    async def _wait_for_capacity(self) -> None:
-        while self._unwritten >= PIPELINE_CALLS:
-            self._capacity_freed.clear()
-            await self._capacity_freed.wait()
-
-    def _begin(self, request: control.PipelineCall) -> None:
+    def _begin(self, request: control.PipelineCall, admitted: Admitted) -> None:
         if request.id in self._tasks:
             raise InvalidArgument(
                 f"a call with the id {request.id} is still in progress in this stream",
@@ -238,13 +239,13 @@ class _Stream:
             )
         call = _Call(self._peer, request, self._loop)
         self._unwritten += 1
-        self._tasks[call.id] = self._loop.create_task(self._run(call))
+        self._tasks[call.id] = self._loop.create_task(self._run(call, admitted))
 
-    async def _run(self, call: _Call) -> None:
+    async def _run(self, call: _Call, admitted: Admitted) -> None:
         if call.timeout_s is not None:
             self._deadlines.add(call, call.timeout_s)
         try:
-            self._answer(call, response=await self._response(call))
+            self._answer(call, response=await self._response(call, admitted))
         except asyncio.CancelledError:
             if (cancellation := self._cancellation_error(call)) is None:
                 raise  # the client has disconnected
@@ -256,7 +257,7 @@ class _Stream:
             del self._tasks[call.id]
             self._deadlines.discard(call)
 
-    async def _response(self, call: _Call) -> bytes:
+    async def _response(self, call: _Call, admitted: Admitted) -> bytes:
         call.release = await self._interceptor.quotas.begin_call(current_caller(), call.size_bytes)
         if (rpc := call.rpc) is None:
             raise InvalidArgument(
@@ -265,7 +266,11 @@ class _Stream:
             )
         _check_size("a request", call.request, PIPELINE_CALL_BYTES, "Split it into smaller requests.")
         with TRACING.span(rpc.path[1:], call):
-            set_caller(await self._interceptor.admit(rpc.path, call))
+            key = rpc.path, call.invocation_metadata()
+            # A call with a quota may have waited for long, so an earlier decision may be out of date.
+            if (caller := admitted.get(key)) is None or call.release is not nothing_to_release:
+                caller = admitted[key] = await self._interceptor.admit(rpc.path, call)
+            set_caller(caller)
             response = await self._gateway.unary(rpc, call.request, call)
         _check_size("a response", response, PIPELINE_ANSWER_BYTES, "Request fewer objects, by name.")
         return response

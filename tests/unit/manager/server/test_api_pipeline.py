@@ -198,6 +198,17 @@ async def test_each_call_is_checked_against_its_own_roles(listeners: Listeners) 
         assert "swarmnet-manager may not call /swarmnet.api.v1.Control/GetConfig" in error.message
 
 
+async def test_calls_of_one_message_share_no_privileges(listeners: Listeners) -> None:
+    worker = control.PipelineCaller(node_id=WORKER, role="swarmnet-worker")
+    async with pipe_to(listeners, AS_MANAGER) as pipe:
+        _, *errors = await asyncio.gather(
+            pipe.call("GetCluster", GET_CLUSTER),
+            refused(pipe.call("GetConfig", get("c1"))),
+            refused(pipe.call("GetCluster", GET_CLUSTER, forwarded=worker)),
+        )
+    assert [type(each) for each in errors] == [PermissionDenied] * 2
+
+
 async def test_manager_may_forward_for_another_caller(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     forwarded_caller = control.PipelineCaller(node_id=CLIENT, role="swarmnet-client")
     async with pipe_to(listeners, AS_MANAGER) as pipe:

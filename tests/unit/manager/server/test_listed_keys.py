@@ -17,8 +17,14 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT, V0_2
 from swarmnet.core.errors import PermissionDenied, Unauthenticated
 from swarmnet.core.identity.certificates import parse_certificates
-from swarmnet.core.identity.clients import legacy_client, put_client
-from swarmnet.core.identity.listed_keys import CLIENT_KEYS, PENDING_KEYS, credential_in, mark_keys_stale
+from swarmnet.core.identity.clients import legacy_client, put_client, remove_client
+from swarmnet.core.identity.listed_keys import (
+    CLIENT_KEYS,
+    PENDING_KEYS,
+    add_client_key,
+    credential_in,
+    mark_keys_stale,
+)
 from swarmnet.core.identity.session_proof import renewal_message
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
@@ -28,7 +34,7 @@ from swarmnet.manager.cluster import root_rotation
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
 from swarmnet.manager.raft.transport.trust import Trust
 from swarmnet.manager.server.identity import Caller, CallerRole, UnlistedKey, set_caller
-from swarmnet.manager.server.key_check import BEHIND_S, LocalKeyCheck, check_key, list_own_key
+from swarmnet.manager.server.key_check import BEHIND_S, ListedClients, LocalKeyCheck, check_key, list_own_key
 
 W1, WORKER, MANAGER = "node-w1", CallerRole.WORKER, CallerRole.MANAGER
 DAY = timedelta(days=1)
@@ -243,3 +249,18 @@ async def test_raft_refuses_an_unlisted_key_unless_this_manager_may_be_behind(sw
     keys.check(caller_of(unlisted_pem))
     current = True
     assert verdicts() == [Trust.REFUSED, Trust.REFUSED]
+
+
+async def test_quick_check_accepts_only_a_current_client_with_its_own_key_and_role(swarm: Keys) -> None:
+    caller, other_key = (caller_of(swarm.signed("c" * 25, CallerRole.READER)) for _ in range(2))
+    state, client = swarm.store.state, legacy_client(caller.node_id, swarm.now, read_only=True)
+    listed = ListedClients(state)
+    assert not listed.includes(caller)
+    assert caller.credential is not None
+    add_client_key(client, caller.credential)
+    local.commit(state, lambda transaction: put_client(transaction, client))
+    assert listed.includes(caller)
+    others = other_key, replace(caller, role=CallerRole.CLIENT), replace(caller, via=HERE)
+    assert not any(map(listed.includes, others))
+    local.commit(state, lambda transaction: remove_client(transaction, client))
+    assert not listed.includes(caller)
