@@ -26,7 +26,7 @@ FIGURES: Final = {
     "logs": 6,
     "loops": 4,
     "policy": 4,
-    "raft": 14,
+    "raft": 17,
     "scale": 7,
     "size": 18,
 }
