@@ -1,4 +1,4 @@
-"""Every command and option that a message or the manual mentions exists."""
+"""Every command and option that a message or the manual mentions exists, and is safe to paste."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import pytest
 from tests.unit.repo.test_destructive_advice import ROOT, ROOTS, texts
 
 from swarmnet.cli.main import cli
+from swarmnet.core.docker.http_errors import with_docker_commands
 
 NAMED: Final = re.compile(r"[`']swarmnet ([a-z-][^`']*)[`']")
 ADVISED: Final = re.compile(r"^ *swarmnet (?!has |chooses )([a-z-].*)", re.MULTILINE)
@@ -20,8 +21,47 @@ ADVISED: Final = re.compile(r"^ *swarmnet (?!has |chooses )([a-z-].*)", re.MULTI
 TYPED: Final = re.compile(r"^ {4}(?:.*[#|$(] ?)?swarmnet ([a-z-].*)", re.MULTILINE)
 RUNS_A_PROGRAM: Final = {"create", "run", "exec", "kernel", "attach"}
 """Commands whose arguments include another program with its own options."""
-DOCKER_ONLY: Final = "create"
-"""Docker's error text mentions `swarmnet create`, which does not exist."""
+PROGRAMS: Final = "swarmnet|docker|export|chmod|chown|ip|modprobe|nft|sysctl|systemctl|firewall-cmd|apt-get"
+SUGGESTED: Final = re.compile(
+    rf"`([^`]*)`|'(swarmnet [^']*)'|(?:^ *|: +)((?:{PROGRAMS}) (?!has |chooses |reads |«)[^`\n]*)",
+    re.MULTILINE,
+)
+"""A command in a message: in quotes, or up to the end of the line."""
+SAFE_FIELD: Final = re.compile(
+    r"shlex\.(quote|join)\(.*\)|[A-Z_]+(\[\w+\])?|.*(\.meta\.id|_id|\.spec\.name)|(network|client)\.name"
+)
+"""Quoted text, constants, IDs, and the names of stored objects, which `check_name` has accepted."""
+NEEDS_NO_QUOTES: Final = {
+    # Words from the source code
+    "cli/commands/stack/deploy.py": {"noun"},
+    "cli/commands/swarm/ca.py": {"kind"},
+    "cli/doctor/programs.py": {"' '.join(dict.fromkeys((PACKAGES.get(name, name) for name in names)))"},
+    "cli/doctor/host_checks.py": {"kind", "modules"},
+    "host/node/enrol.py": {"wanted"},
+    "manager/control/lookup.py": {"command"},
+    # Validated names
+    "cli/commands/network/service_path.py": {"hop.network", "name"},
+    "cli/commands/service/convergence.py": {"name"},
+    "cli/commands/swarm/command.py": {"token"},
+    "cli/docker_api/networks.py": {"min(others)"},
+    "cli/doctor/swarm_health.py": {"name"},
+    "core/network/networks.py": {"option", "request.name"},
+    "manager/control/configs.py": {"request.name"},
+    "manager/control/networks.py": {"name"},
+    "manager/control/node_queries/service_path.py": {"name"},
+    "manager/control/secrets.py": {"request.name"},
+    "manager/control/services.py": {"taken"},
+    "manager/control/specs/references.py": {"command", "min(users)", "name"},
+    "manager/control/specs/warnings.py": {"service"},
+    "manager/orchestrator/rollbacks.py": {"name"},
+    # Text that is already shell syntax
+    "cli/commands/network/cluster_store.py": {"what"},
+    "cli/commands/swarm/backup.py": {"host"},
+    "cli/doctor/other_firewalls.py": {"place", "rule", "' '.join((each.firewalld for each in needs))"},
+    "core/docker/containers.py": {"command_line"},
+    "core/errors.py": {"what"},
+}
+"""The other fields that may appear unquoted in a suggested command, by file."""
 
 
 def find_unknown(command_line: str) -> str:
@@ -61,8 +101,8 @@ def _has_option(command: click.Command, word: str) -> bool:
     )
 
 
-def messages() -> Iterator[tuple[str, str]]:
-    for path in (path for root in ROOTS for path in (ROOT / root / "swarmnet").rglob("*.py")):
+def messages(roots: tuple[str, ...] = ROOTS) -> Iterator[tuple[str, str]]:
+    for path in (path for root in roots for path in (ROOT / root / "swarmnet").rglob("*.py")):
         for text in texts(ast.parse(path.read_text())):
             yield from ((path.name, each) for each in (*NAMED.findall(text), *ADVISED.findall(text)))
 
@@ -85,15 +125,62 @@ def test_every_mentioned_command_exists(source: object, example: tuple[str, str]
     named = list(source())  # type: ignore[operator]
     assert len(named) > 100
     assert example in named
-    missing = {
-        f"{where}: {each}: {why}"
-        for where, each in named
-        if each != DOCKER_ONLY and (why := find_unknown(each))
-    }
+    missing = {f"{where}: {each}: {why}" for where, each in named if (why := find_unknown(each))}
     assert missing == set()
+
+
+@pytest.mark.slow
+def test_commands_suggested_to_docker_users_have_only_dockers_options() -> None:
+    known = set(re.findall(r"`(--[a-z-]+)`", (ROOT / "docs/docker-options.md").read_text()))
+    known |= {"--autolock", "--availability", "--help", "--rotate"}  # of commands that the page omits
+    suggested = (
+        with_docker_commands(f"`swarmnet {each}`") for _, each in messages(("core", "manager", "worker"))
+    )
+    translated = " ".join(each for each in suggested if each.startswith("`docker"))
+    assert set(re.findall("--[a-z-]+", translated)) - known == set()
 
 
 def test_unknown_commands_and_options_are_detected() -> None:
     assert find_unknown("node promise w1")
     assert find_unknown("node rm --forced w1")
     assert not find_unknown("exec -it web.1 sh -x")
+
+
+def unquoted_fields(source: str) -> Iterator[str]:
+    """Yield the f-string fields in suggested commands that may contain shell syntax."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.JoinedStr):
+            fields, text = [], ""
+            for part in node.values:
+                if isinstance(part, ast.FormattedValue):
+                    text += f"«{len(fields)}»"
+                    fields.append(ast.unparse(part.value))
+                else:
+                    text += ast.literal_eval(part)
+            commands = "".join(found[0] for found in SUGGESTED.finditer(text) if " " in found[0])
+            used = (fields[int(number)] for number in re.findall(r"«(\d+)»", commands))
+            yield from (each for each in used if not SAFE_FIELD.fullmatch(each))
+
+
+@pytest.mark.slow
+def test_every_suggested_command_is_quoted_for_the_shell() -> None:
+    unquoted = set()
+    for path in (path for root in ROOTS for path in (ROOT / root / "swarmnet").rglob("*.py")):
+        file = "/".join(path.relative_to(ROOT).parts[2:])
+        if not file.startswith("cli/lab/"):  # it runs its commands, on names that it made
+            fields = set(unquoted_fields(path.read_text())).difference(NEEDS_NO_QUOTES.get(file, ()))
+            unquoted |= {f"{file}: {each}" for each in fields}
+    assert not unquoted, "pass these through shlex.quote:\n" + "\n".join(sorted(unquoted))
+
+
+@pytest.mark.parametrize(
+    ("message", "fields"),
+    [
+        ("no {image}: run `docker save {image} | swarmnet image load` on {host}", ["image"]),
+        ("Run: chmod 600 {file!r}", ["file"]),
+        ("swarmnet run --network {network.name} {image}", ["image"]),
+        ("Run `docker save {shlex.quote(image)}` on {host}, then `swarmnet ps`", []),
+    ],
+)
+def test_unquoted_fields_are_detected(message: str, fields: list[str]) -> None:
+    assert list(unquoted_fields(f"f{message!r}")) == fields
