@@ -18,6 +18,7 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.grpc_channels import DIRECT
 from swarmnet.core.limits import MAX_ANSWER_BYTES
 from swarmnet.core.secret import SecretBytes
+from swarmnet.core.text.saved_text import unindented
 from swarmnet.host.aio.reachability import probe_addresses
 
 _CONNECT_S: Final = 2.0
@@ -51,7 +52,7 @@ class Identity:
     def in_files(cls, *files: Path | str) -> Identity:
         """Load the root CA, the certificate and the key from three files, in that order."""
         try:
-            root, certificate, key = (Path(each).read_bytes() for each in files)
+            root, certificate, key = (unindented(Path(each).read_bytes()) for each in files)
         except OSError as error:
             raise InvalidArgument(
                 f"cannot read {error.filename}: {error.strerror}",

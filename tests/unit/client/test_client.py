@@ -150,12 +150,12 @@ async def test_identity_comes_from_files(tmp_path: Path) -> None:
     (tmp_path / "cert.pem").write_bytes(b"certificate")
     with pytest.raises(InvalidArgument, match=r"cannot read .*key\.pem"):
         Identity.in_folder(tmp_path)
-    (tmp_path / "key.pem").write_bytes(b"key")
+    (tmp_path / "key.pem").write_bytes(b"\xef\xbb\xbf  key\r\n")
     identity = Identity.in_folder(tmp_path)
     assert (identity.root_pem, identity.certificate_pem, identity.key_pem.reveal()) == (
-        b"root",
-        b"certificate",
-        b"key",
+        b"root\n",
+        b"certificate\n",
+        b"key\n",
     )
 
 
