@@ -135,6 +135,7 @@ def flood() -> None:
     """Send queries of all UDP kinds as fast as possible, for a minute at most."""
     queries = [kind.encode() for _ in range(500) for kind in KINDS.values() if not kind.tcp]
     end, sock = time.monotonic() + 60, socket.socket(type=socket.SOCK_DGRAM)
+    os.setsid()  # like a task, it must not share the server's scheduling group
     os.nice(19)  # the sender's own CPU use is not the subject
     print(flush=True)
     while time.monotonic() < end:

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address
 from itertools import cycle, islice, repeat
-from random import Random
 from typing import Final
 
 from swarmnet.core.network.dns_names import Address, View
@@ -137,7 +136,9 @@ def _rotate(head: bytes, records: Sequence[bytes], count: int, tail: bytes) -> I
             yield head + twice[at : at + count * size] + tail
 
 
-def find_records(query: Query, view: View, rng: Random) -> list[bytes] | int | None:
+def find_records(
+    query: Query, view: View, shuffle: Callable[[list[bytes]], None]
+) -> list[bytes] | int | None:
     """Return the records that answer a query, shuffled; an error code; or None to forward the query."""
     name = query.name
     if name.endswith(".arpa") and (address := _reverse_address(name)) is not None:  # noqa: SIM102
@@ -148,7 +149,7 @@ def find_records(query: Query, view: View, rng: Random) -> list[bytes] | int | N
     if addresses is None:
         return None if view.forwards else NXDOMAIN
     if len(records := address_records(query, addresses)) > 1:
-        rng.shuffle(records)
+        shuffle(records)
     return records
 
 

@@ -36,6 +36,6 @@ def answer(raw: bytes, view: View, rng: Random, *, tcp: bool = False) -> bytes:
         query = Query(raw, tcp)
     except InvalidQuery as error:
         return error.response
-    if (found := find_records(query, view, rng)) is None:
+    if (found := find_records(query, view, rng.shuffle)) is None:
         raise ForwardQuery
     return raw[:2] + (query.error(found) if isinstance(found, int) else next(query.responses(found)))

@@ -50,7 +50,6 @@ _KEY_TAIL_BYTES: Final = 16
 _LOG_PERIOD_S: Final = 60.0
 _SO_MEMINFO: Final = 55
 _DROPS: Final = struct.Struct("32xI")
-_RNG: Final = random.Random()  # noqa: S311 - it shuffles addresses
 
 
 class Server:
@@ -138,7 +137,7 @@ class Server:
         except InvalidQuery as error:
             return error.response
         started_at = time.monotonic()
-        if (found := find_records(query, self.view, _RNG)) is None:
+        if (found := find_records(query, self.view, random.shuffle)) is None:
             self._budget -= _SOCKET_COST
             return query
         query.raw = raw[:HEADER_BYTES] + name.lower() + raw[end:]
