@@ -11,10 +11,11 @@ some kernels miss an element that is being replaced.
 
 from __future__ import annotations
 
-import socket
 import struct
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from ipaddress import ip_address
 from typing import Final, NamedTuple, TypeAlias
 
 from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp
@@ -111,5 +112,6 @@ def _frontends(
                 yield BackendMap(of_ports=True, version=version), port, targets
 
 
+@lru_cache(maxsize=1 << 14)
 def _packed(address: str) -> bytes:
-    return socket.inet_pton(socket.AF_INET6 if ":" in address else socket.AF_INET, address)
+    return ip_address(address).packed
