@@ -18,7 +18,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH)
 
-.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-applications test-compose test-docker-tools product demo bench-cli bench-dns bench-idle-worker bench-policy bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-idle-connections bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-applications test-compose test-docker-tools product demo bench-balancer bench-cli bench-dns bench-idle-worker bench-policy bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-idle-connections bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use:
@@ -66,6 +66,7 @@ Inject faults:
   upgrade                 Upgrade node by node under traffic, without loss [FROM=0.2.0 or a commit]
 
 Benchmark (prints JSON lines):
+  bench-balancer          Cost of an endpoint change, and failed connections while tasks stop
   bench-cli               Command latency
   bench-cluster           A small cluster, then bench-scale [ARGS="--beside COMMIT" to compare]
   bench-datapath          The data path, compared with hand-configured tunnels [ARGS=--quick]
@@ -308,6 +309,9 @@ bench-cluster: setup
 	$(BIN)/python -m bench.cluster $(ARGS) || status=1
 	[ -n "$(ARGS)" ] || $(BIN)/python -m bench.scale || status=1
 	exit $$status
+
+bench-balancer: setup
+	@$(BIN)/python -m bench.balancer $(ARGS)
 
 bench-dns: setup
 	@$(BIN)/python -m bench.dns $(ARGS)

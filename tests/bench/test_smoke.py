@@ -13,6 +13,7 @@ import pytest
 
 ROOT: Final = Path(__file__).parents[2]
 FIGURES: Final = {
+    "balancer": 3,
     "cli": 6,
     "cluster": 10,
     "datapath": 19,

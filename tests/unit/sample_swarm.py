@@ -14,6 +14,7 @@ from swarmnet.api.v1 import encryption_pb2 as encryption
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.flows_pb2 import VERDICT_DENIED, Flow
 from swarmnet.api.v1.images_pb2 import Image
 from swarmnet.api.v1.usage_pb2 import TaskUsage
 from swarmnet.api.v1.volumes_pb2 import Volume
@@ -111,6 +112,15 @@ TASKS = [
 CONFIGS = [
     types.Config(meta=meta("conf0" + "c" * 20), name="site.conf", data=b"listen 80", labels={"a": "b"})
 ]
+FLOW = Flow(
+    source="web",
+    destination="web",
+    protocol=types.RULE_PROTOCOL_TCP,
+    port=80,
+    verdict=VERDICT_DENIED,
+    packets=3,
+    last_seen=stamp(NOW_S - 5),
+)
 SECRETS = [types.Secret(meta=meta("secr0" + "c" * 20), name="db-password")]
 CLIENTS = [
     types.Client(id="clie0" + "n" * 20, name="graphs", read_only=True, made_by="root@m1",
@@ -312,6 +322,7 @@ def answers() -> Mapping[str, list[Any]]:
         "ListVolumes": [control.ListVolumesResponse(volumes=VOLUMES, warnings=[f"node w2: {_NO_SESSION}"])],
         "ListImages": [control.ListImagesResponse(images=IMAGES, warnings=[f"node w2: {_NO_SESSION}"])],
         "GetVolume": [_by_ref("volume", [("", each.name, each) for each in VOLUMES])],
+        "ListFlows": [control.ListFlowsResponse(flows=[FLOW])],
         "GetTaskUsage": [partial(_usage, count(1))],
         "GetInfo": [local.LocalInfo(version="1.2.3", role=types.ROLE_MANAGER, state="active", node_id=M1,
                                     cluster_id=CLUSTER)],

@@ -27,6 +27,7 @@ OBJECTS: Final[dict[str, str]] = {
     "network": "my-multi-host-network",
     "encryption": "my-multi-host-network",
     "service": "web",
+    "policy": "my-multi-host-network",
     "stack": "shop",
     "config": "site.conf",
     "secret": "db-password",

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import structlog
-from swarmnet.core.orchestrator.task_names import host_entries, hostname_of, hosts_file
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -29,6 +28,7 @@ from swarmnet.core.ids import ID_LENGTH
 from swarmnet.core.limits import STOP_GRACE_PERIOD_S
 from swarmnet.core.orchestrator.image_names import pinned
 from swarmnet.core.orchestrator.task_display import starting_message, task_name
+from swarmnet.core.orchestrator.task_names import host_entries, hostname_of, hosts_file
 from swarmnet.host.system import disk, libc
 from swarmnet.host.system.resolv_conf import read_resolv_conf, task_resolv_conf
 from swarmnet.worker.config import RESOLV_CONF
