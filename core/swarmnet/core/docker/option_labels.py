@@ -16,12 +16,12 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import policy
 
 LOCALITY: Final = "swarmnet.endpoint-locality"
 HOST_IP: Final = "swarmnet.host-ip"
 KEEP_CLIENT_ADDRESS: Final = "swarmnet.keep-client-address"
-_STACK: Final = "com.docker.stack.namespace"
 _PREFER_NODE: Final = "prefer-node"
 
 
@@ -53,7 +53,7 @@ def labels_with_options(spec: types.ServiceSpec) -> dict[str, str]:
     """Return a service's labels as Docker's clients see them, sorted by name."""
     ports = spec.endpoint.ports
     options = {
-        policy.LABEL: policy.to_label(spec.allow_from, spec.labels.get(_STACK, "")),
+        policy.LABEL: policy.to_label(spec.allow_from, spec.labels.get(STACK_LABEL, "")),
         LOCALITY: _PREFER_NODE if spec.endpoint.prefer_local else "",
         HOST_IP: ", ".join(f"{port_name(each)}={each.host_ip}" for each in ports if each.host_ip),
         KEEP_CLIENT_ADDRESS: ", ".join(port_name(each) for each in ports if each.keep_client_address),
@@ -68,7 +68,7 @@ def port_name(port: types.PublishedPort) -> str:
 
 
 def _read_rules(spec: types.ServiceSpec, text: str) -> None:
-    spec.allow_from.extend(policy.from_label(text, spec.labels.get(_STACK, "")))
+    spec.allow_from.extend(policy.from_label(text, spec.labels.get(STACK_LABEL, "")))
 
 
 def _read_locality(spec: types.ServiceSpec, text: str) -> None:

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network.addresses import bare
 from swarmnet.core.orchestrator.references import References
-
-_STACK_LABEL: Final = "com.docker.stack.namespace"
 
 
 class ServiceNames:
@@ -58,7 +55,7 @@ def _entry(service: types.Service, network_id: str) -> dispatcher.NetworkService
         aliases=next((each.names for each in service.spec.aliases if each.network == network_id), ()),
         addresses=_bare_addresses(service, network_id),
         ports=[each for each in ports if each.mode == types.PUBLISH_MODE_INGRESS],
-        stack=service.spec.labels.get(_STACK_LABEL, ""),
+        stack=service.spec.labels.get(STACK_LABEL, ""),
         prefer_local=service.spec.endpoint.prefer_local,
         allow_from=service.spec.allow_from,
     )

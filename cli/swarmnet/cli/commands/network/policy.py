@@ -17,6 +17,7 @@ from swarmnet.cli.output.printing import Listing, echo, table_format_option
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import policy as model
 
 RULES: Final = Listing(
@@ -30,7 +31,6 @@ RULES: Final = Listing(
     shown=("Network", "Mode", "Source", "Destination", "Ports"),
 )
 EXIT_DENIED: Final = 2
-_STACK_LABEL: Final = "com.docker.stack.namespace"
 
 
 @click.group(cls=CommandGroup)
@@ -187,7 +187,7 @@ def _stack_files(
     """Return a YAML document for each stack, with its services' present and missing rules."""
 
     def stack_of(name: str) -> str:
-        return specs[name].labels.get(_STACK_LABEL, "")
+        return specs[name].labels.get(STACK_LABEL, "")
 
     documents = []
     for stack, services in groupby(sorted(missing, key=stack_of), stack_of):

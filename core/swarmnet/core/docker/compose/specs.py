@@ -15,10 +15,11 @@ from swarmnet.core.docker.compose.context import Budget
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.option_labels import HOST_IP
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.orchestrator.modes import MODES
 from swarmnet.core.text.quantities import duration_ns, size_bytes
 
-NAMESPACE: Final = "com.docker.stack.namespace"
+NAMESPACE: Final = STACK_LABEL
 IMAGE: Final = "com.docker.stack.image"
 _ALL_ADDRESSES: Final = (None, "0.0.0.0", "::")  # noqa: S104
 _FILE_MODE: Final = 0o444
