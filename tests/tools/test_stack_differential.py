@@ -31,7 +31,7 @@ REFUSED: Final = {
     "docker drops an entry when merging": r"would keep only one|replaces the whole definition",
     "docker misreads the variable": r"is ambiguous: docker takes",
     "docker drops the input": r"unsupported tag|unknown volume mode|must be NAME=ADDRESS|published on an IP"
-    r"|unsupported keys: \S+(colour|tmpfs.mode|x-cluster-spec)$",
+    r"|unsupported keys: \S+(colour|one.driver_opts|tmpfs.mode|x-cluster-spec)$",
     "docker sends port 0": r"ports\S+ has no target",
     "docker misreads ~user": r"cannot expand ~USER",
     "docker truncates a fraction, or reads 1/2": r"(retries must be a whole|cpus must be a) number$",
