@@ -42,6 +42,7 @@ ACCEPTED: Final = {
     "a path with .. is normalized": r"invalid mount source '/srv/\.\./",
     "a key without effect causes a warning": r"property name is not allowed|conflicting parameters",
     "a repeated list entry": r"must be unique",
+    "disable overrides a health test": r"test and disable",
     "a default is implied": r"type is required",
 }
 """Why swarmnet deploys a file that docker refuses, with a pattern for docker's error."""
