@@ -23,7 +23,7 @@ from swarmnet.manager.raft.storage.disk import File
 from swarmnet.manager.raft.storage.journal import Journal
 from swarmnet.manager.raft.storage.segments import Segments, _Segment
 
-SEEDS = (*range(20), 54, 66, 83, 171, 2)
+SEEDS = (*range(20), 54, 66, 83, 171)
 SEEDS_WITH_COPIES = (*range(10), *range(26, 31))
 SEEDS_WITH_SNAPSHOTS = (*range(6), *range(37, 43))
 """These include the seeds that fail below when a safeguard is removed."""
