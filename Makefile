@@ -8,7 +8,7 @@ BIN := .venv/bin
 LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 python3 python3-venv user-mode-linux
 # On a processor with AMX the lab compiles a small library for user-mode-linux.
 AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
-TEST_PACKAGES := busybox-static chromium-headless-shell dnsmasq-base docker-registry docker.io etcd-server fish gcc nftables python3-dev spin strongswan-charon tcpdump zookeeper zsh zstd
+TEST_PACKAGES := busybox-static chromium-headless-shell containernetworking-plugins dnsmasq-base docker-registry docker.io etcd-server fish gcc golang-go nftables python3-dev spin strongswan-charon tcpdump zookeeper zsh zstd
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 UML := .venv/uml
 RUN_KERNEL := $(BIN)/swarmnet lab kernel --
@@ -18,7 +18,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH)
 
-.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-applications test-compose test-docker-tools product demo bench-balancer bench-cli bench-dns bench-idle-worker bench-policy bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-idle-connections bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-applications test-runtimes test-compose test-docker-tools product demo bench-balancer bench-cli bench-cni bench-dns bench-idle-worker bench-policy bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-idle-connections bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use:
@@ -42,6 +42,7 @@ Test (ARGS="FILE -k NAME" selects tests for test-host and test-kernel):
   test-kernel             Run the tests that need ESP
   test-vm                 Test the Debian package on two VMs [FROM_DEB=FILE to upgrade from it]
   test-applications       Run nginx, PostgreSQL and etcd from a local registry on an encrypted network
+  test-runtimes           Attach containers of Podman and Nomad (needs micromamba)
   test-compose            Test compose.yaml with Compose 1.29 and v2
   test-docker-tools       Test three Docker clients, the SDK, Traefik and Ansible
   fresh                   Run the demo on a fresh Debian [RELEASE=trixie TARGETS="check test"]
@@ -69,6 +70,7 @@ Benchmark (prints JSON lines):
   bench-balancer          Cost of an endpoint change, and failed connections while tasks stop
   bench-cli               Command latency
   bench-cluster           A small cluster, then bench-scale [ARGS="--beside COMMIT" to compare]
+  bench-cni               Attaching a container, compared with scaling a service and with the bridge plugin
   bench-datapath          The data path, compared with hand-configured tunnels [ARGS=--quick]
   bench-dns               CPU time of a DNS answer, compared with dnsmasq
   bench-docker-api        Load on a manager from a waiting Docker client
@@ -89,7 +91,7 @@ help:
 	@:$(info $(HELP))
 
 # --- setup: each step leaves a stamp file and runs again only when its inputs change
-setup: bytecode compiled .venv/bin/promtool $(UML)
+setup: bytecode compiled .venv/bin/promtool .venv/bin/cnitool $(UML)
 
 # A lab starts many processes at once, and in user-mode-linux compiling is slow. pytest compiles test_*.py itself.
 bytecode: .venv/.synced
@@ -137,6 +139,9 @@ compiled: .venv/.synced
 	dpkg-deb -x $$folder/$${package}_*.deb $$folder
 	install $$folder/usr/bin/promtool $@
 	rm -r $$folder
+
+.venv/bin/cnitool: packaging/build-cnitool | .venv/.packages
+	@packaging/build-cnitool $@
 
 # $(call from-debian-13,PACKAGE,PATH): extract one program from a Debian 13 package as the target.
 define from-debian-13
@@ -191,6 +196,11 @@ $(TOOLS)/conda:
 	@command -v micromamba >/dev/null || { echo 'test-docker-tools needs micromamba' >&2; exit 1; }
 	micromamba create --yes --quiet --prefix $(CURDIR)/$@ --channel conda-forge docker-cli traefik
 
+# Debian lacks Nomad, and Debian 12's netavark has no plugins.
+.venv/runtimes:
+	@command -v micromamba >/dev/null || { echo 'test-runtimes needs micromamba' >&2; exit 1; }
+	micromamba create --yes --quiet --prefix $(CURDIR)/$@ --channel conda-forge podman netavark nomad
+
 # --- quality
 # Use the sources directly, because `make -j2 check test` reinstalls the package concurrently.
 check: private export PYTHONPATH := proto:core:host:client:manager:worker:cli
@@ -234,7 +244,7 @@ CORE := $(addprefix tests/,unit/core scenarios sim)
 UNITS := $(filter-out $(MANAGER) $(CORE),$(filter tests/unit/%,$(FOLDERS)))
 LONG := $(addprefix tests/,attack chaos drills engine soak)
 OTHERS := $(filter-out tests/e2e $(MANAGER) $(CORE) $(UNITS) $(LONG),$(FOLDERS))
-ON_HOST := not kernel and not compose and not vm and not applications
+ON_HOST := not kernel and not compose and not vm and not applications and not runtimes
 
 # The ESP kernel has one CPU and takes longest, so it has the highest priority. Tests with daemons often wait and come next.
 # Simulations and unit tests fill the gaps, and keep both CPUs busy at the end.
@@ -267,7 +277,7 @@ test-host: setup
 
 # The ESP kernel has one slow CPU, so it collects only the files that have such tests.
 test-kernel: setup
-	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m "kernel and not tools and not applications" --durations=10 $(or $(ARGS),$$(grep -rl --include='*.py' 'mark\.kernel' tests))
+	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m "kernel and not tools and not applications and not runtimes" --durations=10 $(or $(ARGS),$$(grep -rl --include='*.py' 'mark\.kernel' tests))
 
 out/vm/image/root.img: tests/vm/build-image
 	@$(INSTALL) debootstrap e2fsprogs
@@ -283,6 +293,10 @@ out/applications/built: tests/applications/build-images
 
 test-applications: setup out/applications/built
 	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m applications tests/applications $(ARGS)
+
+test-runtimes: setup .venv/runtimes
+	@$(PYTEST) -m "runtimes and not kernel" tests/runtimes $(ARGS)
+	$(RUN_KERNEL) $(PYTEST) -p no:xdist -m kernel tests/runtimes
 
 test-compose: setup .venv/bin/docker-compose-v2
 	@$(INSTALL) debootstrap docker-compose
@@ -312,6 +326,9 @@ bench-cluster: setup
 
 bench-balancer: setup
 	@$(BIN)/python -m bench.balancer $(ARGS)
+
+bench-cni: setup
+	@$(BIN)/python -m bench.cni $(ARGS)
 
 bench-dns: setup
 	@$(BIN)/python -m bench.dns $(ARGS)

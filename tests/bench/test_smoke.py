@@ -16,6 +16,7 @@ FIGURES: Final = {
     "balancer": 3,
     "cli": 6,
     "cluster": 10,
+    "cni": 4,
     "datapath": 19,
     "dns": 14,
     "docker_api": 1,

@@ -42,6 +42,8 @@ class Audit:
             _add_scope_events(events, self._state, change, gained)
         for change in changes:
             _add_object_events(events, change)
+            if change.kind is types.NetworkEndpoint and (change.old is None or change.new is None):
+                _add_endpoint_event(events, self._state, change)
         return events.facts()
 
     def _add_entitlement_events(
@@ -174,6 +176,21 @@ def _add_object_events(events: CollectedEvents, change: Event) -> None:
         events.add(type_, "update", (subject.meta.id, name_of(subject), 0), **changed)
 
 
+def _add_endpoint_event(events: CollectedEvents, state: State, change: Event) -> None:
+    """Add docker's `connect` or `disconnect` event for an attachment that was created or removed."""
+    endpoint = cast("types.NetworkEndpoint", change.old if change.new is None else change.new)
+    interface = endpoint.interface
+    events.add(
+        types.EVENT_TYPE_NETWORK,
+        "disconnect" if change.new is None else "connect",
+        (interface.network_id, _name_of(state, interface.network_id), 0),
+        (endpoint.node_id,),
+        container=endpoint.meta.id,
+        address=interface.address,
+        names=",".join(interface.names),
+    )
+
+
 def _node_changed(old: types.Node, new: types.Node) -> Mapping[str, str] | None:
     """Return the attributes of a node's update event, or None if the change needs no event."""
     attributes = dict(
@@ -224,7 +241,11 @@ def _maps_equal(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
 
 def _network_changed(old: types.Network, new: types.Network) -> Mapping[str, str] | None:
     before, after = policy.mode_of(old.options).value, policy.mode_of(new.options).value
-    return None if before == after else {"policy.old": before, "policy.new": after}
+    attributes = {} if before == after else {"policy.old": before, "policy.new": after}
+    old_rules, new_rules = old.options.get(policy.RULES_OPTION, ""), new.options.get(policy.RULES_OPTION, "")
+    if old_rules != new_rules:
+        attributes |= {"allow-from.old": old_rules, "allow-from.new": new_rules}
+    return attributes or None
 
 
 def _add_token_events(events: CollectedEvents, old: Any, new: Any) -> None:

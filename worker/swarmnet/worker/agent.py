@@ -10,14 +10,14 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
 from copy import deepcopy
-from typing import Final
+from typing import Final, Protocol
 
 import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.worker.assignment import GroupCache, split_assignment
-from swarmnet.worker.network.interface import NetworkAssignment, NetworkStatus
+from swarmnet.worker.network.interface import NetworkAssignment, NetworkStatus, Sandbox
 from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.orchestrator.reconciler import TaskAssignment, TaskReconciler
 
@@ -28,6 +28,13 @@ _LONGEST_RETRY_S: Final = 10.0
 _SHORTEST_WAIT_S: Final = 0.001
 
 Parts = tuple[NetworkAssignment, TaskAssignment]
+
+
+class ExternalContainers(Protocol):
+    """The owner of the sandboxes in which other runtimes run containers."""
+
+    def begin_pass(self) -> list[Sandbox]: ...
+    def end_pass(self, status: NetworkStatus) -> Mapping[str, dispatcher.TaskStatus]: ...
 
 
 class Agent:
@@ -41,7 +48,9 @@ class Agent:
         network: NetworkReconciler,
         tasks: TaskReconciler,
         report: Callable[[Mapping[str, dispatcher.TaskStatus], dispatcher.KeyReport], None],
+        external: ExternalContainers | None = None,
     ) -> None:
+        self._external = external
         self._network, self._tasks, self._report = network, tasks, report
         self._pending: dispatcher.Assignment | Parts | None = None
         self._assignment: Parts | None = None
@@ -103,10 +112,13 @@ class Agent:
         networks, tasks = self._assignment
         self._tasks.remove_unassigned(tasks)
         self._report_started()
-        status = await self._network.reconcile(networks, self._tasks.sandboxes(tasks), now)
+        status = await self._network.reconcile(networks, self._sandboxes(tasks), now)
         self._tasks.reconcile(tasks, status, now)
         self._report_status(tasks, status)
         return status.error
+
+    def _sandboxes(self, tasks: TaskAssignment) -> list[Sandbox]:
+        return self._tasks.sandboxes(tasks) + (self._external.begin_pass() if self._external else [])
 
     def _report_started(self) -> None:
         """Report newly running tasks now, without waiting for a reconciliation pass, which can be slow.
@@ -118,7 +130,10 @@ class Agent:
             self._report(statuses | started, deepcopy(keys))
 
     def _report_status(self, tasks: TaskAssignment, status: NetworkStatus) -> None:
-        self._reported = self._tasks.statuses(tasks, status), status.keys
+        statuses = self._tasks.statuses(tasks, status)
+        if self._external is not None:
+            statuses |= self._external.end_pass(status)
+        self._reported = statuses, status.keys
         self._report(*self._reported)
 
     def _report_failure(self, exception: Exception) -> str:
@@ -131,6 +146,6 @@ class Agent:
             log.error("failed to apply the assignment", exc_info=exception)
         if self._assignment is not None:
             networks, tasks = self._assignment
-            status = self._network.failed_status(networks, self._tasks.sandboxes(tasks), error)
+            status = self._network.failed_status(networks, self._sandboxes(tasks), error)
             self._report_status(tasks, status)
         return error

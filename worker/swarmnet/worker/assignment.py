@@ -18,6 +18,7 @@ from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Peer
 from swarmnet.core.network.dns_names import EndpointGroup
 from swarmnet.core.network.enforcement.rules import policy_of
+from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.orchestrator.task_names import hostname_of
 from swarmnet.worker.network.interface import (
@@ -76,7 +77,11 @@ def split_assignment(
         rollback=assignment.put_back,
     )
     tasks = TaskAssignment(
-        {each.task.meta.id: _task(each, ingress_ports) for each in assignment.tasks},
+        {
+            each.task.meta.id: _task(each, ingress_ports)
+            for each in assignment.tasks
+            if not is_external(each.task)
+        },
         {each.id: each.data for each in assignment.blobs},
         frozenset(assignment.ended_tasks),
     )

@@ -120,6 +120,11 @@ def parser() -> argparse.ArgumentParser:
         help="run images that are not in the store as containers of this engine, e.g. unix:///run/docker.sock",
     )
     parser.add_argument(
+        "--network-only",
+        action="store_true",
+        help="run no tasks; only attach the containers of Podman, Nomad or another CNI runtime",
+    )
+    parser.add_argument(
         "--generic-resource",
         action="append",
         default=[],
@@ -184,6 +189,8 @@ def config_of(arguments: argparse.Namespace) -> Config:
     host, port = hostport.split(arguments.gossip_addr, GOSSIP_PORT)
     data_path = own_address.validate(arguments.data_path_addr or advertise, "--data-path-addr")
     _check_engine(arguments.docker_host)
+    if arguments.network_only and (store is not None or arguments.docker_host):
+        raise InvalidArgument(f"--network-only conflicts with {_STORE} and --docker-host", hint="Omit one.")
     parse_owned(arguments.generic_resource)
     config = Config(
         state_dir=arguments.state_dir.absolute(),
@@ -204,6 +211,7 @@ def config_of(arguments: argparse.Namespace) -> Config:
         resolv_conf=arguments.resolv_conf.absolute(),
         generic_resources=tuple(arguments.generic_resource),
         labels=tuple(_labels(arguments.label)),
+        network_only=arguments.network_only,
         cluster_store=store,
         cluster_store_keys=_store_keys(arguments.cluster_store_keys, store),
         detected=_detected_fields(arguments) if not named else frozenset(),
@@ -284,6 +292,8 @@ def _check_engine(url: str) -> None:
 async def serve(config: Config) -> None:
     """Run the worker until SIGTERM or SIGINT, or until one of its components fails."""
     from swarmnet.worker.local import make_server
+    from swarmnet.worker.node import Worker
+    from swarmnet.worker.plugins.server import serving_plugins
 
     stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -291,11 +301,14 @@ async def serve(config: Config) -> None:
     worker = _make_worker(config)
     metrics = MetricsServer(worker.reading, config.state_dir)
     stopping = asyncio.create_task(stopped.wait())
+    plugins = contextlib.AsyncExitStack()
     try:
         if config.metrics:
             metrics.start(config.metrics)
         await worker.start()
         server = make_server(config.socket, worker)
+        containers = worker.containers if isinstance(worker, Worker) else lambda: None
+        await plugins.enter_async_context(serving_plugins(config.run_dir, containers))
         await server.start()
         make_full_collections_rare()  # again, because the data path and gRPC were imported since startup
         notify("READY=1")
@@ -308,6 +321,7 @@ async def serve(config: Config) -> None:
     finally:
         stopping.cancel()
         notify("STOPPING=1")
+        await plugins.aclose()
         await metrics.stop()
         await worker.stop()
 

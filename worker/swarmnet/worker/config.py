@@ -48,6 +48,7 @@ class Config:
     """The names of the address fields (`advertise`, `data_path`, `data_path_advertise`) that were detected
     automatically rather than set by the operator.
     """
+    network_only: bool = False
 
     def at(self, address: str) -> Config:
         """Return a copy with `address` in place of the automatically detected addresses."""
@@ -71,6 +72,11 @@ class Config:
     def endpoints(self) -> Path:
         """The file that keeps other nodes' endpoints across worker restarts."""
         return self.run_dir / "endpoints.json"
+
+    @property
+    def containers(self) -> Path:
+        """The directory that keeps the records of other runtimes' containers across worker restarts."""
+        return self.run_dir / "containers"
 
     @property
     def retired_epochs(self) -> Path:

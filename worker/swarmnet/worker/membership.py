@@ -24,6 +24,7 @@ from swarmnet.core.network import policy
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.generic_resources import parse_owned
 from swarmnet.core.orchestrator.node_features import FEATURES
 from swarmnet.host.aio.background_writer import BackgroundWriter
@@ -51,6 +52,8 @@ from swarmnet.worker.network.reconciler import Discovery, Kernel, NetworkReconci
 from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
+from swarmnet.worker.plugins import records
+from swarmnet.worker.plugins.containers import Containers
 from swarmnet.worker.session import node_queries
 from swarmnet.worker.session.addresses import KnownManagers
 from swarmnet.worker.session.disk_watch import DiskWatch
@@ -82,6 +85,7 @@ class Datapath(Kernel, node_queries.Kernel, Protocol):
     async def start(self) -> Capability: ...
     async def prepare_egress(self) -> None: ...
     async def run_in_sandbox(self, sandbox_id: str, work: Callable[[], T]) -> T: ...
+    async def remove_sandbox(self, sandbox_id: str) -> None: ...
     async def underlay_mtu(self, address: str) -> int | None: ...
     async def remove_all(self, *, comes_back: bool = False) -> None: ...
     async def close(self) -> None: ...
@@ -165,7 +169,17 @@ class Membership:
             notify=self.session.notice,
             on_key_dropped=sweep,
         )
-        self._agent = Agent(self._network, TaskReconciler(self.executor, sweep), self._report)
+        self.containers = Containers(
+            config.containers,
+            self._ask_dispatcher,
+            has_session=lambda: bool(self.session.manager_id),
+            wake=self._wake,
+            request_repair=self._network.request_repair,
+            remove_sandbox=datapath.remove_sandbox,
+        )
+        self._agent = Agent(
+            self._network, TaskReconciler(self.executor, sweep), self._report, self.containers
+        )
         self._paths = PathMtuMonitor(datapath, measure_path_mtu, self.session.notice)
         self._reachability = Reachability(datapath)
         self._ports = PortWatch(datapath, self.executor.statuses, self._agent.wake)
@@ -228,6 +242,7 @@ class Membership:
                 self._disk.run(),
                 self._esp.run(),
                 self._ports.run(),
+                self.containers.run(),
                 self.executor.run_network_plugin(),
                 saved_state.watch(self._on_restore),
                 firewall_watch.watch(self._agent.repair),
@@ -267,6 +282,7 @@ class Membership:
         await self._gossip.leave()
         await self._gossip.stop()
         await self.executor.close()
+        records.erase(self._config.containers)
         epoch_pair_keys.erase(self._config.epoch_pair_keys)
         for file in (self._config.endpoints, self._config.names):
             file.unlink(missing_ok=True)
@@ -340,6 +356,9 @@ class Membership:
         keys.ledger = self._datapath.ledger_number
         self.session.report(self._ports.with_hints(statuses), keys)
 
+    def _wake(self) -> None:
+        self._agent.wake()
+
     def _task_changed(self) -> None:
         """Handle a change of a task's status or of the node's capabilities."""
         self.attachments.on_status_change()
@@ -384,6 +403,7 @@ class Membership:
             unreachable=self._unreachable_reason,
             disk_low=self._disk.warning,
             features=self._features,
+            network_only=self._config.network_only,
             generic_resources=parse_owned(self._config.generic_resources),
             engine_labels=dict(self._config.labels),
         )
@@ -422,9 +442,13 @@ class Membership:
 
     def _on_assignment(self, assignment: dispatcher.Assignment) -> None:
         self.cluster_version = assignment.cluster_version
+        tasks = [each.task for each in assignment.tasks if not is_external(each.task)]
+        for task in tasks if self._config.network_only else ():  # managers before 0.3.0 ignore the setting
+            task.desired_state = types.TASK_STATE_SHUTDOWN
+        self.containers.assign(assignment)
         self._agent.assign(assignment)
         self.executor.show_networks(frozenset(each.network.name for each in assignment.networks))
-        self.attachments.assigned(each.task for each in assignment.tasks)
+        self.attachments.assigned(tasks)
         self._ports.assigned(assignment)
         self._promotion.want(assignment.become_manager)
         self._renewal.observe_roots(assignment.root_certificate_pem.encode())

@@ -41,6 +41,8 @@ from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors, make_store
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.process.executor import has_ended
+from swarmnet.worker.plugins import records
+from swarmnet.worker.plugins.containers import Containers
 from swarmnet.worker.session.addresses import KnownManagers
 
 log = structlog.get_logger()
@@ -209,6 +211,10 @@ class Worker:
         """
         return await self._attachments(request.network).make_place(request, secrets.token_hex(16))
 
+    def containers(self) -> Containers | None:
+        """Return the containers that other runtimes have attached, or None outside a swarm."""
+        return self._member.containers if self._member is not None else None
+
     def _attachments(self, network: str) -> Attachments:
         if (member := self._member) is None:
             raise NotFound(
@@ -366,6 +372,7 @@ class Worker:
 
     async def _clean_up(self) -> None:
         """Remove any tasks and kernel state that an earlier membership left behind."""
+        records.erase(self.config.containers)
         if not (self._error or self._leaving.exists() or _has_entries(self.config.run_dir / "netns")):
             return
         executor = make_executors(self.config, lambda: None)

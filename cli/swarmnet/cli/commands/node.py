@@ -357,6 +357,7 @@ def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
             "Hostname": node.hostname,
             "Kernel": capabilities.kernel,
             "Executors": list(capabilities.executors),
+            "NetworkOnly": capabilities.network_only,
             "Images": list(capabilities.images),
             "GenericResources": {
                 resource.kind: list(resource.names) or resource.count
@@ -431,6 +432,8 @@ def _summary(view: control_pb2.NodeView) -> list[tuple[str, object]]:
         return [*lines, ("Manager Status", view.manager_status)]
     if node.host_manager_id:
         lines.append(("Manager on its host", node.host_manager_id))
+    if capabilities.network_only:
+        lines.append(("Network only", "yes"))
     esp = "yes" if capabilities.esp else f"no: {capabilities.esp_reason}"
     return [
         *lines,

@@ -14,6 +14,7 @@ from swarmnet.core.docker.streams import parse_until
 from swarmnet.core.docker.tasks import full_name
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.ipam import check_families, check_scope, subnet_document
+from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.text.timestamps import seconds
 
 _VNIS: Final = "com.docker.network.driver.overlay.vxlanid_list"
@@ -70,7 +71,7 @@ def containers_document(network_id: str, tasks: Iterable[types.Task]) -> Documen
     """Return the `Containers` field of `docker network inspect`: the network's running tasks by ID."""
     return {
         task.meta.id: {
-            "Name": full_name(task),
+            "Name": task.spec.hostname if is_external(task) else full_name(task),
             "EndpointID": task.meta.id,
             "MacAddress": on.mac,
             "IPv4Address": "" if ":" in on.address else on.address,

@@ -25,7 +25,7 @@ MTU: Final = "mtu"
 OPEN_EGRESS: Final = "open-egress"
 """The option that lets a network's tasks reach link-local addresses and the swarm's own ports by egress."""
 _DOCKERS_MTU: Final = "com.docker.network.driver.mtu"
-_OPTIONS: Final = (ENCRYPTED, MTU, OPEN_EGRESS, policy.OPTION, _DOCKERS_MTU)
+_OPTIONS: Final = (ENCRYPTED, MTU, OPEN_EGRESS, policy.OPTION, policy.RULES_OPTION, _DOCKERS_MTU)
 _BOOLEANS: Final = {"": True, "true": True, "false": False}
 
 
@@ -93,8 +93,16 @@ def check_request(request: control.CreateNetworkRequest) -> None:
 
 
 def check_policy_applies(network: types.Network) -> None:
-    """Raise InvalidArgument if the network has a policy, but is of a kind that cannot have one."""
-    if policy.mode_of(network.options) is policy.Mode.OFF:
+    """Raise InvalidArgument if the network has a policy or rules that it cannot have."""
+    rules = policy.attached_rules(network)
+    if rules and not network.attachable:
+        raise InvalidArgument(
+            f"network {network.name} is not attachable, and a network's rules are for attached containers",
+            hint="Give the rules to a service: `swarmnet service update --allow-from-add`.",
+        )
+    if any(each.network for each in rules):
+        raise InvalidArgument("a network's rule cannot name a network", hint="Omit @NETWORK.")
+    if policy.mode_of(network.options) is policy.Mode.OFF and not rules:
         return
     if network.ingress:
         raise InvalidArgument(

@@ -14,10 +14,15 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.ids import check_name
+from swarmnet.core.ids import STACK_LABEL, check_name
 
 OPTION: Final = "policy"
 """The network option that holds the mode."""
+RULES_OPTION: Final = "allow-from"
+"""The network option that holds the rules for connections to its attached containers, written like LABEL.
+
+They share one identity, because a rule for a name would apply to any worker that claims the name.
+"""
 NODE_FEATURE: Final = "network-policy"
 """The feature that a worker reports if its kernel can enforce policy."""
 NODE_NEEDS: Final = "The node needs libnftables, and a kernel with the bridge family of nftables."
@@ -190,6 +195,11 @@ def to_label(rules: Iterable[types.AllowRule], stack: str) -> str:
         return name.removeprefix(prefix) if name.startswith(prefix) and name != prefix else f"/{name}"
 
     return ", ".join(format_rule(rule, shorten) for rule in rules)
+
+
+def attached_rules(network: types.Network) -> list[types.AllowRule]:
+    """Return the rules for connections to a network's attached containers, or raise InvalidArgument."""
+    return from_label(network.options.get(RULES_OPTION, ""), network.labels.get(STACK_LABEL, ""))
 
 
 def _rename(name: str, rename: Callable[[str], str]) -> str:

@@ -1,4 +1,4 @@
-"""Attachments: commands of `swarmnet run` and engine containers that join an attachable network.
+"""Attachments: commands of `swarmnet run` and standalone containers that join an attachable network.
 
 An attachment owns a stored endpoint, and keeps its workload in the endpoint's owner data. Clients and workers
 see it as a task of no service, which `task_view` builds.
@@ -8,17 +8,37 @@ It can have no secrets or configs: a worker gets only those that an operator has
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network import policy
 
 _RESOURCES: Final = "env mounts limits ulimits sysctls dns"
 _PROCESS: Final = "user groups workdir entrypoint init health stop_signal stop_grace_period oom_score_adj"
 _PRIVILEGES: Final = "cap_add cap_drop read_only container_labels"
 RUN_SPEC_FIELDS: Final = frozenset(" ".join((_RESOURCES, _PROCESS, _PRIVILEGES)).split())
 """The ServiceSpec fields that the command of `swarmnet run` may set."""
+EXTERNAL_IMAGE: Final = "@external"
+"""The image of an attachment whose container another runtime runs. No real image can have this name."""
 _OWNER_KIND: Final = "attachment"
 _WORKLOAD_FIELDS: Final = frozenset(types.AttachedWorkload.DESCRIPTOR.fields_by_name)
+
+
+def is_external(task: types.Task) -> bool:
+    """Report whether the task stands for another runtime's container, for which a worker runs nothing."""
+    return not task.service_id and task.spec.image == EXTERNAL_IMAGE
+
+
+def attached_spec(networks: Iterable[types.Network]) -> types.ServiceSpec:
+    """Return attached containers as policy sees them: one service that is on every attachable network."""
+    spec = types.ServiceSpec(name=policy.ATTACHED)
+    for network in sorted((each for each in networks if each.attachable), key=lambda each: each.name):
+        spec.networks.append(network.meta.id)
+        for rule in policy.attached_rules(network):
+            rule.network = network.name
+            spec.allow_from.append(rule)
+    return spec
 
 
 def task_view(endpoint: object) -> types.Task | None:

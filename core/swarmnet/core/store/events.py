@@ -256,7 +256,7 @@ def _source_of(facts: Facts) -> str:
         by_operator = any(key in ("availability.new", "role.new") for key, _ in facts.attributes)
         return "" if by_operator or facts.action in ("create", "remove") else node or subject
     if facts.type != types.EVENT_TYPE_KEY:
-        return ""
+        return node if facts.type == types.EVENT_TYPE_NETWORK else ""
     if facts.action == "refuse":
         return node or dict(facts.attributes).get("address", "")
     if facts.reason in _MANAGERS_REASONS:

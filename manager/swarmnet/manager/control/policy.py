@@ -15,7 +15,8 @@ from swarmnet.core.network import policy
 from swarmnet.core.network.entitlement import holders
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.networks import check_policy_applies
-from swarmnet.core.store.state import Transaction
+from swarmnet.core.orchestrator.attached import attached_spec
+from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.specs.releases import check_managers_of_network
@@ -28,16 +29,23 @@ MAX_FLOWS: Final = 10_000
 
 class PolicyHandlers(HandlerGroup):
     async def UpdateNetwork(self, request: control.UpdateNetworkRequest, context: object) -> types.Network:
-        mode = policy.mode_of({policy.OPTION: request.policy})
+        has_rules = request.HasField("allow_from")
+        mode = None if has_rules and not request.policy else policy.mode_of({policy.OPTION: request.policy})
 
         def decide(transaction: Transaction) -> types.Network:
             network = transaction.edit(lookup.network(transaction, request.ref))
             check_version(network, request.version, f"network {network.name}")
-            if policy.mode_of(network.options) is not mode:
+            before = dict(network.options)
+            if mode is not None and policy.mode_of(before) is not mode:
                 network.options[policy.OPTION] = mode.value
+            if request.allow_from:
+                network.options[policy.RULES_OPTION] = request.allow_from
+            elif has_rules and policy.RULES_OPTION in before:
+                del network.options[policy.RULES_OPTION]
+            if dict(network.options) != before:
                 check_policy_applies(network)
                 check_managers_of_network(transaction, network)
-                if mode is not policy.Mode.OFF:
+                if mode not in (None, policy.Mode.OFF):
                     _check_nodes_enforce(transaction, network)
                 transaction.put(network)
             return network
@@ -54,15 +62,12 @@ class PolicyHandlers(HandlerGroup):
         if request.protocol not in policy.PROTOCOLS.values() or request.port not in ports:
             raise InvalidArgument("cannot check this connection", hint="Give one TCP or UDP port, or ICMP.")
         state = self._store.state
-        destination = lookup.service(state, request.destination).spec
-        source = None if request.source == policy.ATTACHED else lookup.service(state, request.source).spec
-        name = policy.ATTACHED if source is None else source.name
+        destination, source = _spec_of(state, request.destination), _spec_of(state, request.source)
         response = control.CheckPolicyResponse()
         for network in (lookup.network(state, each) for each in destination.networks):
-            shared = network.attachable if source is None else network.meta.id in source.networks
-            if shared and not network.ingress:
+            if network.meta.id in source.networks and not network.ingress:
                 rules = policy.rules_on(destination.allow_from, network.name)
-                rule = policy.allowing_rule(rules, name, request.protocol, request.port)
+                rule = policy.allowing_rule(rules, source.name, request.protocol, request.port)
                 response.verdicts.append(_verdict(network, rule))
         return response
 
@@ -86,6 +91,13 @@ class PolicyHandlers(HandlerGroup):
             if skipped := answer.flows.skipped_packets + _add_flows(totals, answer.flows.flows):
                 warnings.append(f"{skipped} packets to node {node.hostname} are not listed: too many flows")
         return control.ListFlowsResponse(flows=[totals[key] for key in sorted(totals)], warnings=warnings)
+
+
+def _spec_of(state: State, ref: str) -> types.ServiceSpec:
+    """Return a service's spec, or the one that stands for attached containers."""
+    if ref == policy.ATTACHED:
+        return attached_spec(state.all(types.Network))
+    return lookup.service(state, ref).spec
 
 
 def _verdict(network: types.Network, rule: types.AllowRule | None) -> control.PolicyVerdict:

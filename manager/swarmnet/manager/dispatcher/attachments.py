@@ -24,10 +24,12 @@ from swarmnet.core.errors import (
     ResourceExhausted,
     SwarmnetError,
     SwarmScoped,
+    Unavailable,
 )
+from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
 from swarmnet.core.network.addresses import TakenAddresses
-from swarmnet.core.orchestrator.attached import RUN_SPEC_FIELDS, owner_of, task_view
+from swarmnet.core.orchestrator.attached import EXTERNAL_IMAGE, RUN_SPEC_FIELDS, owner_of, task_view
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_names import endpoint_names
 from swarmnet.core.orchestrator.task_table import find_task, put_task
@@ -109,7 +111,9 @@ class Attachments:
             if not exists:
                 task = _new_task(transaction, id_, node_id, network, spec)
                 if stored:
-                    _create_endpoint(transaction, task, network, self._store.now())
+                    _create_endpoint(transaction, task, network, self._store.now(), request.external_names)
+                elif request.external_names:
+                    raise Unavailable("attaching needs cluster version 0.3", hint="Upgrade all nodes.")
                 else:
                     transaction.put(task)
             return id_
@@ -142,7 +146,7 @@ def _cannot_run(problem: str) -> FailedPrecondition:
 
 
 def _create_endpoint(
-    transaction: Transaction, task: types.Task, network: types.Network, now: Timestamp
+    transaction: Transaction, task: types.Task, network: types.Network, now: Timestamp, names: Sequence[str]
 ) -> None:
     """Store a network attachment as an endpoint. Raise if its node fails the scheduler's filters."""
     node = transaction.get(types.Node, task.node_id)
@@ -154,7 +158,7 @@ def _create_endpoint(
         raise _cannot_run(no_suitable_node(reasons))
     task.state = types.TASK_STATE_ASSIGNED
     task.state_at.CopyFrom(now)
-    names = endpoint_names(task, node)
+    names = names or endpoint_names(task, node)
     create_endpoint(transaction, task.meta.id, task.node_id, network.meta.id, owner_of(task), names=names)
 
 
@@ -162,6 +166,10 @@ def _spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:
     """Build the attachment's spec. Raise InvalidArgument for invalid options and those that only services
     have.
     """
+    if request.external_names:
+        return _external_spec(request)
+    if request.image == EXTERNAL_IMAGE:
+        raise InvalidArgument(f"invalid image reference {request.image!r}")
     for field, _ in request.spec.ListFields():
         if field.name not in RUN_SPEC_FIELDS:
             raise InvalidArgument(
@@ -177,6 +185,15 @@ def _spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:
     )
     spec.MergeFrom(request.spec)
     return validated_spec(spec)
+
+
+def _external_spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:
+    """Build the spec of an external container. The `@` keeps its name apart from services' in listings."""
+    if request.image or request.command or request.name or request.HasField("spec"):
+        raise InvalidArgument("an external container has only a network and names")
+    name = check_name(request.external_names[0], "container")
+    never = types.RestartPolicy(condition=types.RESTART_CONDITION_NONE)
+    return types.ServiceSpec(name=f"@{name}", image=EXTERNAL_IMAGE, hostname=name, restart=never)
 
 
 def _new_task(

@@ -21,6 +21,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.ids import make_task_id
 from swarmnet.core.orchestrator import restarts
+from swarmnet.core.orchestrator.attached import EXTERNAL_IMAGE
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.task_table import as_task_change, put_task
@@ -106,7 +107,8 @@ def _relevant_state(node: types.Node | None) -> tuple[object, ...]:
         return ()
     labels = sorted(node.labels.items()), sorted(node.capabilities.engine_labels.items())
     name, role = (node.hostname, node.name_taken), (node.role, is_on_managers_host(node))
-    return is_lost(node), _is_drained(node), role, node.availability, name, labels, node.data_path_address
+    takes_tasks = node.availability, node.capabilities.network_only, is_being_promoted(node)
+    return is_lost(node), takes_tasks, role, name, labels, node.data_path_address
 
 
 def _depends_on_nodes(service: types.Service | None) -> bool:
@@ -454,12 +456,13 @@ def _orphan_reason(node: types.Node | None) -> str:
 
 
 def _is_drained(node: types.Node, spec: types.ServiceSpec | None = None) -> bool:
-    """Report whether tasks must leave a node: it is drained, or is becoming a manager, which runs no tasks.
+    """Report whether tasks must leave a node: it is drained, is network-only, or is becoming a manager.
 
-    Tasks of the routing mesh stay on drained nodes.
+    Tasks of the routing mesh stay on drained nodes, and external containers on network-only ones.
     """
     drained = node.availability == types.AVAILABILITY_DRAIN and not (spec is not None and spec.mesh)
-    return drained or is_being_promoted(node)
+    network_only = node.capabilities.network_only and (spec is None or spec.image != EXTERNAL_IMAGE)
+    return drained or network_only or is_being_promoted(node)
 
 
 def _may_keep(node: types.Node, task: types.Task) -> bool:

@@ -11,6 +11,7 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network import policy
 from swarmnet.core.orchestrator import generic_resources
+from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.image_names import untagged
 from swarmnet.core.orchestrator.node_features import required_features
 from swarmnet.core.orchestrator.placement import host_ports
@@ -190,6 +191,10 @@ ROLE: Final = Filter(
     lambda _, node: not is_being_promoted(node),
     lambda _, nodes: f"{_count(nodes)} becoming a manager: {_format_nodes(nodes)}",
 )
+RUNS_TASKS: Final = Filter(
+    lambda needs, node: not node.capabilities.network_only or is_external(needs.task),
+    lambda _, nodes: f"{_count(nodes)} network-only: {_format_nodes(nodes)}",
+)
 ESP: Final = Filter(
     lambda needs, node: node.capabilities.esp or not needs.encrypted,
     lambda _, nodes: f"{_count(nodes)} without ESP: {_format_nodes(nodes, _without_esp)}",
@@ -199,7 +204,11 @@ POLICY: Final = Filter(
     lambda _, nodes: f"{_count(nodes)} unable to enforce policy: {_format_nodes(nodes)}. {policy.NODE_NEEDS}",
 )
 IMAGE: Final = Filter(
-    lambda needs, node: bool(needs.task.spec.image_digest) or has_image(node.capabilities, needs.image),
+    lambda needs, node: (
+        bool(needs.task.spec.image_digest)
+        or has_image(node.capabilities, needs.image)
+        or is_external(needs.task)
+    ),
     lambda needs, nodes: (
         f'image "{needs.image}" not on {_count(nodes)}: `swarmnet image load --all` puts it there'
     ),
@@ -236,7 +245,19 @@ HOST_PORTS: Final = Filter(
     lambda needs, node: not needs.host_ports or not needs.host_ports & needs.usage.host_ports[node.meta.id],
     lambda _, nodes: f"host-mode port already in use on {_count(nodes)}",
 )
-FIXED: Final = (FENCED, READY, AVAILABLE, ROLE, CONSTRAINTS, PLATFORM, ESP, POLICY, FEATURES, IMAGE)
+FIXED: Final = (
+    FENCED,
+    READY,
+    AVAILABLE,
+    ROLE,
+    RUNS_TASKS,
+    CONSTRAINTS,
+    PLATFORM,
+    ESP,
+    POLICY,
+    FEATURES,
+    IMAGE,
+)
 """The filters that do not depend on load. Tasks with equal `Requirements.fixed` get equal results."""
 BY_LOAD: Final = (RESOURCES, MAX_REPLICAS, HOST_PORTS)
 

@@ -1132,23 +1132,29 @@ class UpdateNetworkRequest(_message.Message):
     REF_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
+    ALLOW_FROM_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
     policy: _builtins.str
-    """"off", "learn" or "enforce" """
+    """"off", "learn" or "enforce"; may be empty if allow_from is set"""
+    allow_from: _builtins.str
+    """The rules for connections to attached containers, as in the label swarmnet.allow-from; unset = unchanged."""
     def __init__(
         self,
         *,
         ref: _builtins.str = ...,
         version: _builtins.int = ...,
         policy: _builtins.str = ...,
+        allow_from: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "allow_from", b"allow_from"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy", "ref", b"ref", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "allow_from", b"allow_from", "policy", b"policy", "ref", b"ref", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__allow_from: _TypeAlias = _typing.Literal["allow_from"]  # noqa: Y015
+    _WhichOneofArgType__allow_from: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__allow_from) -> _WhichOneofReturnType__allow_from | None: ...
 
 Global___UpdateNetworkRequest: _TypeAlias = UpdateNetworkRequest  # noqa: Y015
 
@@ -1189,7 +1195,7 @@ class CheckPolicyRequest(_message.Message):
     source: _builtins.str
     """a service, or "@attached" """
     destination: _builtins.str
-    """a service"""
+    """likewise"""
     protocol: _types_pb2.RuleProtocol.ValueType
     """TCP, UDP or ICMP"""
     port: _builtins.int

@@ -37,6 +37,7 @@ class AttachTaskRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
+    EXTERNAL_NAMES_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """name or id"""
     image: _builtins.str
@@ -50,6 +51,12 @@ class AttachTaskRequest(_message.Message):
     def spec(self) -> _types_pb2.ServiceSpec:
         """AttachWith only; may set the fields listed in core/orchestrator/attached.py"""
 
+    @_builtins.property
+    def external_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The name and aliases of an external container: one that another runtime runs. It has no image, command,
+        name or spec, and needs cluster version 0.3. Its task has the image "@external".
+        """
+
     def __init__(
         self,
         *,
@@ -59,10 +66,11 @@ class AttachTaskRequest(_message.Message):
         request_id: _builtins.str = ...,
         name: _builtins.str = ...,
         spec: _types_pb2.ServiceSpec | None = ...,
+        external_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "image", b"image", "name", b"name", "network", b"network", "request_id", b"request_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "external_names", b"external_names", "image", b"image", "name", b"name", "network", b"network", "request_id", b"request_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

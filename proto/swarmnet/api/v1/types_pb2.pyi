@@ -884,6 +884,7 @@ class NodeCapabilities(_message.Message):
     FEATURES_FIELD_NUMBER: _builtins.int
     GENERIC_RESOURCES_FIELD_NUMBER: _builtins.int
     ENGINE_LABELS_FIELD_NUMBER: _builtins.int
+    NETWORK_ONLY_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     esp: _builtins.bool
     """the kernel supports AES-GCM ESP, tested by adding an SA"""
@@ -906,6 +907,8 @@ class NodeCapabilities(_message.Message):
     """why other nodes cannot reach its tasks, as diagnosed by the worker"""
     disk_low: _builtins.str
     """set if the disk of its state directory is nearly full; names the disk and the limit"""
+    network_only: _builtins.bool
+    """it runs no tasks, and only attaches other runtimes' containers"""
     cluster_version: _builtins.int
     """The highest Cluster.cluster_version that the node supports; 0 from 0.1.0 and 0.2.0. The only capability of a manager.
     It is a capability because leaders of those releases, too, store what a worker sends here.
@@ -949,11 +952,12 @@ class NodeCapabilities(_message.Message):
         features: _abc.Iterable[_builtins.str] | None = ...,
         generic_resources: _abc.Iterable[Global___GenericResource] | None = ...,
         engine_labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        network_only: _builtins.bool = ...,
         cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "cluster_version", b"cluster_version", "disk_low", b"disk_low", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "os", b"os", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "cluster_version", b"cluster_version", "disk_low", b"disk_low", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "network_only", b"network_only", "os", b"os", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

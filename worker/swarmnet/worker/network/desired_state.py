@@ -61,18 +61,20 @@ def desired_sandboxes(
         joined = {each.network_id for each in sandbox.endpoints}
         # As in docker, only a sandbox whose networks are all internal has no egress. Ingress does not count.
         ordinary = joined - ingress
+        needs_egress = sandbox.foreign is None or sandbox.foreign.needs_egress
         forwarded = tuple(_ports_to_mesh(assignment)) if sandbox.is_mesh else ()
         desired.append(
             DesiredSandbox(
                 sandbox.id,
                 sandbox.endpoints,
-                egress=not ordinary or not ordinary <= internal,
+                egress=needs_egress and (not ordinary or not ordinary <= internal),
                 open_egress=not joined.isdisjoint(open_egress),
                 ports=mesh_ports if sandbox.is_mesh else (),
                 host_ports=forwarded + sandbox.host_ports,
                 is_mesh=sandbox.is_mesh,
                 ingress_ports=sandbox.ingress_ports,
                 client_ports=sandbox.client_ports,
+                foreign=sandbox.foreign,
             )
         )
     return tuple(desired)

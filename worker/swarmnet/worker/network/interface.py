@@ -17,7 +17,7 @@ from typing import Protocol, TypeVar
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.balancing import HostPort
-from swarmnet.core.network.datapath.desired import LocalEndpoint, Peer
+from swarmnet.core.network.datapath.desired import ForeignNamespace, LocalEndpoint, Peer
 from swarmnet.core.network.dns_names import EndpointGroup
 from swarmnet.core.network.enforcement.rules import NetworkPolicy
 from swarmnet.core.network.keys.epochs import Epochs
@@ -56,6 +56,8 @@ class Sandbox:
     """DNS search domains to use instead of the host's."""
     name: str = ""
     """A name besides the hostname that resolves to the sandbox inside it."""
+    foreign: ForeignNamespace | None = None
+    """An existing namespace to use instead of a new one."""
 
 
 @dataclass(frozen=True, slots=True)

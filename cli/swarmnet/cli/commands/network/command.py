@@ -13,7 +13,8 @@ import click
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network import cluster_store as shared
-from swarmnet.cli.commands.network.document import document
+from swarmnet.cli.commands.network.configure import configure
+from swarmnet.cli.commands.network.document import attachments, document
 from swarmnet.cli.commands.network.flows import flows
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import rfc3339
@@ -32,11 +33,11 @@ from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import parse_pairs
 from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
 from swarmnet.cli.parsing.groups import CommandGroup
-from swarmnet.core.errors import SwarmnetError
-from swarmnet.core.ids import SHORT_ID_LENGTH
+from swarmnet.core.errors import NotFound, SwarmnetError
+from swarmnet.core.ids import SHORT_ID_LENGTH, STACK_LABEL
 from swarmnet.core.limits import NETWORK_REMOVAL_S
 from swarmnet.core.network.ipam import check_families, check_scope, match_options
-from swarmnet.core.network.policy import Mode, mode_of
+from swarmnet.core.network.policy import Mode, attached_rules, mode_of, parse_rule, to_label
 from swarmnet.core.text.hostport import host_of
 
 NETWORKS: Final = Listing(
@@ -106,7 +107,7 @@ def network() -> None:
 @click.option("--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="Set a label on the network.")
 @click.option("--internal", is_flag=True, help="Restrict external access: tasks get no egress.")
 @click.option("--ingress", is_flag=True, help="Create the routing-mesh network for published ports.")
-@click.option("--attachable", is_flag=True, help="Allow `swarmnet run` and `docker run` to attach.")
+@click.option("--attachable", is_flag=True, help="Allow standalone containers and commands to attach.")
 @click.pass_obj
 def create(
     session: Session,
@@ -159,20 +160,55 @@ def create(
 @click.option(
     "--policy",
     type=click.Choice([each.value for each in Mode], case_sensitive=False),
-    required=True,
     help="Allow all connections, also report those without a rule, or deny those.",
 )
+@click.option(
+    "--allow-from-add",
+    "added",
+    multiple=True,
+    metavar="SOURCE[:PORTS]",
+    help="Allow connections to the network's attached containers.",
+)
+@click.option(
+    "--allow-from-rm",
+    "removed",
+    multiple=True,
+    metavar="SOURCE[:PORTS]",
+    help="Remove such a rule, or all rules of a source.",
+)
 @click.pass_obj
-def update(session: Session, ref: str, policy: str) -> None:
-    """Change a network's policy mode, without restarting tasks.
+def update(
+    session: Session, ref: str, policy: str | None, added: tuple[str, ...], removed: tuple[str, ...]
+) -> None:
+    """Change a network's policy, without restarting tasks.
 
     \b
     Example:
       swarmnet network update --policy learn back
     """
-    updated = session.manager.UpdateNetwork(control_pb2.UpdateNetworkRequest(ref=ref, policy=policy))
+    request = control_pb2.UpdateNetworkRequest(ref=ref, policy=policy or "")
+    if added or removed:
+        found = session.manager.GetNetwork(control_pb2.GetRequest(ref=ref))
+        request.version, request.allow_from = found.meta.version, _changed_rules(found, added, removed)
+    elif not policy:
+        raise click.UsageError("Give --policy, --allow-from-add or --allow-from-rm.")
+    updated = session.manager.UpdateNetwork(request)
     echo(ref)
     _warn_about_plain_policy(updated)
+
+
+def _changed_rules(network: types.Network, added: Iterable[str], removed: Iterable[str]) -> str:
+    """Return the network's rules after a change. Raise NotFound for a rule to remove that it lacks."""
+    rules = attached_rules(network)
+    for text in removed:
+        kept = [each for each in rules if each != parse_rule(text) and each.source.lower() != text.lower()]
+        if kept == rules:
+            raise NotFound(f"network {network.name} has no rule {text}", hint="See `swarmnet policy ls`.")
+        rules = kept
+    for rule in map(parse_rule, added):
+        if rule not in rules:
+            rules.append(rule)
+    return to_label(rules, network.labels.get(STACK_LABEL, ""))
 
 
 def _warn_about_plain_policy(network: types.Network) -> None:
@@ -244,12 +280,14 @@ def inspect(session: Session, networks: tuple[str, ...], format_: str) -> None:
 
 
 def inspect_one(session: Session, ref: str) -> Mapping[str, Any]:
-    """Return the `inspect` document of a network, including the containers of a cluster-store network."""
+    """Return the `inspect` document of a network, including its standalone containers."""
     network = session.manager.GetNetwork(control_pb2.GetRequest(ref=ref))
-    return {
-        **document(network),
-        **(shared.containers(session, network) if network.scope == shared.SCOPE else {}),
-    }
+    if network.scope == shared.SCOPE:
+        return {**document(network), **shared.containers(session, network)}
+    if not network.attachable:
+        return document(network)
+    tasks = session.manager.ListTasks(control_pb2.ListTasksRequest()).tasks
+    return {**document(network), "Containers": attachments(network, tasks)}
 
 
 @network.command()
@@ -273,6 +311,7 @@ def rm(session: Session, networks: tuple[str, ...], force: bool) -> None:
     act_on_each(networks, remove, force=force)
 
 
+network.add_command(configure)
 network.add_command(flows)
 network.add_command(shared.disconnect)
 network.add_command(shared.migrate)

@@ -19,6 +19,7 @@ from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import policy as model
+from swarmnet.core.orchestrator.attached import attached_spec
 
 RULES: Final = Listing(
     {
@@ -62,7 +63,7 @@ def ls(session: Session, networks: tuple[str, ...], format_: str) -> None:
             "Destination": spec.name,
             "Ports": model.format_ports(rule.protocol, rule.first_port, rule.last_port) or "all",
         }
-        for spec in _specs(session).values()
+        for spec in (*_specs(session).values(), attached_spec(found))
         for network in filter(None, map(by_id.get, spec.networks))
         for rule in model.rules_on(spec.allow_from, network.name)
     ]
@@ -76,8 +77,8 @@ def ls(session: Session, networks: tuple[str, ...], format_: str) -> None:
 def check(session: Session, source: str, target: str) -> None:
     """Explain whether a service may connect to another, without sending traffic.
 
-    SOURCE is a service or @attached. PORT may be icmp. The exit status is 2 if the two share no network,
-    or if a network that they share denies the connection.
+    SOURCE and DESTINATION are services or @attached. PORT may be icmp. The exit status is 2 if the two share
+    no network, or if a network that they share denies the connection.
 
     \b
     Example:
@@ -98,9 +99,8 @@ def check(session: Session, source: str, target: str) -> None:
         elif each.verdict == flows_pb2.VERDICT_ALLOWED:
             reason = "the network's policy is off"
         else:
-            reason = (
-                f"no rule of {destination} matches. To allow it: {_update_command(destination, [wanted])}"
-            )
+            command = _update_command(destination, [wanted], each.network)
+            reason = f"no rule of {destination} matches. To allow it: {command}"
         echo(f"{VERDICTS[each.verdict]} on {each.network}: {reason}")
     if not verdicts:
         echo(f"unreachable: {source} and {destination} share no network {wanted.network}".rstrip())
@@ -146,13 +146,18 @@ def suggest(session: Session, network: str, format_: str) -> None:
     recorded, specs = session.manager.ListFlows(request), _specs(session)
     for warning in recorded.warnings:
         echo(f"Warning: {warning}", err=True)
-    missing = _missing_rules(recorded.flows, specs, session.manager.GetNetwork(request).name)
+    found = session.manager.GetNetwork(request)
+    if found.attachable:
+        specs[model.ATTACHED] = attached_spec([found])
+    missing = _missing_rules(recorded.flows, specs, found.name)
     if not missing:
         echo("No rules to add.", err=True)
     elif format_ == "stack":
-        echo(_stack_files(missing, specs))
+        attached = missing.pop(model.ATTACHED, ())
+        documents = _stack_files(missing, specs), _network_file(found, attached) if attached else ""
+        echo("\n---\n".join(filter(None, documents)))
     else:
-        echo("\n".join(_update_command(*each) for each in missing.items()))
+        echo("\n".join(_update_command(name, rules, found.name) for name, rules in missing.items()))
 
 
 def _missing_rules(
@@ -175,7 +180,7 @@ def _missing_rules(
         ]
         if model.allowing_rule(rules, flow.source, flow.protocol, flow.port) is None:
             rule = types.AllowRule(source=flow.source, protocol=flow.protocol, first_port=flow.port)
-            if flow.source == model.ATTACHED:
+            if flow.source == model.ATTACHED != flow.destination:
                 rule.network = network  # other networks have other containers
             missing.setdefault(flow.destination, []).append(rule)
     return missing
@@ -200,9 +205,20 @@ def _stack_files(
     return "\n---\n".join(documents)
 
 
-def _update_command(service: str, rules: Iterable[types.AllowRule]) -> str:
-    flags = (word for rule in rules for word in ("--allow-from-add", model.format_rule(rule)))
-    return shlex.join(["swarmnet", "service", "update", *flags, service])
+def _network_file(network: types.Network, missing: Iterable[types.AllowRule]) -> str:
+    """Return a YAML document with the present and missing rules of a network's attached containers."""
+    stack = network.labels.get(STACK_LABEL, "")
+    rules = model.to_label([*model.attached_rules(network), *missing], stack)
+    short = network.name.removeprefix(f"{stack}_")
+    return f'networks:\n  "{short}":\n    driver_opts:\n      {model.RULES_OPTION}: "{rules}"'
+
+
+def _update_command(destination: str, rules: Iterable[types.AllowRule], network: str) -> str:
+    kind, name, texts = "service", destination, [model.format_rule(each) for each in rules]
+    if destination == model.ATTACHED:
+        kind, name, texts = "network", network, [each.removesuffix(f"@{network}") for each in texts]
+    flags = (word for text in texts for word in ("--allow-from-add", text))
+    return shlex.join(["swarmnet", kind, "update", *flags, name])
 
 
 def _specs(session: Session) -> dict[str, types.ServiceSpec]:

@@ -19,6 +19,7 @@ from swarmnet.core.docker.compose.specs import NAMESPACE
 from swarmnet.core.docker.networks import BUILT_IN, local_network_error, network_request
 from swarmnet.core.docker.service_request import ServiceRequest, service_request
 from swarmnet.core.errors import InvalidArgument, NotAManager, NotFound, NotSupportedHere
+from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.limits import NETWORK_REMOVAL_S, PIPELINE_CALL_BYTES
 from swarmnet.core.network import policy
 from swarmnet.core.network.networks import check_request
@@ -136,6 +137,11 @@ class Deployment:
             if mode and mode != policy.mode_of(network.options):
                 update = control.UpdateNetworkRequest(ref=network.name, policy=mode)
                 yield _Step("update_network", update, f"Updating network {network.name} (policy: {mode})")
+            rules = request.options.get(policy.RULES_OPTION, "")
+            is_own = network.labels.get(STACK_LABEL) == self._plan.name
+            if rules != network.options.get(policy.RULES_OPTION, "") and is_own:
+                update = control.UpdateNetworkRequest(ref=network.name, allow_from=rules)
+                yield _Step("update_network", update, f"Updating network {network.name} (rules)")
 
     def _secrets(self) -> Iterator[_Step]:
         known = {each.name: each for each in self._manager.ListSecrets(_LIST_ALL).secrets}

@@ -51,6 +51,18 @@ class LocalEndpoint:
 
 
 @dataclass(frozen=True, slots=True)
+class ForeignNamespace:
+    """Another runtime's network namespace, mounted at `path`, and the name of its one endpoint's interface.
+
+    `needs_egress` is false if the runtime has given it a default route.
+    """
+
+    path: str
+    interface: str
+    needs_egress: bool
+
+
+@dataclass(frozen=True, slots=True)
 class DesiredSandbox:
     """The network namespace of one local container. Its n-th endpoint is the interface eth<n>.
 
@@ -62,6 +74,7 @@ class DesiredSandbox:
     is_mesh         this is the node's routing mesh sandbox
     ingress_ports   the (protocol, port) pairs at which the routing mesh may reach this sandbox
     client_ports    those of them at which it sees the clients' own addresses
+    foreign         an existing namespace to use instead of a new one
     """
 
     id: str
@@ -74,6 +87,7 @@ class DesiredSandbox:
     is_mesh: bool = False
     ingress_ports: frozenset[tuple[str, int]] = frozenset()
     client_ports: frozenset[tuple[str, int]] = frozenset()
+    foreign: ForeignNamespace | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,16 @@ from zlib import crc32
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.ids import NO_SERVICE, service_mark
-from swarmnet.core.network.policy import ANY_SERVICE, ATTACHED, UNKNOWN, Mode, mode_of, port_range, rules_on
+from swarmnet.core.network.policy import (
+    ANY_SERVICE,
+    ATTACHED,
+    UNKNOWN,
+    Mode,
+    attached_rules,
+    mode_of,
+    port_range,
+    rules_on,
+)
 
 UNKNOWN_IDENTITY: Final = 0
 ATTACHED_IDENTITY: Final = 1
@@ -46,6 +55,9 @@ def policy_of(assigned: dispatcher.AssignedNetwork) -> NetworkPolicy | None:
     if (mode := mode_of(assigned.network.options)) is Mode.OFF:
         return None
     services = tuple(each.SerializeToString() for each in assigned.services)
+    if rules := attached_rules(assigned.network):
+        attached = dispatcher.NetworkService(id=NO_SERVICE, name=ATTACHED, allow_from=rules)
+        services += (attached.SerializeToString(),)
     marks = {each.node_id: frozenset(each.service_marks) for each in assigned.peers}
     return NetworkPolicy(mode, assigned.network.name, services, marks)
 
@@ -104,7 +116,7 @@ def compile_rules(policy: NetworkPolicy) -> Rules:
 def _assign_identities(service_names: Iterable[str]) -> dict[int, str]:
     """Return names by identity. A name keeps its identity across restarts, unless its hash collides."""
     names = {UNKNOWN_IDENTITY: UNKNOWN, ATTACHED_IDENTITY: ATTACHED}
-    for name in sorted(set(service_names)):
+    for name in sorted(set(service_names) - {ATTACHED}):
         identity = crc32(name.encode()) >> 1
         while identity in names:
             identity += 1

@@ -54,7 +54,7 @@ def require_feature(transaction: Transaction, feature: Feature) -> None:
 
 def check_managers_of_network(transaction: Transaction, network: types.Network) -> None:
     """Raise FailedPrecondition if the network has an option that an older node would ignore."""
-    if policy.mode_of(network.options) is not policy.Mode.OFF:
+    if policy.mode_of(network.options) is not policy.Mode.OFF or policy.RULES_OPTION in network.options:
         require_feature(transaction, Feature.NETWORK_POLICY)
     if any(
         allocatable_range(each) != allocatable_range(types.Subnet(cidr=each.cidr)) for each in network.subnets

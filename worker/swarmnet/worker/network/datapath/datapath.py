@@ -285,6 +285,11 @@ class Datapath:
         """
         await self._run(self._namespaces.adopt_namespace, sandbox_name(sandbox_id), pid)
 
+    async def remove_sandbox(self, sandbox_id: str) -> None:
+        """Remove a sandbox that the previous worker left. After the first `apply`, omit it there instead."""
+        with suppress(FileNotFoundError):
+            await self._run(self._links.remove_sandbox, sandbox_name(sandbox_id))
+
     def is_adopted(self, sandbox_id: str, pid: int) -> bool:
         """Report whether the sandbox already uses the network namespace of `pid`, and keep using it if so."""
         return self._namespaces.resume_adoption(sandbox_name(sandbox_id), pid)
@@ -389,6 +394,7 @@ class Datapath:
     def _apply(self, desired: Desired, planned: list[Step]) -> Report:
         """Program the kernel, and add the first plan's steps to `planned`. They hold keys: drop them."""
         self._desired = desired = without_stale_peers(desired)
+        self._namespaces.foreign = {sandbox_name(e.id): e.foreign for e in desired.sandboxes if e.foreign}
         mtu = self._links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0
         if mtu is None:
             return all_failed(desired, f"no interface has the data-path address {desired.address}")

@@ -247,8 +247,8 @@ class Links:
 
     def _named(self, sandbox: str, interfaces: Sequence[Interface]) -> dict[str, Interface]:
         """Return a sandbox's interfaces by their names in its namespace, such as eth0."""
-        first = self._namespaces.adoption(sandbox).first
-        return {f"eth{position}": each for position, each in enumerate(interfaces, first)}
+        link_name = self._namespaces.adoption(sandbox).link_name
+        return {link_name(position): each for position, each in enumerate(interfaces)}
 
     def _drop_interfaces(self, sandbox: str, netlink: Netlink) -> None:
         """Delete swarmnet's interfaces in a sandbox. In an adopted one, find them by their bridge ports."""
@@ -369,8 +369,8 @@ class Links:
         """Return a sandbox's interfaces in order, up to the first one that is incomplete."""
         present, addresses, routes = self._namespaces.cached(name, _read_namespace)
         interfaces: list[Interface] = []
-        first = self._namespaces.adoption(name).first
-        while (link := present.get(f"eth{first + len(interfaces)}")) is not None and link.up:
+        link_name = self._namespaces.adoption(name).link_name
+        while (link := present.get(link_name(len(interfaces)))) is not None and link.up:
             network = next((key for key, state in networks.items() if _joined(state, name, link)), None)
             if network is None or link.index not in addresses:
                 break

@@ -10,7 +10,7 @@ import json
 import os
 import socket
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
@@ -18,6 +18,7 @@ from typing import Final, NamedTuple, TypeVar, cast
 
 from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.limits import RESOLVER_ADDRESS
+from swarmnet.core.network.datapath.desired import ForeignNamespace
 from swarmnet.host.system.libc import MNT_DETACH, check, libc
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.netlink.route_cache import RouteCache
@@ -25,6 +26,8 @@ from swarmnet.worker.network.netlink.route_cache import RouteCache
 T = TypeVar("T")
 _CLONE_NEWNET: Final = 0x40000000
 _MS_BIND: Final = 0x1000
+FOREIGN_EGRESS: Final = "egress0"
+"""The egress interface in another runtime's namespace, where that runtime may want eth1."""
 _IPV6_SETTINGS: Final = (("accept_ra", "0"), ("addr_gen_mode", "1"), ("disable_ipv6", "0"))
 """Sysctls that allow only assigned IPv6 addresses: none from routers, and none derived from the MAC."""
 
@@ -43,6 +46,17 @@ class Adoption(NamedTuple):
     """The namespace had no other interface, so swarmnet also provides egress."""
     uses_resolver: bool = True
     """The namespace has no other DNS resolver, so swarmnet provides one."""
+    interface: str = ""
+    """The name that another runtime chose for the only endpoint's interface. It overrides `first`."""
+
+    def link_name(self, position: int) -> str:
+        """Return the name of swarmnet's n-th interface in the namespace, or "" if it can have none."""
+        if self.interface:
+            return {0: self.interface, 1: FOREIGN_EGRESS}.get(position, "")
+        return f"eth{self.first + position}"
+
+    def encode(self) -> str:
+        return json.dumps(self if self.interface else self[:3])  # release 0.2.0 reads three fields
 
 
 _NOT_ADOPTED: Final = Adoption()
@@ -56,6 +70,8 @@ class Namespaces:
         self._sockets: dict[str, Netlink] = {}
         self._caches: dict[str, RouteCache] = {}
         self._adopted_pids: dict[str, int] = {}
+        self.foreign: Mapping[str, ForeignNamespace] = {}
+        """The namespaces of other runtimes that `create` mounts, by name."""
         self._adoptions = {
             each.stem: Adoption(*json.loads(each.read_text())) for each in directory.glob("*.lent")
         }
@@ -96,8 +112,12 @@ class Namespaces:
         path.touch(mode=0o600)
         with _restoring_namespace():
             if name in self._adopted_pids:
-                path.with_suffix(".lent").write_text(json.dumps(self._adoptions[name]))
+                path.with_suffix(".lent").write_text(self._adoptions[name].encode())
                 enter_namespace_of(self._adopted_pids[name])
+            elif (foreign := self.foreign.get(name)) is not None:
+                _enter(foreign.path)
+                self._adoptions[name] = Adoption(is_alone=foreign.needs_egress, interface=foreign.interface)
+                path.with_suffix(".lent").write_text(self._adoptions[name].encode())
             else:
                 check(libc.unshare(_CLONE_NEWNET), "unshare")
             if self.adoption(name).is_alone:
@@ -105,8 +125,7 @@ class Namespaces:
                 Path("/proc/sys/net/ipv4/ip_forward").write_text(
                     "0"
                 )  # a new namespace inherits the host's value
-            source = b"/proc/thread-self/ns/net"
-            check(libc.mount(source, os.fsencode(path), b"none", _MS_BIND, None), f"mount on {path}")
+            mount_current(path)
         return True
 
     def adopt_namespace(self, name: str, pid: int) -> None:
@@ -130,7 +149,7 @@ class Namespaces:
                 links = {link for _, link in socket.if_nameindex()} - {"lo"}
                 taken = links | {f"eth{first + at}" for first in reserved for at in (0, 1)}
                 first = next(number for number in count() if f"eth{number}" not in taken)
-                self._adoptions[name] = Adoption(first, not taken, not _has_resolver())
+                self._adoptions[name] = Adoption(first, not taken, not has_resolver())
         except OSError as error:
             raise NotFound(
                 f"cannot open the network namespace of process {pid}: {error.strerror}",
@@ -260,10 +279,28 @@ def in_temporary_namespace() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def in_namespace_at(path: str) -> Iterator[None]:
+    """Move the calling thread into the network namespace at `path` for the context."""
+    with _restoring_namespace():
+        _enter(path)
+        yield
+
+
+def mount_current(path: Path) -> None:
+    """Mount the calling thread's network namespace on an existing file."""
+    source = b"/proc/thread-self/ns/net"
+    check(libc.mount(source, os.fsencode(path), b"none", _MS_BIND, None), f"mount on {path}")
+
+
 def enter_namespace_of(pid: int) -> None:
-    descriptor = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+    _enter(f"/proc/{pid}/ns/net")
+
+
+def _enter(path: str) -> None:
+    descriptor = os.open(path, os.O_NONBLOCK | os.O_RDONLY | os.O_CLOEXEC)
     try:
-        check(libc.setns(descriptor, _CLONE_NEWNET), f"setns of process {pid}")
+        check(libc.setns(descriptor, _CLONE_NEWNET), f"setns {path}")
     finally:
         os.close(descriptor)
 
@@ -293,7 +330,7 @@ def forbid_ipv6(links: Iterable[str]) -> None:
         Path("/proc/sys/net/ipv6/conf", link, "disable_ipv6").write_text("1")
 
 
-def _has_resolver() -> bool:
+def has_resolver() -> bool:
     """Report whether a socket is bound to the resolver's address, as in docker's user-defined networks."""
     raw = int.from_bytes(socket.inet_aton(RESOLVER_ADDRESS), sys.byteorder)
     return f" {raw:08X}:" in Path("/proc/thread-self/net/udp").read_text()
