@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.e2e.cli import run_cli
-from tests.e2e.labs import Swarm
+from tests.e2e.labs import Swarm, eventually
 
 from swarmnet.cli.lab.instance import Lab
 
@@ -43,6 +43,32 @@ def attached(swarm: Swarm, network: str) -> dict[str, Any]:
     """Return the containers that `network inspect` lists, by name."""
     (document,) = json.loads(swarm.ask(f"network inspect {network}"))
     return {each["Name"]: each for each in document["Containers"].values()}
+
+
+def prepare(swarm: Swarm) -> Swarm:
+    """Create and configure the network `open`, with the service `web` on w2."""
+    swarm.ask("network create --attachable open")
+    options = "--network open --constraint node.hostname==w2"
+    swarm.ask(f"service create -q --name web {options} host busybox httpd -f -p 8000")
+    configure(swarm.lab, "open")
+    hide_result_cache(swarm.lab, "w1", "w2")
+    return swarm
+
+
+def plugin(swarm: Swarm, command: str, namespace: str = "", **fields: object) -> dict[str, Any]:
+    """Run the plugin on w1 without cnitool, which hides error codes."""
+    config = shlex.quote(json.dumps({"cniVersion": "1.1.0", "name": "open", **fields}))
+    variables = f"CNI_COMMAND={command} CNI_CONTAINERID=direct CNI_IFNAME=eth0 CNI_NETNS={namespace}"
+    done = swarm.lab.run("w1", ["sh", "-c", f"echo {config} | {variables} {FOLDER}/swarmnet"])
+    result = json.loads(done.stdout or "{}")
+    assert done.returncode == ("code" in result), done.stderr
+    return result
+
+
+def wait_until_released(swarm: Swarm) -> None:
+    eventually(lambda: not attached(swarm, "open"), "the endpoints are removed")
+    leftovers = "find /run/swarmnet/netns /run/swarmnet/containers -mindepth 1"
+    eventually(lambda: not sh(swarm.lab, "w1", leftovers), "w1 has no namespace and no record")
 
 
 @dataclass

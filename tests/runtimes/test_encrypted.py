@@ -37,7 +37,7 @@ def test_rotation_loses_no_packet_and_keys_leave_with_the_last_container(tmp_pat
             assert ping.stdout is not None
             pid = int(ping.stdout.readline())
             try:
-                swarm.ask("key rotate secret")
+                swarm.ask("key rotate --network secret")
                 eventually(lambda: spis().isdisjoint(before), "the old SAs are gone")
                 assert client.pings(server.address)
             finally:

@@ -34,6 +34,13 @@ netavark_plugin_dirs = ["{own}/plugins"]
 network_backend = "netavark"
 network_config_dir = "{own}/networks"
 """
+DROP_COVERED_MOUNTS: Final = """
+mkdir -p /run/sys
+mount --move /sys /run/sys
+while mountpoint -q /sys; do umount --lazy /sys; done
+mount --move /run/sys /sys
+"""
+"""runc would try to use the machine's cgroup mounts, which are listed on a lab's host but covered."""
 STAND_IN_CPUSET: Final = """
 cd /sys/fs/cgroup
 [ -e cgroup.controllers ] || { mkdir -p cpuset; echo 0 >cpuset/cpuset.mems; }
@@ -106,6 +113,7 @@ def test_podman(swarm: Swarm, root: Path) -> None:
 
     for host in HOSTS:
         own = f"/run/podman-{host}"
+        sh(lab, host, DROP_COVERED_MOUNTS)
         folders = f"--config-dir {own}/networks --plugin-dir {own}/plugins"
         sh(lab, host, f"swarmnet network configure --runtime podman {folders} apps")
         Path(f"{lab.root()}{own}/conf").write_text(CONTAINERS_CONF.format(runtimes=RUNTIMES, own=own))

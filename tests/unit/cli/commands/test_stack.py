@@ -19,6 +19,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.stack.files import load_stack
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.network.policy import attached_rules
 from swarmnet.manager.store import Store
 
 FILE = """
@@ -189,6 +190,18 @@ def test_older_manager_deploys_with_a_warning(host: Host) -> None:
     host.fakes[0].answers["CheckChanges"] = [grpc.StatusCode.UNIMPLEMENTED]
     result = deploy(host)
     assert (result.status, "cannot check a stack first" in result.err) == (0, True)
+
+
+def test_deploy_replaces_the_rules_of_attached_containers(host: Host, swarm: Store) -> None:
+    set_version(swarm.state, CURRENT)
+    for text, sources in (("web:80", ["shop_web"]), ("/proxy, @attached", ["proxy", "@attached"]), ("", [])):
+        (host.run_dir / "stack.yml").write_text(
+            "services: {web: {image: host, networks: [back]}}\n"
+            f"networks: {{back: {{attachable: true, driver_opts: {{allow-from: '{text}'}}}}}}"
+        )
+        assert deploy(host).status == 0
+        (network,) = swarm.state.named(types.Network, "shop_back")
+        assert [rule.source for rule in attached_rules(network)] == sources
 
 
 def test_policy_is_enforced_after_the_rules_and_lifted_before(host: Host, swarm: Store) -> None:

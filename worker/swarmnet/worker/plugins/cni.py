@@ -142,7 +142,7 @@ def _add(config: Document, env: Mapping[str, str], key: list[str]) -> Document:
     names = [_name(arguments, key[1]), *arguments.get("SWARMNET_ALIASES", "").split(",")] + aliases  # noqa: RUF005 - rejects a string
     previous = config.get("prevResult") or {}
     interfaces, ips = (list(previous.get(each) or ()) for each in ("interfaces", "ips"))
-    made = attach(config.get("runDir"), key, env["CNI_NETNS"], config.get("network", config["name"]), names)
+    made = attach(config.get("runDir"), key, env["CNI_NETNS"], config.get("network") or config["name"], names)
     ips += [{"address": each, "interface": len(interfaces)} for each in made["addresses"]]
     interfaces.append({"name": env["CNI_IFNAME"], "mac": made["mac"], "sandbox": env["CNI_NETNS"]})
     return {**previous, "interfaces": interfaces, "ips": ips, "dns": {"nameservers": [made["resolver"]]}}

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -23,6 +24,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmnetError, Unavailable
+from swarmnet.core.limits import MAX_ATTACHMENTS
 from swarmnet.core.network.datapath.desired import LocalEndpoint
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.worker.jobs import Jobs
@@ -76,6 +78,7 @@ class Containers:
         self._turns = asyncio.Semaphore(_PARALLEL_CALLS)
         self._locks: WeakValueDictionary[Key, asyncio.Lock] = WeakValueDictionary()
         self._errors: dict[Key, str] = {}
+        self._detached: deque[Key] = deque(maxlen=MAX_ATTACHMENTS)
 
     # The plugins' calls
 
@@ -107,6 +110,7 @@ class Containers:
         """Remove a container's interfaces, if it has any."""
         async with self._lock(key):
             if (record := self._records.get(key)) is not None:
+                self._detached.append(key)
                 await self._remove(record)
 
     async def collect(self, owner: str, valid: Collection[Key]) -> None:
@@ -125,6 +129,10 @@ class Containers:
         if problem := self._problem(record):
             raise FailedPrecondition(f"container {key.container_id} is not connected: {problem}")
         return self._granted[record.endpoint_id]
+
+    def was_attached(self, key: Key) -> bool:
+        """Report whether a container was detached recently."""
+        return key in self._detached
 
     async def require_managers(self) -> None:
         """Raise unless the node has a session with managers that support external containers."""
@@ -205,15 +213,13 @@ class Containers:
                 self._errors[key] = error.message
 
     async def _connect(self, record: Record) -> LocalEndpoint:
-        """Get a new endpoint for a container, wait until it works, and save the record."""
+        """Get an endpoint for a container unless it has one, wait until it works, and save the record."""
         self._in_use.discard(record.key)
-        record.endpoint_id = ""
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(ATTACH_TIMEOUT_S):
-                await self._request_endpoint(record)
+                if record.endpoint_id not in self._granted:
+                    await self._request_endpoint(record)
                 await self._wait(lambda: self._is_decided(record), None)
-        except TimeoutError:
-            pass
         if problem := self._problem(record):
             raise Unavailable(
                 f"cannot attach to network {record.network}: {problem}",

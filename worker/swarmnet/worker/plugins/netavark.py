@@ -68,9 +68,20 @@ def _create(network: Document) -> Document:
     return network | {"dns_enabled": False, "ipam_options": {"driver": "none"}}
 
 
+def _is_reload(request: Document) -> bool:
+    """Report whether a request follows a teardown and asks for an IP and MAC that swarmnet assigned.
+
+    `podman network reload` does so. It accepts new addresses, and a refusal would leave it disconnected.
+    """
+    own, run_dir = request["network_options"], _options(request["network"]).get("run_dir")
+    if not (own.get("static_ips") and (own.get("static_mac") or "").startswith("02:42:")):
+        return False
+    return bool(call(run_dir, "was-attached", key=_key(request))["result"])
+
+
 def _setup(request: Document, namespace: str) -> Document:
     network, own = request["network"], request["network_options"]
-    if own.get("static_ips") or own.get("static_mac"):
+    if (own.get("static_ips") or own.get("static_mac")) and not _is_reload(request):
         raise InvalidArgument(
             "a swarmnet network does not support --ip or --mac-address: the managers assign addresses",
             hint="Reach the container by its name.",

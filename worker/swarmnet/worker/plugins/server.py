@@ -99,6 +99,8 @@ async def _answer(request: Document, descriptors: Sequence[int], containers: Con
             await containers.detach(Key(*key))
         case {"method": "collect", "owner": owner, "valid": valid}:
             await containers.collect(owner, {Key(*each) for each in valid})
+        case {"method": "was-attached", "key": key}:
+            return {"result": containers.was_attached(Key(*key))}
         case {"method": "status"}:
             await containers.require_managers()
         case _:

@@ -153,6 +153,8 @@ def _hops(
 
 def _host_addresses(node: types.Node | None, port: types.PublishedPort) -> list[str]:
     """Return the addresses that a node is known to have and to publish the port on."""
+    if node is not None and node.capabilities.network_only:
+        return []
     known = _LOOPBACK, node.data_path_address if node is not None else "", "::1"
     return [each for each in known if each and is_published_on(port.host_ip, each)]
 

@@ -1,0 +1,72 @@
+"""Attached containers through a drain, a restart of the worker, and the loss of the managers."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+
+import pytest
+from tests.e2e.cni import Box, attached, plugin, prepare, sh, wait_until_released
+from tests.e2e.labs import Swarm, address, eventually, run_cli_on, running
+
+pytestmark = pytest.mark.runtimes
+
+
+@pytest.fixture(scope="module")
+def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
+    with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "2") as lab:
+        yield prepare(Swarm(lab))
+
+
+def test_container_is_reattached_after_a_drain(swarm: Swarm) -> None:
+    box, (task,) = Box(swarm.lab, "w1", "drained", "open").add(), swarm.running_tasks("web")
+    swarm.ask("node update --availability drain w1")
+    eventually(lambda: not box.links(), "the container is disconnected")
+    assert "not connected" in box.cnitool("check").stderr
+    swarm.ask("node update --availability active w1")
+    eventually(lambda: box.links() and box.resolve("web.1") == [address(task)], "it is reattached")
+    eventually(lambda: box.pings(address(task)), "it reaches the service")
+    box.delete()
+
+
+def test_containers_survive_a_restart_as_network_only_and_detach_without_managers(swarm: Swarm) -> None:
+    lab, (task,) = swarm.lab, swarm.running_tasks("web")
+    swarm.ask("service create -q --name everywhere --mode global host sleep infinity")
+    kept, early, late, rebooted = (
+        Box(lab, "w1", each, "open").add() for each in ("a", "b", "c", "forgotten")
+    )
+    links = kept.links()
+    lab.kill_daemon("m1", signal.SIGSTOP)
+    early.delete()
+    assert not early.links()
+    lab.kill_daemon("w1")
+    sh(lab, "w1", "rm $(grep -l forgotten /run/swarmnet/containers/*.json) /run/swarmnet/plugin.sock")
+    sh(
+        lab,
+        "w1",
+        f"setsid setpriv --bounding-set -sys_ptrace swarmnet-worker --network-only >>{lab.logs}/w1.log 2>&1 &",
+    )
+    eventually(lambda: "plugin.sock" in sh(lab, "w1", "ls /run/swarmnet"), "the worker is back")
+    assert plugin(swarm, "ADD", early.path)["code"] == 11
+    late.delete()
+    assert not late.links()
+
+    lab.kill_daemon("m1", signal.SIGCONT)
+    eventually(lambda: not plugin(swarm, "STATUS"), "the worker has a session")
+    eventually(lambda: attached(swarm, "open").keys() == {"a"}, "the other endpoints are removed")
+    assert (kept.links(), rebooted.links()) == (links, {})
+    eventually(lambda: kept.resolve("web.1") and kept.pings(address(task)), "it reaches the service")
+    eventually(lambda: {e["Replicas"] for e in swarm.rows("service ls")} == {"1/1"}, "w1 runs no task")
+    assert "network-only" in run_cli_on(lab, "w1", "run --network open host true").err
+    assert early.add().pings(kept.address)
+
+    # nerdctl names a namespace by a process, which the worker's unit does not allow it to inspect.
+    pid = int(sh(lab, "w1", "unshare --net sh -c 'sleep infinity >/dev/null 2>&1 & echo $!'"))
+    assert "ips" in plugin(swarm, "ADD", f"/proc/{pid}/ns/net")
+    sh(lab, "w1", f"kill {pid}")
+    eventually(lambda: "direct" not in attached(swarm, "open"), "the process's endpoint is removed")
+
+    assert run_cli_on(lab, "w1", "swarm leave").status == 0
+    assert not kept.links()
+    kept.delete()
+    wait_until_released(swarm)
