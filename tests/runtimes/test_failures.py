@@ -41,11 +41,8 @@ def test_containers_survive_a_restart_as_network_only_and_detach_without_manager
     assert not early.links()
     lab.kill_daemon("w1")
     sh(lab, "w1", "rm $(grep -l forgotten /run/swarmnet/containers/*.json) /run/swarmnet/plugin.sock")
-    sh(
-        lab,
-        "w1",
-        f"setsid setpriv --bounding-set -sys_ptrace swarmnet-worker --network-only >>{lab.logs}/w1.log 2>&1 &",
-    )
+    worker = "setpriv --bounding-set -sys_ptrace swarmnet-worker --network-only"
+    sh(lab, "w1", f"setsid {worker} >>{lab.logs}/w1.log 2>&1 &")
     eventually(lambda: "plugin.sock" in sh(lab, "w1", "ls /run/swarmnet"), "the worker is back")
     assert plugin(swarm, "ADD", early.path)["code"] == 11
     late.delete()

@@ -61,6 +61,9 @@ class QuietKernel(Kernel):
             self.calls.append("start")
         return Capability(esp=False, reason="no ESP in this test")
 
+    async def remove_sandbox(self, sandbox_id: str) -> None:
+        raise NotImplementedError
+
     async def prepare_egress(self) -> None:
         pass
 

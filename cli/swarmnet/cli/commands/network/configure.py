@@ -30,8 +30,18 @@ _DIRECTORIES: Final = {
     required=True,
     help="Runtime to configure; cni is for nerdctl, containerd and others.",
 )
-@click.option("--config-dir", metavar="DIR", help="Directory of networks.  [default: the runtime's]")
-@click.option("--plugin-dir", metavar="DIR", help="Directory of plugins.  [default: the runtime's]")
+@click.option(
+    "--config-dir",
+    type=click.Path(file_okay=False),
+    metavar="DIR",
+    help="Directory of networks.  [default: the runtime's]",
+)
+@click.option(
+    "--plugin-dir",
+    type=click.Path(file_okay=False),
+    metavar="DIR",
+    help="Directory of plugins.  [default: the runtime's]",
+)
 @click.pass_obj
 def configure(
     session: Session, *, network: str, runtime: str, config_dir: str | None, plugin_dir: str | None
