@@ -254,9 +254,9 @@ test: setup
 	part -5 kernel test-kernel
 	part 0 e2e test-host ARGS="-n 3 --dist loadfile --no-loadscope-reorder tests/e2e"
 	part 0 others test-host ARGS="$(OTHERS)"
-	part 10 units test-host ARGS="$(UNITS)"
-	part 10 manager test-host ARGS="$(MANAGER)"
-	part 10 core test-host ARGS="$(CORE)"
+	part 4 units test-host ARGS="$(UNITS)"
+	part 4 manager test-host ARGS="$(MANAGER)"
+	part 4 core test-host ARGS="$(CORE)"
 	results
 
 # Compiling takes longer than these tests, so they run on the sources unless the compiled modules are current.

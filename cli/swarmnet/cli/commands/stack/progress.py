@@ -58,7 +58,7 @@ class _Service:
 class _StackProgress:
     """Progress of several services. It is done when each has converged or failed.
 
-    Tasks often fail until a service that they need is up, so failures are counted anew when one comes up.
+    Tasks often fail until a service that they need is up, so the failure count resets when one comes up.
     """
 
     kinds = Convergence.kinds

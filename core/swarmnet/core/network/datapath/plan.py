@@ -214,6 +214,7 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
             rebuilt.add(sandbox)
             yield BuildSandbox(sandbox, interfaces)
     yield from (step for step in _filters(wanted, actual, rebuilt) if step.link != VXLAN)
+    # A rebuilt interface has lost the routes of its balancer's return path.
     kept = {sandbox: each for sandbox, each in actual.balancers.items() if sandbox not in rebuilt}
     yield from (Balance(sandbox, each) for sandbox, each in _new(wanted.balancers, kept))
 

@@ -19,7 +19,7 @@ from swarmnet.core.network.datapath.egress import (
     shadowed,
 )
 from swarmnet.core.network.datapath.layout import Layout, LayoutCache, layout
-from swarmnet.core.network.datapath.plan import BuildEgress, BuildSandbox, RemoveEgress, plan
+from swarmnet.core.network.datapath.plan import Balance, BuildEgress, BuildSandbox, RemoveEgress, plan
 
 POOL = EgressPool(("172.18.0.0/16", "fd73:6e65:1::/64"))
 
@@ -138,6 +138,7 @@ def test_bridge_is_built_before_sandboxes_and_removed_after_them() -> None:
     with_egress = wanted()
     without = layout(desired(network(), sandboxes=(task(0, network()), task(1, network()))), 1500)
     steps = [type(each) for each in plan(with_egress, without)]
-    assert steps == [BuildEgress, BuildSandbox, BuildSandbox]
-    assert [type(each) for each in plan(without, with_egress)] == [BuildSandbox, BuildSandbox, RemoveEgress]
+    rebuilt = [BuildSandbox, BuildSandbox, Balance, Balance]
+    assert steps == [BuildEgress, *rebuilt]
+    assert [type(each) for each in plan(without, with_egress)] == [*rebuilt, RemoveEgress]
     assert plan(with_egress, with_egress) == []

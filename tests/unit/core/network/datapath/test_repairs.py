@@ -33,7 +33,7 @@ def test_missing_objects_are_reported_by_network() -> None:
     messages = summarise(kernel)
     assert messages[ONE.id] == "SA reinstalled: 1, policy reinstalled: 1"
     assert messages[TWO.id].startswith("bridge or VXLAN device reinstalled: 1")
-    assert messages[""] == "container reconnected: 1"
+    assert messages[""] == "container reconnected: 1, load balancer of a container reinstalled: 1"
 
 
 def test_stray_objects_are_reported() -> None:
