@@ -85,6 +85,6 @@ def _private_key_encodings(pem: bytes) -> set[bytes]:
     }
 
 
-def from_stdin(text: str) -> io.StringIO:
+def from_stdin(text: str) -> io.TextIOWrapper:
     """Return a replacement for stdin that contains `text` as one line."""
-    return io.StringIO(f"{text}\n")
+    return io.TextIOWrapper(io.BytesIO(f"{text}\n".encode()))

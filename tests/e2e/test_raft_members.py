@@ -126,7 +126,7 @@ async def test_follower_without_quorum_reports_no_leader(
 
 
 async def test_stopped_leader_transfers_leadership(tmp_path: Path) -> None:
-    async with cluster(tmp_path, 3, Tuning(election_min_s=60, election_max_s=120)) as group:
+    async with cluster(tmp_path, 3, Tuning(election_min_s=60, election_max_s=120, fallback_s=60)) as group:
         leader = await group.leader()
         stopped = leader.node
         await leader.stop()

@@ -76,7 +76,7 @@ def _service(id_: str, name: str, running: int, desired: int, **fields: Any) -> 
 
 
 SERVICES = [
-    _service(LOGS, "logs", 1, 1, mode=types.SERVICE_MODE_GLOBAL),
+    _service(LOGS, "logs", 1, 1, mode=types.SERVICE_MODE_GLOBAL, allow_from=[types.AllowRule(source="web")]),
     _service(WEB, "web", 2, 3, replicas=3, labels={"com.docker.stack.namespace": "shop", "tier": "web"},
              endpoint=types.EndpointSpec(ports=[types.PublishedPort(published=8080, target=80)])),
 ]  # fmt: skip

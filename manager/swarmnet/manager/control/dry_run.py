@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.core.store.calls import NO_CALL, Call
-from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.specs.warnings import warnings_of
 from swarmnet.manager.store import Store
@@ -24,18 +24,21 @@ class _Accepted(Exception):
     """Ends a handler at the point where it would commit."""
 
 
-class _DryRunStore(Store):
-    """A store that collects all writes in one transaction. It has no Raft node, so it cannot commit."""
+class _DryRunStore:
+    """The part of Store that the handlers use. It collects all writes in one transaction and cannot commit.
 
-    def __init__(self, state: State) -> None:
-        super().__init__(state)
-        self.transaction = Transaction(state)
+    Store is compiled, so it cannot be subclassed.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self.state, self.now = store.state, store.now
+        self.transaction = Transaction(store.state)
 
     async def transact_at(self, decide: Callable[[Transaction], object], call: Call = NO_CALL) -> NoReturn:
         decide(self.transaction)
         raise _Accepted
 
-    transact_unconfirmed = transact_at
+    transact = transact_unconfirmed = transact_at
 
 
 class DryRunHandlers(HandlerGroup):
@@ -44,8 +47,11 @@ class DryRunHandlers(HandlerGroup):
     ) -> control.CheckChangesResponse:
         if len(request.changes) > _MAX_CHANGES:
             raise InvalidArgument(f"{len(request.changes)} changes are above the limit of {_MAX_CHANGES}")
-        store = _DryRunStore(self._store.state)
-        handlers, transaction = type(self)(replace(self._context, store=store)), store.transaction
+        store = _DryRunStore(self._store)
+        handlers, transaction = (
+            type(self)(replace(self._context, store=cast("Store", store))),
+            store.transaction,
+        )
         warned: dict[str, set[str]] = {}
         for change in request.changes:
             await _check(handlers, change, context)

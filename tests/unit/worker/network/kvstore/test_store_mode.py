@@ -286,6 +286,8 @@ async def test_dead_host_is_reaped_and_reclaims_what_is_still_free(
     store.expire()
     await a.until(lambda: [each.id for each in a.registry.cache.hosts.values()] == [a.registry.host_id])
     assert not any("/endpoints/" in key or "/names/" in key for key in store.rows)
+    for _ in range(3):  # the unused addresses go first
+        await a.run("small")
     assert await a.run("small", "web") == lost
 
     with capture_logs() as seen:
@@ -336,7 +338,7 @@ async def test_forced_disconnect_ends_the_endpoint_when_its_host_returns(
     store: MemoryStore, hosts: Hosts
 ) -> None:
     a, b = await hosts(1), await hosts(2)
-    await create(a, "small", subnet="10.9.0.0/29")
+    await create(a, "small", subnet="10.9.0.0/30")
     address = await b.run("small", "web")
     (task_id,) = b.endpoints.by_id
     store.away = True
@@ -356,7 +358,7 @@ async def test_endpoint_survives_stale_claims_from_a_restored_store(
 ) -> None:
     monkeypatch.setattr(local_endpoints, "YIELD_S", 3600)
     a, b = await hosts(1), await hosts(2)
-    network_id = await create(a, "blue")
+    network_id = await create(a, "blue", subnet="10.9.0.0/30")
     address = await a.run("blue", "web")
     (over,) = a.endpoints.by_id
     backup = dict(store.rows)
