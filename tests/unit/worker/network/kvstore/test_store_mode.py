@@ -275,6 +275,12 @@ async def test_expired_lease_hides_a_host_but_keeps_its_addresses(store: MemoryS
     await a.until(lambda: a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
 
 
+async def use_addresses(host, network, count):
+    """Take unused addresses, which would otherwise be assigned before a freed one."""
+    for _ in range(count):
+        await host.run(network)
+
+
 async def test_dead_host_is_reaped_and_reclaims_what_is_still_free(
     store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -286,8 +292,7 @@ async def test_dead_host_is_reaped_and_reclaims_what_is_still_free(
     store.expire()
     await a.until(lambda: [each.id for each in a.registry.cache.hosts.values()] == [a.registry.host_id])
     assert not any("/endpoints/" in key or "/names/" in key for key in store.rows)
-    for _ in range(3):  # the unused addresses go first
-        await a.run("small")
+    await use_addresses(a, "small", 3)
     assert await a.run("small", "web") == lost
 
     with capture_logs() as seen:
@@ -338,7 +343,8 @@ async def test_forced_disconnect_ends_the_endpoint_when_its_host_returns(
     store: MemoryStore, hosts: Hosts
 ) -> None:
     a, b = await hosts(1), await hosts(2)
-    await create(a, "small", subnet="10.9.0.0/30")
+    await create(a, "small", subnet="10.9.0.0/29")
+    await use_addresses(a, "small", 4)
     address = await b.run("small", "web")
     (task_id,) = b.endpoints.by_id
     store.away = True
@@ -358,13 +364,14 @@ async def test_endpoint_survives_stale_claims_from_a_restored_store(
 ) -> None:
     monkeypatch.setattr(local_endpoints, "YIELD_S", 3600)
     a, b = await hosts(1), await hosts(2)
-    network_id = await create(a, "blue", subnet="10.9.0.0/30")
+    await create(a, "blue", subnet="10.9.0.0/29")
+    await use_addresses(await hosts(3), "blue", 4)
     address = await a.run("blue", "web")
     (over,) = a.endpoints.by_id
     backup = dict(store.rows)
     a.endpoints.end(over)
     a.endpoints.remove(over)
-    await b.until(lambda: not b.registry.cache.endpoints[network_id])
+    await b.until(lambda: not b.registry.cache.claims_of(a.registry.host_id))
     assert await b.run("blue", "web") == address
     (task_id,) = b.endpoints.by_id
     a.held.add(over)  # so that b comes first
