@@ -26,7 +26,7 @@ def name_entry(name: str) -> str:
 
 
 def references(service: types.Service) -> set[Reference]:
-    """Return a service's references, including the objects that its previous spec needs for a rollback."""
+    """Return a service's name and published ports, and the objects that its current or previous spec uses."""
     refs: set[Reference] = {("name", name_entry(service.spec.name))}
     for spec in (
         (service.spec, service.previous_spec) if service.HasField("previous_spec") else (service.spec,)

@@ -30,7 +30,7 @@ _RETRY_S: Final = 1.0
 
 @asynccontextmanager
 async def serving_plugins(run_dir: Path, containers: GetContainers) -> AsyncIterator[None]:
-    """Answer the plugins for the duration of the context. The caller must hold the lock on `run_dir`."""
+    """Serve the CNI and netavark plugins on a socket in `run_dir`, whose lock the caller must hold."""
     path, jobs = run_dir / SOCKET_NAME, Jobs()
     path.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as listener:

@@ -48,7 +48,7 @@ def folder_of(files: Sequence[str]) -> str:
 def read(folder: str, name: str) -> bytes:
     """Read a file relative to `folder`. Raise InvalidArgument if it is unreadable or too large."""
     if "\0" in name:
-        raise InvalidArgument(f"invalid file name {name!r}")
+        raise InvalidArgument(f"invalid file name {name!r}: it contains a NUL character")
     path = os.path.join(folder, os.path.expanduser(name))
     try:
         with open(path, "rb") as file:

@@ -199,7 +199,11 @@ def _open_file(path: str) -> BinaryIO:
 
 
 def _passphrases(path: str) -> Iterator[SecretBytes]:
-    """Yield what a passphrase file may mean. The first is its first line, which new backups use."""
+    """Yield the passphrases to try from a file.
+
+    These are its first line, which new backups use; that line with its byte order mark, as 0.2.0 read it;
+    and a recovery key found in the text.
+    """
     with nullcontext(sys.stdin.buffer) if path == "-" else _open_file(path) as file:
         raw = line = file.readline(_MAX_PASSPHRASE_BYTES)
         if line.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):  # a newline byte may be half of a character

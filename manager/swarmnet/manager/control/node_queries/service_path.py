@@ -95,8 +95,8 @@ def _ports(service: types.Service, requested: Sequence[int]) -> list[int]:
             f"cannot test {len(ports)} ports: the limit is {MAX_PORTS}",
             hint=f"Select fewer, such as --port {ports[0]}.",
         )
-    if not all(0 < each < 65536 for each in ports):
-        raise InvalidArgument(f"invalid port {ports[-1]}", hint="Use a port from 1 to 65535.")
+    if invalid := [each for each in ports if not 0 < each < 65536]:
+        raise InvalidArgument(f"invalid port {invalid[0]}", hint="Use a port from 1 to 65535.")
     return ports
 
 

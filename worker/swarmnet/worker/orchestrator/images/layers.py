@@ -152,7 +152,7 @@ def _set_metadata(path: Path, entry: tarfile.TarInfo) -> None:
 
 def _checked(name: str) -> str:
     if name in ("", ".", ".."):
-        raise ValueError("a layer has an entry without a name")
+        raise ValueError("an image layer has an entry or whiteout named '', '.' or '..'")
     return name
 
 
