@@ -216,4 +216,5 @@ def _print_digest(repository: Repository) -> None:
 
 
 if __name__ == "__main__":
+    print("started", flush=True)  # noqa: T201  the lookup's time limit begins with the first line
     serve(_print_digest)

@@ -15,14 +15,22 @@ from swarmnet.host.registry import settings
 
 _RESOLVE_TIMEOUT_S: Final = 8.0
 """The time limit for looking up a tag. It is below the default timeout of API clients."""
+_START_TIMEOUT_S: Final = 60.0
+"""The time limit for the subprocess to start, which on a slow host must not count against the registry."""
 _MAX_REASON_CHARS: Final = 500
 
 
 async def resolve(image: str, auth: RegistryAuth) -> str:
     """Return the digest that an image's tag has in its registry. Raise FailedPrecondition on any failure."""
+    timeout, now = asyncio.timeout(_START_TIMEOUT_S), asyncio.get_running_loop().time
     try:
-        async with asyncio.timeout(_RESOLVE_TIMEOUT_S):
-            return await run(["swarmnet.host.registry.client"], image, auth)
+        async with timeout:
+            return await run(
+                ["swarmnet.host.registry.client"],
+                image,
+                auth,
+                lambda _: timeout.reschedule(now() + _RESOLVE_TIMEOUT_S),
+            )
     except TimeoutError:
         server = settings.server_of(image)
         raise FailedPrecondition(f"{server} did not answer within {_RESOLVE_TIMEOUT_S:g} s") from None

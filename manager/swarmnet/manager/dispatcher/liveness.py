@@ -285,9 +285,7 @@ class HeartbeatTimeout:
         self.period_s = period_s
 
     def record_contact(self, last: float | None, now: float) -> None:
-        """Record a worker's message. `last` is the time of its previous one; None if this leader has had
-        none.
-        """
+        """Count a worker's message as a reconnect if its previous one, at `last`, is old or unknown."""
         if last is None or now - last > _STORM_BEATS * self.period_s:
             self._reconnects.append(now)
 
