@@ -116,4 +116,3 @@ def _install(program: str, plugin_dir: str, path: str, document: dict[str, objec
         link.unlink(missing_ok=True)
         link.symlink_to(program)
     replace_file(file, content)
-    file.chmod(0o644)
