@@ -88,7 +88,9 @@ def test_a_denied_connection_is_listed_by_service_name(swarm: Swarm) -> None:
     swarm.vm1.run(f"swarmnet network update --policy enforce {NETWORK}")
     try:
         first.vm.until(f"! {fetch}")
-        check_services(swarm)
+        for probe in (first, second):
+            probe.vm.until(f"for _ in $(seq 6); do {probe.inside(CURL)} http://web/; done")
+            probe.vm.until(f"for _ in $(seq 6); do {CURL} http://{first.vm.address}:8080/; done")
         listed = swarm.vm1.run(f"swarmnet network flows {NETWORK}")
         print(listed)
         flows = [line.split()[:4] for line in listed.splitlines()]
