@@ -1,10 +1,8 @@
-"""Compiles what every datagram of gossip and every write goes through: hatchling's build hook, for wheels and
-editable installs.
+"""Hatchling build hook that compiles the hot modules with mypyc, for wheels and editable installs.
 
-The sources stay the truth and do the same, only slower: where nothing can be compiled, where the build has no
-hooks (HATCH_BUILD_NO_HOOKS=1), and where PYTHONPATH is core:manager. Beside an editable install the compiled
-modules are in site-packages, which is searched first, with the digests of what they were made of, for
-`sha256sum --check`.
+The sources behave the same, and are used if there is no compiler, with HATCH_BUILD_NO_HOOKS=1, or with
+PYTHONPATH=core:manager. An editable install puts the compiled modules in site-packages, which is searched
+first, together with their sources' digests for `sha256sum --check`.
 """
 
 from __future__ import annotations
@@ -71,7 +69,7 @@ class Compile(BuildHookInterface):  # type: ignore[type-arg]
 
 
 def _try_compiler(out: Path) -> None:
-    """OSError without a C compiler that makes extension modules: known at once, not after mypyc's minute."""
+    """Raise OSError if no C compiler can build extension modules, before mypyc spends a minute."""
     compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
     folders = {f"-I{sysconfig.get_path(each)}" for each in ("include", "platinclude")}
     argv = [*shlex.split(compiler), *folders, "-shared", "-fPIC", "-x", "c", "-", "-o", str(out / "tried.so")]
@@ -86,7 +84,7 @@ def _try_compiler(out: Path) -> None:
 
 
 def _compile(groups: dict[str, list[str]], out: Path) -> dict[str, str]:
-    """Where each file is, and its place in the wheel. -O1: more takes twice as long, and runs no faster."""
+    """Compile the groups, and return each built file's path in the wheel. More than -O1 runs no faster."""
     from mypyc.build import mypycify
     from setuptools import Distribution
     from setuptools.command.build_ext import build_ext

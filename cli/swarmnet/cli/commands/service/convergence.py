@@ -155,7 +155,7 @@ class Convergence:
         return {_place(task): task for task in sorted(live, key=_age)}
 
     def _is_converged(self, task: types.Task) -> bool:
-        """Report whether the task is running, or has completed and needs no restart."""
+        """Report whether the task has completed and needs no restart, or is running and not a job's."""
         done, spec = task.state == types.TASK_STATE_COMPLETE, self._service.spec
         if is_job(spec):
             return done

@@ -56,7 +56,7 @@ class Member(NamedTuple):
 
 
 class _Lookup(NamedTuple):
-    """The set that holds the keys of one block size for one direction."""
+    """An nftables set of the requests, or the replies, that a policy allows, by ranges of 2**`bits` ports."""
 
     bits: int | None
     any_source: bool

@@ -51,7 +51,7 @@ class Lookup:
             ) from None
 
     def warnings(self, spec: types.ServiceSpec) -> list[str]:
-        """Return a warning if a service was accepted with `spec` although the lookup failed."""
+        """Return a warning if `spec` was accepted although its registry gave no digest for its image."""
         if not self.error:
             return []
         result = (

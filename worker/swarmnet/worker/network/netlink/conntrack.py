@@ -157,8 +157,10 @@ def _has_none() -> bool:
 
 
 def _udp(netlink: Netlink, family: int, direction: int, port: int) -> Iterator[tuple[Flow, bytes]]:
-    """Yield each UDP flow as seen in `direction`, with its original tuple. Linux before 5.8 ignores the
-    filter."""
+    """Yield each tracked UDP flow to `port` (0 for any) as seen in `direction`, with its original tuple.
+
+    Flows are also filtered here, because Linux before 5.8 returns them all.
+    """
     source, destination = {AF_INET: (SOURCE, DESTINATION), AF_INET6: (_SOURCE_V6, _DESTINATION_V6)}[family]
     for each in netlink.dump(_GET, header(family) + _only_udp(direction, port)):
         parts = attributes(each[4:])
