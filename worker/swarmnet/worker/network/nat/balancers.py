@@ -69,7 +69,7 @@ class _Installed:
 
 
 class Balancers:
-    """The load balancers of all sandboxes. The first back end that works is used from then on."""
+    """The load balancers of all sandboxes. They use nftables if it works, and otherwise iptables."""
 
     def __init__(self, namespaces: Namespaces) -> None:
         self._namespaces = namespaces
