@@ -31,7 +31,7 @@ Parts = tuple[NetworkAssignment, TaskAssignment]
 
 
 class ExternalContainers(Protocol):
-    """The owner of the sandboxes in which other runtimes run containers."""
+    """The source of sandboxes and statuses for containers attached through the CNI or netavark plugin."""
 
     def begin_pass(self) -> list[Sandbox]: ...
     def end_pass(self, status: NetworkStatus) -> Mapping[str, dispatcher.TaskStatus]: ...

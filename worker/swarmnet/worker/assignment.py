@@ -41,7 +41,7 @@ class GroupCache:
         self._known: dict[bytes, EndpointGroup] = {}
 
     def convert(self, networks: Iterable[dispatcher.AssignedNetwork]) -> list[tuple[EndpointGroup, ...]]:
-        """Return the groups of each network."""
+        """Return each network's services as endpoint groups, and evict all others from the cache."""
         encoded = [[each.SerializeToString() for each in network.services] for network in networks]
         self._known = {each: self._known.get(each) or _group(each) for each in chain.from_iterable(encoded)}
         return [tuple(map(self._known.__getitem__, each)) for each in encoded]

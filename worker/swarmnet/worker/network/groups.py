@@ -45,7 +45,7 @@ class NetworkGroups:
             self.ports = tuple(chain.from_iterable(self._ports.values()))
 
     def update_zone(self) -> None:
-        """Apply the updates so far to `zone`, from which queries are answered at once."""
+        """Write the changed groups' DNS records to `zone`, which the DNS thread is already serving."""
         for mark in sorted(self._outdated_names):
             self.zone.update(mark, self._group(mark), self._confirmed(mark), self._unconfirmed[mark])
         self._outdated_names.clear()
@@ -61,7 +61,7 @@ class NetworkGroups:
         return self._local[mark] + self._remote[mark]
 
     def _balance(self, mark: str) -> bool:
-        """Recompute a group's frontends, and report whether they changed."""
+        """Recompute a group's virtual IPs, mesh ports and their backends. Report whether any changed."""
         group = self._group(mark)
         if group is None or not (group.virtual or group.ports):
             self._virtuals.pop(mark, None)

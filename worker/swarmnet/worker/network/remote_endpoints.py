@@ -122,7 +122,7 @@ class RemoteEndpoints:
         return network.effective
 
     def confirmed(self, network_id: str) -> tuple[Endpoint, ...]:
-        """Return the remote endpoints that gossip lists."""
+        """Return the remote endpoints that gossip lists, except those whose address has been reassigned."""
         return self._networks[network_id].confirmed
 
     def unconfirmed(self, network_id: str, now: float) -> tuple[Endpoint, ...]:

@@ -13,7 +13,7 @@ _MAX_PAUSE_S: Final = 30.0
 
 
 class Progress:
-    """A changing status message. Each report costs a Raft write, so they become rarer as the step goes on."""
+    """A rate limiter for status messages, which each cost a Raft write. It drops those that come too soon."""
 
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report

@@ -1,4 +1,4 @@
-"""The plugins' client of the worker's plugin socket.
+"""The client with which the CNI and netavark plugins call the worker.
 
 A runtime starts a plugin for every container, and importing gRPC would take longer than attaching. So a call
 is one JSON message each way on a SOCK_SEQPACKET socket, with the container's namespace as a descriptor.
@@ -55,7 +55,7 @@ def call(run_dir: str | None, method: str, *descriptors: int, **arguments: objec
 
 
 def attach(run_dir: str | None, key: list[str], namespace: str, network: str, names: list[str]) -> Document:
-    """Attach a namespace, and return its interface. `key` is as in `records.Key`."""
+    """Attach a namespace, and return its MAC, addresses and resolver. `key` is as in `records.Key`."""
     try:
         descriptor = os.open(namespace, os.O_RDONLY | os.O_NONBLOCK)
     except OSError as error:

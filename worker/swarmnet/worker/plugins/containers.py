@@ -156,7 +156,7 @@ class Containers:
         self._cluster_version = assignment.cluster_version
 
     def begin_pass(self) -> list[Sandbox]:
-        """Return the sandboxes that should exist.
+        """Count a new reconciliation pass, and return the sandboxes of the containers with an endpoint.
 
         Their hostname is their id, so that a service's name wins even inside a container of the same name.
         """

@@ -69,7 +69,7 @@ def _create(network: Document) -> Document:
 
 
 def _is_reload(request: Document) -> bool:
-    """Report whether a request follows a teardown and asks for an IP and MAC that swarmnet assigned.
+    """Report whether a request follows a teardown and asks for a static IP and a 02:42 MAC, like swarmnet's.
 
     `podman network reload` does so. It accepts new addresses, and a refusal would leave it disconnected.
     """

@@ -51,7 +51,11 @@ class Record:
     ) -> Self:
         """Validate and mount the namespace that is open as `descriptor`. The record is not saved yet."""
         if not re.fullmatch(r"\w[\w.-]{0,14}", key.interface, re.ASCII):
-            raise BadNamespace(f"invalid interface name {key.interface!r}", hint="Use a name such as eth0.")
+            raise BadNamespace(
+                f"invalid interface name {key.interface!r}: it must be 1 to 15 ASCII letters, digits, "
+                "underscores, dots or hyphens, and not start with a dot or hyphen",
+                hint="Use a name such as eth0.",
+            )
         mount, inode = folder / secrets.token_hex(8), os.fstat(descriptor).st_ino
         if inode == os.stat("/proc/self/ns/net").st_ino:
             raise BadNamespace(f"{path} is the host's own network namespace")
@@ -125,7 +129,7 @@ def _leads_to(path: str, inode: int) -> bool:
 
 
 def _check_unused(interface: str) -> None:
-    """Raise if the calling thread's namespace already has this interface, or a resolver."""
+    """Raise if the calling thread's namespace has a DNS resolver, or `interface` is taken or reserved."""
     if namespaces.has_resolver():
         raise second_network_error()
     if interface in {namespaces.FOREIGN_EGRESS, *(name for _, name in socket.if_nameindex())}:

@@ -104,7 +104,10 @@ async def _answer(request: Document, descriptors: Sequence[int], containers: Con
         case {"method": "status"}:
             await containers.require_managers()
         case _:
-            raise InvalidArgument("invalid request", hint="Check the runtime's network configuration.")
+            raise InvalidArgument(
+                "invalid request: the method is unknown, or an argument is missing or malformed",
+                hint="Check the runtime's network configuration.",
+            )
     return {}
 
 

@@ -152,7 +152,7 @@ class Datapath:
         return replace(report, unpublished=self._ports.unpublished, shadowed=self._gateway.shadowed)
 
     async def _read_ahead(self, sandboxes: Sequence[str]) -> None:
-        """Read new sandboxes one at a time, so that the next `reconcile` need not read them all at once."""
+        """Wait, then cache new sandboxes' links, addresses and routes to shorten the next `reconcile`."""
         await asyncio.sleep(_SETTLE_S)
         for name in sandboxes:
             with suppress(OSError):  # it was removed, or `reconcile` will report the error

@@ -122,7 +122,7 @@ class Server:
             pass
 
     def answer(self, raw: bytes, key: bytes, cache: _Cache, *, tcp: bool) -> bytes | Query:
-        """Return the response to a message that is not in the cache, if any; or a query to forward.
+        """Handle a cache miss: return the response, b"" to send none, or the Query to forward upstream.
 
         The caller fetches `cache` first, so that a response from an outdated view stays in an outdated cache.
         """

@@ -39,7 +39,7 @@ _TCP: Final = int(socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
 
 
 class Upstream:
-    """The exchanges of all sandboxes, and what they have learned about the servers."""
+    """The forwarded DNS queries of all sandboxes, and which upstream servers have stopped responding."""
 
     def __init__(self, poller: Poller) -> None:
         self.poller = poller

@@ -80,7 +80,7 @@ class Balancers:
 
     @contextmanager
     def updating(self) -> Iterator[None]:
-        """Postpone the slow search for stale UDP flows until all sandboxes have their new backends."""
+        """Postpone the slow deletion of stale UDP conntrack entries until the context exits."""
         self._postponed = postponed = list[tuple[str, Change]]()
         try:
             yield

@@ -156,7 +156,7 @@ def _rule_inputs(balancer: Balancer) -> object:
 
 @lru_cache(maxsize=64)
 def _encode(change: Change) -> tuple[dict[BackendMap, int], list[Message]]:
-    """Return the capacities that a change needs, and its messages. Sandboxes on one network share both."""
+    """Return the backend map capacities that a change needs, and the netlink messages that apply it."""
     deleted, added = backend_maps.element_changes(change.removed, change.added)
     messages = [each for name, keys in deleted.items() for each in _set(name).delete(keys)]
     messages += (each for name, elements in added.items() for each in _set(name).add(elements))

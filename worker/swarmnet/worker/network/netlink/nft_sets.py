@@ -31,11 +31,11 @@ class NftSet(NamedTuple):
     name: str
 
     def add(self, elements: Mapping[bytes, bytes]) -> Iterator[Message]:
-        """Add elements, given as values by key. In a set, the values are empty."""
+        """Return the messages that add elements, given as values by key. In a set, the values are empty."""
         return self._messages(_ADD, [_element(*each) for each in elements.items()], CREATE)
 
     def delete(self, keys: Iterable[bytes]) -> Iterator[Message]:
-        """Delete elements. The transaction fails if one is missing."""
+        """Return the messages that delete elements. Their transaction fails if an element is missing."""
         return self._messages(_DELETE, [_element(key) for key in keys])
 
     def flush(self) -> Message:

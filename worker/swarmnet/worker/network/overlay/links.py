@@ -362,7 +362,7 @@ class Links:
         return NetworkState(links, forwards, ports, _read_ingress_filters(netlink, present))
 
     def read_ahead(self, sandbox: str) -> None:
-        """Read a sandbox's namespace now, so that `read_sandbox` need not unless it changes."""
+        """Cache a sandbox's links, addresses and routes for `read_sandbox`."""
         self._namespaces.cached(sandbox, _read_namespace)
 
     def read_sandbox(self, name: str, networks: dict[str, NetworkState]) -> tuple[Interface, ...]:

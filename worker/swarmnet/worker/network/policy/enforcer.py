@@ -85,7 +85,7 @@ class Enforcer:
         return self._failures
 
     def check(self) -> list[str]:
-        """Make room for new flows, and return the networks whose table another program may have changed.
+        """Trim full flow sets, and return the IDs of networks whose table another program may have changed.
 
         The next `update` reinstalls those.
         """

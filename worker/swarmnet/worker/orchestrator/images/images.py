@@ -94,7 +94,7 @@ class ImageStore:
         """The image that each task uses, by task id: a store directory, or the root of an adopted task."""
 
     def names(self) -> tuple[str, ...]:
-        """Return the names of `host` and the loaded images, which not every node can get. This blocks."""
+        """Return the names of `host` and the loaded images, but not of pulled ones. This blocks."""
         return (HOST, *sorted(name for name in self._folders() if "@" not in name))
 
     def _folders(self) -> dict[str, Path]:

@@ -65,7 +65,7 @@ def blob_path(layout: Path, digest: str) -> Path:
 
 
 def write_index(layout: Path, manifest: str) -> None:
-    """Complete a layout that has all blobs of the image whose manifest has the digest `manifest`."""
+    """Write a layout's `oci-layout` file, and an `index.json` that lists only the digest `manifest`."""
     kind = document(layout, manifest).get("mediaType") or MANIFEST
     described = {"mediaType": kind, "digest": manifest, "size": blob_path(layout, manifest).stat().st_size}
     (layout / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')

@@ -190,7 +190,7 @@ def _add_etc_file(name: str, content: bytes) -> None:
 
 
 def is_etc_file_mounted(name: str) -> bool:
-    """Report whether /etc/`name` is the task's copy in /dev, which can be mounted again if needed."""
+    """Report whether the task's own copy of /etc/`name`, kept in /dev, is mounted on that path."""
     try:
         return os.path.samefile(f"/etc/{name}", _etc_source(name))
     except OSError:
