@@ -36,7 +36,7 @@ GROUPS: Final = {
         *(f"manager/swarmnet/manager/raft/{each}.py" for each in RAFT),
     ],
 }
-"""Each becomes one library; the C compiler works on them side by side."""
+"""The source file patterns of each shared library. The libraries are compiled in parallel."""
 DIGESTS: Final = "swarmnet/core/compiled.sha256"
 
 

@@ -81,7 +81,7 @@ class AttachedContainerRequest:
             yield f"--restart {policy}: its attachment does not survive a host reboot"
 
     def warnings(self) -> list[str]:
-        """Return a warning for each network alias and for a domain name, because they have no effect."""
+        """Return warnings for the ignored options: a domain name, and aliases other than the hostname."""
         names = [
             name
             for endpoint in map(_CaseInsensitiveObject, self._endpoints.values.values())

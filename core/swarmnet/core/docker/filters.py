@@ -73,7 +73,10 @@ def matches_pattern(text: str, pattern: str) -> bool:
     globs = []
     for alternative in pattern.split("|"):
         if (parts := _PATTERN.fullmatch(alternative)) is None:
-            raise InvalidArgument(f"unsupported filter pattern {pattern!r}", hint="Use only ^ $ . .* and |.")
+            raise InvalidArgument(
+                f"unsupported filter pattern {pattern!r}: only a subset of regular expressions is allowed",
+                hint="Use only ^ $ . .* and |.",
+            )
         start, body, end = parts.groups()
         glob = _WILDCARD.sub(lambda found: found[1] or ("?" if found[0] == "." else "*"), body)
         globs.append(("" if start else "*") + glob + ("" if end else "*"))

@@ -26,9 +26,9 @@ _PREFER_NODE: Final = "prefer-node"
 
 
 def read_option_labels(spec: types.ServiceSpec) -> list[str]:
-    """Replace the option labels of `spec` by the options, and return warnings about misspelled ones.
+    """Move the `swarmnet.*` labels of `spec` into its fields. Return warnings for unknown ones, which stay.
 
-    Raise InvalidArgument, naming the label, for an invalid value.
+    Raise InvalidArgument, naming the label, for an invalid value or an option set as a container label.
     """
     for label, read in OPTION_LABELS.items():
         if label in spec.labels:
@@ -50,7 +50,7 @@ def read_option_labels(spec: types.ServiceSpec) -> list[str]:
 
 
 def labels_with_options(spec: types.ServiceSpec) -> dict[str, str]:
-    """Return a service's labels as Docker's clients see them, sorted by name."""
+    """Return a service's labels plus the `swarmnet.*` labels that encode its options, sorted by name."""
     ports = spec.endpoint.ports
     options = {
         policy.LABEL: policy.to_label(spec.allow_from, spec.labels.get(STACK_LABEL, "")),

@@ -58,7 +58,10 @@ def join_request(document: object, own: Addresses) -> local.JoinRequest:
 
 
 def _check_addresses(body: Fields, own: Addresses) -> None:
-    """Raise InvalidArgument if the request specifies addresses other than the daemon's `own`."""
+    """Raise InvalidArgument if the request specifies addresses other than the daemon's `own`.
+
+    A listen address must be a wildcard, and a data path port must be the default.
+    """
     if (host := _listen_address(body)[0]) not in _ALL_ADDRESSES:
         raise InvalidArgument(
             f"cannot listen only on {host}: the daemon chooses its listen addresses when it starts",
@@ -79,7 +82,7 @@ def _check_addresses(body: Fields, own: Addresses) -> None:
 
 
 def listen_port_warning(document: object) -> str:
-    """Return a warning if an init or join request asks for a listen port, or else an empty string.
+    """Return a warning if an init or join request has a non-default listen port, or else an empty string.
 
     The port is not refused: it restricts nothing, and clients read the real one from the node.
     """

@@ -165,7 +165,7 @@ def with_name(query: Query, name: str) -> Query:
 
 
 def alias_response(query: Query, target: Query, response: bytes) -> bytes:
-    """Answer an address query with an alias to `target`, and the addresses in the `response` to that."""
+    """Answer an address query with a CNAME to `target`'s name and the addresses in `target`'s `response`."""
     owner, size = query.end + _RECORD.size, 4 if query.type == A else 16
     try:
         found = [data for type_, data in _answers(response, target.end) if type_ == query.type]

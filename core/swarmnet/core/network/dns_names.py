@@ -139,7 +139,10 @@ class Zone:
         return name in self._marks or name.removesuffix(self._suffix) in self._marks
 
     def matches(self, name: str, starting_mark: str) -> list[_Match]:
-        """Return the owners of a name. The group `starting_mark` includes endpoints that do not serve."""
+        """Return the precedence, stack and addresses of each group or endpoint that has this DNS name.
+
+        The group whose `service_mark` is `starting_mark` includes endpoints that do not serve.
+        """
         found: list[_Match] = []
         for key in [name, name.removesuffix(self._suffix)] if name.endswith(self._suffix) else [name]:
             for members in self._owners(key):
@@ -158,7 +161,7 @@ class Zone:
         return found
 
     def names_of(self, address: Address) -> Iterator[str]:
-        """Yield the names that may lead to an address on this network, best first."""
+        """Yield the candidate names for a reverse lookup of an address on this network, best first."""
         for members in self._owners(address.packed):
             if members.group and address in members.group.virtual:
                 yield from (f"{members.group.name}.{self.network}", members.group.name)
@@ -238,7 +241,7 @@ class View:
         return tuple(dict.fromkeys(ranked[min(ranked)]))
 
     def name_of(self, address: Address) -> str | None:
-        """Return the name of an address for a reverse lookup. On a network, it leads to no other endpoint.
+        """Return the name of an address for a reverse lookup. Prefer a name that resolves to it alone.
 
         Return an empty string for an unused address on one of the networks, and None for any other address.
         """
@@ -261,7 +264,7 @@ class View:
 
 
 def is_domain_name(name: str) -> bool:
-    """Report whether a name without a trailing dot fits a DNS message, and has only usual characters."""
+    """Report whether a name without a trailing dot has DNS lengths and only letters, digits and `-_.`."""
     return len(name) <= _MAX_DOMAIN_LENGTH and _DOMAIN_NAME.fullmatch(name) is not None
 
 

@@ -93,7 +93,10 @@ def check_request(request: control.CreateNetworkRequest) -> None:
 
 
 def check_policy_applies(network: types.Network) -> None:
-    """Raise InvalidArgument if the network has a policy or rules that it cannot have."""
+    """Raise InvalidArgument for a policy or allow-from rules on an ingress or cluster store network.
+
+    Also raise it for rules that are malformed, name a network, or are on a network that is not attachable.
+    """
     rules = policy.attached_rules(network)
     if rules and not network.attachable:
         raise InvalidArgument(

@@ -33,7 +33,7 @@ ATTACHED: Final = "@attached"
 UNKNOWN: Final = "@unknown"
 """The name, in flows, of an address without a known endpoint. No rule matches it."""
 MAX_RULES: Final = 1024
-"""The limit for one service."""
+"""The most allow-from rules that one service may have."""
 PROTOCOLS: Final = {
     "tcp": types.RULE_PROTOCOL_TCP,
     "udp": types.RULE_PROTOCOL_UDP,
@@ -116,12 +116,13 @@ def check_rule(rule: types.AllowRule) -> None:
         )
     if not 1 <= rule.first_port <= (rule.last_port or rule.first_port) <= _MAX_PORT:
         raise InvalidArgument(
-            f"invalid ports in rule {format_rule(rule)}", hint=f"Use 1 to {_MAX_PORT}, the lower port first."
+            f"invalid ports in rule {format_rule(rule)}: they are out of range or in descending order",
+            hint=f"Use 1 to {_MAX_PORT}, the lower port first.",
         )
 
 
 def check_count(count: int) -> None:
-    """Raise InvalidArgument if a service may not have this many rules."""
+    """Raise InvalidArgument if `count` exceeds the limit on one service's policy rules."""
     if count > MAX_RULES:
         raise InvalidArgument(
             f"{count} policy rules are above the limit of {MAX_RULES} for one service",
@@ -130,7 +131,7 @@ def check_count(count: int) -> None:
 
 
 def parse_rule(text: str, qualify: Callable[[str], str] = str) -> types.AllowRule:
-    """Parse SOURCE[:PORTS][@NETWORK], passing both names through `qualify`, or raise InvalidArgument."""
+    """Parse SOURCE[:PORTS][@NETWORK], or raise InvalidArgument. `qualify` maps service and network names."""
     if (match := re.fullmatch(_RULE, text)) is None:
         raise InvalidArgument(f"cannot parse {text!r}", hint=_SYNTAX)
     protocol = match["protocol"] or match["transport"] or ("tcp" if match["first"] else "")
@@ -165,13 +166,13 @@ def at_position(position: int) -> Iterator[None]:
 
 
 def format_ports(protocol: types.RuleProtocol.ValueType, first: int, last: int = 0) -> str:
-    """Format a protocol and its ports, e.g. `80-89/tcp` or `icmp`. The result is empty for any protocol."""
+    """Format a protocol and its ports, e.g. `80-89/tcp` or `icmp`. RULE_PROTOCOL_ANY gives ""."""
     ports = f"{first}-{last}/" if last else f"{first}/" if first else ""
     return ports + _PROTOCOL_NAMES.get(protocol, "")
 
 
 def format_rule(rule: types.AllowRule, shorten: Callable[[str], str] = str) -> str:
-    """Format a rule as `parse_rule` reads it, passing both names through `shorten`."""
+    """Format a rule as `parse_rule` reads it, passing its service and network names through `shorten`."""
     ports = format_ports(rule.protocol, rule.first_port, rule.last_port).removesuffix("/tcp")
     network = _rename(rule.network, shorten)
     return _rename(rule.source, shorten) + (ports and f":{ports}") + (network and f"@{network}")

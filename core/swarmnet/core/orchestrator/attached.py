@@ -31,7 +31,10 @@ def is_external(task: types.Task) -> bool:
 
 
 def attached_spec(networks: Iterable[types.Network]) -> types.ServiceSpec:
-    """Return attached containers as policy sees them: one service that is on every attachable network."""
+    """Return a service spec that represents all attached containers in network policy.
+
+    It is on every attachable network, and has each one's allow-from rules.
+    """
     spec = types.ServiceSpec(name=policy.ATTACHED)
     for network in sorted((each for each in networks if each.attachable), key=lambda each: each.name):
         spec.networks.append(network.meta.id)

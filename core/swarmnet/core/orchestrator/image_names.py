@@ -51,7 +51,7 @@ def untagged(name: str) -> str:
 
 
 def pinned(name: str, digest: str) -> str:
-    """Return the name of an image with a digest in its registry, or `name` if the digest is empty."""
+    """Return `NAME@DIGEST`, without `:latest` or an earlier digest. Return `name` if `digest` is empty."""
     return f"{untagged(name.partition('@')[0])}@{digest}" if digest else name
 
 

@@ -26,7 +26,7 @@ _STANDARD_HOSTS: Final = (
 
 
 def hostname_of(task: types.Task, service: str) -> str:
-    """Return the hostname of a task whose templates are expanded."""
+    """Return a task's hostname, cut to 64 characters, or else a default. Expand its templates first."""
     return task.spec.hostname[:_MAX_HOSTNAME_LENGTH] or _default_hostname(task, service)
 
 

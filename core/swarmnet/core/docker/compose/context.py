@@ -1,4 +1,4 @@
-"""The environment in which stack files are read, and the limits on what reading them may cost."""
+"""The environment in which stack files are read, and the limits on their size and expansion."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SPLIT_HINT: Final = "Split it into several stacks."
 
 @dataclass(slots=True)
 class Budget:
-    """A running total of what aliases, variables, port ranges and env files expand to."""
+    """Totals of the values and characters that aliases, variables, port ranges and env files expand to."""
 
     values: int = 0
     characters: int = 0

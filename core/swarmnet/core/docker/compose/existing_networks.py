@@ -13,7 +13,7 @@ from swarmnet.core.network import policy
 from swarmnet.core.network.networks import build_network, has_open_egress, is_encrypted
 
 _PROTECTIONS: Final = {"encrypted": True, "internal": True, "open-egress": False}
-"""The settings that protect tasks, with the value that does."""
+"""The network settings that affect security, each with its safer value."""
 
 
 def compare_network(
@@ -21,7 +21,7 @@ def compare_network(
 ) -> Iterator[str]:
     """Yield a warning for each setting in which an existing network differs from its definition.
 
-    Raise FailedPrecondition if the network lacks a protection that the definition has.
+    Raise FailedPrecondition if only the definition is encrypted, internal or without open egress.
     """
     encrypted = is_encrypted(request.options, by_default=network.encrypted)
     wanted = _settings(build_network(request, "", (), encrypted=encrypted, scope="swarm"))

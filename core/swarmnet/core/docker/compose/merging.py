@@ -21,7 +21,10 @@ _DURATIONS: Final = ("stop_grace_period", "delay", "monitor", "window", "interva
 
 
 def merge_service(before: Document, after: Document, at: Location) -> Document:
-    """Return a service with a later file's overrides. Raise InvalidArgument if docker would lose an entry."""
+    """Return the service definition `before`, merged with the overrides of a later stack file.
+
+    Raise InvalidArgument if a list to merge has different entries with one merge key, such as a port number.
+    """
     service = _merge_maps(before, after, at)
     for name, key in _MERGE_KEYS.items():
         if name in before:

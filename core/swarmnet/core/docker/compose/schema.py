@@ -64,7 +64,10 @@ DEPRECATED: Final = {
 
 
 def read_file(value: Any, at: Location) -> Document:
-    """Return a parsed YAML file in the long syntax. Raise InvalidArgument for a bad key or value."""
+    """Return a parsed stack file in the long syntax, with variables substituted and env files read.
+
+    Raise InvalidArgument for a bad key or value.
+    """
     return dict(_FILE(interpolate(value, at), at))
 
 

@@ -122,7 +122,10 @@ def _set_mode(mount: dict[str, Any], word: str, at: Location) -> None:
 
 
 def absolute_source(source: str, at: Location) -> str:
-    """Resolve a bind source. An absolute path stays as written, as in docker, unless it has `..`."""
+    """Return a bind mount's absolute source path, resolving `~` and paths relative to the stack's folder.
+
+    An absolute path stays as written, as in docker, unless it has `..`. Raise InvalidArgument for `~USER`.
+    """
     if source == "~" or source.startswith("~/"):
         source = at.context.home + source[1:]
     elif source.startswith("~"):

@@ -27,7 +27,7 @@ _FILE_MODE: Final = 0o444
 
 @dataclass(frozen=True)
 class Scope:
-    """A stack's namespace: what the names in its files stand for in the swarm."""
+    """A stack's namespace: the swarm-wide names and IDs of the objects that its files define."""
 
     stack: str
     names: Mapping[str, Mapping[str, str]]
@@ -95,7 +95,7 @@ def _compact(**fields: Any) -> Document:
 
 
 def _present(section: Document, *keys: str) -> Document:
-    """Return those of the keys that the section has, under their Docker API names."""
+    """Return the section's entries for `keys`, renamed to the Docker API's CamelCase. Skip missing keys."""
     return {key.title().replace("_", ""): section[key] for key in keys if key in section}
 
 
@@ -163,7 +163,7 @@ def _health(check: Document) -> Document:
 
 
 def _files(service: Document, kind: str, path: str, scope: Scope) -> list[Document]:
-    """Return a service's references to "secrets" or "configs"."""
+    """Return the Docker API entries that mount a service's "secrets" or "configs" as files."""
     what = kind.removesuffix("s").capitalize()
     references: list[Document] = []
     for each in service.get(kind, ()):

@@ -59,7 +59,10 @@ def is_external(definition: Document) -> bool:
 
 
 def _check_replacement(before: Document, after: Document, at: Location) -> None:
-    """Warn about the keys lost when a later file redefines an object, and refuse to lose a protection."""
+    """Warn about the keys lost when a later file redefines a network, volume, secret or config.
+
+    Raise InvalidArgument if `encrypted`, `policy` or `internal` is lost. An external `after` is not checked.
+    """
     if is_external(after):
         return
     old, new = ({*each, *each.get("driver_opts", ())} for each in (before, after))

@@ -92,7 +92,7 @@ def object_name(value: Any, at: Location) -> str:
 
 
 def scalar(value: Any, at: Location) -> str:
-    """Parse a string, or a number that docker reformats. Warn if that changes its spelling."""
+    """Return a value as text. Format an unquoted number as docker does, and warn if its spelling changes."""
     if not isinstance(value, Numeral):
         return text(value, at)
     if (printed := format_number(value.value)) != value:  # the warning omits the value, which may be a secret

@@ -89,7 +89,7 @@ class Balancer(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Change:
-    """The frontends in which two balancers differ. A modified one is both `removed` and `added`."""
+    """The virtual IPs and mesh ports in which two balancers differ. A modified one is in both fields."""
 
     removed: Balancer
     added: Balancer

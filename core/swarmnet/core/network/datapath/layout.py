@@ -244,7 +244,10 @@ class LayoutCache:
         return wanted
 
     def _balancers(self, desired: Desired, links: Mapping[str, tuple[Interface, ...]]) -> dict[str, Balancer]:
-        """Return each sandbox's balancer. Those on the same networks share one tuple of virtual IPs."""
+        """Return the load balancer of each sandbox that uses the resolver, by sandbox name.
+
+        Sandboxes on the same networks share one tuple of virtual IPs.
+        """
         virtuals = {each.id: each.virtuals for each in desired.networks}
         ingress = next((network_name(each.id) for each in desired.networks if each.mesh is not None), "")
         shared: dict[str, tuple[VirtualIp, ...]] = {}
@@ -266,7 +269,10 @@ def _concatenate(parts: Iterable[tuple[VirtualIp, ...]]) -> tuple[VirtualIp, ...
 
 
 def _return_path(sandbox: DesiredSandbox, links: Collection[Interface], ingress: str) -> ReturnPath | None:
-    """Return the return path of a sandbox behind the routing mesh, whose network is named `ingress`."""
+    """Return the ports, interface and addresses with which a sandbox replies to the routing mesh's clients.
+
+    Return None for the mesh sandbox itself, and for one that is not on the network named `ingress`.
+    """
     for link in links:
         if link.network == ingress and not sandbox.is_mesh:
             egress = (cidr for each in links if each.network == EGRESS for cidr in each.addresses)

@@ -78,7 +78,7 @@ class Key(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """A compiled policy: identities by service mark, names by identity, and what is allowed."""
+    """A compiled policy: identities by service mark, names by identity, and the allowed connections."""
 
     identities: Mapping[str, int]
     names: Mapping[int, str]

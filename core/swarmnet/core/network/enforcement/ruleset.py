@@ -68,7 +68,7 @@ class _Lookup(NamedTuple):
         return f"{'reply' if self.reply else 'request'}_{'any_' * self.any_source}{kind}"
 
     def fields(self, sender: str, receiver: str, protocol: str, port: str) -> str:
-        """Concatenate those of the fields that this set has."""
+        """Return the nftables concatenation of the arguments that are part of this set's key."""
         fields = [sender if self.reply else receiver] if self.any_source else [sender, receiver]
         if self.bits is not None:
             fields += [protocol] if self.bits == ALL_PORTS else [protocol, port]
@@ -104,7 +104,7 @@ def _classid(identity: int) -> str:
 
 
 def reset() -> Iterator[str]:
-    """Create the table, or empty it of all but the recorded flows and UDP requests."""
+    """Yield nft commands that create the table, or clear all but its recorded flows and UDP requests."""
     yield from (f"add table {_TABLE}", f"flush table {_TABLE}")
     yield f"add chain {_TABLE} forward {{ type filter hook forward priority 0; policy drop; }}"
     lookups = (("set", each.name, each.fields(*_FLOW_TYPE.split(" . "))) for each in _LOOKUPS)
@@ -130,7 +130,7 @@ def change_keys(before: frozenset[Key], after: frozenset[Key]) -> Iterator[str]:
 
 
 def change_members(removed: Mapping[str, Member], added: Mapping[str, Member]) -> Iterator[str]:
-    """Remove and add the owners of MACs."""
+    """Yield nft commands that delete and add the map elements that tie MACs to identities and sandboxes."""
     for verb, members in (("delete", removed), ("add", added)):
         elements = defaultdict(list)
         for mac, (identity, sandbox) in members.items():
@@ -149,7 +149,7 @@ def _change_elements(verb: str, elements: Mapping[str, list[str]]) -> Iterator[s
 
 
 def add_sandbox(sandbox: str) -> Iterator[str]:
-    """Create the sets and chains that remember a local endpoint's UDP requests."""
+    """Yield nft commands that create the sets and chains that remember a local endpoint's UDP requests."""
     request, reply = "meta mark . udp sport . udp dport", "meta mark . udp dport . udp sport"
     sets = {f"{kind}_{sandbox}": expiry for kind, expiry in _UDP_SETS.items()}
     for name, expiry in sets.items():
@@ -171,7 +171,7 @@ def remove_sandbox(sandbox: str) -> Iterator[str]:
 
 
 def sandboxes_in(set_names: Iterable[str]) -> set[str]:
-    """Return the sandboxes that have sets in a table."""
+    """Return the names of the sandboxes whose UDP request sets are among these nftables sets."""
     return {name.removeprefix("sent_") for name in set_names if name.startswith("sent_")}
 
 
@@ -181,7 +181,7 @@ def used_lookups(keys: Iterable[Key]) -> tuple[_Lookup, ...]:
 
 
 def chains(mode: Mode, lookups: Collection[_Lookup]) -> Iterator[str]:
-    """Replace the chains that all endpoints share."""
+    """Yield nft commands that replace the policy chains that all endpoints share."""
     requests, replies = (
         [each for each in lookups if each.bits is not None and each.reply is reply] for reply in (False, True)
     )

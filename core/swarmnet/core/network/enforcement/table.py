@@ -49,7 +49,10 @@ class PolicyTable:
     def update(
         self, network: DesiredNetwork, sandboxes: Iterable[DesiredSandbox], wanted: Layout, actual: Layout
     ) -> list[str]:
-        """Return one transaction that enforces the network's policy, for the endpoints that `actual` has."""
+        """Return the nft commands that bring the policy table up to date for the endpoints in `actual`.
+
+        They are recorded as applied, so the caller must run them, in one transaction.
+        """
         assert network.policy is not None
         commands = list(self._update_policy(network.policy))
         self._update_owners(network, sandboxes)

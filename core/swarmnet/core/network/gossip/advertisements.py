@@ -25,7 +25,10 @@ class Advertisements:
         self.due = inf
 
     def add(self, owner: int, now: float) -> None:
-        """Queue a row. Its advertisement waits briefly, because the owner may still be sending."""
+        """Queue an advertisement of the owner's endpoint table row, unless the queue is full.
+
+        It waits briefly, because the owner may still be sending.
+        """
         if not self._owners:
             self.due = max(now + self._timing.repeat_s[0], self._sent_at + self._timing.advertise_period_s)
         if len(self._owners) < MAX_DIRECT_PEERS:

@@ -192,7 +192,7 @@ class Network:
         return _vector([row for row in rows if row is not None], answer=True, whole=False)
 
     def advertisement(self, room: int, now: float) -> pb.Vector:
-        """Return the version vector of the rows that are due to be advertised, in at most `room` bytes."""
+        """Dequeue as many rows to advertise as fit in `room` bytes, and return their version vector."""
         owners = self.advertisements.take(room // _VECTOR_BYTES - 1, now)
         return pb.Vector(owners=owners, times=[self._known(each) for each in owners], answer=True)
 
@@ -209,7 +209,8 @@ class Network:
     def repairs(self, vector: pb.Vector, peer: str, limit: int = MAX_REPAIR_DATAGRAMS) -> list[bytes]:
         """Return up to `limit` gossip frames with the endpoint updates that `peer` lacks, by its `vector`.
 
-        They are the owners' signed deltas if all are available, and otherwise are built from the row.
+        They are the owners' signed deltas if all are available, and otherwise are built from the row. A row
+        that needs too many deferred signature checks is left to a later sync; one that fails them is dropped.
         """
         theirs = dict(zip(vector.owners, vector.times, strict=False))
         whole, budget = vector.whole, MAX_REPAIR_VERIFICATIONS
