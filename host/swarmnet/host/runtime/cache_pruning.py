@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final
 
+from swarmnet.host.aio.ticks import until_tick_s
 from swarmnet.host.runtime.memory import trim_heap
 
 _CACHE: Final = type(lru_cache(len))
@@ -46,7 +47,7 @@ async def prune_caches_forever() -> None:
     while True:
         await asyncio.sleep(_PAUSES_PER_ROUND * _PAUSE_S)
         for cache in caches():  # modules may be imported after start-up
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(until_tick_s(_PAUSE_S))
             known.setdefault(id(cache), CachePruner(cache)).prune()
         trim_heap()
 

@@ -19,6 +19,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError, Unauthenticated, Unavailable
 from swarmnet.core.grpc_channels import DIRECT
 from swarmnet.core.status import error_in
+from swarmnet.host.aio.ticks import until_tick_s
 from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.active import ActiveManager
@@ -45,7 +46,7 @@ async def wait_for_demotion(active: ActiveManager, worker: Path) -> tuple[str, .
     """
     pause_s = _POLL_S
     while True:
-        await asyncio.sleep(pause_s)
+        await asyncio.sleep(pause_s - _POLL_S + until_tick_s(_POLL_S))
         pause_s = _POLL_S
         if not _may_be_demoted(active):
             continue
