@@ -270,7 +270,7 @@ async def reconcile(node: Node) -> float:
 
     period, reconciler.REPAIR_PERIOD_S = reconciler.REPAIR_PERIOD_S, 0.0  # type: ignore[misc]
     node.datapath.on_applied = count
-    node.agent.wake()
+    node.agent.repair()
     await node.until(lambda: passes > 1)  # the first pass also lists the firewall rules
     began, first = cpu_s(), passes
     await node.until(lambda: passes >= first + PASSES)

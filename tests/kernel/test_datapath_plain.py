@@ -418,3 +418,27 @@ def test_drift_in_a_sandbox_that_was_already_checked_is_repaired(lab: Lab, chang
     subprocess.run(["nsenter", namespace, "ip", *change.split()], check=True)
     assert "container" in host.run(host.datapath.reconcile()).repairs[""]
     assert host.run(host.datapath.reconcile()).repairs == {}
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "ip neighbour del {ip} dev vx0",
+        "bridge fdb del {mac} dev vx0 self",
+        "bridge fdb del {mac} dev vx0 master",
+        "tc qdisc del dev {port} clsact",
+        "ip link set vx0 down",
+    ],
+)
+def test_drift_in_a_network_that_was_already_checked_is_repaired(
+    pair: tuple[Host, Host], change: str
+) -> None:
+    one, two = pair
+    assert one.run(one.datapath.reconcile()).repairs == {}
+    namespace = one.datapath.sandbox_namespace(task_id(one)).with_name(network_name(NETWORK))
+    command = change.format(ip=task_ip(two), mac=mac_of(task_ip(two)), port=sandbox_name(task_id(one)))
+    subprocess.run(["nsenter", f"--net={namespace}", *command.split()], check=True)
+    assert one.run(one.datapath.reconcile()).repairs
+    assert one.run(one.datapath.reconcile()).repairs == {}
+    with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
+        assert exchange(a, b, task_ip(two)) == b"hello back"

@@ -17,7 +17,7 @@ import os
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Final
 
@@ -339,27 +339,9 @@ class Links:
 
     def read_network(self, name: str) -> NetworkState:
         self._namespaces.bypass_netfilter(name)  # br_netfilter may have been loaded since
-        netlink = self._namespaces.netlink(name)
-        present = rt.list_links(netlink)
-        bridge, vxlan = present.get(BRIDGE), present.get(VXLAN)
-        macs = entries.list_macs(netlink)
-        whole = bridge and vxlan and bridge.up and vxlan.up and vxlan.master == bridge.index
-        if not (bridge and vxlan and whole):
-            return NetworkState(None, {}, {})
-        links = NetworkLinks(vxlan.vni, vxlan.port, vxlan.local, vxlan.mtu, vxlan.checksum, vxlan.learning)
-        if not vxlan.locked:  # another program unlocked it, or the kernel cannot lock ports
-            netlink.execute(rt.set_port(vxlan.index))
-        at_ports = _macs_at_ports(macs)
-        ports = {
-            sandbox: port
-            for sandbox, port in _ports(present, bridge, at_ports).items()
-            if _is_guarded(netlink, port, vxlan) and _is_bound(netlink, port, present[sandbox])
-        }
-        vteps = {
-            each.mac: each.ip for each in macs if each.link == vxlan.index and not each.master and each.ip
-        }
-        forwards = _forwards(entries.list_arp(netlink), vteps, at_ports[vxlan.index], vxlan.index)
-        return NetworkState(links, forwards, ports, _read_ingress_filters(netlink, present))
+        state = self._namespaces.cached(name, _read_network, neighbours=True)
+        # Copied, because the data path updates these as it programs the kernel.
+        return replace(state, forwards=dict(state.forwards), filters=dict(state.filters))
 
     def read_ahead(self, sandbox: str) -> None:
         """Cache a sandbox's links, addresses and routes for `read_sandbox`."""
@@ -389,6 +371,28 @@ class Links:
     def _has_egress_filter(self, port: Port, others: Sequence[Interface], mac: str) -> bool:
         guard = Guard(blocked_subnets(others), mac, port.bridge)
         return port_is_guarded(self._underlay, port.index, Direction.IN, guard)
+
+
+def _read_network(netlink: Netlink) -> NetworkState:
+    """Return the state of a network's namespace, after locking any port that accepts all MACs."""
+    present = rt.list_links(netlink)
+    bridge, vxlan = present.get(BRIDGE), present.get(VXLAN)
+    macs = entries.list_macs(netlink)
+    whole = bridge and vxlan and bridge.up and vxlan.up and vxlan.master == bridge.index
+    if not (bridge and vxlan and whole):
+        return NetworkState(None, {}, {})
+    links = NetworkLinks(vxlan.vni, vxlan.port, vxlan.local, vxlan.mtu, vxlan.checksum, vxlan.learning)
+    if not vxlan.locked:  # another program unlocked it, or the kernel cannot lock ports
+        netlink.execute(rt.set_port(vxlan.index))
+    at_ports = _macs_at_ports(macs)
+    ports = {
+        sandbox: port
+        for sandbox, port in _ports(present, bridge, at_ports).items()
+        if _is_guarded(netlink, port, vxlan) and _is_bound(netlink, port, present[sandbox])
+    }
+    vteps = {each.mac: each.ip for each in macs if each.link == vxlan.index and not each.master and each.ip}
+    forwards = _forwards(entries.list_arp(netlink), vteps, at_ports[vxlan.index], vxlan.index)
+    return NetworkState(links, forwards, ports, _read_ingress_filters(netlink, present))
 
 
 def _read_namespace(netlink: Netlink) -> tuple[dict[str, rt.Link], dict[int, list[str]], list[rt.Route]]:

@@ -208,17 +208,18 @@ class Namespaces:
                 self._sockets[name] = Netlink(NETLINK_ROUTE)
         return self._sockets[name]
 
-    def cached(self, name: str, read: Callable[[Netlink], T]) -> T:
+    def cached(self, name: str, read: Callable[[Netlink], T], *, neighbours: bool = False) -> T:
         """Call `read` with a routing socket in a namespace, or return its previous result.
 
-        The result is reused until a link, address, route or tc filter of the namespace changes.
+        The result is reused until a link, address, route or tc filter of the namespace changes, or with
+        `neighbours` an ARP or forwarding entry. All calls for a namespace must agree on that option.
         """
         if name in self._caches and self._caches[name].is_stale():
             self._drop_cache(name)
         if name not in self._caches or read not in self._caches[name].results:
             with self.entered(name), closing(Netlink(NETLINK_ROUTE)) as netlink:
                 if name not in self._caches:
-                    self._caches[name] = RouteCache()
+                    self._caches[name] = RouteCache(neighbours=neighbours)
                 self._caches[name].results[read] = read(netlink)
         return cast("T", self._caches[name].results[read])
 
