@@ -30,7 +30,6 @@ any other. A missing number is 0.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
@@ -44,7 +43,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from swarmnet.core.secret import SecretBytes
 
 _LABEL: Final = b"swarmnet/1 endpoint"
-_U16: Final = struct.Struct("!H")
 _LABEL_ROOT: Final = b"swarmnet/1 batch of endpoints"
 _ED25519_BYTES: Final = 64
 _HASH_BYTES: Final = 20
@@ -93,7 +91,7 @@ class Endpoint:
         ip, mac = self.ip.packed, bytes.fromhex(self.mac.replace(":", ""))
         parts = [_LABEL]
         for part in (network, id_, ip, mac, node):
-            parts += (_U16.pack(len(part)), part)
+            parts += (len(part).to_bytes(2, "big"), part)
         return b"".join(parts)
 
 

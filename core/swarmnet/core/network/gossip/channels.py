@@ -108,11 +108,12 @@ class Channels:
         for sender in self._senders.values():
             sender.forget_windows()
 
-    def drop_ciphers(self, tag: bytes = b"") -> None:
-        """Drop the cached ciphers of the scope with this tag, or of all scopes if the tag is empty."""
+    def drop_ciphers(self, tag: bytes, kept_epochs: set[int]) -> None:
+        """Drop the other epochs' ciphers of the scope with this tag, or of all scopes if the tag is empty."""
         for key, channel in self._channels.items():
             if key.startswith(tag):
-                channel.ciphers.clear()
+                for start in [start for start in channel.ciphers if start[1] not in kept_epochs]:
+                    del channel.ciphers[start]
 
     def drop_scope(self, tag: bytes) -> None:
         for key in [key for key in self._channels if key.startswith(tag)]:

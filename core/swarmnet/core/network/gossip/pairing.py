@@ -57,11 +57,21 @@ class Pairing:
 
     # Epochs
 
-    def set_epochs(self, epochs: Epochs) -> None:
-        """Set the cluster-wide gossip key epochs, which say which nodes use pairwise keys."""
+    def set_epochs(self, epochs: Epochs) -> bool:
+        """Set the cluster-wide gossip key epochs, which say which nodes use pairwise keys.
+
+        Return True if `outbound` or `inbound` may now choose another form for a peer, or refuse one.
+        """
+        before = self._pairings()
         self._live = tuple(each.secret for each in epochs.live)
         self._current = epochs.current.secret if epochs.current else None
         self._suspended = self._pair_key is not None and self._current is None
+        return self._pairings() != before
+
+    def _pairings(self) -> object:
+        """Return everything about the epochs that decides which forms are sent and accepted."""
+        current = self._current and (self._current.derivation, self._current.unpaired)
+        return self._suspended, current, {(each.derivation, each.unpaired) for each in self._live}
 
     @property
     def has_paired_epoch(self) -> bool:

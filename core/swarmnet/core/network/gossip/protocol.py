@@ -197,10 +197,8 @@ class Gossip:
                 self._syncer.start(network.id, network.awaiting_sync.pop(0))
 
     def next_deadline(self) -> float:
-        timers = self._swim.timers.next_deadline()
-        earliest = min(
-            self._periodic.next_deadline(), timers, self._swim.rumors.due, self._incoming_rumors.due
-        )
+        timers = min(self._periodic.next_deadline(), self._swim.timers.next_deadline())
+        earliest = min(timers, min(self._swim.rumors.due, self._incoming_rumors.due))  # noqa: PLW3301 - compiles to C
         for network in self._networks.values():
             earliest = min(earliest, network.due)
         return earliest

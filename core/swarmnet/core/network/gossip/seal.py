@@ -148,16 +148,20 @@ class Sealer:
     # Keys and members
 
     def set_epochs(self, epochs: Epochs) -> None:
-        """Replace the gossip keys of one key scope with those in `epochs`."""
-        tag = scope_tag(epochs.scope)
+        """Replace the gossip keys of one key scope with those in `epochs`.
+
+        Cached ciphers are kept if they would be derived again, so a rotation derives each one only once.
+        """
+        scope, tag = epochs.scope, scope_tag(epochs.scope)
+        before = self._scopes.get(tag) or Epochs(scope, ())
         self._scopes[tag] = epochs
-        self._outbound_ciphers.pop(epochs.scope, None)
-        if epochs.current is not None:
-            self._outbound_ciphers[epochs.scope] = {}
-        if epochs.scope == GOSSIP_SCOPE:
-            self.pairing.set_epochs(epochs)
+        if (current := epochs.current) is None:
+            self._outbound_ciphers.pop(scope, None)
+        elif before.current is None or before.current.secret != current.secret:
+            self._outbound_ciphers[scope] = {}
+        self._channels.drop_ciphers(tag, _unchanged_epochs(before, epochs))
+        if scope == GOSSIP_SCOPE and self.pairing.set_epochs(epochs):
             self._drop_ciphers()
-        self._channels.drop_ciphers(tag)
 
     def forget(self, scope: str) -> None:
         tag = scope_tag(scope)
@@ -372,7 +376,13 @@ class Sealer:
         """Drop all cached gossip ciphers, after the key derivation scheme or a peer's public key changed."""
         for ciphers in self._outbound_ciphers.values():
             ciphers.clear()
-        self._channels.drop_ciphers()
+        self._channels.drop_ciphers(b"", set())
+
+
+def _unchanged_epochs(before: Epochs, after: Epochs) -> set[int]:
+    """Return the values of a header's epoch byte that select the same secret before and after a change."""
+    held, live = ({each.number & 0xFF for each in epochs.live} for epochs in (before, after))
+    return {epoch for epoch in held & live if _secret(before, epoch) == _secret(after, epoch)}
 
 
 def _secret(epochs: Epochs, epoch: int) -> EpochSecret:

@@ -37,10 +37,13 @@ class Timers(Generic[T]):
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Due[T], Handle]] = []
         self._order = count()
+        self._deadline = inf
+        """A copy of the first timer's time, which is read after every datagram."""
 
     def set(self, at: float, value: T, *, postponed: bool = False) -> Handle:
         handle = Handle()
         heapq.heappush(self._heap, (at, next(self._order), Due(value, at, postponed), handle))
+        self._deadline = min(self._deadline, at)
         return handle
 
     def drop(self, handle: Handle) -> None:
@@ -49,15 +52,16 @@ class Timers(Generic[T]):
 
     def due(self, now: float) -> Due[T] | None:
         """Remove and return the earliest expired timer, or None if none has expired."""
-        if not self._heap or self._heap[0][0] > now:
+        if self._deadline > now or not self._heap:
             return None
         due = heapq.heappop(self._heap)[2]
         self._trim()
         return due
 
     def next_deadline(self) -> float:
-        return self._heap[0][0] if self._heap else inf
+        return self._deadline
 
     def _trim(self) -> None:
         while self._heap and self._heap[0][3].dropped:
             heapq.heappop(self._heap)
+        self._deadline = self._heap[0][0] if self._heap else inf

@@ -1,14 +1,19 @@
 from __future__ import annotations
 
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.sim.cluster import scope_epochs
 
 from swarmnet.core.network.gossip.limits import MAX_BOOTS, MAX_CHANNELS
+from swarmnet.core.network.gossip.pairing import COMMON, PAIRED, gossip_cipher
 from swarmnet.core.network.gossip.seal import OVERHEAD_BYTES, Refusal, Refused, Sealer, receiver
-from swarmnet.core.network.keys.epochs import Epochs
+from swarmnet.core.network.keys.derivation import Derivation, EpochSecret
+from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role
+from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.replay import WINDOW
+from swarmnet.core.secret import SecretBytes
 
 SCOPE = "gossip"
 CHALLENGE = bytes(16)
@@ -130,6 +135,50 @@ def test_dropped_epoch_is_refused() -> None:
     opener.open(sealed(late))
     opener.set_epochs(scope_epochs(SCOPE, 2))
     assert refusal(opener, sealed(late)) is Refusal.UNKNOWN_EPOCH
+
+
+def test_rotation_derives_each_cipher_once() -> None:
+    derived = []
+
+    def derive(secret: EpochSecret, sender: str) -> AESGCM:
+        derived.append((secret.epoch, sender))
+        return gossip_cipher(secret, sender)
+
+    node, peer = Sealer("b", 1, derive), sealer("a")
+    node.add_member("a", 1)
+    for live, current in (((1,), 1), ((1, 2), 1), ((1, 2), 2), ((2,), 2)):
+        for each in (node, peer):
+            each.set_epochs(scope_epochs(SCOPE, *live, current=current))
+        assert node.open(sealed(peer)).body == peer.open(sealed(node, to="a")).body
+    assert derived == [(1, "a"), (1, "b"), (2, "a"), (2, "b")]
+
+
+@pytest.mark.parametrize("number", [1, 257])
+def test_another_secret_behind_the_same_epoch_byte_replaces_the_ciphers(number: int) -> None:
+    node, outdated = sealer("b"), sealer("a")
+    assert node.open(sealed(outdated)).body == outdated.open(sealed(node, to="a")).body
+    replaced = Epochs(SCOPE, (Epoch(EpochSecret(SCOPE, number, SecretBytes(bytes(32))), Role.CURRENT),))
+    node.set_epochs(replaced)
+    assert refusal(node, sealed(outdated)) is Refusal.FORGED
+    assert sealer("a", keys=replaced).open(sealed(node, to="a")).body == b"body"
+
+
+def test_cached_common_ciphers_of_a_network_end_when_gossip_is_paired() -> None:
+    keys = {name: PairKey(SecretBytes(name.encode() * 32)) for name in "ab"}
+    node, unpaired = Sealer("b", 1, pair_key=keys["b"]), sealer("a")
+    node.add_member("a", 1, keys["a"].public)
+    node.set_epochs(scope_epochs(SCOPE, 1))
+    for each in (node, unpaired):
+        each.set_epochs(scope_epochs("net", 1))
+    assert not node.open(sealed(unpaired, scope="net")).paired
+    assert sealed(node, to="a", scope="net")[0] >> 4 == COMMON
+    old = scope_epochs(SCOPE, 1).live[0].secret
+    new = Epoch(EpochSecret(SCOPE, 2, SecretBytes(bytes(32)), Derivation.PAIRS), Role.CURRENT)
+    node.set_epochs(Epochs(SCOPE, (Epoch(old, Role.PREVIOUS), new)))
+    assert sealed(node, to="a", scope="net")[0] >> 4 == PAIRED
+    assert not node.open(sealed(unpaired, scope="net")).paired
+    node.set_epochs(Epochs(SCOPE, (new,)))
+    assert refusal(node, sealed(unpaired, scope="net")) is Refusal.UNVOUCHED
 
 
 def test_without_a_current_epoch_nothing_is_sealed() -> None:

@@ -6,7 +6,6 @@ import errno
 import select
 import socket
 from collections import Counter
-from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Final
 
@@ -51,28 +50,29 @@ class DatagramSocket:
     def close(self) -> None:
         self._socket.close()
 
-    def receive(self) -> Iterator[bytes]:
-        """Yield up to MAX_BATCH_DATAGRAMS pending datagrams, dropping oversized ones.
+    def receive(self) -> list[bytes]:
+        """Return up to MAX_BATCH_DATAGRAMS pending datagrams, dropping oversized ones.
 
         The buffer is reused, because each allocation of 1 KiB or more makes glibc consolidate its free lists.
         """
-        buffer, receive = self._buffer, self._socket.recv_into
+        buffer, datagrams = self._buffer, []
         for count in range(MAX_BATCH_DATAGRAMS):
             if count == 1 and not self._poller.poll(0):
-                return  # most datagrams come alone, and polling is cheaper than an exception
+                break  # most datagrams come alone, and polling is cheaper than an exception
             try:
-                size = receive(buffer)
+                size = self._socket.recv_into(buffer)
             except BlockingIOError:
-                return
+                break
             except OSError:
                 self._counters["send_errors"] += 1  # an ICMP error for an earlier datagram
                 continue
             if size > MAX_DATAGRAM_BYTES:
                 self._counters["dropped_oversized"] += 1
             else:
-                yield buffer[:size].tobytes()
+                datagrams.append(buffer[:size].tobytes())
+        return datagrams
 
-    def send(self, datagrams: Iterable[Datagram]) -> list[int]:
+    def send(self, datagrams: list[Datagram]) -> list[int]:
         """Send datagrams. For each one that exceeds its path's MTU, return the largest payload that fits."""
         sendto, limits = self._socket.sendto, []
         for address, payload in datagrams:

@@ -10,9 +10,10 @@ import asyncio
 import random
 import secrets
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from math import inf
 from typing import Final
 
 import structlog
@@ -72,6 +73,7 @@ class Gossip:
         self._udp: DatagramSocket | None = None
         self._tcp: Listener | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = inf
         self._syncs: set[asyncio.Task[None]] = set()
         self._counters: Counter[str] = Counter()
 
@@ -89,7 +91,7 @@ class Gossip:
                 hint="Choose another address with --gossip-addr, or stop the process that uses this one.",
             ) from error
         loop.add_reader(self._udp, self._on_readable)
-        self._core.start(loop.time())
+        self._core.start(time.monotonic())
         self._transmit()
 
     async def stop(self) -> None:
@@ -106,7 +108,7 @@ class Gossip:
 
     async def leave(self) -> None:
         """Announce that this node leaves the cluster, then stop."""
-        self._core.leave(self._now())
+        self._core.leave(time.monotonic())
         self._transmit()
         await asyncio.sleep(LEAVE_GRACE_S)
         await self.stop()
@@ -140,17 +142,17 @@ class Gossip:
 
     def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]]) -> None:
         """Replace this node's signed endpoints on a network, and join the network's table if necessary."""
-        self._core.publish(network_id, endpoints, self._now())
+        self._core.publish(network_id, endpoints, time.monotonic())
         self._transmit()
 
     def leave_network(self, network_id: str) -> None:
         """Withdraw this node's endpoints and drop the table. This needs the keys, so call `forget` later."""
-        self._core.leave_network(network_id, self._now())
+        self._core.leave_network(network_id, time.monotonic())
         self._transmit()
 
     def restart(self) -> None:
         """Switch to a new boot id, to prevent nonce reuse after the host was restored from a snapshot."""
-        self._core.rebind(secrets.randbits(32), self._now())
+        self._core.rebind(secrets.randbits(32), time.monotonic())
         self._transmit()
 
     # Queries
@@ -172,16 +174,14 @@ class Gossip:
 
     # I/O
 
-    def _now(self) -> float:
-        return asyncio.get_running_loop().time()
-
     def _transmit(self) -> None:
         if self._udp is None:
             return  # `start` sends the pending output
-        self._core.tick(self._loop.time())
+        self._core.tick(time.monotonic())
         out = self._core.take()
-        for max_bytes in self._udp.send(out.datagrams) if out.datagrams else ():
-            self._core.limit_datagrams(max_bytes)
+        if out.datagrams:
+            for max_bytes in self._udp.send(out.datagrams):
+                self._core.limit_datagrams(max_bytes)
         for request in out.syncs:
             sync = asyncio.create_task(self._sync(request))
             self._syncs.add(sync)
@@ -193,29 +193,24 @@ class Gossip:
     def _arm(self, deadline: float) -> None:
         """Set the timer to `deadline`, unless it is already set to that time."""
         if self._timer is not None:
-            if self._timer.when() == deadline:
+            if self._timer_at == deadline:
                 return
             self._timer.cancel()
-        self._timer = self._loop.call_at(deadline, self._on_timer)
+        self._timer, self._timer_at = self._loop.call_at(deadline, self._on_timer), deadline
 
     def _on_timer(self) -> None:
         self._timer = None
         self._transmit()
 
-    def _dispatch(self, events: Sequence[Event]) -> None:
+    def _dispatch(self, events: list[Event]) -> None:
         """Log one line per kind of membership event, and call `changed` once per changed network."""
         networks: dict[str, None] = {}
-        members: dict[str, list[str]] = defaultdict(list)
+        members: dict[str, list[str]] = {}
         for event in events:
-            match event:
-                case EndpointsChanged():
-                    networks[event.network_id] = None
-                case MemberUp(node_id):
-                    members["member up"].append(node_id)
-                case MemberChanged(node_id):
-                    members["member changed"].append(node_id)
-                case MemberDown(node_id, left):
-                    members["member left" if left else "member failed"].append(node_id)
+            if isinstance(event, EndpointsChanged):
+                networks[event.network_id] = None
+            else:
+                members.setdefault(_describe(event), []).append(event.node_id)
         for message, node_ids in members.items():
             log.info(message, node=", ".join(node_ids))
         for network_id in networks:
@@ -225,7 +220,7 @@ class Gossip:
         """Process one batch of received datagrams. The socket stays readable if there are more."""
         if self._udp is None:
             return
-        now = self._loop.time()
+        now = time.monotonic()
         for payload in self._udp.receive():
             self._core.receive(payload, now)
         self._transmit()
@@ -237,10 +232,16 @@ class Gossip:
             reply = await request_sync(request.address, partial(self._core.sync_begun, request.ticket))
         except (OSError, EOFError, TimeoutError) as error:
             log.debug("gossip sync failed", address=request.address, error=str(error) or type(error).__name__)
-        self._core.sync_answered(request.ticket, reply, self._now())
+        self._core.sync_answered(request.ticket, reply, time.monotonic())
         self._transmit()
 
     def _answer(self, request: bytes, challenge: bytes) -> bytes | None:
-        reply = self._core.receive_sync(request, challenge, self._now())
+        reply = self._core.receive_sync(request, challenge, time.monotonic())
         self._transmit()
         return reply
+
+
+def _describe(event: MemberUp | MemberChanged | MemberDown) -> str:
+    if isinstance(event, MemberDown):
+        return "member left" if event.left else "member failed"
+    return "member up" if isinstance(event, MemberUp) else "member changed"
