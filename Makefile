@@ -263,7 +263,7 @@ test: setup
 test-quick: QUICK := test-host ON_HOST="$(ON_HOST) and not slow and not sources"
 test-quick: bytecode .venv/bin/promtool
 	@+$(parts)
-	sha256sum --check --status $(COMPILED) 2>/dev/null || export PYTHONPATH=$(CURDIR)/core:$(CURDIR)/manager
+	sha256sum --check --status $(COMPILED) 2>/dev/null || export PYTHONPATH=$(CURDIR)/core:$(CURDIR)/manager:$(CURDIR)/worker
 	part 0 manager $(QUICK) ARGS="$(MANAGER)"
 	part 0 cli $(QUICK) ARGS="tests/unit/cli"
 	part 0 units $(QUICK) ARGS="$(filter-out tests/unit/cli,$(UNITS))"

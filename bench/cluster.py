@@ -26,7 +26,7 @@ from bench.previous_release import commit_of, install_release
 from bench.report import Report, Target, new_parser, parse, reporting
 
 ROOT: Final = Path(__file__).parents[1]
-_SOURCES: Final = ":".join(str(ROOT / each) for each in ("core", "manager"))
+_SOURCES: Final = ":".join(str(ROOT / each) for each in ("core", "manager", "worker"))
 """A PYTHONPATH that makes the sources take precedence over their compiled modules."""
 
 

@@ -1,8 +1,8 @@
 """Hatchling build hook that compiles the hot modules with mypyc, for wheels and editable installs.
 
 The sources behave the same, and are used if there is no compiler, with HATCH_BUILD_NO_HOOKS=1, or with
-PYTHONPATH=core:manager. An editable install puts the compiled modules in site-packages, which is searched
-first, together with their sources' digests for `sha256sum --check`.
+PYTHONPATH=core:manager:worker. An editable install puts the compiled modules in site-packages, which is
+searched first, together with their sources' digests for `sha256sum --check`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 CORE: Final = (
     "audit",
     *(f"network/{each}" for each in ("addresses", "endpoints", "entitlement", "index", "gossip/*")),
-    *(f"network/{each}" for each in ("dns_messages", "dns_names", "keys/replay")),
+    *(f"network/{each}" for each in ("dns_messages", "dns_names", "keys/replay", "keys/vouchers")),
     *(f"orchestrator/{each}" for each in ("placement", "references", "task_endpoints")),
     *(f"store/{each}" for each in ("calls", "conflicts", "events", "history", "requests", "state")),
 )
@@ -29,14 +29,22 @@ RAFT: Final = (
     *("acceptance", "candidacy", "election", "engine", "entries", "guard", "node", "outbox", "pending"),
     *("reads", "results", "rollback_detection", "storage/seal", "storage/segments", "transport/codec"),
 )
+WORKER: Final = (
+    *(f"dns/{each}" for each in ("forwarder", "host_config", "poller", "server", "streams")),
+    *(f"dns/{each}" for each in ("udp_pool", "upstream")),
+    *(f"gossip/{each}" for each in ("datagrams", "transport")),
+)
 GROUPS: Final = {
     "swarmnet_core": [f"core/swarmnet/core/{each}.py" for each in CORE],
     "swarmnet_manager": [
         "manager/swarmnet/manager/store.py",
         *(f"manager/swarmnet/manager/raft/{each}.py" for each in RAFT),
     ],
+    "swarmnet_worker": [f"worker/swarmnet/worker/network/{each}.py" for each in WORKER],
 }
 """The source file patterns of each shared library. The libraries are compiled in parallel."""
+_DIRECT_CALLS: Final = ("-fno-semantic-interposition", "-fno-plt")
+"""With -Bsymbolic, these spare each call a jump through the dynamic linker's table."""
 DIGESTS: Final = "swarmnet/core/compiled.sha256"
 
 
@@ -96,6 +104,9 @@ def _compile(groups: dict[str, list[str]], out: Path) -> dict[str, str]:
         target_dir=str(out / "c"),
         separate=[(paths, name) for name, paths in groups.items()],
     )
+    for module in modules:
+        module.extra_compile_args = [*module.extra_compile_args, *_DIRECT_CALLS]
+        module.extra_link_args = [*module.extra_link_args, "-Wl,-Bsymbolic"]
     command = build_ext(Distribution({"ext_modules": modules}))
     command.parallel = len(groups)
     command.build_lib, command.build_temp = str(out / "lib"), str(out / "objects")

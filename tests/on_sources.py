@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-SOURCES: Final = "core:manager"
+SOURCES: Final = "core:manager:worker"
 """A PYTHONPATH that selects the sources instead of the compiled modules."""
 _REQUEST_FD: Final = "SWARMNET_TESTS_REQUEST_FD"
 """The variable that holds a socket's descriptor. Each request line is a test ID; each reply its failure text.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from ipaddress import IPv4Address, IPv6Address
 from itertools import cycle, islice, repeat
 from typing import Final
@@ -27,7 +27,6 @@ AAAA: Final = 28
 _CNAME: Final = 5
 _PTR: Final = 12
 _OPT: Final = 41
-_IP_VERSIONS: Final = {A: 4, AAAA: 6}
 HEADER_BYTES: Final = 12
 MAX_TCP_BYTES: Final = 65_535
 _PLAIN_UDP_BYTES: Final = 512
@@ -44,11 +43,16 @@ _RECURSION_AVAILABLE: Final = 0x80
 _POINTER: Final = 0xC000
 _HEADER: Final = struct.Struct("!HHHHH")
 """The header after the id: the flags, and the number of entries in each section."""
+_pack_header: Final = _HEADER.pack
 _RECORD: Final = struct.Struct("!HHHIH")
 """The start of a record whose name is a pointer: name, type, class, TTL and data length."""
 _OPT_RECORD: Final = struct.Struct("!BHHBBHH")
+"""The name, type, UDP payload size, extended error code, version, flags and data length."""
+_PLAIN_OPT: Final = _OPT_RECORD.pack(0, _OPT, _MAX_UDP_BYTES, 0, 0, 0, 0)
 _TTL_S: Final = 0
 """Records follow changes within a second, so clients must not cache them."""
+_A_HEAD: Final = _RECORD.pack(_POINTER | HEADER_BYTES, A, _IN, _TTL_S, 4)
+_AAAA_HEAD: Final = _RECORD.pack(_POINTER | HEADER_BYTES, AAAA, _IN, _TTL_S, 16)
 _LOCALHOST: Final = (IPv4Address("127.0.0.1"),)
 _REVERSE_IPV6: Final = re.compile(r"([0-9a-f]\.){32}ip6\.arpa")
 _MAX_PREBUILT_RECORDS: Final = 16
@@ -70,7 +74,7 @@ class Query:
     def __init__(self, raw: bytes, tcp: bool = False) -> None:
         if len(raw) < HEADER_BYTES or raw[2] & 0x80:
             raise InvalidQuery(b"")  # answering a response could start a loop
-        flags, questions, answers, authorities, additional = _HEADER.unpack_from(raw, 2)
+        flags, questions = _u16(raw, 2), _u16(raw, 4)
         self.raw, self.tcp, self.end, self.edns = raw, tcp, HEADER_BYTES, False
         self.flags: int = flags & (_OPCODE | _RECURSION_DESIRED) | _RESPONSE | _RECURSION_AVAILABLE
         self.max_bytes = MAX_TCP_BYTES if tcp else _PLAIN_UDP_BYTES
@@ -80,7 +84,7 @@ class Query:
             while 0 < (size := raw[at]) <= _MAX_LABEL_BYTES:
                 labels.append(raw[at + 1 : at + 1 + size])
                 at += size + 1
-            self.type, class_ = raw[at + 1] << 8 | raw[at + 2], raw[at + 3] << 8 | raw[at + 4]
+            self.type, class_ = _u16(raw, at + 1), _u16(raw, at + 3)
         except IndexError:
             raise self._invalid(FORMERR) from None
         if size or questions != 1 or at >= HEADER_BYTES + _MAX_NAME_BYTES:
@@ -88,29 +92,28 @@ class Query:
         self.name, self.end = b".".join(labels).decode("latin-1").lower(), at + 5
         if flags & _OPCODE:
             raise self._invalid(NOTIMP)
-        if additional and not answers and not authorities:
+        if _u16(raw, 10) and not _u16(raw, 6) and not _u16(raw, 8):  # only additional records
             self._parse_edns()
         if class_ != _IN:
             raise self._invalid(REFUSED)
 
     def _parse_edns(self) -> None:
-        try:
-            name, type_, payload, _, version, _, _ = _OPT_RECORD.unpack_from(self.raw, self.end)
-        except struct.error:
-            raise self._invalid(FORMERR) from None
-        if not name and type_ == _OPT:
-            self.edns, self.max_bytes = True, max(self.max_bytes, min(payload, _MAX_UDP_BYTES))
-            if version:
+        raw, at = self.raw, self.end
+        if len(raw) < at + len(_PLAIN_OPT):
+            raise self._invalid(FORMERR)
+        if not raw[at] and _u16(raw, at + 1) == _OPT:
+            self.edns, self.max_bytes = True, max(self.max_bytes, min(_u16(raw, at + 3), _MAX_UDP_BYTES))
+            if raw[at + 6]:
                 raise self._invalid(_BADVERS)
 
     def _invalid(self, rcode: int) -> InvalidQuery:
         return InvalidQuery(self.raw[:2] + self.error(rcode))
 
     def error(self, rcode: int) -> bytes:
-        header = _HEADER.pack(self.flags | rcode & 15, self.end > HEADER_BYTES, 0, 0, self.edns)
+        header = _pack_header(self.flags | rcode & 15, self.end > HEADER_BYTES, 0, 0, self.edns)
         return header + self.raw[HEADER_BYTES : self.end] + self._opt(rcode)
 
-    def responses(self, records: Sequence[bytes], alias: bytes = b"") -> Iterator[bytes]:
+    def responses(self, records: list[bytes], alias: bytes = b"") -> Iterator[bytes]:
         """Return endless responses, each starting with the next of these equally long records.
 
         `alias` is a CNAME record that precedes them. A truncated response holds as many as fit, for clients
@@ -119,17 +122,25 @@ class Query:
         opt, size = self._opt(NOERROR), len(records[0]) if records else 1
         count = min(len(records), max(self.max_bytes - self.end - len(alias) - len(opt), 0) // size)
         flags = self.flags | _AUTHORITATIVE | (_TRUNCATED if count < len(records) else 0)
-        head = _HEADER.pack(flags, 1, count + bool(alias), 0, self.edns) + self.raw[HEADER_BYTES : self.end]
+        header: bytes = _pack_header(flags, 1, count + bool(alias), 0, self.edns)
+        question = self.raw[HEADER_BYTES : self.end]
         if len(records) <= 1:
-            return repeat(b"".join((head, alias, *records[:count], opt)))
-        rotations = _rotate(head + alias, records, count, opt)
+            return repeat(b"".join([header, question, alias, records[0] if count else b"", opt]))
+        rotations = _rotate(header + question + alias, records, count, opt)
         return cycle(islice(rotations, len(records))) if len(records) <= _MAX_PREBUILT_RECORDS else rotations
 
     def _opt(self, rcode: int) -> bytes:
-        return _OPT_RECORD.pack(0, _OPT, _MAX_UDP_BYTES, rcode >> 4, 0, 0, 0) if self.edns else b""
+        if not self.edns:
+            return b""
+        return _OPT_RECORD.pack(0, _OPT, _MAX_UDP_BYTES, rcode >> 4, 0, 0, 0) if rcode >> 4 else _PLAIN_OPT
 
 
-def _rotate(head: bytes, records: Sequence[bytes], count: int, tail: bytes) -> Iterator[bytes]:
+def _u16(raw: bytes, at: int) -> int:
+    """Read a 16-bit field. Compiled, this is several times as fast as `struct`."""
+    return raw[at] << 8 | raw[at + 1]
+
+
+def _rotate(head: bytes, records: list[bytes], count: int, tail: bytes) -> Iterator[bytes]:
     twice, size = b"".join(records) * 2, len(records[0])
     while True:
         for at in range(0, len(records) * size, size):
@@ -153,10 +164,12 @@ def find_records(
     return records
 
 
-def address_records(query: Query, addresses: Sequence[Address]) -> list[bytes]:
+def address_records(query: Query, addresses: tuple[Address, ...]) -> list[bytes]:
     """Return the records of those addresses that have the type that the query asks for."""
-    version = _IP_VERSIONS.get(query.type)
-    return [_record(query.type, each.packed) for each in addresses if each.version == version]
+    if query.type not in (A, AAAA):
+        return []
+    head, size = (_A_HEAD, 4) if query.type == A else (_AAAA_HEAD, 16)
+    return [head + packed for each in addresses if len(packed := each.packed) == size]
 
 
 def with_name(query: Query, name: str) -> Query:

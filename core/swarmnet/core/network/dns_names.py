@@ -134,31 +134,31 @@ class Zone:
             del self.members[mark]
         self.version += 1
 
-    def has(self, name: str) -> bool:
-        """Report cheaply whether `matches` may find the name."""
-        return name in self._marks or name.removesuffix(self._suffix) in self._marks
-
     def matches(self, name: str, starting_mark: str) -> list[_Match]:
         """Return the precedence, stack and addresses of each group or endpoint that has this DNS name.
 
         The group whose `service_mark` is `starting_mark` includes endpoints that do not serve.
         """
         found: list[_Match] = []
-        for key in [name, name.removesuffix(self._suffix)] if name.endswith(self._suffix) else [name]:
-            for members in self._owners(key):
-                if (group := members.group) is None:
-                    # Workers choose their attachments' names, which must not hide a domain outside the swarm.
-                    if key in members.endpoints and (key != name or "." not in key):
-                        found.append((_Precedence.OTHER_ENDPOINT, "", self._pick(members.endpoints[key])))
-                elif key in members.group_names and group.virtual:
-                    found.append((_Precedence.GROUP, group.stack, group.virtual))
-                elif key in members.group_names or key in members.backend_names:
-                    backends = self._backends(members, group, starting_mark)
-                    found.append((_Precedence.GROUP, group.stack, backends))
-                elif key in members.endpoints:
-                    addresses = self._pick(members.endpoints[key])
-                    found.append((_Precedence.GROUP_ENDPOINT, group.stack, addresses))
+        self._add_matches(found, name, starting_mark, qualified=False)
+        if name.endswith(self._suffix):
+            self._add_matches(found, name.removesuffix(self._suffix), starting_mark, qualified=True)
         return found
+
+    def _add_matches(self, found: list[_Match], key: str, starting_mark: str, *, qualified: bool) -> None:
+        for mark in self._marks.get(key, ()):
+            if (members := self.members.get(mark)) is None:
+                continue
+            if (group := members.group) is None:
+                # Workers choose their attachments' names, which must not hide a domain outside the swarm.
+                if key in members.endpoints and (qualified or "." not in key):
+                    found.append((_Precedence.OTHER_ENDPOINT, "", self._pick(members.endpoints[key])))
+            elif key in members.group_names and group.virtual:
+                found.append((_Precedence.GROUP, group.stack, group.virtual))
+            elif key in members.group_names or key in members.backend_names:
+                found.append((_Precedence.GROUP, group.stack, self._backends(members, group, starting_mark)))
+            elif key in members.endpoints:
+                found.append((_Precedence.GROUP_ENDPOINT, group.stack, self._pick(members.endpoints[key])))
 
     def names_of(self, address: Address) -> Iterator[str]:
         """Yield the candidate names for a reverse lookup of an address on this network, best first."""
@@ -220,11 +220,10 @@ class View:
         """Return the addresses of a lower-case name without a trailing dot, or None if it is unknown."""
         if name in self.hosts:
             return self.hosts[name]
-        if name == self.hostname.lower():
+        if len(name) == len(self.hostname) and name == self.hostname.lower():
             return self.addresses
-        for zone in self.zones:
-            if zone.has(name):
-                return self._find_in_zones(name)
+        if (found := self._find_in_zones(name)) is not None:
+            return found
         return self.addresses if name and name == self.name else None
 
     def _find_in_zones(self, name: str) -> tuple[Address, ...] | None:

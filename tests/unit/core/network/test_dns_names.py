@@ -134,7 +134,7 @@ def test_name_follows_a_replaced_endpoint_and_ends_with_it() -> None:
     here.update(mark, group, (new,), (lost,))
     assert found(here, "web-1") == ["10.0.1.4"]
     here.update(mark, None, (), ())
-    assert (here.has("web"), here.has("web-1"), here.members) == (False, False, {})
+    assert (found(here, "web"), found(here, "web-1"), here.members) == (None, None, {})
 
 
 def test_attachment_takes_no_name_from_a_service_a_task_or_the_internet() -> None:

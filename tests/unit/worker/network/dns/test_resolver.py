@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import queue
 import socket
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -28,9 +29,11 @@ from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.dns import forwarder, resolver, server, upstream
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.naming import build_view
+from swarmnet.worker.network.dns.poller import Poller
 from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.dns.saved_views import SavedViews, load
 from swarmnet.worker.network.dns.server import Sockets
+from swarmnet.worker.network.dns.udp_pool import UdpPool, UdpSocket
 
 TASK = "t" * 25
 FIRST, SECOND = "127.77.0.1", "127.77.0.2"
@@ -231,6 +234,40 @@ async def test_response_with_another_id_or_question_is_ignored(host: Host) -> No
     host.first.reply((dns.message.make_query("b.test", "A", id=query.id), sender), "192.0.2.66")
     host.first.reply((query, sender), "192.0.2.1")
     assert host.outcome() == "192.0.2.1"
+
+
+async def test_each_forwarded_query_has_its_own_source_port(host: Host) -> None:
+    ports = set()
+    for number in range(20):
+        host.send(f"n{number}.test")
+        host.first.reply(received := host.first.receive(f"n{number}.test"), "192.0.2.1")
+        assert host.outcome() == "192.0.2.1"
+        ports.add(received[1][1])
+    assert len(ports) > 15, "random ports may repeat, but rarely"
+
+
+async def test_reused_socket_does_not_deliver_an_earlier_querys_datagram(host: Host) -> None:
+    poller, received = Poller(), queue.SimpleQueue()
+    pool = UdpPool(poller)
+
+    def exchange(response: bytes) -> UdpSocket:
+        sock = pool.connect(socket.AF_INET, (FIRST, 53), received.put)
+        sock.send(b"query")
+        host.first.socket.sendto(response, host.first.socket.recvfrom(100)[1])
+        return sock
+
+    def abandon_and_ask_again() -> None:
+        exchange(b"unread").close()
+        sockets.append(exchange(b"wanted"))
+
+    sockets: list[UdpSocket] = []
+    poller.submit(abandon_and_ask_again)
+    try:
+        assert received.get(timeout=TIMEOUT_S) == b"wanted"
+    finally:
+        poller.submit(sockets[0].close)
+        poller.submit(pool.close)
+        poller.stop()
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import resource
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -25,8 +25,8 @@ from swarmnet.worker.network.dns.upstream import TIMEOUT_S, Upstream
 
 Reply: TypeAlias = Callable[[bytes], None]
 
-MAX_PENDING: Final = 1024
-MAX_QUEUED: Final = 2048
+MAX_PENDING = 1024
+MAX_QUEUED = 2048
 _GUARANTEED_PENDING: Final = 16
 """The number of queries that a sandbox may have pending even when others have used up the node's share."""
 _DESCRIPTOR_SHARE: Final = 4
@@ -72,7 +72,7 @@ class Forwarder:
         config, name = self._files.read(time.monotonic()), query.name
         servers = view.resolvers or config.servers
         if name in config.hosts and query.type in (A, AAAA) and not view.resolvers:
-            reply(query.raw[:2] + next(query.responses(address_records(query, config.hosts[name]))))
+            reply(query.raw[:2] + next(query.responses(address_records(query, tuple(config.hosts[name])))))
             return
         self._pending += 1
         if "." in name or query.type not in (A, AAAA):
@@ -81,7 +81,7 @@ class Forwarder:
             names = (f"{name}.{domain.rstrip('.')}" for domain in view.search or config.search)
             self._search(query, list(filter(is_domain_name, names)), servers, reply)
 
-    def _search(self, query: Query, names: list[str], servers: Sequence[str], reply: Reply) -> None:
+    def _search(self, query: Query, names: list[str], servers: tuple[str, ...], reply: Reply) -> None:
         """Try a single label in each search domain, and then as it is.
 
         Tasks have `ndots:0` so that no search domain hides a service. With that option musl never searches.

@@ -21,7 +21,8 @@ import structlog
 log = structlog.get_logger()
 
 Callback: TypeAlias = Callable[[], object]
-_MAX_EVENTS: Final = 16
+_MAX_EVENTS: Final = 8
+"""Few enough that the list of events is a block that glibc frees cheaply, without consolidating its heap."""
 
 
 class Poller:
@@ -38,8 +39,9 @@ class Poller:
         self._submitted: deque[Callback] = deque()
         self._timers: list[tuple[float, int, Callback]] = []
         self._order = count()
-        self._thread = threading.Thread(target=self._run, name="dns", daemon=True)
-        self._thread.start()
+        # Not `_thread`: mypyc would make that a C keyword.
+        self._runner = threading.Thread(target=self._run, name="dns", daemon=True)
+        self._runner.start()
 
     def submit(self, callback: Callback) -> None:
         self._submitted.append(callback)
@@ -48,7 +50,7 @@ class Poller:
     def stop(self) -> None:
         """Run the callbacks submitted so far, and wait for the thread to end."""
         self.submit(self._handlers.clear)
-        self._thread.join()
+        self._runner.join()
         self._epoll.close()
         os.close(self._wakeup)
 

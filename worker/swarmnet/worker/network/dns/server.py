@@ -6,14 +6,14 @@ queries wait in its own sockets, and delay nobody else.
 
 from __future__ import annotations
 
-import random
 import socket
 import struct
-import time
 from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from itertools import repeat
+from random import shuffle
+from time import monotonic
 from typing import Final, TypeAlias, cast
 
 import structlog
@@ -32,14 +32,15 @@ Sockets: TypeAlias = tuple[socket.socket, socket.socket]
 _Cache: TypeAlias = dict[bytes, Iterator[bytes]]
 
 LIMITS: Final = ("rate", "buffer", "connections", "pending", "queue", "upstream")
-MAX_CONNECTIONS: Final = 128
+MAX_CONNECTIONS = 128
 _IDLE_S: Final = TIMEOUT_S + 1
 _MAX_QUERY_BYTES: Final = 1232
 _WINDOW_S: Final = 0.02
-_BUDGET: Final = 400
+_BUDGET = 400
 """The work that a sandbox may cause in one window. An answer from the cache, or _UNIT_S of work, costs 1."""
 _UNIT_S: Final = 15e-6
-_SOCKET_COST: Final = 8
+_CONNECTION_COST: Final = 8
+_FORWARD_COST: Final = 4
 _MAX_COST: Final = 4 * _BUDGET
 """The most that one query costs, because its time includes any in which the thread did not run."""
 _MAX_CACHED_RECORDS: Final = 8192
@@ -69,6 +70,8 @@ class Server:
         self.poller = upstream.poller
         self.forwarder = Forwarder(upstream, files, self._on_limit)
         self.connections: dict[_Connection, None] = {}
+        self._buffer = bytearray(_MAX_QUERY_BYTES)
+        """Reused, because each allocation of 1 KiB or more makes glibc consolidate its free lists."""
         self._budget, self._window_end = _BUDGET, 0.0
         self._paused = self._sweeping = False
         self._log_at: dict[str, float] = {}
@@ -100,9 +103,9 @@ class Server:
 
     def _read_datagram(self) -> None:
         try:
-            raw, client = self._udp.recvfrom(_MAX_QUERY_BYTES)
-            cache = self._udp_cache
-            if known := cache.get(key := raw[2 : raw.find(0, HEADER_BYTES) + _KEY_TAIL_BYTES]):
+            size, client = self._udp.recvfrom_into(self._buffer)
+            raw, cache = bytes(self._buffer[:size]), self._udp_cache
+            if known := cache.get(key := raw[2 : _name_end(raw) + _KEY_TAIL_BYTES]):
                 self._udp.sendto(raw[:2] + next(known), client)
             elif isinstance(result := self.answer(raw, key, cache, tcp=False), Query):
                 self.forwarder.forward(result, self.view, partial(self._send, client))
@@ -126,8 +129,8 @@ class Server:
 
         The caller fetches `cache` first, so that a response from an outdated view stays in an outdated cache.
         """
-        end = raw.find(0, HEADER_BYTES)
-        if not (name := raw[HEADER_BYTES:end]).islower():  # some clients randomize the case
+        end = _name_end(raw)
+        if mixed_case := not (name := raw[HEADER_BYTES:end]).islower():  # some clients randomize it
             key = key[:10] + name.lower() + key[end - 2 :]
             if known := cache.get(key):
                 response = next(known)
@@ -136,20 +139,21 @@ class Server:
             query = Query(raw, tcp)
         except InvalidQuery as error:
             return error.response
-        started_at = time.monotonic()
-        if (found := find_records(query, self.view, random.shuffle)) is None:
-            self._budget -= _SOCKET_COST
+        started_at = monotonic()
+        if (found := find_records(query, self.view, shuffle)) is None:
+            self._budget -= _CONNECTION_COST if tcp else _FORWARD_COST
             return query
-        query.raw = raw[:HEADER_BYTES] + name.lower() + raw[end:]
+        if mixed_case:
+            query.raw = raw[:HEADER_BYTES] + name.lower() + raw[end:]
         if isinstance(found, int):
             responses = cast("Iterator[bytes]", repeat(query.error(found)))
         else:
             responses = query.responses(found)
         if end == query.end - 5:  # a zero byte in a label would cut the key short
             self._remember(cache, key, responses, 0 if isinstance(found, int) else len(found))
-        self._budget -= min(int((time.monotonic() - started_at) / _UNIT_S), _MAX_COST)
+        self._budget -= min(int((monotonic() - started_at) / _UNIT_S), _MAX_COST)
         response = next(responses)
-        return raw[:2] + response[:10] + name + response[end - 2 :]
+        return raw[:2] + (response[:10] + name + response[end - 2 :] if mixed_case else response)
 
     def _remember(self, cache: _Cache, key: bytes, responses: Iterator[bytes], records: int) -> None:
         if self._cached_records > _MAX_CACHED_RECORDS and len(cache) > _MIN_CACHED:
@@ -163,7 +167,7 @@ class Server:
         """Account for work, and pause until the window ends if the sandbox has used up its budget."""
         self._budget -= cost
         if self._budget <= 0 and not self._paused:
-            now, windows = time.monotonic(), 1 - self._budget / _BUDGET
+            now, windows = monotonic(), 1 - self._budget / _BUDGET
             if (drops := self._read_drops()) > self._drops:
                 self._on_limit("buffer", drops - self._drops)
             if now < self._window_end:
@@ -201,7 +205,7 @@ class Server:
         self.connections[_Connection(self, sock)] = None
         if not self._sweeping:
             self._close_idle()
-        self.spend(_SOCKET_COST)
+        self.spend(_CONNECTION_COST)
 
     def forget(self, connection: _Connection) -> None:
         if len(self.connections) >= MAX_CONNECTIONS and not self._paused:
@@ -220,7 +224,7 @@ class Server:
 
     def _on_limit(self, limit: str, count: int = 1) -> None:
         self._limit_hits[limit] += count
-        if (now := time.monotonic()) >= self._log_at.get(limit, 0):
+        if (now := monotonic()) >= self._log_at.get(limit, 0):
             self._log_at[limit] = now + _LOG_PERIOD_S
             log.warning("DNS queries hit a limit", task=self._id, limit=limit)
 
@@ -245,7 +249,7 @@ class _Connection:
             cache, self.active = server.tcp_cache, True
             if len(raw) > _MAX_QUERY_BYTES:
                 self.close()
-            elif known := cache.get(key := raw[2 : raw.find(0, HEADER_BYTES) + _KEY_TAIL_BYTES]):
+            elif known := cache.get(key := raw[2 : _name_end(raw) + _KEY_TAIL_BYTES]):
                 self.stream.send(raw[:2] + next(known))
             elif isinstance(result := server.answer(raw, key, cache, tcp=True), Query):
                 self._forwarded += 1
@@ -264,3 +268,11 @@ class _Connection:
         self._ended = True
         if not self._forwarded and not self.stream.unsent:
             self.close()
+
+
+def _name_end(raw: bytes) -> int:
+    """Return the offset of the zero byte that ends a query's name, or -1. Compiled, a loop beats `find`."""
+    for at in range(HEADER_BYTES, len(raw)):
+        if not raw[at]:
+            return at
+    return -1

@@ -57,7 +57,8 @@ class Stream:
     def _write(self, data: bytes) -> bool:
         """Write as much as the socket takes, and report whether nothing is left."""
         try:
-            self.unsent = data[self._socket.send(data) :]
+            sent = self._socket.send(data)
+            self.unsent = data[sent:]
         except BlockingIOError:
             self.unsent = data
         except OSError:

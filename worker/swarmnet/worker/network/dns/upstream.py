@@ -7,17 +7,16 @@ A server that has answered nothing for SILENT_S is still asked, but no longer wa
 
 from __future__ import annotations
 
-import os
 import socket
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
+from os import urandom
+from time import monotonic
 from typing import Any, Final
 
 from swarmnet.core.network.dns_messages import (
     HEADER_BYTES,
-    MAX_TCP_BYTES,
     NOERROR,
     NOTIMP,
     NXDOMAIN,
@@ -27,15 +26,14 @@ from swarmnet.core.network.dns_messages import (
 )
 from swarmnet.worker.network.dns.poller import Poller
 from swarmnet.worker.network.dns.streams import Stream
+from swarmnet.worker.network.dns.udp_pool import UdpPool, UdpSocket
 
-RETRY_S: Final = 0.4
-SILENT_S: Final = 4.0
+RETRY_S = 0.4
+SILENT_S = 4.0
 """Less than the five seconds after which musl gives up."""
 TIMEOUT_S: Final = 10.0
 """The time for which glibc waits by default."""
 _PORT: Final = 53
-_UDP: Final = int(socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-_TCP: Final = int(socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
 
 
 class Upstream:
@@ -48,10 +46,10 @@ class Upstream:
         self.silent: set[str] = set()
         self.probes: dict[str, Exchange] = {}
         """For each server, the one answered exchange that stays open to learn whether the server responds."""
-        self.buffer = memoryview(bytearray(MAX_TCP_BYTES))
+        self.udp = UdpPool(poller)
         self._ticking = False
 
-    def ask(self, query: Query, servers: Sequence[str], done: Callable[[bytes], None]) -> None:
+    def ask(self, query: Query, servers: tuple[str, ...], done: Callable[[bytes], None]) -> None:
         """Call `done` once, possibly at once, with the best response, or with b"" if no server responds."""
         self.exchanges.add(exchange := Exchange(self, query, servers, done))
         if not self._ticking:
@@ -62,9 +60,10 @@ class Upstream:
     def close(self) -> None:
         for each in list(self.exchanges):
             each.close()
+        self.udp.close()
 
     def _tick(self) -> None:
-        self._ticking, now = bool(self.exchanges), time.monotonic()
+        self._ticking, now = bool(self.exchanges), monotonic()
         if self._ticking:
             self.poller.call_later(RETRY_S / 4, self._tick)
         for each in [each for each in self.exchanges if each.due_at <= now]:
@@ -75,17 +74,17 @@ class Exchange:
     """One forwarded query. It has a random id and its own ports, so that a response is hard to forge."""
 
     def __init__(
-        self, upstream: Upstream, query: Query, servers: Sequence[str], done: Callable[[bytes], None]
+        self, upstream: Upstream, query: Query, servers: tuple[str, ...], done: Callable[[bytes], None]
     ) -> None:
         self._upstream, self._query, self._servers = upstream, query, servers
         self._done: Callable[[bytes], None] | None = done
-        self._sent = os.urandom(2) + query.raw[2:]
-        self._open: dict[int, socket.socket | Stream] = {}
+        self._sent = urandom(2) + query.raw[2:]
+        self._open: dict[int, UdpSocket | Stream] = {}
         """The connections that await a response, by the server's position."""
         self._next = 0
         self._fallback = len(servers), b""
         """The first server that denied the name, with its response; or past the last, with any refusal."""
-        self._started_at = time.monotonic()
+        self._started_at = monotonic()
         self.due_at = self._started_at + RETRY_S
 
     def ask_next(self) -> None:
@@ -127,44 +126,37 @@ class Exchange:
 
     def _connect(self, position: int) -> None:
         family, address = _socket_address(self._servers[position])
-        # The C type, because the Python subclass takes several times as long to create and close.
-        sock: Any = socket.SocketType(family, _TCP if self._query.tcp else _UDP)
+        if self._query.tcp:
+            connection: UdpSocket | Stream = self._connect_tcp(position, family, address)
+        else:
+            connection = self._upstream.udp.connect(family, address, partial(self._on_datagram, position))
         try:
-            if self._query.tcp:
-                with suppress(BlockingIOError):
-                    sock.connect(address)
-                handlers = partial(self._on_messages, position), partial(self._on_response, position, b"")
-                self._open[position] = Stream(self._upstream.poller, sock, *handlers)
-                self._open[position].send(self._sent)
-            else:
+            connection.send(self._sent)
+        except OSError:
+            connection.close()
+            raise
+        self._open[position] = connection
+
+    def _connect_tcp(self, position: int, family: int, address: Any) -> Stream:
+        sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        try:
+            with suppress(BlockingIOError):
                 sock.connect(address)
-                sock.send(self._sent)
-                self._upstream.poller.watch(sock, partial(self._read, position, sock))
-                self._open[position] = sock
+            on_end = partial(self._on_response, position, b"")
+            return Stream(self._upstream.poller, sock, partial(self._on_messages, position), on_end)
         except OSError:
             sock.close()
             raise
 
     def _disconnect(self, position: int) -> None:
-        connection, probes = self._open.pop(position), self._upstream.probes
-        if isinstance(connection, Stream):
-            connection.close()
-        else:
-            self._upstream.poller.close(connection)
+        self._open.pop(position).close()
+        probes = self._upstream.probes
         if probes and probes.get(self._servers[position]) is self:
             del probes[self._servers[position]]
 
-    def _read(self, position: int, sock: socket.socket) -> None:
-        buffer = self._upstream.buffer
-        try:
-            size = sock.recv_into(buffer)
-        except BlockingIOError:
-            return
-        except OSError:
-            self._on_response(position, b"")
-            return
-        if self._matches(response := buffer[:size].tobytes()):
-            self._on_response(position, response)
+    def _on_datagram(self, position: int, response: bytes | None) -> None:
+        if response is None or self._matches(response):
+            self._on_response(position, response or b"")
 
     def _on_messages(self, position: int, messages: list[bytes]) -> None:
         if messages:
@@ -184,7 +176,7 @@ class Exchange:
         """Handle a server's response, which is empty if the server is unreachable."""
         self._disconnect(position)
         if response:
-            self._upstream.answered_at[self._servers[position]] = time.monotonic()
+            self._upstream.answered_at[self._servers[position]] = monotonic()
             self._upstream.silent.discard(self._servers[position])
         if not self._done or (response and not response[3] & 15 and (response[7] or response[6])):
             self._finish(response)
