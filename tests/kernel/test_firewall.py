@@ -136,7 +136,7 @@ def test_upgrade_replaces_the_untagged_rules_of_0_1_0(host: Host) -> None:
     transit = "-A FORWARD -i eth0 -o eth0 -m comment --comment sn-egress -j DROP"
     run(host, "iptables", *transit.split())
     host.restart()
-    host.run(host.datapath.prepare_egress())
+    host.run(host.datapath.prepare())
     host.apply(publishing(host, HostPort("tcp", 8080, 80)))
     assert sorted(rules(host)) == sorted(ours)
 

@@ -387,7 +387,7 @@ def test_half_closed_connection_to_a_published_port_may_stay_idle(hosts: tuple[H
     one, two, outside = hosts
     setting = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait")
     before = one.here(setting.read_text)
-    one.run(one.datapath.prepare_egress())
+    one.run(one.datapath.prepare())
     assert one.apply(publishing(one, two, HostPort("tcp", 8080, 80))).unpublished == {}
     with (
         serving(one, 80) as server,

@@ -64,7 +64,7 @@ class QuietKernel(Kernel):
     async def remove_sandbox(self, sandbox_id: str) -> None:
         raise NotImplementedError
 
-    async def prepare_egress(self) -> None:
+    async def prepare(self) -> None:
         pass
 
     firewall = "none"

@@ -353,7 +353,7 @@ class Worker:
         )  # left by a worker that stopped while leaving its swarm
         try:
             await datapath.start()
-            await datapath.prepare_egress()
+            await datapath.prepare()
             await datapath.can_enforce_policy()
         except (SwarmnetError, OSError) as error:
             await datapath.close()

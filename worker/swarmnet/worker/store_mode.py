@@ -128,7 +128,7 @@ class StoreModeMember:
     async def start(self) -> None:
         """Adopt the previous worker's endpoints and start up, even if the cluster store is unreachable."""
         await self._esp.begin()
-        await self._datapath.prepare_egress()
+        await self._datapath.prepare()
         await self._resolvers.resume()
         await self.executors.adopt()
         self.endpoints.resume(self._is_alive)

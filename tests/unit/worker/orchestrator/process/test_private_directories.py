@@ -157,7 +157,7 @@ async def test_task_posing_as_a_manager_hides_nothing(bench: Bench, usual: Path)
 
 
 def test_custom_image_store_is_private() -> None:
-    assert list(private._directory_options(["swarmnet-worker", "--image-store=/srv/images"])) == [
+    assert list(private._directory_options("swarmnet-worker\0--image-store=/srv/images")) == [
         Path("/srv/images")
     ]
 

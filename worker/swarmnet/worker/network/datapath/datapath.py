@@ -51,8 +51,10 @@ from swarmnet.worker.network.nat.balancers import Balancers
 from swarmnet.worker.network.nat.egress import stop_forwarding
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway, read_host
 from swarmnet.worker.network.nat.host_ports import HostPorts
+from swarmnet.worker.network.netlink import rtnetlink
 from swarmnet.worker.network.netlink.conntrack import extend_half_closed_timeout, restore_half_closed_timeout
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.worker.network.overlay import classifiers
 from swarmnet.worker.network.overlay.links import Links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.overlay.neighbours import raise_neighbour_limits
@@ -132,10 +134,12 @@ class Datapath:
                 log.info("data path started", esp=self._capability.esp, reason=refusal)
         return self._capability
 
-    async def prepare_egress(self) -> None:
-        """Set up the egress rules in advance, so that the first sandbox need not wait for them."""
+    async def prepare(self) -> None:
+        """Set up the egress rules and other one-time work, so that the first sandbox need not wait."""
         await self._gateway.open(beside=self._guard)
         await self._run(extend_half_closed_timeout, self._half_closed)
+        await self._run(rtnetlink.warm_up)
+        await self._run(classifiers.warm_up)
 
     async def apply(self, desired: Desired) -> Report:
         """Program the kernel to match `desired`. Failures are listed in the report and do not stop the

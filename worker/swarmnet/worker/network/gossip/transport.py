@@ -10,7 +10,7 @@ import asyncio
 import random
 import secrets
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
@@ -27,7 +27,6 @@ from swarmnet.core.network.gossip.outbox import (
     Event,
     MemberChanged,
     MemberDown,
-    MemberUp,
     SyncRequest,
 )
 from swarmnet.core.network.keys.epochs import Epochs
@@ -205,12 +204,16 @@ class Gossip:
     def _dispatch(self, events: list[Event]) -> None:
         """Log one line per kind of membership event, and call `changed` once per changed network."""
         networks: dict[str, None] = {}
-        members: dict[str, list[str]] = {}
+        members: dict[str, list[str]] = defaultdict(list)
         for event in events:
             if isinstance(event, EndpointsChanged):
                 networks[event.network_id] = None
+            elif isinstance(event, MemberDown):
+                members["member left" if event.left else "member failed"].append(event.node_id)
+            elif isinstance(event, MemberChanged):
+                members["member changed"].append(event.node_id)
             else:
-                members.setdefault(_describe(event), []).append(event.node_id)
+                members["member up"].append(event.node_id)
         for message, node_ids in members.items():
             log.info(message, node=", ".join(node_ids))
         for network_id in networks:
@@ -239,9 +242,3 @@ class Gossip:
         reply = self._core.receive_sync(request, challenge, time.monotonic())
         self._transmit()
         return reply
-
-
-def _describe(event: MemberUp | MemberChanged | MemberDown) -> str:
-    if isinstance(event, MemberDown):
-        return "member left" if event.left else "member failed"
-    return "member up" if isinstance(event, MemberUp) else "member changed"

@@ -1,7 +1,7 @@
 """Links, addresses and routes as rtnetlink messages, encoded with pyroute2's message classes.
 
-The periodic check lists hundreds of them, so replies are decoded with the much faster reader.py. Neighbour
-entries, of which there are thousands, are in entries.py.
+Each takes pyroute2 a few tenths of a millisecond, so requests with only a link's index, name or a number are
+packed directly, and replies are decoded with reader.py. Neighbour entries are in entries.py.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 import sys
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib.util import find_spec
 from ipaddress import IPv6Network, ip_interface, ip_network
 from typing import Any, Final
@@ -26,6 +26,8 @@ from swarmnet.worker.network.netlink.netlink import (
     NetlinkError,
     address_text,
     family_of,
+    text,
+    u32,
 )
 from swarmnet.worker.network.netlink.reader import Reader
 
@@ -60,7 +62,11 @@ _NESTED: Final = 0x8000
 """Without this flag, the kernel parses bridge port options in their legacy format."""
 _LOCKED: Final = "IFLA_BRPORT_LOCKED"
 """Linux ignores this attribute before 5.18."""
-_NO_STATISTICS: Final = 8
+_IFINFOMSG: Final = struct.Struct("=4xiII")
+"""The index, the flags, and the mask of flags to change."""
+_IFNAME, _MTU, _MASTER = 3, 4, 10
+_NO_STATISTICS: Final = u32(29, 8)
+"""IFLA_EXT_MASK with RTEXT_FILTER_SKIP_STATS."""
 _CACHED_LINKS: Final = 8192
 _ENTRIES_MAX: Final = 1 << 17
 """The limit on static and learned forwarding entries: twice the addresses of a /16."""
@@ -212,21 +218,20 @@ def new_veth(port: str, peer: str, *, bridge: int, mtu: int, mac: str, namespace
 
 
 def delete_link(index: int) -> Message:
-    return _message(DELETE_LINK, _link_message(index))
+    return Message(DELETE_LINK, _IFINFOMSG.pack(index, 0, 0))
 
 
-@lru_cache(_CACHED_LINKS)
 def set_up(index: int) -> Message:
-    return _message(SET_LINK, _link_message(index, up=True))
+    return Message(SET_LINK, _IFINFOMSG.pack(index, _UP, _UP))
 
 
 def set_mtu(index: int, mtu: int) -> Message:
-    return _message(SET_LINK, _link_message(index, MTU=mtu))
+    return Message(SET_LINK, _IFINFOMSG.pack(index, 0, 0) + u32(_MTU, mtu))
 
 
 def set_master(index: int, bridge: int) -> Message:
     """Return the message that makes a link a port of a bridge."""
-    return _message(SET_LINK, _link_message(index, MASTER=bridge))
+    return Message(SET_LINK, _IFINFOMSG.pack(index, 0, 0) + u32(_MASTER, bridge))
 
 
 def set_port(index: int, *, isolated: bool = False) -> Message:
@@ -235,11 +240,18 @@ def set_port(index: int, *, isolated: bool = False) -> Message:
     So no container can take over another's MAC or receive its unicast frames. No frame passes between two
     `isolated` ports. Linux before 5.18 silently accepts any source MAC; check `Link.locked`.
     """
+    body = bytearray(_port_options(isolated=isolated))
+    body[_INDEX] = index.to_bytes(4, sys.byteorder)
+    return Message(SET_LINK, bytes(body))
+
+
+@cache
+def _port_options(*, isolated: bool) -> bytes:
     port = _nested("IFLA_BRPORT_", LEARNING=0, UNICAST_FLOOD=0, ISOLATED=int(isolated))
     port["attrs"].append((_LOCKED, 1))
-    link = _link_message(index, family=_AF_BRIDGE)
+    link = _link_message(family=_AF_BRIDGE)
     link["attrs"].append(("IFLA_PROTINFO", port, _NESTED))
-    return _message(SET_LINK, link)
+    return _message(SET_LINK, link).body
 
 
 def new_address(index: int, address: str, *, routed: bool = True) -> Message:
@@ -301,6 +313,18 @@ def _route(family: int, attrs: dict[str, Any], **fields: int) -> Message:
     return _message(NEW_ROUTE, message, CREATE | REPLACE)
 
 
+def warm_up() -> None:
+    """Encode one message of each kind, because pyroute2 builds its tables on first use."""
+    address, mac = "192.0.2.1", "02:00:00:00:00:01"
+    new_bridge("example", 1500)
+    new_vxlan("example", 0, vni=1, local=address, port=1, mtu=1500, checksum=True, bound=True)
+    new_veth("example", "example", bridge=1, mtu=1500, mac=mac, namespace=0)
+    new_address(1, f"{address}/24")
+    new_default_route(1, address)
+    for isolated in (False, True):
+        set_port(1, isolated=isolated)
+
+
 def _ip(raw: bytes) -> str:
     return address_text(raw) if raw else ""
 
@@ -345,14 +369,12 @@ def _find(netlink: Netlink, request: Message) -> Link | None:
     return _link(answer) if answer else None
 
 
-@lru_cache(_CACHED_LINKS)
 def _named(name: str) -> Message:
-    return _message(GET_LINK, _link_message(IFNAME=name, EXT_MASK=_NO_STATISTICS))
+    return Message(GET_LINK, _IFINFOMSG.pack(0, 0, 0) + text(_IFNAME, name) + _NO_STATISTICS)
 
 
-@lru_cache(_CACHED_LINKS)
 def _numbered(index: int) -> Message:
-    return _message(GET_LINK, _link_message(index, EXT_MASK=_NO_STATISTICS))
+    return Message(GET_LINK, _IFINFOMSG.pack(index, 0, 0) + _NO_STATISTICS)
 
 
 def _ask(netlink: Netlink, request: Message) -> bytes:

@@ -11,6 +11,7 @@ import os
 import socket
 import struct
 from collections.abc import Iterator
+from contextlib import suppress
 from enum import IntEnum
 from functools import cache, lru_cache
 from typing import Final, NamedTuple
@@ -87,6 +88,12 @@ def guard_port(
     finally:
         if guard != _PLAIN:
             os.close(loaded)
+
+
+def warm_up() -> None:
+    """Load the port filter that all sandboxes share. `guard_port` handles a kernel that refuses it."""
+    with suppress(OSError):
+        _loaded()
 
 
 @cache

@@ -209,9 +209,7 @@ def _lock_holder_directories() -> Iterator[Path]:
             if not _DAEMONS.isdisjoint(names) and is_host_root_process(
                 pid
             ):  # a task can forge its command line
-                yield from (
-                    Path("/proc", pid, "cwd") / each for each in _directory_options(command.split("\0"))
-                )
+                yield from (Path("/proc", pid, "cwd") / each for each in _directory_options(command))
 
 
 def is_host_root_process(pid: str) -> bool:
@@ -230,11 +228,14 @@ class _Parser(argparse.ArgumentParser):
         raise ValueError(message)
 
 
-def _directory_options(words: Sequence[str]) -> Iterator[Path]:
-    """Yield the directories on a daemon's command line, or nothing if the command line is invalid."""
+@lru_cache(maxsize=64)
+def _directory_options(command: str) -> tuple[Path, ...]:
+    """Return the directories on a daemon's NUL-separated command line, or none if it is invalid."""
     parser = _Parser(add_help=False)
     for option in ("--state-dir", "--run-dir", "--image-store"):
         parser.add_argument(option, type=Path)
-    with suppress(ValueError):
-        known, _ = parser.parse_known_args(words)
-        yield from (each for each in vars(known).values() if each is not None)
+    try:
+        known, _ = parser.parse_known_args(command.split("\0"))
+    except ValueError:
+        return ()
+    return tuple(each for each in vars(known).values() if each is not None)

@@ -9,6 +9,7 @@ import asyncio
 import os
 import subprocess
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +33,8 @@ Hidden = Mapping[str, frozenset[Path] | None]
 async def run(threads: Threads, state_dir: Path, own: Collection[Path]) -> None:
     """Keep hiding newly found swarmnet key and state directories from running tasks, until cancelled."""
     hidden: Hidden = {}
+    with suppress(OSError):  # only fills the caches, so that the first task starts sooner
+        await threads.run(private.directories, own)
     while True:
         await asyncio.sleep(_INTERVAL_S)
         try:
