@@ -22,13 +22,14 @@ from swarmnet.worker.network.netlink.netlink import Netlink
 from swarmnet.worker.network.overlay import classifiers
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
-_READ = rt._link.__wrapped__
+_READ, _ENCODE = rt._link.__wrapped__, rt._port_options.__wrapped__
 
 
 def disable_port_locking(monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulate a kernel before Linux 5.18, which ignores the lock attribute of bridge ports."""
     monkeypatch.setattr(rt, "_LOCKED", "IFLA_BRPORT_UNKNOWN")
-    monkeypatch.setattr(rt, "_link", _READ)  # bypass the cache of earlier reads
+    monkeypatch.setattr(rt, "_link", _READ)  # bypass the caches
+    monkeypatch.setattr(rt, "_port_options", _ENCODE)
 
 
 @pytest.fixture

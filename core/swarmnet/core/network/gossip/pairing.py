@@ -11,12 +11,14 @@ without pair keys are not. The common form is refused once no live epoch needs i
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, TypeAlias
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESGCMSIV
 
-from swarmnet.core.network.gossip.limits import MAX_MEMBERS
+from swarmnet.core.network.gossip.limits import MAX_DIRECT_PEERS, MAX_MEMBERS
 from swarmnet.core.network.gossip.wire_ids import handle
 from swarmnet.core.network.keys.derivation import EpochSecret, gossip_key, gossip_pair_key
 from swarmnet.core.network.keys.epochs import Epochs
@@ -54,6 +56,7 @@ class Pairing:
         """
         self._names: dict[bytes, str] = {}
         self._public_keys: dict[str, bytes] = {}
+        self._new_keys: deque[bytes] = deque(maxlen=MAX_DIRECT_PEERS)
 
     # Epochs
 
@@ -108,7 +111,19 @@ class Pairing:
         if not public or public == before:
             return False
         self._public_keys[node_id] = public
+        self._new_keys.append(public)
         return bool(before)
+
+    def precompute_secrets(self, limit: int) -> None:
+        """Compute the X25519 secrets shared with up to `limit` new peers, ahead of their first use.
+
+        That is often a message to all peers, such as a withdrawal, and would be delayed by 40 us for each.
+        """
+        for _ in range(min(limit, len(self._new_keys))):
+            public = self._new_keys.popleft()
+            if self._pair_key is not None:
+                with suppress(ValueError):  # messages for that peer are refused
+                    self._pair_key.secret_with(public)
 
     def outbound(self, secret: EpochSecret, to: bytes) -> tuple[int, Cipher]:
         """Return the key type (PAIRED or COMMON) and cipher for gossip to the node whose id hashes to `to`.

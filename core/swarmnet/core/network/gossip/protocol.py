@@ -23,7 +23,7 @@ from swarmnet.core.network.gossip.broadcast import Broadcast, Fanout, Pace
 from swarmnet.core.network.gossip.early_datagrams import EarlyDatagrams
 from swarmnet.core.network.gossip.incoming_rumors import IncomingRumors
 from swarmnet.core.network.gossip.join import Joiner
-from swarmnet.core.network.gossip.limits import MAX_META_BYTES
+from swarmnet.core.network.gossip.limits import MAX_META_BYTES, SYNC_BATCH_SIZE
 from swarmnet.core.network.gossip.members import Member, Rumor, State
 from swarmnet.core.network.gossip.messages import Ack, Nack, Ping, PingRequest
 from swarmnet.core.network.gossip.network import Network
@@ -84,6 +84,7 @@ class Gossip:
         self._early = EarlyDatagrams()
         self._counters: Counter[str] = Counter()
         self._received = 0
+        self._precompute_at = -inf
         self._periodic: Timers[_Periodic] = Timers()
         self._networks: dict[str, Network] = {}
         self._by_tag: dict[int, Network] = {}
@@ -195,6 +196,9 @@ class Gossip:
                 self._tick_network(network, now)
             while network.awaiting_sync and not network.verifying and not self._syncer.peers(network.id):
                 self._syncer.start(network.id, network.awaiting_sync.pop(0))
+        if now >= self._precompute_at and not self._swim.joining:  # the probes' ticks are frequent enough
+            self._precompute_at = now + self._timing.round_period_s
+            self._sealer.pairing.precompute_secrets(SYNC_BATCH_SIZE)
 
     def next_deadline(self) -> float:
         timers = min(self._periodic.next_deadline(), self._swim.timers.next_deadline())

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+
 import pytest
+from tests.sim.cluster import Cluster, pair_key, paired_epochs
 
 from swarmnet.core.network.gossip.limits import MAX_MEMBERS
 from swarmnet.core.network.gossip.pairing import COMMON, Pairing, Unpaired, gossip_cipher
@@ -29,3 +32,17 @@ def test_worker_without_gossip_epochs_does_not_fall_back_to_common_keys() -> Non
         pairing.outbound(of_network, handle("peer"))
     with pytest.raises(Unpaired):
         pairing.inbound(COMMON, of_network, "peer")
+
+
+def test_shared_secrets_are_computed_soon_after_joining(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Probes alone would take a second for each member."""
+    used, secret_with = set(), PairKey.secret_with
+
+    def record(key: PairKey, public: bytes) -> SecretBytes:
+        used.add((key.public, public))
+        return secret_with(key, public)
+
+    monkeypatch.setattr(PairKey, "secret_with", record)
+    cluster = Cluster(1, 30, gossip=paired_epochs(1))
+    cluster.run(5.0)
+    assert used == set(permutations([pair_key(name).public for name in cluster.nodes], 2))

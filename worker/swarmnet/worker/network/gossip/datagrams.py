@@ -32,7 +32,7 @@ class DatagramSocket:
     def __init__(self, host: str, port: int, counters: Counter[str]) -> None:
         self._counters = counters
         self._family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._buffer = memoryview(bytearray(MAX_DATAGRAM_BYTES + 1))
+        self._buffer = bytearray(MAX_DATAGRAM_BYTES + 1)
         self._socket = socket.socket(self._family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
@@ -69,7 +69,7 @@ class DatagramSocket:
             if size > MAX_DATAGRAM_BYTES:
                 self._counters["dropped_oversized"] += 1
             else:
-                datagrams.append(buffer[:size].tobytes())
+                datagrams.append(bytes(buffer[:size]))
         return datagrams
 
     def send(self, datagrams: list[Datagram]) -> list[int]:
