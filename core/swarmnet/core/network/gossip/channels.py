@@ -7,6 +7,7 @@ its contents can be derived again. Replay windows cannot, so they outlive a memb
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Container
 from typing import Final
 
 from swarmnet.core.network.gossip.limits import MAX_BOOTS, MAX_CHANNELS, MAX_MEMBERS
@@ -108,7 +109,7 @@ class Channels:
         for sender in self._senders.values():
             sender.forget_windows()
 
-    def drop_ciphers(self, tag: bytes, kept_epochs: set[int]) -> None:
+    def drop_ciphers(self, tag: bytes = b"", kept_epochs: Container[int] = ()) -> None:
         """Drop the other epochs' ciphers of the scope with this tag, or of all scopes if the tag is empty."""
         for key, channel in self._channels.items():
             if key.startswith(tag):

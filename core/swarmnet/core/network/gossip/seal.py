@@ -376,7 +376,7 @@ class Sealer:
         """Drop all cached gossip ciphers, after the key derivation scheme or a peer's public key changed."""
         for ciphers in self._outbound_ciphers.values():
             ciphers.clear()
-        self._channels.drop_ciphers(b"", set())
+        self._channels.drop_ciphers()
 
 
 def _unchanged_epochs(before: Epochs, after: Epochs) -> set[int]:

@@ -105,7 +105,7 @@ class Server:
         try:
             size, client = self._udp.recvfrom_into(self._buffer)
             raw, cache = bytes(self._buffer[:size]), self._udp_cache
-            if known := cache.get(key := raw[2 : _name_end(raw) + _KEY_TAIL_BYTES]):
+            if known := cache.get(key := raw[2 : raw.find(0, HEADER_BYTES) + _KEY_TAIL_BYTES]):
                 self._udp.sendto(raw[:2] + next(known), client)
             elif isinstance(result := self.answer(raw, key, cache, tcp=False), Query):
                 self.forwarder.forward(result, self.view, partial(self._send, client))
@@ -129,7 +129,7 @@ class Server:
 
         The caller fetches `cache` first, so that a response from an outdated view stays in an outdated cache.
         """
-        end = _name_end(raw)
+        end = raw.find(0, HEADER_BYTES)
         if mixed_case := not (name := raw[HEADER_BYTES:end]).islower():  # some clients randomize it
             key = key[:10] + name.lower() + key[end - 2 :]
             if known := cache.get(key):
@@ -249,7 +249,7 @@ class _Connection:
             cache, self.active = server.tcp_cache, True
             if len(raw) > _MAX_QUERY_BYTES:
                 self.close()
-            elif known := cache.get(key := raw[2 : _name_end(raw) + _KEY_TAIL_BYTES]):
+            elif known := cache.get(key := raw[2 : raw.find(0, HEADER_BYTES) + _KEY_TAIL_BYTES]):
                 self.stream.send(raw[:2] + next(known))
             elif isinstance(result := server.answer(raw, key, cache, tcp=True), Query):
                 self._forwarded += 1
@@ -268,11 +268,3 @@ class _Connection:
         self._ended = True
         if not self._forwarded and not self.stream.unsent:
             self.close()
-
-
-def _name_end(raw: bytes) -> int:
-    """Return the offset of the zero byte that ends a query's name, or -1. Compiled, a loop beats `find`."""
-    for at in range(HEADER_BYTES, len(raw)):
-        if not raw[at]:
-            return at
-    return -1
