@@ -175,7 +175,14 @@ def test_rules_of_a_previous_release_are_replaced(task: Task, server: socket.soc
 
 
 @nftables_only
-@pytest.mark.parametrize("damage", ["delete table inet swarmnet", "flush chain inet swarmnet output"])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "delete table inet swarmnet",
+        "flush chain inet swarmnet output",
+        "flush map inet swarmnet vip_backends4",
+    ],
+)
 def test_removed_rules_are_detected_and_reinstalled(task: Task, server: socket.socket, damage: str) -> None:
     task.put(VirtualIp(WEB, TASKS))
     assert task.balancers.read(["t-1"]) != {}
@@ -183,6 +190,19 @@ def test_removed_rules_are_detected_and_reinstalled(task: Task, server: socket.s
     assert task.balancers.read(["t-1"]) == {}
     task.put(VirtualIp(WEB, TASKS[2:]))
     assert {answered_by(task, server) for _ in range(20)} == {TASKS[2]}
+
+
+@nftables_only
+@pytest.mark.parametrize(
+    ("command", "intact"), [("add table inet other", True), ("flush map inet swarmnet vip_backends4", False)]
+)
+def test_updates_neither_hide_nor_feign_damage(task: Task, command: str, intact: bool) -> None:
+    web, many = VirtualIp(WEB, TASKS), tuple(f"10.9.{n // 250}.{n % 250 + 1}" for n in range(2000))
+    task.put(web)
+    task.inside(lambda: libnftables.run(command))
+    task.put(web, VirtualIp("10.8.0.1", many))
+    task.put(web, VirtualIp("10.8.0.1", many[5:]), VirtualIp("10.8.0.2", ()))
+    assert bool(task.balancers.read(["t-1"])) == intact
 
 
 def test_unanswered_connection_moves_to_another_backend(task: Task, server: socket.socket) -> None:

@@ -62,18 +62,17 @@ class NftablesNat:
         with entered():
             self._netlink = Netlink(NETLINK_NETFILTER)
         self._capacities: dict[BackendMap, int] = {}
-        self._rule_count = 0
+        self._rule_count = self._element_count = 0
         self._checked_generation = 0
-        """The nftables generation at which the rules are known to be intact."""
+        """The nftables generation at which the rules and maps are known to be intact."""
 
     def install(self, balancer: Balancer, everything: Change) -> None:
-        needed, elements = _encode(everything)
+        needed, elements, self._element_count = _encode(everything)
         self._capacities = dict(needed)
         tables = {string(each, _TABLE_NAME) for each in self._list(_GET_CHAIN)}
         if TABLE in tables:  # its rules are in use until the new ones have their backends
             self._declare_maps()
-            names = (string(each, _SET_NAME) for each in self._list(_GET_SET, TABLE))
-            flushes = (_set(name).flush() for name in names if not name.startswith("__"))
+            flushes = (each.flush() for each in self._named_sets())
             nft_sets.commit(self._netlink, [*flushes, *elements])
         self._put_rules(balancer, udp_timeouts=UDP_TIMEOUT_TABLE not in tables)
         if TABLE not in tables:
@@ -81,18 +80,19 @@ class NftablesNat:
         self._checked_generation = self._generation()
 
     def update(self, before: Balancer, after: Balancer, change: Change) -> None:
-        needed, elements = _encode(change)
+        needed, elements, growth = _encode(change)
         grown = {each: size for each, size in needed.items() if size > self._capacities.get(each, 0)}
         if grown or _rule_inputs(before) != _rule_inputs(after):
             self._capacities |= grown
             self._put_rules(after)
-            self._checked_generation = self._generation()
+            self._checked_generation += 1  # each transaction adds one
         nft_sets.commit(self._netlink, elements)
-        self._checked_generation += bool(elements)  # each transaction adds one
+        self._checked_generation += bool(elements)
+        self._element_count += growth
 
     def is_intact(self) -> bool:
         generation = self._generation()
-        if generation != self._checked_generation and self._count_rules() != self._rule_count:
+        if generation != self._checked_generation and not self._has_expected_counts():
             return False
         self._checked_generation = generation
         return True
@@ -132,8 +132,17 @@ class NftablesNat:
     def _generation(self) -> int:
         return int.from_bytes(nft_sets.generation(self._netlink), "big")
 
-    def _count_rules(self) -> int:
-        return len(self._netlink.dump(_GET_RULE, _INET + text(_TABLE_NAME, TABLE)))
+    def _has_expected_counts(self) -> bool:
+        if len(self._list(_GET_RULE, TABLE)) != self._rule_count:
+            return False
+        try:
+            return sum(each.size(self._netlink) for each in self._named_sets()) == self._element_count
+        except NetlinkError:
+            return False  # a map was deleted meanwhile
+
+    def _named_sets(self) -> list[nft_sets.NftSet]:
+        names = (string(each, _SET_NAME) for each in self._list(_GET_SET, TABLE))
+        return [_set(name) for name in names if not name.startswith("__")]
 
     def _list(self, kind: int, table: str = "") -> list[dict[int, memoryview]]:
         try:
@@ -155,12 +164,13 @@ def _rule_inputs(balancer: Balancer) -> object:
 
 
 @lru_cache(maxsize=64)
-def _encode(change: Change) -> tuple[dict[BackendMap, int], list[Message]]:
-    """Return the backend map capacities that a change needs, and the netlink messages that apply it."""
+def _encode(change: Change) -> tuple[dict[BackendMap, int], list[Message], int]:
+    """Return a change's backend map capacities, its netlink messages, and its net number of new elements."""
     deleted, added = backend_maps.element_changes(change.removed, change.added)
     messages = [each for name, keys in deleted.items() for each in _set(name).delete(keys)]
     messages += (each for name, elements in added.items() for each in _set(name).add(elements))
-    return backend_maps.capacities(change.added), messages
+    growth = sum(map(len, added.values())) - sum(map(len, deleted.values()))
+    return backend_maps.capacities(change.added), messages, growth
 
 
 def _set(name: str) -> nft_sets.NftSet:

@@ -9,12 +9,21 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from swarmnet.worker.network.netlink.netlink import CREATE, Message, Netlink, attribute, nested, text
+from swarmnet.worker.network.netlink.netlink import (
+    CREATE,
+    Message,
+    Netlink,
+    attribute,
+    attributes,
+    nested,
+    text,
+    walk,
+)
 
 INET, BRIDGE = 1, 7
 """The families of tables."""
 _SUBSYSTEM: Final = 10
-_ADD, _DELETE = _SUBSYSTEM << 8 | 12, _SUBSYSTEM << 8 | 14
+_ADD, _GET, _DELETE = (_SUBSYSTEM << 8 | each for each in (12, 13, 14))
 _BEGIN, _END = (Message(kind, struct.pack("!BBH", 0, 0, _SUBSYSTEM)) for kind in (16, 17))
 _GET_GENERATION: Final = _SUBSYSTEM << 8 | 16
 _TABLE, _SET, _ELEMENTS = 1, 2, 3
@@ -24,7 +33,7 @@ _ELEMENTS_PER_MESSAGE: Final = 400
 
 
 class NftSet(NamedTuple):
-    """An existing named set or map. Its methods return messages for `commit`."""
+    """An existing named set or map. Changes are returned as messages for `commit`."""
 
     family: int
     table: str
@@ -40,6 +49,11 @@ class NftSet(NamedTuple):
 
     def flush(self) -> Message:
         return Message(_DELETE, self._header())
+
+    def size(self, netlink: Netlink) -> int:
+        """Return the number of elements in the kernel. Raise OSError."""
+        parts = (attributes(each[4:])[_ELEMENTS] for each in netlink.dump(_GET, self._header()))
+        return sum(1 for part in parts for _ in walk(part))
 
     def _header(self) -> bytes:
         return struct.pack("=B3x", self.family) + text(_TABLE, self.table) + text(_SET, self.name)
