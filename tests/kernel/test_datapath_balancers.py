@@ -196,7 +196,7 @@ def test_removed_rules_are_detected_and_reinstalled(task: Task, server: socket.s
 @pytest.mark.parametrize(
     ("command", "intact"), [("add table inet other", True), ("flush map inet swarmnet vip_backends4", False)]
 )
-def test_updates_neither_hide_nor_feign_damage(task: Task, command: str, intact: bool) -> None:
+def test_integrity_check_is_correct_after_updates(task: Task, command: str, intact: bool) -> None:
     web, many = VirtualIp(WEB, TASKS), tuple(f"10.9.{n // 250}.{n % 250 + 1}" for n in range(2000))
     task.put(web)
     task.inside(lambda: libnftables.run(command))

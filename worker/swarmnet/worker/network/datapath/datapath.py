@@ -135,7 +135,7 @@ class Datapath:
         return self._capability
 
     async def prepare(self) -> None:
-        """Set up the egress rules and other one-time work, so that the first sandbox need not wait."""
+        """Set up the egress rules, netlink encoders and port filter, so the first sandbox need not wait."""
         await self._gateway.open(beside=self._guard)
         await self._run(extend_half_closed_timeout, self._half_closed)
         await self._run(rtnetlink.warm_up)

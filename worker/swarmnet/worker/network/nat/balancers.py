@@ -45,7 +45,7 @@ class Translation(Protocol):
         """Turn the installed balancer `before` into `after`."""
 
     def is_intact(self) -> bool:
-        """Report whether the installed rules and backends still exist."""
+        """Report whether the installed rules still exist, and with nftables also their maps' elements."""
 
     def names(self) -> list[str]:
         """Return the names of the sandbox's chains."""

@@ -133,6 +133,7 @@ class NftablesNat:
         return int.from_bytes(nft_sets.generation(self._netlink), "big")
 
     def _has_expected_counts(self) -> bool:
+        """Report whether the kernel has as many rules and map elements as were installed."""
         if len(self._list(_GET_RULE, TABLE)) != self._rule_count:
             return False
         try:
@@ -142,7 +143,7 @@ class NftablesNat:
 
     def _named_sets(self) -> list[nft_sets.NftSet]:
         names = (string(each, _SET_NAME) for each in self._list(_GET_SET, TABLE))
-        return [_set(name) for name in names if not name.startswith("__")]
+        return [_set(name) for name in names if not name.startswith("__")]  # those are anonymous
 
     def _list(self, kind: int, table: str = "") -> list[dict[int, memoryview]]:
         try:
