@@ -5,10 +5,10 @@ SHELL := /bin/bash
 
 BIN := .venv/bin
 # Packages for a lab with encrypted networks. `make demo` installs only these.
-LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 python3 python3-venv user-mode-linux
+LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables python3 python3-venv user-mode-linux
 # On a processor with AMX the lab compiles a small library for user-mode-linux.
 AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
-TEST_PACKAGES := busybox-static chromium-headless-shell containernetworking-plugins dnsmasq-base docker-registry docker.io etcd-server fish gcc golang-go nftables python3-dev spin strongswan-charon tcpdump zookeeper zsh zstd
+TEST_PACKAGES := busybox-static chromium-headless-shell containernetworking-plugins dnsmasq-base docker-registry docker.io etcd-server fish gcc golang-go python3-dev spin strongswan-charon tcpdump zookeeper zsh zstd
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 UML := .venv/uml
 RUN_KERNEL := $(BIN)/swarmnet lab kernel --

@@ -88,6 +88,7 @@ def test_demo_installs_only_the_lab_packages() -> None:
             "iputils-ping",
             "kmod",
             "libseccomp2",
+            "nftables",
             "python3",
             "python3-venv",
             "user-mode-linux",
