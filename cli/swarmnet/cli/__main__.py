@@ -1,7 +1,7 @@
 """Entry point of `swarmnet` and `python -m swarmnet.cli`.
 
-Most commands run for a tenth of a second. Garbage collection during imports and the shutdown of gRPC's
-threads would take a quarter of that, so both are skipped.
+Most commands run for a tenth of a second. Frequent garbage collections during imports and the shutdown of
+gRPC's threads would take a quarter of that, so collections are rarer and the shutdown is skipped.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from swarmnet.host.runtime.imports import lazy_module
 
 def program() -> NoReturn:
     ensure_utf8_mode()
-    gc.disable()
+    gc.set_threshold(10_000)
     try:
         _import_click()
         from swarmnet.cli.main import main
