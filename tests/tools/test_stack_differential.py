@@ -29,7 +29,6 @@ COUNT: Final = int(os.environ.get("STACKS", "40"))
 FIRST: Final = int(os.environ.get("SEED") or 0)
 REFUSED: Final = {
     "docker drops an entry when merging": r"would keep only one|replaces the whole definition",
-    "docker misreads the variable": r"is ambiguous: docker takes",
     "docker drops the input": r"unsupported tag|unknown volume mode|must be NAME=ADDRESS|published on an IP"
     r"|unsupported keys: \S+(colour|one.driver_opts|tmpfs.mode|x-cluster-spec)$",
     "docker sends port 0": r"ports\S+ has no target",
@@ -46,6 +45,10 @@ ACCEPTED: Final = {
     "a default is implied": r"type is required",
 }
 """Why swarmnet deploys a file that docker refuses, with a pattern for docker's error."""
+WARNED: Final = {
+    "docker misreads the variable": r"is plain text, but docker would",
+}
+"""Why swarmnet follows the Compose specification instead of docker, with a pattern for swarmnet's warning."""
 DIFFERENT: Final = {
     "100": "docker 28.2 drops oom_score_adj",
     "[{source: one, target: u}, {source: one, target: s}]": "docker orders equal sources at random",
@@ -107,12 +110,13 @@ async def _compare(
         if ours.state.index != before or "unexpected" in refusal:
             return "", f"swarmnet failed partway: {refusal}"
         return "both refuse" if status else _explain("refused", REFUSED, refusal), refusal
+    warned = _explain("warned", WARNED, result.err)
     if status:
         error = " ".join(error.strip().splitlines()[-2:])
-        return _explain("accepted", ACCEPTED, error), f"only docker refuses: {error}"
+        return _explain("accepted", ACCEPTED, error) or warned, f"only docker refuses: {error}"
     if snapshot(theirs) != snapshot(ours):
         difference = list(unified_diff(snapshot_lines(theirs), snapshot_lines(ours), lineterm="", n=1))
-        return DIFFERENT.get(stack.rare, ""), " ".join(" ".join(difference[2:]).split())
+        return DIFFERENT.get(stack.rare, warned), " ".join(" ".join(difference[2:]).split())
     return "same", ""
 
 

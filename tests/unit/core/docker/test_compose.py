@@ -148,10 +148,29 @@ def test_variables_are_interpolated(value: object, found: object) -> None:
 
 
 @pytest.mark.parametrize(
+    ("value", "found"),
+    [
+        ("$A-alpine", "s3cret-alpine"),
+        ("$A-$A", "s3cret-s3cret"),
+        ("$A?ssl=1", "s3cret?ssl=1"),
+        ("$A:-x", "s3cret:-x"),
+        ("my$s3cret-x", "my-x"),
+        ("${A:?set it in the env-file}", "s3cret"),
+        ("${NONE-s3cret:-)}", "s3cret:-)"),
+    ],
+)
+def test_variable_that_docker_misreads_follows_the_specification(value: str, found: str) -> None:
+    at = Location(replace(CONTEXT, environment={"A": "s3cret"}))
+    assert interpolate(value, at) == found
+    (warning,) = at.warnings
+    assert "s3cret" not in warning
+
+
+@pytest.mark.parametrize(
     ("service", "message"),
     [
         ({"imaeg": "x"}, "services.web.imaeg"),
-        ({"image": "$A-b"}, "'-' after a variable without braces is ambiguous"),
+        ({"image": "${A-${B:-c}}"}, "variables cannot be nested"),
         (
             {"image": "x", "ports": ["a:b"]},
             "services.web.ports[0] must be a port mapping such as 8080:80, not 'a:b'",

@@ -10,7 +10,7 @@ from swarmnet.core.docker.compose.numerals import Numeral
 from swarmnet.core.errors import InvalidArgument
 
 _VARIABLE: Final = re.compile(
-    r"\$(?:(?P<dollar>\$)|(?P<name>[_a-zA-Z]\w*)(?P<unbraced>:?[-?])?"
+    r"\$(?:(?P<dollar>\$)|(?P<name>[_a-zA-Z]\w*)(?=(?P<unbraced>:?[-?])?)"
     r"|\{(?P<braced>[_a-zA-Z]\w*)(?:(?P<sign>:?[-?])(?P<word>[^}]*))?\}|(?P<wrong>))",
     re.ASCII,
 )
@@ -51,22 +51,23 @@ def escape_dollars(value: Any) -> Any:
 
 
 def _check_syntax(match: re.Match[str], at: Location) -> None:
-    """Refuse a malformed expression, and one that docker reads differently from a shell."""
+    """Refuse a malformed expression, and warn if docker departs from the Compose specification."""
     if match["wrong"] is not None:  # the error omits the value, which is often a password
         raise InvalidArgument(
             f"invalid interpolation format for {at}, at character {match.start() + 1}",
             hint="Write $$ for a literal dollar sign.",
         )
-    if sign := match["unbraced"]:
-        raise InvalidArgument(
-            f"{at}: {sign!r} after a variable without braces is ambiguous: docker takes it for an operator",
-            hint=f"Write ${{NAME}}{sign}text or ${{NAME{sign}text}}.",
+    if sign := match["unbraced"]:  # the name is omitted too: it may be part of a password with a $
+        at.warn(
+            f"{sign!r} after a variable is plain text, but docker would take it for an operator; "
+            f"write ${{NAME}}{sign}text to suit both"
         )
     if match["sign"] and (sign := next(each for each in _SIGNS if each in match[0])) != match["sign"]:
-        raise InvalidArgument(
-            f"{at}: {sign!r} in the text after {match['braced']}{match['sign']} is ambiguous: "
-            "docker takes it for the operator",
-            hint=f"Remove {sign!r} from the text.",
+        if "${" in match["word"]:
+            raise InvalidArgument(f"{at}: variables cannot be nested", hint="Remove the inner ${...}.")
+        at.warn(
+            f"{sign!r} after {match['braced']}{match['sign']} is plain text, but docker would take it for "
+            "the operator; remove it to suit both"
         )
 
 
