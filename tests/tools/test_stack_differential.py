@@ -28,9 +28,8 @@ from swarmnet.manager.store import Store
 COUNT: Final = int(os.environ.get("STACKS", "40"))
 FIRST: Final = int(os.environ.get("SEED") or 0)
 REFUSED: Final = {
-    "docker drops an entry when merging": r"would keep only one|replaces the whole definition",
     "docker drops the input": r"unsupported tag|unknown volume mode|must be NAME=ADDRESS|published on an IP"
-    r"|unsupported keys: \S+(colour|one.driver_opts|tmpfs.mode|x-cluster-spec)$",
+    r"|unsupported keys: \S+(colour|one.driver_opts|tmpfs.mode)$",
     "docker sends port 0": r"ports\S+ has no target",
     "docker misreads ~user": r"cannot expand ~USER",
     "docker truncates a fraction, or reads 1/2": r"(retries must be a whole|cpus must be a) number$",
@@ -47,6 +46,10 @@ ACCEPTED: Final = {
 """Why swarmnet deploys a file that docker refuses, with a pattern for docker's error."""
 WARNED: Final = {
     "docker misreads the variable": r"is plain text, but docker would",
+    "docker drops an entry when merging": r"but docker would (keep only one|drop)",
+    "docker repeats DNS servers": r"but docker would repeat",
+    "docker acts on an extension": r"in this extension|is an extension",
+    "docker refuses an empty value": r"the mode is empty|is empty and counts as 0",
 }
 """Why swarmnet follows the Compose specification instead of docker, with a pattern for swarmnet's warning."""
 DIFFERENT: Final = {

@@ -186,6 +186,16 @@ def test_configs_may_exceed_one_message(host: Host, swarm: Store) -> None:
     assert {len(each.data) for each in swarm.state.all(types.Config)} == {450_000}
 
 
+def test_stack_too_large_to_check_deploys_with_a_warning(host: Host, swarm: Store) -> None:
+    services = ", ".join(f"s{number}: *a" for number in range(80))
+    (host.run_dir / "stack.yml").write_text(
+        f"x-a: &a {{image: host, environment: [A={'x' * 30_000}]}}\nservices: {{{services}}}"
+    )
+    result = deploy(host)
+    assert (result.status, "too large to check first" in result.err) == (0, True)
+    assert swarm.state.named(types.Service, "shop_s79")
+
+
 def test_older_manager_deploys_with_a_warning(host: Host) -> None:
     host.fakes[0].answers["CheckChanges"] = [grpc.StatusCode.UNIMPLEMENTED]
     result = deploy(host)

@@ -74,6 +74,69 @@ def test_override_that_docker_ignores_causes_a_warning() -> None:
     assert [each.split(":")[0] for each in stack.warnings] == ["services.x-web.read_only"]
 
 
+def network(keys: str) -> str:
+    return web("") + f"networks: {{default: {{{keys}}}}}"
+
+
+TWICE = "secrets: [{source: s, target: a}, {source: s, target: b}]"
+IPV6 = "enable_ipv6: true, ipam: {config: [{subnet: 'fd00::/64'}]}"
+EQUIVALENT = {
+    "two protocols": ([web("ports: [53:53, 53:53/udp]"), web("")], web("ports: [53:53, 53:53/udp]")),
+    "one protocol overridden": (
+        [web("ports: [53:53, 53:53/udp]"), web("ports: [53:54]")],
+        web("ports: [53:54, 53:53/udp]"),
+    ),
+    "dynamic ports": ([web("ports: [80, 81]"), web("ports: [81, 80:82]")], web("ports: [80, 81, 80:82]")),
+    "one secret twice": ([web(TWICE), web("")], web(TWICE)),
+    "repeated DNS servers": ([web("dns: ['::1', '::2']")] * 2, web("dns: ['::1', '::2']")),
+    "half a ulimit": (
+        [web("ulimits: {nofile: {soft: 1, hard: 5}}"), web("ulimits: {nofile: {soft: 2}}")],
+        web("ulimits: {nofile: {soft: 2, hard: 5}}"),
+    ),
+    "encryption": (
+        [network("driver_opts: {encrypted: ''}"), network("driver_opts: {mtu: 1400}")],
+        network("driver_opts: {encrypted: '', mtu: 1400}"),
+    ),
+    "internal": ([network(f"internal: true, {IPV6}"), network(IPV6)], network(f"internal: true, {IPV6}")),
+    "IPv6 subnet": ([network(IPV6), network("enable_ipv6: true")], network(IPV6)),
+    "renamed secret": (
+        [web("") + "secrets: {s: {file: f}}", "secrets: {s: {name: n}}"],
+        web("") + "secrets: {s: {file: f, name: n}}",
+    ),
+    "file mode": ([web("secrets: [{source: s, mode: '0440'}]")], web("secrets: [{source: s, mode: 0440}]")),
+    "dollar in an extension": ([web("") + "x-script: echo $(id)"], web("")),
+    "own extension": ([web("x-swarmnet-note: a")], web("")),
+    "extension among services": ([web("") + "  x-env: {A: b}\n  x-base: {tty: true}"], web("")),
+    "extension among volumes": ([web("") + "volumes: {x-options: {type: nfs}}"], web("")),
+    "extension among secrets": ([web("") + "secrets: {x-base: {labels: [a]}}"], web("")),
+    "unused network": ([web("") + "networks: {n: {enable_ipv4: true}}"], web("")),
+    "empty volume mode": ([web("volumes: ['/a:/b:$UNSET']")], web("volumes: ['/a:/b']")),
+    "empty extra host": ([web("extra_hosts: [$UNSET]")], web("extra_hosts: []")),
+    "empty number": (
+        [web("deploy: {placement: {max_replicas_per_node: $UNSET}}")],
+        web("deploy: {placement: {max_replicas_per_node: 0}}"),
+    ),
+    "empty mount options": (
+        [web("volumes: [{type: bind, source: /a, target: /b, volume: {nocopy: false}}]")],
+        web("volumes: ['/a:/b']"),
+    ),
+    "wildcard address": ([web("ports: ['0.0.0.0:80']")], web("ports: [80]")),
+}
+
+
+@pytest.mark.parametrize(("texts", "plain"), EQUIVALENT.values(), ids=EQUIVALENT)
+def test_file_that_docker_misreads_or_refuses_is_read_with_a_warning(texts: list[str], plain: str) -> None:
+    stack, expected = load(*texts), load(plain)
+    assert stack.document() == expected.document()
+    assert stack.warnings
+    assert not expected.warnings
+
+
+def test_external_definition_that_drops_a_name_causes_a_warning() -> None:
+    (warning,) = load(network("external: true, name: front"), network("external: true")).warnings
+    assert warning.endswith("drops name")
+
+
 def chain(levels: int, value: str) -> str:
     """Return anchors of which each has `value`, with * standing for the one before."""
     return "x-0: &a0 {a: b}\n" + "".join(
@@ -96,12 +159,11 @@ REFUSED = {
     "tag": ([web("ports: !reset []")], "unsupported tag"),
     "unset volume": ([web("volumes: ['${UNSET}:/srv']")], "empty section"),
     "unset address": ([web("ports: ['${UNSET}:80:80']")], "an IP address"),
-    "own extension": ([web("x-swarmnet-allow-from: [a]")], "unsupported keys"),
-    "lost port": ([web("ports: ['53:53', '53:53/udp']"), web("")], "would keep only one"),
-    "lost encryption": (
-        [web("") + "networks: {n: {driver_opts: {encrypted: ''}}}", "networks: {n: {attachable: true}}"],
-        "networks.n: .* encrypted",
-    ),
+    "typo in an x- service": ([web(""), "services: {x-web: {prots: [80]}}"], "unsupported keys"),
+    "typo in a used network": ([web("") + "networks: {default: {intrenal: true}}"], "unsupported keys"),
+    "required in an extension": ([web("") + "x-a: ${UNSET:?}"], "required variable"),
+    "dollar in a used extension": (["x-a: &a $(id)\n" + web("user: *a")], "invalid interpolation"),
+    "file mode": ([web("secrets: [{source: s, mode: '0480'}]")], "an octal number"),
 }
 
 

@@ -200,6 +200,7 @@ def test_variable_that_docker_misreads_follows_the_specification(value: str, fou
         ({"image": "x", "volumes": ["data:/data"]}, "undefined volume 'data'"),
         ({"image": "x", "volumes": ["/srv:/srv:ro,q"]}, "services.web.volumes[0]: unknown volume mode 'q'"),
         ({"image": "x", "command": "a 'b"}, "unclosed quote"),
+        ({"image": "x", "ulimits": {"nofile": {"soft": 1}}}, "services.web.ulimits.nofile has no hard"),
         ({"build": "."}, "services.web has no image"),
         ("x", "services.web must be a map"),
     ],
@@ -223,6 +224,11 @@ def test_invalid_network_error_names_the_key(ranges: object, message: str) -> No
     with pytest.raises(InvalidArgument) as refused:
         read_stack([{"services": {"web": service}, "networks": {"n": {"ipam": {"config": ranges}}}}], CONTEXT)
     assert message in refused.value.message
+
+
+def test_stack_may_have_thousands_of_objects() -> None:
+    services = {f"s{number}": {"image": "x"} for number in range(2000)}
+    assert len(read_stack([{"services": services}], CONTEXT).services) == 2000
 
 
 def test_every_spec_is_a_valid_service_request() -> None:

@@ -29,6 +29,8 @@ _LIST_ALL: Final = control.ListRequest()
 _CHECK_TIMEOUT_S: Final = 300.0
 """The time for checking a stack, during which the managers may look up each image in its registry."""
 _LARGE_BLOB_BYTES: Final = 1024
+_MAX_CHECKED_CHANGES: Final = 2048
+"""The managers' limit for one CheckChanges call."""
 
 
 @dataclass(frozen=True)
@@ -89,10 +91,11 @@ class Deployment:
                 if len(getattr(step.request, "data", b"")) > _LARGE_BLOB_BYTES:
                     self._manager.CheckChanges(control.CheckChangesRequest(changes=[change]))
                     _omit_data(getattr(change, step.kind))
-            if request.ByteSize() > PIPELINE_CALL_BYTES:
-                raise InvalidArgument(
-                    f"the stack's specs are larger than {PIPELINE_CALL_BYTES} bytes", hint=SPLIT_HINT
+            if request.ByteSize() > PIPELINE_CALL_BYTES or len(steps) > _MAX_CHECKED_CHANGES:
+                self._warnings.append(
+                    "the stack is too large to check first, so an error may stop it partway"
                 )
+                return
             self._obsolete_warnings = self._manager.CheckChanges(
                 request, timeout_s=_CHECK_TIMEOUT_S
             ).obsolete_warnings

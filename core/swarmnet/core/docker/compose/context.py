@@ -13,8 +13,6 @@ MAX_BLOB_TOTAL_BYTES: Final = 32 * 1024 * 1024
 """The total size of a stack's secrets and configs."""
 MAX_DEPTH: Final = 64
 MAX_KEY_CHARACTERS: Final = 1024
-MAX_OBJECTS: Final = 1000
-"""The total number of a stack's services, networks, volumes, secrets and configs."""
 MAX_VALUES: Final = 100_000
 MAX_CHARACTERS: Final = 8 * 1024 * 1024
 SPLIT_HINT: Final = "Split it into several stacks."

@@ -31,6 +31,9 @@ def interpolate(value: Any, at: Location) -> Any:
         return value
 
     def substitute(match: re.Match[str]) -> str:
+        if match["wrong"] is not None and at.path.startswith("x-"):  # an alias of it is checked where used
+            at.warn("docker would refuse the $ in this extension; write $$ to suit both")
+            return match[0]
         _check_syntax(match, at)
         result = "$" if match["dollar"] else _resolve_variable(match, at)
         at.charge(1, len(result))

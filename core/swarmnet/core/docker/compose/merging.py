@@ -1,15 +1,16 @@
-"""Merging of a service's definitions in several stack files, by the rules of docker's client.
+"""Merging of the definitions in several stack files, by the rules of docker's client.
 
 Maps are merged key by key, lists are appended, and other values are replaced unless the later one is empty.
+Where docker would lose an entry or a protection, or fail, the Compose specification applies instead.
 """
 
 from __future__ import annotations
 
+import json
 from typing import Any, Final
 
 from swarmnet.core.docker.compose.context import Location
 from swarmnet.core.docker.objects import Document
-from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.quantities import duration_ns, size_bytes
 
 _MERGE_KEYS: Final = {"ports": "published", "volumes": "target", "secrets": "source", "configs": "source"}
@@ -18,18 +19,58 @@ _COUNTS: Final = ("replicas", "parallelism", "max_attempts", "retries")
 """The numbers that a later file can set to 0."""
 _DURATIONS: Final = ("stop_grace_period", "delay", "monitor", "window", "interval", "timeout", "start_period",
                      "start_interval")  # fmt: skip
+_PROTECTIONS: Final = frozenset({"encrypted", "policy", "internal"})
+_MAX_DNS_SERVERS: Final = 3
+"""The limit of resolv.conf."""
+
+
+def is_external(definition: Document) -> bool:
+    return definition.get("external", False) is not False
+
+
+def lacks_file(kind: str, definition: Document) -> bool:
+    return kind in ("secrets", "configs") and not is_external(definition) and "file" not in definition
+
+
+def merge_definition(kind: str, before: Document, after: Document, at: Location) -> Document:
+    """Return a network, volume, secret or config that a later file redefines.
+
+    `after` replaces `before`, unless that would drop a protection or leave the definition incomplete.
+    """
+    old, new = ({*each, *each.get("driver_opts", ())} for each in (before, after))
+    lost = old - new
+    if is_external(after):  # it has no setting but its name
+        lost &= {"name"} if after["external"] is True else set()
+    if not lost:
+        return after
+    keys = ", ".join(sorted(lost))
+    if lost & _PROTECTIONS or lacks_file(kind, after) or ("ipam" in lost and after.get("enable_ipv6")):
+        at.warn(f"the definitions are merged, but docker would drop {keys}; repeat them to suit both")
+        return dict(_merge_deeply(before, after))
+    at.warn(f"a later file replaces the whole definition, as in docker, and drops {keys}")
+    return after
+
+
+def _merge_deeply(before: Any, after: Any) -> Any:
+    if isinstance(before, dict) and isinstance(after, dict):
+        return before | {key: _merge_deeply(before.get(key), each) for key, each in after.items()}
+    if isinstance(before, list) and isinstance(after, list):
+        return _unique(before + after)
+    return after
+
+
+def _unique(entries: list[Any]) -> list[Any]:
+    return list({json.dumps(each, sort_keys=True): each for each in entries}.values())
 
 
 def merge_service(before: Document, after: Document, at: Location) -> Document:
-    """Return the service definition `before`, merged with the overrides of a later stack file.
-
-    Raise InvalidArgument if a list to merge has different entries with one merge key, such as a port number.
-    """
+    """Return the service definition `before`, merged with the overrides of a later stack file."""
     service = _merge_maps(before, after, at)
     for name, key in _MERGE_KEYS.items():
         if name in before:
-            entries = _by_key(before[name], key, at / name) | _by_key(after.get(name, []), key, at / name)
-            service[name] = [entries[each] for each in sorted(entries)]
+            service[name] = _merge_entries(
+                _unique(before[name]), _unique(after.get(name, [])), key, at / name
+            )
     kept = {_describe_port(each) for each in service.get("ports", ())}
     for port in map(_describe_port, before.get("ports", ())):
         if port not in kept:
@@ -41,16 +82,23 @@ def _describe_port(port: Document) -> str:
     return f"{port['published'] or port['target']}/{port.get('protocol') or 'tcp'}"
 
 
-def _by_key(entries: list[Document], key: str, at: Location) -> dict[Any, Document]:
-    found: dict[Any, Document] = {}
+def _merge_entries(before: list[Document], after: list[Document], key: str, at: Location) -> list[Document]:
+    old, new = ({each[key]: each for each in entries} for entries in (before, after))
+    if len(old) == len(before) and len(new) == len(after):
+        return [entry for _, entry in sorted((old | new).items())]
+    at.warn(
+        f"entries with the same `{key}` are kept, but docker would keep only one; "
+        "move the list to the last file that has this service to suit both"
+    )
+    return [entry for group in (_group(before, key) | _group(after, key)).values() for entry in group]
+
+
+def _group(entries: list[Document], key: str) -> dict[object, list[Document]]:
+    """Group entries by their merge key. Ports also differ by protocol and, if unpublished, by target."""
+    groups: dict[object, list[Document]] = {}
     for entry in entries:
-        if found.setdefault(entry[key], entry) != entry:
-            raise InvalidArgument(
-                f"{at}: docker merges files by `{key}`, and would keep only one of the entries with "
-                f"{key} {entry[key] or 'unset'}",
-                hint="Move the whole list to the last file that has this service.",
-            )
-    return found
+        groups.setdefault((entry[key], key == "published" and _describe_port(entry)), []).append(entry)
+    return groups
 
 
 def _merge_maps(before: Document, after: Document, at: Location) -> Document:
@@ -66,14 +114,21 @@ def _merge(key: str, before: Any, after: Any, at: Location) -> Any:
     if isinstance(before, list) and isinstance(after, list) and key not in ("command", "entrypoint"):
         if key == "test" and before and after:
             at.warn("is appended to the earlier file's test, as in docker; set it in one file only")
+        if key == "dns" and len({*before, *after}) <= _MAX_DNS_SERVERS < len(before + after):
+            at.warn("each server is used once, but docker would repeat them; set them in one file only")
+            return _unique(before + after)
         return before + after
     return after if key in _COUNTS or not _is_empty(key, after) else _keep(before, after, at)
 
 
 def _merge_section(key: str, before: Document, after: Document, at: Location) -> Document:
     match key:
-        case "labels" | "sysctls" | "ulimits":
+        case "labels" | "sysctls":
             return before | after
+        case "ulimits":
+            if any(isinstance(each, dict) and each.keys() != {"soft", "hard"} for each in after.values()):
+                at.warn("the limits are merged, but docker would need `soft` and `hard` in each file")
+            return dict(_merge_deeply(before, after))
         case "networks":
             return before | {name: before.get(name) if each is None else each for name, each in after.items()}
         case "environment":

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
+from swarmnet.core.docker.compose.merging import is_external
 from swarmnet.core.docker.compose.specs import Scope, networks_of, service_spec
-from swarmnet.core.docker.compose.stack import Stack, is_external
+from swarmnet.core.docker.compose.stack import Stack
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InvalidArgument
 

@@ -1,7 +1,8 @@
-"""The keys of a stack file. Reading a file checks them all and converts it to the long syntax."""
+"""The keys of a stack file. Reading a definition checks them all and converts it to the long syntax."""
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 from swarmnet.core.docker.compose.context import Location
@@ -21,6 +22,7 @@ from swarmnet.core.docker.compose.values import (
     labels,
     list_of,
     map_of,
+    mapping,
     number,
     object_name,
     pairs,
@@ -31,6 +33,7 @@ from swarmnet.core.docker.compose.values import (
     text,
     texts,
     without_effect,
+    zero_if_empty,
 )
 from swarmnet.core.docker.env_files import parse_env_file
 from swarmnet.core.docker.objects import Document
@@ -64,11 +67,16 @@ DEPRECATED: Final = {
 
 
 def read_file(value: Any, at: Location) -> Document:
-    """Return a parsed stack file in the long syntax, with variables substituted and env files read.
+    """Return the sections of a parsed stack file, with variables substituted.
 
-    Raise InvalidArgument for a bad key or value.
+    Raise InvalidArgument for a bad section or variable.
     """
     return dict(_FILE(interpolate(value, at), at))
+
+
+def read_definition(section: str, value: Any, at: Location) -> Document:
+    """Return an entry of a section in the long syntax. Raise InvalidArgument for a bad key or value."""
+    return dict(_SECTIONS[section](value, at))
 
 
 def _service(value: Any, at: Location) -> Document:
@@ -111,7 +119,9 @@ def _hosts(value: Any, at: Location) -> list[str]:
     """Parse `extra_hosts` into NAME:ADDRESS entries."""
     if isinstance(value, dict):
         return sorted(_host(f"{name}={text(each, at / name)}", at) for name, each in value.items())
-    return [_host(each, at) for each in texts(value, at)]
+    if "" in (entries := texts(value, at)):
+        at.warn("an empty entry is skipped")
+    return [_host(each, at) for each in entries if each]
 
 
 def _host(entry: str, at: Location) -> str:
@@ -141,8 +151,13 @@ def _port_entry(value: Any, at: Location) -> list[Document]:
 def _mount(value: Any, at: Location) -> Document:
     mount: Document = _MOUNT(value, at) if isinstance(value, dict) else expand_mount(text(value, at), at)
     kind = mount["type"] = mount.get("type") or "volume"
-    if other := [each for each in ("bind", "volume", "tmpfs") if each in mount and each != kind]:
-        raise InvalidArgument(f"{at}: a {kind} mount cannot have {other[0]} options", hint="Remove them.")
+    for other in ("bind", "volume", "tmpfs"):
+        if other in mount and other != kind:
+            if any(each not in ("", "0", False) for each in mount.pop(other).values()):
+                raise InvalidArgument(
+                    f"{at}: a {kind} mount cannot have {other} options", hint="Remove them."
+                )
+            (at / other).warn(f"has no effect on a {kind} mount")
     if kind == "bind" and mount.get("source"):
         mount["source"] = absolute_source(mount["source"], at)
     if kind == "volume" and mount.get("source") == "":
@@ -157,9 +172,12 @@ def _file_reference(value: Any, at: Location) -> Any:
 
 
 def _file_mode(value: Any, at: Location) -> int:
-    if type(value) is str and value.startswith("0"):  # as a string, it would be read in base 10
-        raise at.must_be("a number such as 0440", "Remove the quotes.")
-    return number(value, at)
+    if type(value) is not str or not value.startswith("0"):
+        return number(value, at)
+    if not re.fullmatch(r"0|0o?[0-7]{1,10}", value):
+        raise at.must_be("an octal number such as 0440")
+    at.warn("is read as an octal number, but docker would refuse a string")
+    return int(value, 8)
 
 
 def _ulimit(value: Any, at: Location) -> Any:
@@ -201,7 +219,7 @@ _MOUNT: Final = record(
 _FILE_REFERENCE: Final = record(
     {**dict.fromkeys(("source", "target", "uid", "gid"), text), "mode": _file_mode}, ("source",)
 )
-_ULIMIT: Final = record({"soft": number, "hard": number}, ("soft", "hard"))
+_ULIMIT: Final = record({"soft": number, "hard": number})
 _HEALTHCHECK: Final = record(
     {
         "test": _health_test,
@@ -222,14 +240,14 @@ _UPDATE: Final = record(
         "parallelism": number,
         **dict.fromkeys(("delay", "monitor"), duration),
         **dict.fromkeys(("failure_action", "order"), text),
-        "max_failure_ratio": ratio,
+        "max_failure_ratio": zero_if_empty(ratio),
     }
 )
 _PLACEMENT: Final = record(
     {
         "constraints": texts,
         "preferences": list_of(record({"spread": text}, ("spread",))),
-        "max_replicas_per_node": number,
+        "max_replicas_per_node": zero_if_empty(number),
     }
 )
 _DEPLOY: Final = record(
@@ -281,13 +299,10 @@ _NETWORK: Final = record(
     }
 )
 _BLOB: Final = record({**_OBJECT, "file": text, "template_driver": text})
-_FILE: Final = record(
-    {
-        "version": anything,
-        "name": without_effect,
-        "services": map_of(_service),
-        "networks": map_of(_NETWORK),
-        "volumes": map_of(record(_OBJECT | _DRIVER)),
-        **dict.fromkeys(("secrets", "configs"), map_of(_BLOB)),
-    }
-)
+_SECTIONS: Final[dict[str, Parser]] = {
+    "services": _service,
+    "networks": _NETWORK,
+    "volumes": record(_OBJECT | _DRIVER),
+    **dict.fromkeys(("secrets", "configs"), _BLOB),
+}
+_FILE: Final = record({"version": anything, "name": without_effect, **dict.fromkeys(_SECTIONS, mapping)})

@@ -52,6 +52,10 @@ def _unquote(match: re.Match[str]) -> str:
 
 def expand_ports(mapping: str, at: Location) -> list[Document]:
     """Convert `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]` to the long syntax, with one entry for each port."""
+    address, _, rest = mapping.rpartition(":")
+    if address in ("0.0.0.0", "[::]"):  # noqa: S104
+        at.warn("has an address but no published port, so the managers choose one")
+        mapping = rest
     if (match := _PORT.fullmatch(mapping)) is None:
         raise at.must_be(f"a port mapping such as 8080:80, not {mapping!r}")
     targets = _port_range(match["target"], at)
@@ -87,7 +91,7 @@ def _port_range(written: str, at: Location) -> list[int]:
 def expand_mount(written: str, at: Location) -> Document:
     """Convert `[SOURCE:]TARGET[:MODES]` to the long syntax."""
     match written.split(":", 3):
-        case parts if not all(parts):
+        case parts if not all(parts[:2]):
             raise InvalidArgument(
                 f"{at}: {written!r} has an empty section", hint="Check that its variables are set."
             )
@@ -96,6 +100,8 @@ def expand_mount(written: str, at: Location) -> Document:
         case [source, target, *modes] if len(modes) <= 1:
             kind = "bind" if source.startswith(("/", ".", "~")) else "volume"
             mount = {"type": kind, "source": source, "target": target}
+            if modes == [""]:
+                at.warn("the mode is empty, so the mount is writable")
             for word in filter(None, "".join(modes).split(",")):
                 at.charge(1)
                 _set_mode(mount, word, at)

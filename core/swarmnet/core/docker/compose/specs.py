@@ -129,7 +129,7 @@ def _container(service: Document, path: str, scope: Scope) -> Document:
         Sysctls=dict(sorted(service.get("sysctls", {}).items())),
         CapabilityAdd=added,
         CapabilityDrop=sorted(set(_capabilities(service.get("cap_drop", ()))) - set(added)),
-        Ulimits=[_ulimit(*each) for each in sorted(service.get("ulimits", {}).items())],
+        Ulimits=[_ulimit(name, each, path) for name, each in sorted(service.get("ulimits", {}).items())],
         OomScoreAdj=service.get("oom_score_adj"),
     )
     if "healthcheck" in service:
@@ -150,7 +150,9 @@ def _capabilities(names: Iterable[str]) -> list[str]:
     return ["ALL"] if "ALL" in upper else sorted(f"CAP_{each}" for each in upper)
 
 
-def _ulimit(name: str, limit: int | Document) -> Document:
+def _ulimit(name: str, limit: int | Document, path: str) -> Document:
+    if isinstance(limit, dict) and (missing := {"soft", "hard"} - limit.keys()):
+        raise InvalidArgument(f"{path}.ulimits.{name} has no {min(missing)}", hint="Set `soft` and `hard`.")
     soft, hard = (limit["soft"], limit["hard"]) if isinstance(limit, dict) else (limit, limit)
     return {"Name": name, "Soft": soft, "Hard": hard}
 

@@ -6,10 +6,11 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from swarmnet.core.docker.compose.context import MAX_OBJECTS, SPLIT_HINT, Location, StackContext
+from swarmnet.core.docker.compose.context import Location, StackContext
 from swarmnet.core.docker.compose.interpolation import escape_dollars
-from swarmnet.core.docker.compose.merging import merge_service
-from swarmnet.core.docker.compose.schema import DEPRECATED, IGNORED, read_file
+from swarmnet.core.docker.compose.merging import lacks_file, merge_definition, merge_service
+from swarmnet.core.docker.compose.schema import DEPRECATED, IGNORED, read_definition, read_file
+from swarmnet.core.docker.compose.specs import networks_of
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InvalidArgument
 
@@ -37,40 +38,62 @@ def read_stack(files: Iterable[Any], context: StackContext) -> Stack:
     """
     stack = Stack()
     at = Location(context, warnings=stack.warnings)
-    for given in files:
-        file = read_file(given, at)
-        for name, service in file.get("services", {}).items():
-            stack.services[name] = merge_service(
-                stack.services.get(name, {}), service, at / "services" / name
-            )
-        for kind, definitions in stack.objects.items():
-            for name, definition in file.get(kind, {}).items():
-                _check_replacement(definitions.get(name, {}), definition, at / kind / name)
-                definitions[name] = definition
+    contents = [read_file(each, at) for each in files]
+    for name, values in _entries(contents, "services").items():
+        if (service := _read_service(name, values, at / "services" / name)) is not None:
+            stack.services[name] = service
     if not stack.services:
         raise InvalidArgument("the stack has no services", hint="Define at least one under `services`.")
-    if sum(map(len, (stack.services, *stack.objects.values()))) > MAX_OBJECTS:
-        raise InvalidArgument(f"the stack defines more than {MAX_OBJECTS} objects", hint=SPLIT_HINT)
+    for kind, definitions in stack.objects.items():
+        used = {name for each in stack.services.values() for name in _references(each, kind)}
+        for name, values in _entries(contents, kind).items():
+            optional = name not in used and (kind == "networks" or name.startswith("x-"))
+            if (definition := _read_object(kind, values, at / kind / name, optional=optional)) is not None:
+                definitions[name] = definition
     return stack
 
 
-def is_external(definition: Document) -> bool:
-    return definition.get("external", False) is not False
+def _entries(files: list[Document], section: str) -> dict[str, list[Any]]:
+    """Return each name in a section with its values, in the order of the files."""
+    entries: dict[str, list[Any]] = {}
+    for file in files:
+        for name, value in file.get(section, {}).items():
+            entries.setdefault(name, []).append(value)
+    return entries
 
 
-def _check_replacement(before: Document, after: Document, at: Location) -> None:
-    """Warn about the keys lost when a later file redefines a network, volume, secret or config.
+def _references(service: Document, kind: str) -> Iterable[str]:
+    if kind == "networks":
+        return networks_of(service)
+    return (each.get("source", "") for each in service.get(kind, ()))
 
-    Raise InvalidArgument if `encrypted`, `policy` or `internal` is lost. An external `after` is not checked.
-    """
-    if is_external(after):
-        return
-    old, new = ({*each, *each.get("driver_opts", ())} for each in (before, after))
-    if lost := sorted(old - new):
-        message = f"a later file replaces the whole definition, as in docker, and drops {', '.join(lost)}"
-        if {"encrypted", "policy", "internal"}.intersection(lost):
-            raise InvalidArgument(f"{at}: {message}", hint="Set these keys in the later file too.")
-        at.warn(message)
+
+def _read_service(name: str, values: list[Any], at: Location) -> Document | None:
+    """Return a merged service, or None for an `x-` extension."""
+    if name.startswith("x-") and not any(isinstance(each, dict) and "image" in each for each in values):
+        at.warn("has no image and is skipped as an extension, but docker would take it for a service")
+        return None
+    service: Document = {}
+    for value in values:
+        service = merge_service(service, read_definition("services", value, at), at)
+    return service
+
+
+def _read_object(kind: str, values: list[Any], at: Location, *, optional: bool) -> Document | None:
+    """Return a merged network, volume, secret or config, or None if it is `optional` and invalid."""
+    definition: Document = {}
+    try:
+        for value in values:
+            definition = merge_definition(kind, definition, read_definition(kind, value, at), at)
+    except InvalidArgument as error:
+        if not optional:
+            raise
+        at.warn(f"is unused and skipped: {error.message}")
+        return None
+    if optional and lacks_file(kind, definition):
+        at.warn("is unused and skipped: it has no file")
+        return None
+    return definition
 
 
 def ignored_key_warnings(stack: Stack) -> list[str]:

@@ -20,21 +20,24 @@ _FLAGS: Final = dict.fromkeys(("true", "yes", "y", "on"), True) | dict.fromkeys(
 )
 _MAX_RATIO: Final = 1e9
 _MEANINGFUL_EXTENSIONS: Final = ("x-swarmnet", "x-cluster-spec")
-"""Prefixes of the `x-` keys that swarmnet or docker act on, which therefore must not be skipped."""
+"""Prefixes of the `x-` keys that look like options, which therefore must not be skipped silently."""
 
 
 def record(parsers: Mapping[str, Parser], required: tuple[str, ...] = ()) -> Parser:
-    """Return a parser for a map with fixed keys. It omits null values and other tools' `x-` extensions."""
+    """Return a parser for a map with fixed keys. It omits null values and `x-` extensions."""
 
     def parse(value: Any, at: Location) -> dict[str, Any]:
         given = mapping(value, at)
-        if unknown := [str(at / key) for key in given if key not in parsers and not _is_extension(key)]:
+        if unknown := [str(at / key) for key in given if key not in parsers and not key.startswith("x-")]:
             raise InvalidArgument(
                 f"unsupported keys: {', '.join(unknown[:10])}",
                 hint="Check the spelling and the indentation. Prefix keys of your own with `x-`.",
             )
         if missing := [key for key in required if given.get(key) is None]:
             raise InvalidArgument(f"{at} has no {missing[0]}", hint=f"Set `{missing[0]}`.")
+        for key in given:
+            if key.startswith(_MEANINGFUL_EXTENSIONS):
+                (at / key).warn("is an extension and has no effect")
         return {
             key: parsers[key](each, at / key)
             for key, each in given.items()
@@ -44,8 +47,16 @@ def record(parsers: Mapping[str, Parser], required: tuple[str, ...] = ()) -> Par
     return parse
 
 
-def _is_extension(key: str) -> bool:
-    return key.startswith("x-") and not key.startswith(_MEANINGFUL_EXTENSIONS)
+def zero_if_empty(parser: Parser) -> Parser:
+    """Return a parser that reads an empty string, such as an unset variable, as 0."""
+
+    def parse(value: Any, at: Location) -> Any:
+        if value != "":
+            return parser(value, at)
+        at.warn("is empty and counts as 0")
+        return 0
+
+    return parse
 
 
 def list_of(parser: Parser) -> Parser:
