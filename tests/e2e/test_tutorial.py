@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 from tests import registries
 from tests.e2e.cli import shorten_retire_grace
-from tests.e2e.labs import SWARMNET, run_dir, running
+from tests.e2e.labs import SWARMNET, eventually, run_cli_on, run_dir, running
 
 from swarmnet.cli.lab.instance import HOSTS, Lab
 
@@ -45,13 +45,14 @@ def test_readme_quick_start_creates_swarm_from_bare_hosts(
     mirror = registries.use_lab_mirror(monkeypatch)
     registries.add_web_server(tmp_path / "registry")
     with (
-        running(tmp_path, "--no-join", "--managers", "1", "--workers", "2") as lab,
+        running(tmp_path, "--no-join", "--managers", "1", "--workers", "1") as lab,
         registries.serving(tmp_path / "registry", mirror, partial(lab.popen, "m1")),
     ):
+        lab.start_daemon(lab.host("m1"), "worker")
+        eventually(lambda: run_cli_on(lab, "m1", "info --worker").status == 0, "the first host's worker runs")
         printed = re.findall(r"^    (swarmnet swarm join .*)", run_script(lab, "m1", init), re.MULTILINE)[0]
         assert len(printed.split()) == len(join.partition("#")[0].split())
-        for worker in ("w1", "w2"):
-            run_script(lab, worker, printed)
+        run_script(lab, "w1", printed)
         shorten_retire_grace(run_dir(lab, "m1"))
         run_script(lab, "m1", "\n".join(commands))
         command, *expected = re.sub(r"^    (\$ )?", "", refusal, flags=re.MULTILINE).splitlines()

@@ -10,6 +10,7 @@ from typing import Final
 import pytest
 from tests.tools.swarm import CLIENTS, serve
 from tests.unit.control_api import make_swarm
+from tests.unit.local_raft import node, put
 
 from swarmnet.api.v1 import types_pb2 as types
 
@@ -149,3 +150,27 @@ async def test_no_client_has_to_downgrade_its_api_version(program: str, tmp_path
             "version", "--format", "{{.Client.APIVersion}} {{.Client.DefaultAPIVersion}}"
         )
     assert negotiated == default
+
+
+@pytest.mark.parametrize("program", CLIENTS)
+async def test_host_with_both_daemons_is_managed_by_name(program: str, tmp_path: Path) -> None:
+    swarm = make_swarm()
+    for index, name in ((3, "m1"), (4, "m2")):
+        put(swarm.state, node(f"w{index}", index, hostname=name, host_manager_id=f"node-{name}"))
+    put(swarm.state, types.Task(meta=types.Meta(id="t1"), service_id="svc-web", slot=1, node_id="node-w3"))
+
+    def changing_role() -> list[str]:
+        return [each.meta.id for each in swarm.state.all(types.Node) if each.desired_role]
+
+    async with serve(swarm, tmp_path, program) as docker:
+        for ref in ("m1", "self"):
+            assert await docker.words("node", "ps", "-q", ref) == ["t1"]
+        await docker.ask("node", "update", "--label-add", "a=b", "m2")
+        await docker.ask("node", "update", "--availability", "drain", "node-w4")
+        spec = (await docker.inspect("node", "inspect", "node-w4"))["Spec"]
+        assert spec == {"Labels": {"a": "b"}, "Role": "worker", "Availability": "drain"}
+        assert b"already a manager" in await docker.ask("node", "promote", "m2")
+        assert "ambiguous" in (await docker.run("node", "rm", "--force", "m2"))[2]
+        assert changing_role() == []
+        await docker.ask("node", "demote", "m2")
+        assert changing_role() == ["node-m2"]

@@ -81,11 +81,15 @@ class Swarm:
     def run_quick_start(self) -> None:
         """Follow the README's "Quick start"."""
         init, join, *others = readme_commands("Quick start")
+        if is_released := bool(os.environ.get("FROM_DEB")):  # releases up to 0.3.0 lack the option
+            init = init.replace(" --with-worker", "")
         join = join.replace("SWMTKN-1-…", re.search(r"SWMTKN-\S+", self.vm1.run(init))[0])
         # The manual's advice for slow hosts. The tests also freeze workers for longer than the default 15 s.
         self.vm1.run("swarmnet swarm update --dispatcher-heartbeat 30s")
-        self.on_both(lambda vm: vm.run(f"{join} --worker" if vm is self.vm1 else join))
-        if os.environ.get("FROM_DEB"):  # 0.1.0 and 0.2.0 cannot pull
+        self.vm2.run(join)
+        if is_released:
+            self.vm1.run(f"{join} --worker")
+            # 0.1.0 and 0.2.0 cannot pull
             others = [each.replace(" nginx", " host python3 -m http.server 80") for each in others]
         for command in others:
             self.vm1.run(command)

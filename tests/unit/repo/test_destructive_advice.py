@@ -127,6 +127,8 @@ REVIEWED: Final = {
         "manager/cluster/role_manager.py",
         "demoted: no swarmnet-worker",
     ): "A former manager's host has no worker.",
+    ("cli/commands/node.py", "The worker of {} stays"): "The manager is out of Raft, or `node rm` refuses.",
+    ("cli/commands/swarm/command.py", "conflicting options"): "Only names the option that was given.",
     ("host/node/renewal.py", "Run `swarmnet node rm {}`"): "A worker rejoined after a long outage.",
 }
 

@@ -12,6 +12,7 @@ import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.node_refs import host_ref, resolve_filters
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import parse_time
@@ -56,7 +57,7 @@ def events(
     """
     now = time.time()
     kinds = _kinds(filters)
-    wanted = Filter(filters, _matchers(_Hostnames(session.manager)))
+    wanted = Filter(resolve_filters(session, filters, host_ref), _matchers(_Hostnames(session.manager)))
     show = _line if not format_ else _renderer(format_)
     request = control_pb2.EventsRequest(types=kinds, follow=until is None or _is_future(until, now))
     request.since.CopyFrom(parse_time(since if since is not None else "0s", now))

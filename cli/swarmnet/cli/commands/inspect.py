@@ -14,6 +14,7 @@ from swarmnet.cli.commands import config, volume
 from swarmnet.cli.commands.blobs import blob_document
 from swarmnet.cli.commands.network import command as network
 from swarmnet.cli.commands.node import document as node_document
+from swarmnet.cli.commands.node_refs import find_node
 from swarmnet.cli.commands.service.document import service_document
 from swarmnet.cli.commands.service.show import find_service
 from swarmnet.cli.connection.session import Session
@@ -45,7 +46,7 @@ _KINDS: Final[Mapping[str, LookUp]] = {
     "network": network.inspect_one,
     "service": lambda session, ref: service_document(find_service(session, ref)),
     "task": _task,
-    "node": lambda session, ref: node_document(session.manager.GetNode(GetRequest(ref=ref))),
+    "node": lambda session, ref: node_document(find_node(session, ref)),
     "secret": lambda session, ref: blob_document(session.manager.GetSecret(GetRequest(ref=ref))),
     "config": config.inspect_one,
     _VOLUME: _volume,

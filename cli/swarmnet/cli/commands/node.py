@@ -10,6 +10,7 @@ import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.node_refs import SELF, find_node, host_ref, resolve_filters, worker_ref
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import rfc3339
 from swarmnet.cli.output.printing import (
@@ -32,7 +33,7 @@ from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import parse_pairs
 from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
 from swarmnet.cli.parsing.groups import CommandGroup
-from swarmnet.core.errors import NotFound
+from swarmnet.core.identity.hosts import NamedNode
 
 NODES: Final = Listing(
     {
@@ -98,24 +99,16 @@ def _state_name(node: types.Node) -> str:
 
 @click.group(cls=CommandGroup)
 def node() -> None:
-    """Manage swarm nodes."""
+    """Manage swarm nodes.
+
+    NODE is an ID, a hostname or `self`. The name of a host that runs both daemons means its worker, but its
+    manager in a role change. `rm` and `update --accept-certificate` need an ID for such a host.
+    """
 
 
 def _list(session: Session) -> list[control_pb2.NodeView]:
     request = control_pb2.ListNodesRequest()
     return list(session.manager.ListNodes(request).nodes)
-
-
-def _find(session: Session, ref: str) -> control_pb2.NodeView:
-    if ref == "self":
-        own_view = next((view for view in _list(session) if view.self), None)
-        if own_view is None:
-            raise NotFound(
-                "the manager is not in its own node list", hint="Give a node name from `swarmnet node ls`."
-            )
-        return own_view
-    request = control_pb2.GetRequest(ref=ref)
-    return session.manager.GetNode(request)
 
 
 @node.command()
@@ -148,7 +141,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 @click.pass_obj
 def ps(session: Session, *, nodes: tuple[str, ...], format_: str, quiet: bool, filters: tuple[str, ...],
        no_trunc: bool) -> None:  # fmt: skip
-    """List tasks running on one or more nodes, by default the current manager (`self`).
+    """List tasks running on one or more nodes, by default on the current manager's host (`self`).
 
     \b
     Example:
@@ -157,8 +150,10 @@ def ps(session: Session, *, nodes: tuple[str, ...], format_: str, quiet: bool, f
     from swarmnet.cli.commands.service.show import fetch_task_rows, print_tasks
     from swarmnet.cli.commands.service.view import TASK_FILTERS
 
-    matches = Filter(filters, TASK_FILTERS)
-    ids, errors = collect_results(nodes or ("self",), lambda ref: _find(session, ref).node.meta.id)
+    matches = Filter(resolve_filters(session, filters), TASK_FILTERS)
+    ids, errors = collect_results(
+        nodes or (SELF,), lambda ref: find_node(session, worker_ref(session, ref)).view.node.meta.id
+    )
     if ids:
         request = control_pb2.ListTasksRequest(nodes=ids)
         rows = filter(matches, fetch_task_rows(session, [session.manager.ListTasks(request)]))
@@ -174,16 +169,18 @@ def ps(session: Session, *, nodes: tuple[str, ...], format_: str, quiet: bool, f
 def inspect(session: Session, nodes: tuple[str, ...], pretty: bool, format_: str) -> None:
     """Display detailed information on one or more nodes. `self` is the current manager.
 
+    The name of a host that runs both daemons shows its worker, with the role and status of its manager.
+
     \b
     Example:
       swarmnet node inspect self --pretty
     """
     if not check_pretty(pretty, format_):
-        inspect_each(nodes, lambda ref: document(_find(session, ref)), format_)
+        inspect_each(nodes, lambda ref: document(find_node(session, ref)), format_)
         return
-    found, errors = collect_results(nodes, lambda ref: _find(session, ref))
-    for view in found:
-        print_pairs(_summary(view))
+    found, errors = collect_results(nodes, lambda ref: find_node(session, ref))
+    for each in found:
+        print_pairs(_summary(each))
         echo()
     exit_on_errors(errors)
 
@@ -232,7 +229,7 @@ def update(
       swarmnet node update --availability drain w1
     """
     request = control_pb2.UpdateNodeRequest(
-        ref=node_ref,
+        ref=(host_ref if role or accept_certificate else worker_ref)(session, node_ref),
         availability=_AVAILABILITIES[availability] if availability else None,
         labels=parse_pairs(labels, "--label-add"),
         remove_labels=remove_labels,
@@ -268,7 +265,7 @@ def demote(session: Session, nodes: tuple[str, ...]) -> None:
     """Demote one or more managers to workers.
 
     The demotion is refused if the remaining managers would have no quorum. The host's swarmnet-worker takes
-    over the node; if none is running, the node is shown as down.
+    over the node; if none is running, or it is already in the swarm, the node is shown as down.
 
     \b
     Example:
@@ -282,13 +279,20 @@ def _change_role(session: Session, ref: str, role: str) -> str:
 
     The request uses the node's ID, because a name could refer to another node by then.
     """
-    node = _find(session, ref).node
+    found = find_node(session, ref)
+    node = found.role_view.node
     if _desired_role_name(node) == role:
         return f"Node {node.meta.id} is already a {role}."
     request = control_pb2.UpdateNodeRequest(ref=node.meta.id, role=_ROLES[role])
     session.manager.UpdateNode(request)
     if role == "manager":
         return f"Node {ref} promoted to a manager in the swarm."
+    if found.manager is not None:
+        echo(
+            f"The worker of {ref} stays in the swarm. Once `swarmnet info --manager` there shows `demoted`, "
+            f"remove the manager's entry: `swarmnet node rm {node.meta.id}`.",
+            err=True,
+        )
     return f"Manager {ref} demoted in the swarm."
 
 
@@ -305,7 +309,7 @@ def rm(session: Session, nodes: tuple[str, ...], force: bool) -> None:
     """
 
     def remove(ref: str) -> str:
-        request = control_pb2.RemoveNodeRequest(ref=ref, force=force)
+        request = control_pb2.RemoveNodeRequest(ref=host_ref(session, ref), force=force)
         session.manager.RemoveNode(request)
         return ref
 
@@ -340,9 +344,9 @@ def _row(view: control_pb2.NodeView, same_host_as: str = "") -> Row:
     }
 
 
-def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
+def document(found: NamedNode) -> Mapping[str, Any]:
     """Return the `inspect` document of a node: docker's fields plus swarmnet's."""
-    node, capabilities = view.node, view.node.capabilities
+    node, capabilities, role_view = found.view.node, found.view.node.capabilities, found.role_view
     shown: dict[str, Any] = {
         "ID": node.meta.id,
         "Version": {"Index": node.meta.version},
@@ -350,7 +354,7 @@ def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
         "UpdatedAt": rfc3339(node.meta.updated_at),
         "Spec": {
             "Labels": sorted_map(node.labels),
-            "Role": _desired_role_name(node),
+            "Role": _desired_role_name(role_view.node),
             "Availability": _availability_name(node),
         },
         "Description": {
@@ -384,13 +388,13 @@ def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
             "Fenced": node.fenced,
         },
     }
-    if view.manager_status:
+    if role_view.manager_status:
         shown["ManagerStatus"] = {
-            "Leader": view.manager_status == "Leader",
-            "Reachability": "unreachable" if view.manager_status == "Unreachable" else "reachable",
-            "Addr": node.address,
-            "BootstrapAddr": node.bootstrap_address,
-            "Lock": view.lock,
+            "Leader": role_view.manager_status == "Leader",
+            "Reachability": "unreachable" if role_view.manager_status == "Unreachable" else "reachable",
+            "Addr": role_view.node.address,
+            "BootstrapAddr": role_view.node.bootstrap_address,
+            "Lock": role_view.lock,
         }
     return shown
 
@@ -412,8 +416,8 @@ def _role_summary(node: types.Node) -> str:
     return now if wanted == role_word(node) else f"{now} (becoming a {wanted})"
 
 
-def _summary(view: control_pb2.NodeView) -> list[tuple[str, object]]:
-    node, capabilities = view.node, view.node.capabilities
+def _summary(found: NamedNode) -> list[tuple[str, object]]:
+    node, capabilities, role_view = found.view.node, found.view.node.capabilities, found.role_view
     status = {
         "State": _state_name(node).capitalize(),
         "Message": status_message(node),
@@ -423,13 +427,15 @@ def _summary(view: control_pb2.NodeView) -> list[tuple[str, object]]:
     lines: list[tuple[str, object]] = [
         ("ID", node.meta.id),
         ("Hostname", node.hostname),
-        ("Role", _role_summary(node)),
+        ("Role", _role_summary(role_view.node)),
         ("Joined at", rfc3339(node.meta.created_at)),
         ("Labels", sorted_map(node.labels)),
         ("Status", status),
     ]
-    if view.manager_status:
-        return [*lines, ("Manager Status", view.manager_status)]
+    if role_view.manager_status:
+        lines.append(("Manager Status", role_view.manager_status))
+    if found.view.manager_status:
+        return lines
     if node.host_manager_id:
         lines.append(("Manager on its host", node.host_manager_id))
     if capabilities.network_only:

@@ -6,6 +6,7 @@ import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.node_refs import resolve_filters
 from swarmnet.cli.commands.service.show import print_tasks
 from swarmnet.cli.commands.service.view import HISTORY_PREFIX, TASK_FILTERS, task_rows
 from swarmnet.cli.connection.session import Session
@@ -26,7 +27,7 @@ def ps(session: Session, *, everything: bool, format_: str, quiet: bool, filters
     Example:
       swarmnet ps --filter node=w1 --format '{{.Name}} {{.CurrentState}}'
     """
-    matches = Filter(filters, TASK_FILTERS)
+    matches = Filter(resolve_filters(session, filters), TASK_FILTERS)
     answer = session.manager.ListTasks(control_pb2.ListTasksRequest())
     nodes = session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes
     tasks = [

@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 
 from swarmnet.api.v1 import control_pb2
+from swarmnet.cli.commands.node_refs import manager_ref
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.formatting import print_line
 from swarmnet.cli.output.printing import Listing, Row, echo, json_format_option, print_pairs
@@ -74,7 +75,7 @@ def transfer_leader(session: Session, node: str) -> None:
     Example:
       swarmnet raft transfer-leader m2
     """
-    request = control_pb2.TransferLeadershipRequest(ref=node)
+    request = control_pb2.TransferLeadershipRequest(ref=manager_ref(session, node))
     answer = session.manager.TransferLeadership(request)
     echo(f"Leader: {answer.leader_id}")
 

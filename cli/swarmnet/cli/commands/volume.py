@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from swarmnet.api.v1 import control_pb2, volumes_pb2
+from swarmnet.cli.commands.node_refs import resolve_filters, worker_ref
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import (
     Listing,
@@ -69,7 +70,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
       swarmnet volume ls --filter dangling=true
     """
     del no_trunc  # as in docker, names are never truncated
-    matches = Filter(filters, _FILTERS)
+    matches = Filter(resolve_filters(session, filters), _FILTERS)
     answer = session.manager.ListVolumes(control_pb2.ListVolumesRequest())
     for warning in answer.warnings:
         echo(f"Warning: {warning}", err=True)
@@ -104,7 +105,7 @@ def inspect(session: Session, volumes: tuple[str, ...], node: str, format_: str)
 
 def inspect_one(session: Session, name: str, node: str = "") -> Mapping[str, Any]:
     """Return the `inspect` document of a volume, optionally restricted to one node."""
-    volume = session.manager.GetVolume(control_pb2.VolumeRequest(ref=name, node=node))
+    volume = session.manager.GetVolume(control_pb2.VolumeRequest(ref=name, node=worker_ref(session, node)))
     return {
         "Name": volume.name,
         "Driver": _driver(volume),
@@ -131,7 +132,7 @@ def rm(session: Session, volumes: tuple[str, ...], node: str, force: bool) -> No
     """
 
     def remove(name: str) -> str:
-        session.manager.RemoveVolume(control_pb2.VolumeRequest(ref=name, node=node))
+        session.manager.RemoveVolume(control_pb2.VolumeRequest(ref=name, node=worker_ref(session, node)))
         return name
 
     act_on_each(volumes, remove, force=force)

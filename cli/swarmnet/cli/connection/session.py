@@ -47,6 +47,10 @@ class Session:
         """The address of this host's manager."""
         return f"unix://{self.run_dir}/manager.sock"
 
+    def local(self) -> Session:
+        """Return a new session with this host's manager, whichever managers are selected."""
+        return Session(self._environment, self.local_manager)
+
     @property
     def local_run_dir(self) -> str:
         """The local run directory if commands go to this host's manager, or else an empty string."""

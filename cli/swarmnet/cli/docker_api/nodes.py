@@ -19,7 +19,8 @@ from swarmnet.cli.docker_api.gateway import (
     version_of,
 )
 from swarmnet.core.docker.filters import select
-from swarmnet.core.docker.nodes import CHOICES, FILTERS, node_document, node_update
+from swarmnet.core.docker.nodes import CHOICES, FILTERS, named_document, node_document, node_update
+from swarmnet.core.identity.hosts import NamedNode, named_node
 
 ROUTES: Final = web.RouteTableDef()
 _ROOT_S: Final = 1.0
@@ -48,10 +49,16 @@ async def _root(gateway: Gateway) -> str:
 
 @ROUTES.get("/nodes/{ref}")
 async def get_node(request: web.Request) -> web.Response:
-    swarm = gateway_of(request).swarm
-    view = await swarm.GetNode(control.GetRequest(ref=request.match_info["ref"]))
+    swarm, ref = gateway_of(request).swarm, request.match_info["ref"]
+    found = await _with_manager(gateway_of(request), ref, await swarm.GetNode(control.GetRequest(ref=ref)))
     cluster = await swarm.GetCluster(control.GetClusterRequest())
-    return json_response(node_document(view, cluster.cluster.root_certificate_pem))
+    return json_response(named_document(found, cluster.cluster.root_certificate_pem))
+
+
+async def _with_manager(gateway: Gateway, ref: str, view: control.NodeView) -> NamedNode:
+    if not view.node.host_manager_id:
+        return NamedNode(view)
+    return named_node(ref, view, (await gateway.swarm.ListNodes(control.ListNodesRequest())).nodes)
 
 
 @ROUTES.post("/nodes/{ref}/update")
@@ -59,7 +66,8 @@ async def update_node(request: web.Request) -> web.Response:
     swarm, ref, version = gateway_of(request).swarm, request.match_info["ref"], version_of(request, "node")
     body = await body_of(request)
     current = await swarm.GetNode(control.GetRequest(ref=ref))
-    await swarm.UpdateNode(node_update(current.node.meta.id, version, body, current.node))
+    manager = (await _with_manager(gateway_of(request), current.node.hostname, current)).manager
+    await swarm.UpdateNode(node_update(ref, version, body, current.node, manager.node if manager else None))
     return web.Response()
 
 

@@ -25,6 +25,7 @@ from swarmnet.core.docker.streams import error_frame, log_frame, parse_timestamp
 from swarmnet.core.docker.tasks import CHOICES, task_document, task_filters
 from swarmnet.core.docker.versions import NEWEST, Version, split_path
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
+from swarmnet.core.identity.hosts import worker_id_on_host
 
 ROUTES: Final = web.RouteTableDef()
 _WAITING: Final = "_up-to-date"
@@ -44,6 +45,9 @@ async def list_tasks(request: web.Request) -> web.Response:
     if _WAITING in filters:
         await asyncio.sleep(_PAUSE_S)
     services, nodes = filters.get("service", []), filters.get("node", [])
+    if nodes:  # Docker's client turns `self` into the manager's ID
+        views = (await swarm.ListNodes(control.ListNodesRequest())).nodes
+        nodes = [worker_id_on_host(each, views) for each in nodes]
     known, listed = await asyncio.gather(  # sent as one batch
         swarm.ListServices(control.ListRequest(names=services)),
         swarm.ListTasks(control.ListTasksRequest(services=services, nodes=nodes)),

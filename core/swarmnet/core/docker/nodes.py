@@ -12,6 +12,7 @@ from swarmnet.core.docker.http_errors import with_docker_commands
 from swarmnet.core.docker.json_fields import Fields, reject_unread_fields
 from swarmnet.core.docker.objects import Document, enum_name, meta, ordered
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.identity.hosts import NamedNode
 from swarmnet.core.text.hostport import host_of
 
 V = TypeVar("V", bound=int)
@@ -78,6 +79,24 @@ def node_document(view: control.NodeView, root_pem: str = "") -> Document:
     return document
 
 
+def named_document(found: NamedNode, root_pem: str) -> Document:
+    """Return a node's document. A host with both daemons is its worker, with its manager's role and status.
+
+    Docker's client inspects by name, then sends the spec back by ID. The spec's Name shows that such an
+    update is for the host, so that `docker node demote` differs from an update of the worker alone.
+    """
+    document = node_document(found.view, root_pem)
+    if found.manager is not None:
+        manager = node_document(found.manager)
+        document["Spec"] |= {"Name": _host_spec_name(found.view.node), "Role": manager["Spec"]["Role"]}
+        document |= {key: manager[key] for key in manager.keys() & {"ManagerStatus"}}
+    return document
+
+
+def _host_spec_name(node: types.Node) -> str:
+    return f"{node.hostname} (manager and worker)"
+
+
 def _generic(capabilities: types.NodeCapabilities) -> Iterator[Document]:
     for resource in capabilities.generic_resources:
         for name in resource.names:
@@ -91,12 +110,17 @@ def join_address(manager: types.Node) -> str:
     return manager.bootstrap_address or manager.address
 
 
-def node_update(ref: str, version: int, document: object, current: types.Node) -> control.UpdateNodeRequest:
-    """Build the request that changes the node `current` to match `document`, a complete Docker NodeSpec."""
+def node_update(
+    ref: str, version: int, document: object, current: types.Node, manager: types.Node | None = None
+) -> control.UpdateNodeRequest:
+    """Build the request that changes the node `current` to match `document`, a complete Docker NodeSpec.
+
+    `ref` is how the client referred to the node. `manager` shares its host and its name.
+    """
     body = Fields(document)
     labels = body.labels("Labels")
     request = control.UpdateNodeRequest(
-        ref=ref,
+        ref=current.meta.id,
         labels=labels,
         remove_labels=[name for name in current.labels if name not in labels],
         version=version,
@@ -104,9 +128,13 @@ def node_update(ref: str, version: int, document: object, current: types.Node) -
     if availability := body.text("Availability"):
         request.availability = _parse_choice(_AVAILABILITIES, availability, "availability")
     role = _parse_choice(_ROLES, body.text("Role"), "role")
-    if role != (current.desired_role or current.role):
-        request.role = role
-    if body.text("Name") not in ("", current.hostname):
+    name = body.text("Name")
+    if manager is None:
+        if role != (current.desired_role or current.role):
+            request.role = role
+    elif role != manager.role and (ref == current.hostname or name == _host_spec_name(current)):
+        request.ref, request.role = current.hostname, role
+    if name not in ("", current.hostname, _host_spec_name(current)):
         raise InvalidArgument("a node's name is its hostname", hint="Omit Name, or use a label.")
     body.ignore("Id", "Version")  # dashboards repeat the node's identity
     reject_unread_fields(body, "nodes")

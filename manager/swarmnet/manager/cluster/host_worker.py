@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 import structlog
@@ -17,7 +18,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.host.node.channel import await_response, node_channel
 from swarmnet.host.node.identity import Identity
-from swarmnet.manager.store import Store
+from swarmnet.manager.store import Store, Subscription
 
 log = structlog.get_logger()
 _POLL_S: Final = 5.0
@@ -53,16 +54,32 @@ class HostWorker:
 
     async def run(self) -> None:
         """Poll the local worker every few seconds, logging each distinct error once. Never returns."""
-        while True:
-            try:
-                await self.poll()
-                self._last_error = ""
-            except SwarmnetError as error:
-                self._missed_polls = 0
-                if error.message != self._last_error:
-                    log.info("failed to report the worker on this host", error=error.message)
-                self._last_error = error.message
-            await asyncio.sleep(_POLL_S)
+        with self._store.subscribe(types.Node) as changes:
+            while True:
+                try:
+                    await self.poll()
+                    self._last_error = ""
+                except SwarmnetError as error:
+                    self._missed_polls = 0
+                    if error.message != self._last_error:
+                        log.info("failed to report the worker on this host", error=error.message)
+                    self._last_error = error.message
+                await self._wait_for_next_poll(changes)
+
+    async def _wait_for_next_poll(self, changes: Subscription) -> None:
+        """Wait for one interval, or less if a worker may have joined: its name is ambiguous until then."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_POLL_S):
+                while (events := await changes.next()) is not None:
+                    # Early polls must not use up the time that a silent worker is allowed.
+                    if not self._missed_polls and any(self._may_be_local(each.new) for each in events):
+                        return
+
+    def _may_be_local(self, node: object) -> bool:
+        me = self._store.state.get(types.Node, self._manager_id)
+        if me is None or not isinstance(node, types.Node):
+            return False
+        return node.hostname == me.hostname and not node.host_manager_id
 
     async def poll(self) -> None:
         """Query the worker on this host, and report to the leader if it differs from the recorded one.

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NoReturn, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NotFound
+from swarmnet.core.identity import hosts
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_display import is_starting, task_name
 from swarmnet.core.orchestrator.task_table import find_task
@@ -33,7 +34,22 @@ def service(reader: Reader, ref: str) -> types.Service:
 
 
 def node(reader: Reader, ref: str) -> types.Node:
-    return _find(reader, types.Node, ref) or _raise_not_found(f"no such node: {ref}", "node ls")
+    """Find a node. The name of a host with both daemons means its worker."""
+    return _node(reader, ref, hosts.prefer_worker)
+
+
+def manager_node(reader: Reader, ref: str) -> types.Node:
+    """Find a node. The name of a host with both daemons means its manager."""
+    return _node(reader, ref, hosts.prefer_manager)
+
+
+def exact_node(reader: Reader, ref: str) -> types.Node:
+    """Find a node. The name of a host with both daemons is ambiguous."""
+    return _node(reader, ref, list)
+
+
+def _node(reader: Reader, ref: str, narrow: Callable[[list[types.Node]], list[types.Node]]) -> types.Node:
+    return _find(reader, types.Node, ref, narrow) or _raise_not_found(f"no such node: {ref}", "node ls")
 
 
 def task(state: State, ref: str) -> types.Task:
@@ -77,11 +93,12 @@ def title(state: State, task: types.Task) -> str:
     return task_name(owner.spec.name, task.slot, task.node_id) if owner is not None else ""
 
 
-def _find(reader: Reader, kind: type[T], ref: str) -> T | None:
+def _find(reader: Reader, kind: type[T], ref: str, narrow: Callable[[list[T]], list[T]] = list) -> T | None:
     if (exact := reader.peek(kind, ref)) is not None:
         return exact
     if named := list(reader.named(kind, ref)):
-        return _single_match(named, ref, "name")
+        preferred = narrow(named)
+        return preferred[0] if len(preferred) == 1 else _single_match(named, ref, "name")
     everything = reader.scan(kind) if isinstance(reader, Transaction) else reader.all(kind)
     return _single_match(
         [each for each in everything if ref and each.meta.id.startswith(ref)], ref, "ID prefix"
@@ -101,6 +118,8 @@ def _describe_match(match: T) -> str:
     """Return an object's ID, plus the role for a node, since a host's manager and worker share a name."""
     if not isinstance(match, types.Node):
         return match.meta.id
+    if match.demoted:
+        return f"{match.meta.id} (demoted manager)"
     return f"{match.meta.id} ({'manager' if match.role == types.ROLE_MANAGER else 'worker'})"
 
 

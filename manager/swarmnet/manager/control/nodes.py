@@ -5,6 +5,7 @@ from __future__ import annotations
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.identity.hosts import is_host_name
 from swarmnet.core.ids import check_name
 from swarmnet.core.store.calls import call_of, first_applied
 from swarmnet.core.store.state import Transaction
@@ -39,7 +40,7 @@ class NodeHandlers(HandlerGroup):
             leads = managers.leader_id() == node.meta.id
             view.manager_status = "Leader" if leads else "Reachable" if reachable else "Unreachable"
             view.node.state = types.NODE_STATE_READY if leads or reachable else types.NODE_STATE_DOWN
-            view.self = node.meta.id == self._context.node_id
+            view.self = node.meta.id == (current_caller().via or self._context.node_id)
             if (cluster := self._store.state.cluster()) is not None:
                 view.lock = lock_status(cluster, node)
         return view
@@ -59,9 +60,10 @@ class NodeHandlers(HandlerGroup):
                 hint="Use `swarmnet node update --availability drain --force NODE`.",
             )
         call = call_of(request)
+        find = lookup.exact_node if request.accept_certificate else lookup.node
 
         def decide(transaction: Transaction) -> types.Node:
-            node = transaction.edit(lookup.node(transaction, request.ref))
+            node = transaction.edit(find(transaction, request.ref))
             if first_applied(self._store.state, call, node):  # a retry of an applied update
                 return node
             check_version(node, request.version, f"node {node.hostname}")
@@ -70,9 +72,8 @@ class NodeHandlers(HandlerGroup):
                 if node.unconfirmed:
                     node.unconfirmed, node.message = False, STRANDED_MESSAGE if node.stranded else ""
                 _update_forced_drain(transaction, node, force=request.force)
-            if request.HasField("role") and request.role != wanted_role(node):
-                self._check_role_change(transaction, node)
-                node.desired_role = request.role
+            if request.HasField("role"):
+                self._request_role(transaction, node, request)
             for key in request.remove_labels:
                 node.labels.pop(key, None)
             node.labels.update(request.labels)
@@ -86,7 +87,7 @@ class NodeHandlers(HandlerGroup):
         self, request: control.RemoveNodeRequest, context: object
     ) -> control.RemoveNodeResponse:
         """Remove a node. With force, first remove a dead manager from Raft, where it counts toward quorum."""
-        node = lookup.node(self._store.state, request.ref)
+        node = lookup.exact_node(self._store.state, request.ref)
         if self._context.managers.is_member(node.meta.id):
             self._check_manager_removable(node, force=request.force)
             await self._context.managers.remove(node.meta.id)
@@ -133,6 +134,18 @@ class NodeHandlers(HandlerGroup):
         if request.accept_certificate:
             node.ClearField("listed_keys")
             transaction.add_event(self._action_event("node-certificate-accept", subject))
+
+    def _request_role(
+        self, transaction: Transaction, node: types.Node, request: control.UpdateNodeRequest
+    ) -> None:
+        """Set the desired role of the node being edited, or of its manager if the request names both."""
+        manager = transaction.peek(types.Node, node.host_manager_id)
+        if manager is not None and is_host_name(request.ref, node, manager):
+            node = transaction.edit(manager)
+        if request.role != wanted_role(node):
+            self._check_role_change(transaction, node)
+            node.desired_role = request.role
+            transaction.put(node)
 
     def _check_role_change(self, transaction: Transaction, node: types.Node) -> None:
         """Raise FailedPrecondition unless the node's desired role can be switched to the other role."""

@@ -116,7 +116,7 @@ class RaftHandlers(HandlerGroup):
     async def TransferLeadership(
         self, request: control.TransferLeadershipRequest, context: object
     ) -> control.TransferLeadershipResponse:
-        target = lookup.node(self._store.state, request.ref).meta.id if request.ref else None
+        target = lookup.manager_node(self._store.state, request.ref).meta.id if request.ref else None
         if target is not None and not self._context.managers.is_member(target):
             raise FailedPrecondition(
                 f"node {request.ref} is not a manager",

@@ -24,6 +24,10 @@ _MAX_NAMED: Final = 3
 _MAX_REASON_CHARS: Final = 1000
 _WORKER_ON_MANAGER_HOST: Final = types.Node(role=types.ROLE_WORKER, host_manager_id="any")
 _FOR_MANAGERS: Final = "managers run no tasks, so join swarmnet-worker on a manager's host"
+_ADD_WORKER: Final = (
+    "managers run no tasks, so run `swarmnet swarm join --worker` on any host, also a manager's, with the "
+    "token and address from `swarmnet swarm join-token worker`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,5 +290,6 @@ def fits(needs: Requirements, node: types.Node) -> bool:
 
 def no_suitable_node(reasons: Sequence[str]) -> str:
     """Return the status message for a task that no node is suitable for."""
-    reason = "; ".join(reasons) or "the swarm has no workers"
-    return f"no suitable node ({reason[:_MAX_REASON_CHARS]})"
+    if not reasons:
+        return f"no suitable node (the swarm has no workers): {_ADD_WORKER}"
+    return f"no suitable node ({'; '.join(reasons)[:_MAX_REASON_CHARS]})"

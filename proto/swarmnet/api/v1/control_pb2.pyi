@@ -752,7 +752,7 @@ class NodeView(_message.Message):
     manager_status: _builtins.str
     """"Leader", "Reachable", "Unreachable", or empty for a worker"""
     self: _builtins.bool
-    """true for the manager that handled the call"""
+    """true for the manager that the client called"""
     lock: _builtins.str
     """for a manager, if autolock was ever enabled: "current" if its disk uses the latest lock setting, else
     "behind"

@@ -36,6 +36,10 @@ class ControlStub:
     A `ref` field identifies an object by ID, name or unique ID prefix, tried in that order. A call fails with
     NOT_FOUND if nothing matches, and with INVALID_ARGUMENT if several objects do.
 
+    The name that a manager shares with the worker on its host (see Node.host_manager_id) means the worker. It
+    means the manager in TransferLeadership and for the `role` of UpdateNode, which still checks the worker's
+    version and returns the worker. It is ambiguous in RemoveNode and with `accept_certificate`.
+
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
     next.
@@ -321,6 +325,10 @@ class ControlAsyncStub(ControlStub):
     A `ref` field identifies an object by ID, name or unique ID prefix, tried in that order. A call fails with
     NOT_FOUND if nothing matches, and with INVALID_ARGUMENT if several objects do.
 
+    The name that a manager shares with the worker on its host (see Node.host_manager_id) means the worker. It
+    means the manager in TransferLeadership and for the `role` of UpdateNode, which still checks the worker's
+    version and returns the worker. It is ambiguous in RemoveNode and with `accept_certificate`.
+
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
     next.
@@ -601,6 +609,10 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
 
     A `ref` field identifies an object by ID, name or unique ID prefix, tried in that order. A call fails with
     NOT_FOUND if nothing matches, and with INVALID_ARGUMENT if several objects do.
+
+    The name that a manager shares with the worker on its host (see Node.host_manager_id) means the worker. It
+    means the manager in TransferLeadership and for the `role` of UpdateNode, which still checks the worker's
+    version and returns the worker. It is ambiguous in RemoveNode and with `accept_certificate`.
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do

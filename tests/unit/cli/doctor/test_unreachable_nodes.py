@@ -12,6 +12,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands import node
 from swarmnet.cli.doctor import host_checks
 from swarmnet.cli.doctor.swarm_health import Swarm, findings
+from swarmnet.core.identity.hosts import NamedNode
 
 WHY = "no interface here has 192.0.2.1"
 
@@ -39,7 +40,7 @@ def test_duplicate_hostname_is_shown_with_its_fix() -> None:
     assert node._row(view)["Status"] == "Ready"
     assert node._row(view)["NameTaken"] == "yes"
     raft = control.RaftStatus(leader_id="m", members=[control.RaftMemberStatus(node_id="m", reachable=True)])
-    assert "--accept-name" in node.document(view)["Status"]["Message"]
+    assert "--accept-name" in node.document(NamedNode(view))["Status"]["Message"]
     states = {each.subject: each for each in findings(Swarm(raft, nodes=[view]), 0)}
     assert (states["workers"].state, states["workers' names"].state) == ("ok", "warning")
     assert f"`swarmnet node update --accept-name {taken.meta.id}`" in states["workers' names"].fix

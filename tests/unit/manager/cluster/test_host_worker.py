@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 
 import pytest
-from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, make_api, make_swarm
+from tests.timeouts import TIMEOUT_S
+from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, make_api, make_swarm, named
 from tests.unit.local_raft import edit, put, remove
 from tests.unit.local_raft import node as worker
 
@@ -144,3 +146,20 @@ async def test_report_of_a_manager_or_unknown_node_is_ignored() -> None:
     for worker_id in ("node-m2", "nobody", ""):
         await api.ReportHostWorker(control.ReportHostWorkerRequest(worker_id=worker_id), NO_CONTEXT)
         assert on_hosts(swarm) == {}
+
+
+async def test_joining_worker_is_reported_before_the_next_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmnet.manager.cluster.host_worker._POLL_S", 3600)
+    swarm, reported, answers = make_swarm(), asyncio.Queue[str](), [NONE, W1]
+
+    async def ask() -> local.LocalInfo:
+        if answers[0] is NONE:
+            await named("UpdateNode", "node-w1", labels={"a": "b"})(make_api(swarm, FakeManagers()))
+        return answers.pop(0)
+
+    edit(swarm.state, types.Node, "node-w1", lambda node: setattr(node, "hostname", "m1"))
+    polling = asyncio.create_task(HostWorker(HERE, CLUSTER, swarm, ask=ask, report=reported.put).run())
+    try:
+        assert await asyncio.wait_for(reported.get(), TIMEOUT_S) == "node-w1"
+    finally:
+        polling.cancel()

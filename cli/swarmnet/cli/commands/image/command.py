@@ -12,6 +12,7 @@ from swarmnet.api.v1 import control_pb2, images_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.image.archives import Source, open_source
 from swarmnet.cli.commands.image.upload import Send, Upload, manager_sender
+from swarmnet.cli.commands.node_refs import resolve_filters, worker_ref
 from swarmnet.cli.connection.daemons import Daemon, find_daemon, running_daemons
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import ago
@@ -104,7 +105,9 @@ def _upload(loading: Upload, source: Source, *, hidden: bool) -> None:
 def _target_nodes(session: Session, refs: Sequence[str]) -> dict[str, str]:
     """Return hostnames by ID of the named nodes, or of all ready workers. Warn about skipped workers."""
     if refs:
-        found = [session.manager.GetNode(control_pb2.GetRequest(ref=ref)).node for ref in refs]
+        found = [
+            session.manager.GetNode(control_pb2.GetRequest(ref=worker_ref(session, ref))).node for ref in refs
+        ]
         return {each.meta.id: each.hostname for each in found}
     listed = session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes
     workers = [each.node for each in listed if each.node.role == types.ROLE_WORKER]
@@ -146,7 +149,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
     Example:
       swarmnet image ls --filter node=w1
     """
-    matches = Filter(filters, _FILTERS)
+    matches = Filter(resolve_filters(session, filters), _FILTERS)
     if (worker := _local_worker(session)) is not None:
         images = list(worker.manage_images(images_pb2.ImagesQuestion()).images)
     else:
@@ -199,7 +202,7 @@ def rm(session: Session, images: tuple[str, ...], node: str) -> None:
         if worker is not None:
             worker.manage_images(images_pb2.ImagesQuestion(remove=name))
         else:
-            session.manager.RemoveImage(control_pb2.ImageRequest(ref=name, node=node))
+            session.manager.RemoveImage(control_pb2.ImageRequest(ref=name, node=worker_ref(session, node)))
         return name
 
     act_on_each(images, remove)

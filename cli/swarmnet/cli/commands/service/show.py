@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import click
 
 from swarmnet.api.v1 import control_pb2
+from swarmnet.cli.commands.node_refs import resolve_filters
 from swarmnet.cli.commands.service.document import service_document, service_summary
 from swarmnet.cli.commands.service.view import (
     SERVICE_FILTERS,
@@ -70,7 +71,7 @@ def ps(session: Session, *, services: tuple[str, ...], format_: str, quiet: bool
     Example:
       swarmnet service ps web --no-trunc
     """
-    matches = Filter(filters, TASK_FILTERS)
+    matches = Filter(resolve_filters(session, filters), TASK_FILTERS)
     requests = (control_pb2.ListTasksRequest(services=[ref]) for ref in services)
     answers, errors = collect_results(requests, session.manager.ListTasks)
     if answers:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
@@ -14,6 +15,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.swarm import backup
 from swarmnet.cli.commands.swarm.ca import ca
 from swarmnet.cli.commands.swarm.credentials import credentials
+from swarmnet.cli.commands.swarm.host_worker import find_idle_worker, join_worker, with_worker_option
 from swarmnet.cli.commands.swarm.key_files import find_key, read_key
 from swarmnet.cli.commands.swarm.lock import (
     autolock_option,
@@ -35,6 +37,10 @@ if TYPE_CHECKING:
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _ROLES: Final = {"worker": types.ROLE_WORKER, "manager": types.ROLE_MANAGER}
+_NO_WORKER: Final = (
+    "Managers run no tasks. To run tasks on this host, start swarmnet-worker and run the join command here\n"
+    "with --worker. 'swarmnet swarm init --with-worker' includes that join."
+)
 
 
 def _time(flag: str, what: str, default: str) -> tuple[Callable[[_F], _F], Callable[[_F], _F]]:
@@ -73,6 +79,7 @@ swarm.add_command(credentials)
 
 
 @swarm.command()
+@with_worker_option
 @_rotation_period[0]
 @_rotation_deadline[0]
 @_cert_expiry[0]
@@ -95,8 +102,11 @@ def init(
     prefix: str,
     autolock: bool | None,
     force_new_cluster: bool,
+    with_worker: bool,
 ) -> None:
     """Initialize a swarm, with this host's swarmnet-manager as its first manager.
+
+    Managers run no tasks. With --with-worker, this host's swarmnet-worker joins the new swarm and runs them.
 
     With --force-new-cluster, a manager whose swarm has permanently lost its quorum becomes the only manager,
     keeping its current state. Use it once, on the manager with the latest log entry (see `swarmnet raft
@@ -106,8 +116,14 @@ def init(
 
     \b
     Example:
+      swarmnet swarm init --with-worker
       swarmnet swarm init --autolock
     """
+    if with_worker and force_new_cluster:
+        raise InvalidArgument(
+            "conflicting options: --with-worker and --force-new-cluster",
+            hint="Omit --with-worker: a recovered swarm keeps its workers.",
+        )
     request = local_pb2.InitRequest(
         key_rotation_period=key_rotation_period,
         key_rotation_deadline=key_rotation_deadline,
@@ -118,7 +134,9 @@ def init(
         autolock=bool(autolock),
         force_new_cluster=force_new_cluster,
     )
-    answer = find_daemon(session.run_dir, "manager").call(lambda daemon: daemon.Init, request)
+    manager = find_daemon(session.run_dir, "manager")
+    worker = find_idle_worker(session, "omit --with-worker") if with_worker else None
+    answer = manager.call(lambda daemon: daemon.Init, request)
     if force_new_cluster:
         _print_recovered(answer)
         return
@@ -127,9 +145,15 @@ def init(
     echo(
         "To add a manager to this swarm, run 'swarmnet swarm join-token manager' and follow the instructions."
     )
-    if autolock:
-        echo()
-        print_unlock_key(fetch_unlock_key(session))
+    with closing(session.local()) as local:
+        if autolock:  # first, so that a failed join cannot hide the key
+            echo()
+            print_unlock_key(fetch_unlock_key(local))
+        if worker is None:
+            echo(f"\n{_NO_WORKER}", err=True)
+        else:
+            echo()
+            join_worker(local, worker, answer.node_id, answer.address)
 
 
 def _print_recovered(answer: local_pb2.InitResponse) -> None:
@@ -166,11 +190,20 @@ def _print_join(role: str, token: str, address: str) -> None:
 )
 @_daemon_options[0]
 @_daemon_options[1]
+@with_worker_option
 @click.pass_obj
 def join(
-    session: Session, *, addresses: tuple[str, ...], token: str, token_file: str, kind: Kind | None
+    session: Session,
+    *,
+    addresses: tuple[str, ...],
+    token: str,
+    token_file: str,
+    kind: Kind | None,
+    with_worker: bool,
 ) -> None:
     """Join a swarm as a worker or manager. The token must match this host's daemon.
+
+    With --with-worker and a manager token, this host's manager joins, and then its worker.
 
     The token is a secret. Use --token-file to hide it from other users, who can read command lines.
 
@@ -178,10 +211,19 @@ def join(
     Example:
       swarmnet swarm join --token-file token.txt 10.0.0.11:2378
     """
+    if with_worker and kind == "worker":
+        raise InvalidArgument(
+            "conflicting options: --with-worker and --worker",
+            hint="Use --with-worker and a manager token to join both daemons, or --worker for the worker.",
+        )
     request = local_pb2.JoinRequest(token=_read_token(token, token_file), addresses=addresses)
-    daemon = find_daemon(session.run_dir, kind)
-    daemon.call(lambda local: local.Join, request)
+    daemon = find_daemon(session.run_dir, "manager" if with_worker else kind)
+    worker = find_idle_worker(session, "use --manager instead of --with-worker") if with_worker else None
+    answer = daemon.call(lambda local: local.Join, request)
     echo(f"This node joined a swarm as a {daemon.kind}.")
+    if worker is not None:
+        with closing(session.local()) as local:
+            join_worker(local, worker, answer.node_id, addresses[0])
 
 
 @swarm.command()

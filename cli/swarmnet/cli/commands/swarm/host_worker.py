@@ -1,0 +1,77 @@
+"""`--with-worker`: joining this host's worker to the swarm of this host's manager."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from typing import Final
+
+import click
+
+from swarmnet.api.v1 import control_pb2, local_pb2
+from swarmnet.cli.connection.daemons import Daemon, find_daemon
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.printing import echo
+from swarmnet.core.errors import FailedPrecondition, SwarmnetError
+
+_REPORT_S: Final = 15.0
+_POLL_S: Final = 0.05
+
+with_worker_option = click.option(
+    "--with-worker", is_flag=True, help="Also join this host's swarmnet-worker, so that the host runs tasks."
+)
+
+
+def find_idle_worker(session: Session, alternative: str) -> Daemon:
+    """Return this host's worker. If it cannot join a swarm, raise an error that offers `alternative`."""
+    try:
+        worker = find_daemon(session.run_dir, "worker")
+        info = worker.call(lambda local: local.GetInfo, local_pb2.GetInfoRequest())
+    except SwarmnetError as error:
+        error.hint = f"{error.hint}\nNothing was changed. Start swarmnet-worker, or {alternative}.".lstrip()
+        raise
+    if info.cluster_store:
+        raise FailedPrecondition(
+            "cannot use --with-worker: this host's worker uses a cluster store",
+            hint=f"Restart swarmnet-worker without --cluster-store, or {alternative}.",
+        )
+    if info.node_id or info.state == "pending":
+        raise FailedPrecondition(
+            "cannot use --with-worker: this host's worker is already part of a swarm",
+            hint=f"To keep it there, {alternative}. Otherwise run `swarmnet swarm leave --worker` first, "
+            "which stops its tasks.",
+        )
+    return worker
+
+
+def join_worker(local: Session, worker: Daemon, manager_id: str, address: str) -> None:
+    """Join the worker to the swarm of this host's manager. An error says how to finish, at `address`."""
+    try:
+        tokens = local.manager.GetJoinTokens(control_pb2.GetJoinTokensRequest())
+        address = tokens.manager_address
+        request = local_pb2.JoinRequest(token=tokens.worker, addresses=[address])
+        joined = worker.call(lambda daemon: daemon.Join, request)
+    except SwarmnetError as error:
+        error.message = f"this host's manager is in the swarm, but its worker failed to join: {error.message}"
+        error.hint = (
+            f"{error.hint}\nUnless `swarmnet info --worker` shows that it has joined since, finish with:\n"
+            "    swarmnet swarm join-token -q worker | "
+            f"swarmnet swarm join --worker --token - {shlex.quote(address)}"
+        ).lstrip()
+        raise
+    echo(f"This host's worker ({joined.node_id}) joined the swarm.")
+    if why := _wait_for_report(local, joined.node_id, manager_id):
+        echo(f"Warning: node commands may need the worker's ID for now: {why}", err=True)
+
+
+def _wait_for_report(local: Session, worker_id: str, manager_id: str) -> str:
+    """Wait until the swarm knows that the two nodes share a host. Return why not, or an empty string."""
+    deadline, request = time.monotonic() + _REPORT_S, control_pb2.GetRequest(ref=worker_id)
+    try:
+        while local.manager.GetNode(request).node.host_manager_id != manager_id:
+            if time.monotonic() > deadline:
+                return "the manager has not reported the worker on its host"
+            time.sleep(_POLL_S)
+    except SwarmnetError as error:
+        return error.message
+    return ""
