@@ -101,6 +101,9 @@ _SECTIONS: Final[Mapping[str, Mapping[str, _Lazy]]] = {
         "completion": _Lazy(
             "swarmnet.cli.commands.completion:completion", "Generate a shell completion script."
         ),
+        "systemd-units": _Lazy(
+            "swarmnet.cli.commands.systemd.command:systemd_units", "Write systemd units for the daemons."
+        ),
     },
 }
 _COMMANDS: Final = {name: lazy for section in _SECTIONS.values() for name, lazy in section.items()}
