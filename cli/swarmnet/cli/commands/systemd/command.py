@@ -11,7 +11,6 @@ import click
 from swarmnet.cli.commands.systemd.units import find_environment, render_files
 from swarmnet.cli.output.printing import echo
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
-from swarmnet.host.system.files import replace_file
 
 
 @click.command("systemd-units")
@@ -65,8 +64,9 @@ def _write(files: Mapping[Path, bytes]) -> None:
     try:
         for path in files:
             path.parent.mkdir(parents=True, exist_ok=True)
+        for path, content in files.items():
+            temporary = path.with_name(f".{path.name}.new")
+            temporary.write_bytes(content)
+            temporary.replace(path)
     finally:
         os.umask(previous)
-    for path, content in files.items():
-        replace_file(path, content)
-        path.chmod(0o644)
