@@ -18,7 +18,8 @@ UNKNOWN: Final = 0
 V0_1: Final = 1
 V0_2: Final = 2
 V0_3: Final = 3
-CURRENT: Final = V0_3
+V0_4: Final = 4
+CURRENT: Final = V0_4
 """The highest version that this release supports."""
 _MINORS: Final = 1000
 

@@ -93,12 +93,12 @@ def test_supported_version_is_inferred_for_each_release(version: int) -> None:
     ],
 )
 def test_version_rises_to_what_every_node_supports(other: types.Node, expected: int) -> None:
-    state = swarm(manager("m1", V0_3), other)
+    state = swarm(manager("m1", CURRENT), other)
     assert settled(state) == expected
     local.remove(state, types.Node, other.meta.id)
-    assert settled(state) == V0_3
+    assert settled(state) == CURRENT
     events = [each.attributes["version"] for each in state.all(types.Event) if each.action == "version-raise"]
-    assert events[-1] == "0.3"
+    assert events[-1] == format_version(CURRENT)
 
 
 @pytest.mark.parametrize("version", [V0_2, V0_3])

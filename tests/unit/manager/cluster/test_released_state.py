@@ -28,6 +28,7 @@ from swarmnet.manager.settings import Settings
 CLIENTS = {
     "0.1.0": [],
     "0.2.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
+    "0.3.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
 }
 """The names of each release's clients, and whether they were removed. Release 0.1.0 kept no list."""
 pytestmark = pytest.mark.parametrize("release", CLIENTS)
@@ -55,6 +56,7 @@ def check_contents(state: State, release: str) -> None:
     services = {each.spec.name: each.meta.id for each in state.all(types.Service)}
     assert services.keys() == {"db", "web"}
     tasks = {(each.service_id, *each.spec.networks) for each in state.all(types.Task)}
+    tasks |= {("", each.interface.network_id) for each in state.all(types.NetworkEndpoint)}
     assert tasks == {(services["web"], networks["open"].meta.id), ("", networks["open"].meta.id)}
     assert [each.data.decode() for each in state.all(store.SecretData)] == [SECRET]
     assert [each.name for each in state.all(types.Config)] == ["settings"]

@@ -9,6 +9,7 @@ from typing import Final
 import click
 
 from swarmnet.api.v1 import control_pb2
+from swarmnet.cli.commands.node_refs import resolve_filters
 from swarmnet.cli.commands.service.show import fetch_task_rows, print_tasks
 from swarmnet.cli.commands.service.view import SERVICE_FILTERS, SERVICES, TASK_FILTERS, service_row
 from swarmnet.cli.connection.session import Session
@@ -136,7 +137,7 @@ def ps(session: Session, *, name: str, format_: str, quiet: bool, filters: tuple
     Example:
       swarmnet stack ps shop
     """
-    matches = Filter(filters, TASK_FILTERS)
+    matches = Filter(resolve_filters(session, filters), TASK_FILTERS)
     request = control_pb2.ListTasksRequest(services=[view.service.meta.id for view in _views(session, name)])
     rows = filter(matches, fetch_task_rows(session, [session.manager.ListTasks(request)]))
     print_tasks(rows, format_, quiet=quiet, no_trunc=no_trunc)

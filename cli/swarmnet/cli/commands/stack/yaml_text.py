@@ -9,16 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
+import yaml
+
 from swarmnet.core.docker.compose.context import MAX_DEPTH, MAX_KEY_CHARACTERS, Budget
 from swarmnet.core.docker.compose.numerals import Numeral, read_numeral
-from swarmnet.core.errors import InvalidArgument, NotSupportedHere
-
-try:
-    import yaml
-except ImportError:
-    raise NotSupportedHere(
-        "stack files need PyYAML, which is not installed", hint="pip install 'swarmnet[stack]'"
-    ) from None
+from swarmnet.core.errors import InvalidArgument
 
 _WORDS: Final = {
     **dict.fromkeys(("true", "True", "TRUE"), True),
