@@ -124,3 +124,16 @@ def test_user_mode_linux_runs_a_command_on_the_same_files(tmp_path: Path) -> Non
     assert ran.stdout.strip() != os.uname().release
     assert ran.stderr == "err\n"
     assert (tmp_path / "file").read_text() == "seen\n"
+
+
+@pytest.mark.parametrize("capability", ["sys_admin", "net_admin"])
+def test_lab_in_a_container_boots_user_mode_linux_and_names_the_missing_capability(capability: str) -> None:
+    def in_container(*options: str) -> subprocess.CompletedProcess[str]:
+        small = 'mount -t tmpfs -o size=64m,noexec shm /dev/shm && exec "$@"'
+        argv = ["unshare", "--mount", "sh", "-c", small, "sh", "setpriv", f"--bounding-set=-{capability}"]
+        argv += ["--inh-caps=-all", SWARMNET, "lab", "run", *BARE, *options, "--", "ping", "-c1", "bob"]
+        return subprocess.run(argv, capture_output=True, text=True, check=False)
+
+    for ran, status in ((in_container(), 0), (in_container("--kernel", "host"), 1)):
+        assert ran.returncode == status, ran.stderr
+        assert f"CAP_{capability.upper()}" in ran.stderr.splitlines()[0]

@@ -35,7 +35,7 @@ NEEDS_NO_QUOTES: Final = {
     # Words from the source code
     "cli/commands/stack/deploy.py": {"noun"},
     "cli/commands/swarm/ca.py": {"kind"},
-    "cli/doctor/programs.py": {"' '.join(dict.fromkeys((PACKAGES.get(name, name) for name in names)))"},
+    "cli/doctor/programs.py": {"' '.join(dict.fromkeys((_ALL.get(name, name) for name in names)))"},
     "cli/doctor/host_checks.py": {"kind", "modules"},
     "host/node/enrol.py": {"wanted"},
     "manager/control/lookup.py": {"command"},

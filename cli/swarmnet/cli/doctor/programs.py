@@ -9,6 +9,8 @@ from typing import Final
 from swarmnet.core.errors import NotSupportedHere
 
 PACKAGES: Final = {"ip": "iproute2", "tc": "iproute2", "unshare": "util-linux", "nsenter": "util-linux"}
+_ALL: Final = PACKAGES | {"linux.uml": "user-mode-linux", "modprobe": "kmod", "nft": "nftables"}
+"""The packages of the programs that labs need as well."""
 
 
 def missing(names: Iterable[str] = PACKAGES) -> list[str]:
@@ -16,7 +18,7 @@ def missing(names: Iterable[str] = PACKAGES) -> list[str]:
 
 
 def install_command(names: Iterable[str]) -> str:
-    return f"apt-get install {' '.join(dict.fromkeys(PACKAGES.get(name, name) for name in names))}"
+    return f"apt-get install {' '.join(dict.fromkeys(_ALL.get(name, name) for name in names))}"
 
 
 def require(*names: str) -> None:

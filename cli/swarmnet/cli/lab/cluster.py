@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import grpc.aio
@@ -30,16 +31,18 @@ _MAX_CONCURRENT_JOINS: Final = 3
 ResultT = TypeVar("ResultT")
 
 
-def form(lab: Lab, *, join: bool, report: Callable[[str], None]) -> None:
+def form(lab: Lab, *, join: bool, both: bool, report: Callable[[str], None]) -> None:
     """Wait until all daemons respond and then, if `join` is set, form a swarm of them."""
-    asyncio.run(_form(lab, join, report))
+    asyncio.run(_form(lab, report, join=join, both=both))
 
 
-async def _form(lab: Lab, join: bool, report: Callable[[str], None]) -> None:
+async def _form(lab: Lab, report: Callable[[str], None], *, join: bool, both: bool) -> None:
     managers, workers = lab.of_kind("manager"), lab.of_kind("worker")
     started = time.monotonic()
     for host in (*managers, *workers):  # sequentially, so that each gets the full timeout
         await wait_for_daemon(lab, host)
+        if both:
+            await wait_for_daemon(lab, replace(host, kind="worker" if host.kind == "manager" else "manager"))
     daemons = f"{pluralize(len(managers), 'manager')} and {pluralize(len(workers), 'worker')}"
     report(f"{daemons} started in {_since(started)}")
     if not join or not managers:

@@ -23,7 +23,7 @@ _KERNEL_OPTION: Final = click.option(
     type=click.Choice(["auto", "host", "uml"]),
     default="auto",
     show_default=True,
-    help="Kernel to use. auto: the running kernel if it supports ESP, otherwise user-mode-linux.",
+    help="Kernel to use. auto: user-mode-linux if ESP or privileges are missing, else the running one.",
 )
 _LAB_OPTIONS: Final = (
     click.option("--managers", type=click.IntRange(0), default=3, show_default=True),
@@ -161,14 +161,17 @@ def _run(
     likes: tuple[str, ...],
     logs: Path | None,
 ) -> int:
-    chosen = kernels.choose(cast("kernels.Kernel", kernel))
+    def report(text: str) -> None:
+        click.echo(f"lab: {text}", err=True)
+
+    chosen = kernels.choose(cast("kernels.Kernel", kernel), report)
 
     def start(folder: Path) -> int:
         config = runner.LabConfig(
             managers, workers, hosts, join=not no_join, both=both, logs=folder, likes=likes
         )
         if chosen == "host":
-            return runner.run(config, command, lambda text: click.echo(f"lab: {text}", err=True))
+            return runner.run(config, command, report)
         return uml.run([*_uml_command(config), "--", *command])
 
     return runner.with_logs(logs, start)

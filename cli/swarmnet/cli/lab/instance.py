@@ -28,6 +28,7 @@ VARIABLE: Final = "SWARMNET_LAB"
 HOSTS: Final = Path("/run/lab")
 RUN_DIR: Final = Path("/run/swarmnet")
 STATE_DIR: Final = Path("/var/lib/swarmnet")
+SYSTEM_PATH: Final = ("/usr/sbin", "/usr/bin", "/sbin", "/bin")
 COMMAND_TIMEOUT_S: Final = 300.0
 """Default command timeout. It equals a test's time limit, so only a hung command reaches it."""
 
@@ -187,7 +188,7 @@ def search_path() -> str:
     """Return PATH with this installation's directory first and the system directories last."""
     folder = str(Path(sys.executable).parent)
     path = os.environ.get("PATH", "")
-    return ":".join(dict.fromkeys([folder, *path.split(":"), "/usr/sbin", "/usr/bin", "/sbin", "/bin"]))
+    return ":".join(dict.fromkeys([folder, *path.split(":"), *SYSTEM_PATH]))
 
 
 def host_environment() -> dict[str, str]:

@@ -70,7 +70,7 @@ def with_logs(wanted: Path | None, action: Callable[[Path], int]) -> int:
     if wanted is not None:
         wanted.mkdir(parents=True, exist_ok=True)
         return action(wanted.absolute())
-    folder, status = Path(tempfile.mkdtemp(prefix="swarmnet-logs-")), 1
+    folder, status = Path(tempfile.mkdtemp(prefix="swarmnet-logs-", dir=scratch.parent())), 1
     try:
         status = action(folder)
     finally:
@@ -166,7 +166,7 @@ def _in_child(action: Callable[[], int]) -> int:
 def _form(lab: Lab, wanted: LabConfig, report: Callable[[str], None]) -> int:
     from swarmnet.cli.lab import cluster
 
-    cluster.form(lab, join=wanted.join, report=report)
+    cluster.form(lab, join=wanted.join, both=wanted.both, report=report)
     return 0
 
 

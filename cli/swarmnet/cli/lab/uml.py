@@ -3,7 +3,7 @@
 The kernel boots in about three seconds, needs no KVM, and works inside a virtual machine. Files carry the
 command, its environment and directory in, and its exit status out. stdout and stderr use separate consoles,
 and port_forwarding.py a third. stdin is the terminal or /dev/null, because a console cannot signal EOF.
-Everything runs in its own PID namespace, so it dies with this process.
+The kernel needs no privileges, and dies with this process.
 """
 
 from __future__ import annotations
@@ -11,76 +11,133 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
+import resource
 import shlex
 import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from pathlib import Path
 from threading import Thread
 from typing import Final
 
-from swarmnet.cli.lab import linux, port_forwarding, scratch, uml_registers
+from swarmnet.cli.lab import port_forwarding, scratch, uml_registers
 from swarmnet.cli.lab.kernel import UML
-from swarmnet.core.errors import Internal
+from swarmnet.core.errors import Internal, NotSupportedHere
 
-MEMORY: Final = "3G"
+_MEMORY_BYTES: Final = 3 << 30
 _POLL_INTERVAL_S: Final = 0.5
 _SWITCH_OFF_S: Final = 5.0
 _NICENESS: Final = -20
+_WATCHDOG: Final = 'read -r group && { read -r _; kill -s KILL -- "-$group"; }'
+"""A script that reads a process group's ID, and kills the group when its input ends."""
 
 
-def run(argv: Sequence[str], *, env: Mapping[str, str] | None = None, memory: str = MEMORY) -> int:
+def run(argv: Sequence[str]) -> int:
     """Run `argv` under a new kernel and return its exit status, or 128 + the signal that killed it."""
-    with scratch.folder("swarmnet-uml-") as folder, uml_registers.preloaded(folder) as libraries:
-        _write_job(folder, argv, env or os.environ)
-        status = folder / "status"
-        ours, theirs = socket.socketpair()
-        with (folder / "console").open("w") as console, ours, theirs:
-            Thread(target=port_forwarding.Machine(ours).run, daemon=True).start()
-            passed = (console.fileno(), theirs.fileno())
-            ended = _boot(_command(folder, memory, *passed), passed, lambda: _is_over(folder), libraries)
-        if not status.exists():
-            console_log = (folder / "console").read_text(errors="replace").strip()
-            raise Internal(
-                f"user-mode-linux exited with status {ended} before the command finished: {console_log}",
-                hint="It needs free memory in /dev/shm, and the linux.uml of Debian 12 or 13.",
-            )
-        return int(status.read_text())
+    with contextlib.ExitStack() as stack:
+
+        def held(descriptor: int) -> int:
+            stack.callback(os.close, descriptor)
+            return descriptor
+
+        folder = stack.enter_context(scratch.folder("swarmnet-uml-"))
+        _write_job(folder, argv)
+        libraries = stack.enter_context(uml_registers.preloaded(folder))
+        ours, theirs = (stack.enter_context(each) for each in socket.socketpair())
+        Thread(target=port_forwarding.Machine(ours).run, daemon=True).start()
+        memory = held(os.open(memory_directory([Path("/dev/shm"), folder, Path.cwd()]), os.O_RDONLY))  # noqa: S108
+        files, stderr = held(os.open(folder, os.O_RDONLY)), held(os.dup(2))
+        env = os.environ | {"TMPDIR": _path(memory), "LD_PRELOAD": " ".join(map(_path, libraries))}
+        passed = (files, stderr, theirs.fileno())
+        ended = _boot(_command(folder, *passed), env, (*passed, memory, *libraries), folder)
+        if not (folder / "status").exists():
+            raise _failure(ended, (folder / "console").read_text(errors="replace").strip())
+        return int((folder / "status").read_text())
+
+
+def _path(descriptor: int) -> str:
+    """Return a path for an open file that is short, has no spaces, and is valid under another root."""
+    return f"/proc/self/fd/{descriptor}"
+
+
+def memory_directory(candidates: Sequence[Path]) -> Path:
+    """Return the first directory that can hold the kernel's memory. A container's /dev/shm cannot."""
+    reasons = []
+    for path in candidates:
+        if not os.access(path, os.W_OK):
+            reasons.append(f"{path} is not writable")
+        elif os.statvfs(path).f_flag & os.ST_NOEXEC:
+            reasons.append(f"{path} is mounted noexec")
+        elif (free := shutil.disk_usage(path).free) < _MEMORY_BYTES:
+            reasons.append(f"{path} has only {free >> 20} MiB free")
+        else:
+            return path
+    raise NotSupportedHere(
+        f"user-mode-linux has no place for its memory: {'; '.join(reasons)}",
+        hint=f"Set TMPDIR to a directory with {_MEMORY_BYTES >> 30} GiB free that is not mounted noexec.",
+    )
+
+
+def _failure(status: int, console: str) -> Exception:
+    if re.search("ptrace.*(not permitted|not implemented|denied)", console):
+        return NotSupportedHere(
+            "user-mode-linux cannot start, because this process may not use ptrace(2)",
+            hint="In a container, add the capability SYS_PTRACE. On a host, check kernel.yama.ptrace_scope.",
+        )
+    return Internal(
+        f"user-mode-linux exited with status {status} before the command finished: {console}",
+        hint="Check that the machine has free memory, and that linux.uml is from Debian 12 or 13.",
+    )
 
 
 def _is_over(folder: Path) -> bool:
-    """Report whether the command has finished or the kernel has panicked.
-
-    A panicked kernel never exits, because the init process of a PID namespace ignores its own SIGABRT.
-    """
+    """Report whether the command has finished or the kernel has panicked."""
     return (folder / "status").exists() or b"Kernel panic" in (folder / "console").read_bytes()
 
 
-def _boot(
-    command: Sequence[str], passed: Sequence[int], is_over: Callable[[], bool], libraries: Sequence[int] = ()
-) -> int:
-    """Run the kernel until it exits, or kill it if it does not power off soon after `is_over`.
+def _boot(command: Sequence[str], env: Mapping[str, str], passed: Sequence[int], folder: Path) -> int:
+    """Run the kernel until it exits, or kill it if it does not power off soon after its job.
 
     Powering off can hang (about once in a few hundred runs). All data is on disk by then.
     """
-    with subprocess.Popen(
-        command,
-        env=_boot_environment(libraries),
-        pass_fds=(*passed, *libraries),
-        preexec_fn=_before_boot,  # noqa: PLW1509  prctl, sched_setaffinity
-    ) as boot:
-        try:
-            while not is_over():
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    return boot.wait(_POLL_INTERVAL_S)
-                _boost_autogroup(boot.pid)
+    with (folder / "console").open("w") as console, _watchdog() as watch_this_group:
+
+        def prepare() -> None:
+            watch_this_group()
+            _before_boot()
+
+        boot = subprocess.Popen(
+            command,
+            env=env,
+            stderr=console,
+            pass_fds=passed,
+            start_new_session=True,
+            preexec_fn=prepare,  # noqa: PLW1509  only system calls
+        )
+        while not _is_over(folder):
+            _boost_autogroup(boot.pid)
             with contextlib.suppress(subprocess.TimeoutExpired):
-                return boot.wait(_SWITCH_OFF_S)
-        finally:
-            boot.kill()
-        return boot.wait()
+                return boot.wait(_POLL_INTERVAL_S)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            return boot.wait(_SWITCH_OFF_S)
+    return boot.wait()
+
+
+@contextlib.contextmanager
+def _watchdog() -> Generator[Callable[[], object]]:
+    """Yield a function by which a child has its process group killed when this block or process ends.
+
+    Each guest process is a host process in the kernel's group, and would survive the kernel.
+    """
+    with subprocess.Popen(
+        ["/bin/sh", "-c", _WATCHDOG], stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
+    ) as watchdog:
+        assert watchdog.stdin is not None
+        pipe = watchdog.stdin.fileno()
+        yield lambda: os.write(pipe, b"%d\n" % os.getpid())
 
 
 def _before_boot() -> None:
@@ -89,55 +146,42 @@ def _before_boot() -> None:
     user-mode-linux uses ptrace, so each system call switches between two host processes. That costs two to
     three times as much across CPUs, and five times as much if other processes run in between.
     """
-    linux.die_with_parent()
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a panic would dump all of its memory
     allowed = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, {allowed[os.getpid() % len(allowed)]})
     with contextlib.suppress(PermissionError):  # not allowed in some containers; only slower
         os.nice(_NICENESS)
 
 
-def _boost_autogroup(parent: int) -> None:
+def _boost_autogroup(pid: int) -> None:
     """Raise the priority of the kernel's autogroup (sched(7)).
 
-    Niceness only counts within an autogroup, and user-mode-linux starts its own session.
+    Niceness only counts within an autogroup, and the kernel has its own session.
     """
     with contextlib.suppress(OSError):  # not permitted, no autogroups, or the process just exited
-        for child in Path(f"/proc/{parent}/task/{parent}/children").read_text().split():
-            if os.getsid(int(child)) == int(child):
-                Path(f"/proc/{child}/autogroup").write_text(str(_NICENESS))
+        Path(f"/proc/{pid}/autogroup").write_text(str(_NICENESS))
 
 
-def _boot_environment(libraries: Sequence[int]) -> dict[str, str]:
-    """Return the kernel's environment, without TMPDIR, so that it keeps its memory in /dev/shm."""
-    env = {name: value for name, value in os.environ.items() if name not in {"TMPDIR", "TMP", "TEMP"}}
-    if libraries:  # by descriptor: the kernel may have another root, and the path may contain spaces
-        env["LD_PRELOAD"] = " ".join(f"/proc/self/fd/{each}" for each in libraries)
-    return env
-
-
-def _write_job(folder: Path, argv: Sequence[str], env: Mapping[str, str]) -> None:
+def _write_job(folder: Path, argv: Sequence[str]) -> None:
     size = shutil.get_terminal_size()
     (folder / "tmp").mkdir()
     guest_env = {"COLUMNS": str(size.columns), "LINES": str(size.lines), "TMPDIR": str(folder / "tmp")}
     job = {
         "argv": list(argv),
-        "env": dict(env) | guest_env,
+        "env": os.environ | guest_env,
         "cwd": str(Path.cwd()),
         "size": [size.lines, size.columns],
         "interactive": os.isatty(0) and os.isatty(1),
     }
     (folder / "job.json").write_text(json.dumps(job))
-    init = folder / "init"
-    init.write_text(
-        f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m swarmnet.cli.lab.uml_init "{folder}"\n'
-    )
-    init.chmod(0o700)
+    init = shlex.join([sys.executable, "-m", "swarmnet.cli.lab.uml_init", str(folder)])
+    (folder / "init").write_text(f"exec {init}\n")
 
 
-def _command(folder: Path, memory: str, console: int, browsers: int) -> list[str]:
+def _command(folder: Path, files: int, stderr: int, browsers: int) -> list[str]:
     return [
-        "unshare", "--fork", "--pid", "--kill-child",
-        UML, f"mem={memory}", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "rw",
-        f"init={folder}/init", "con=null", "con0=fd:0,fd:1", "con1=null,fd:2", f"con2=null,fd:{console}",
+        UML, f"mem={_MEMORY_BYTES >> 20}M", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "rw",
+        f"uml_dir={_path(files)}", "con=null", "con0=fd:0,fd:1", f"con1=null,fd:{stderr}", "con2=null,fd:2",
         f"con{port_forwarding.CONSOLE}=fd:{browsers}", "console=tty2", "quiet", "loglevel=1",
+        "init=/bin/sh", "--", f'"{folder}/init"',
     ]  # fmt: skip

@@ -19,6 +19,7 @@ from threading import Thread
 from typing import Final, TypedDict
 
 from swarmnet.cli.lab import linux
+from swarmnet.cli.lab.instance import STATE_DIR
 
 MODULES: Final = (
     "xfrm_user", "esp4", "gcm", "seqiv", "vxlan", "bridge", "veth", "dummy", "nf_tables",
@@ -28,7 +29,7 @@ MODULES: Final = (
 _CHUNK_BYTES: Final = 65536
 _LAST_OUTPUT_S: Final = 2.0
 """Time to wait for output from processes that the job left running."""
-_MODULES_ROOT: Final = Path("/lib/modules")
+_OWN: Final = Path("/run/uml")
 _BACKLOG: Final = (Path("/proc/sys/net/core/netdev_max_backlog"), "100000")
 """A larger receive backlog, because all hosts of a lab share the queue of a single CPU."""
 
@@ -47,6 +48,7 @@ def main(folder: Path) -> None:
         _mount_all()
         linux.mount("tmp", folder / "tmp", "tmpfs")
         _load_modules()
+        _make_mount_point(STATE_DIR)
         _BACKLOG[0].write_text(_BACKLOG[1])
         status = _run(job)
     except Exception as error:  # init has no parent to report the error
@@ -86,12 +88,25 @@ def _mount_all() -> None:
 def _load_modules() -> None:
     """Load the kernel's modules from Debian's UML directory, without writing to the host's /lib/modules."""
     release = os.uname().release
-    _MODULES_ROOT.mkdir(exist_ok=True)
-    linux.mount("modules", _MODULES_ROOT, "tmpfs")
-    (_MODULES_ROOT / release).symlink_to(f"/usr/lib/uml/modules/{release}")
+    modules = _OWN / "lib/modules"
+    modules.mkdir(parents=True)
+    (modules / release).symlink_to(f"/usr/lib/uml/modules/{release}")
     path = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
-    subprocess.run(["modprobe", "-a", *MODULES], env=path, stderr=subprocess.STDOUT, check=True)
+    subprocess.run(["modprobe", "-d", _OWN, "-a", *MODULES], env=path, stderr=subprocess.STDOUT, check=True)
+    _make_mount_point(Path("/lib/modules"))  # for the modules that the kernel loads on demand
+    linux.mount(modules, "/lib/modules", flags=linux.MS_BIND)
     subprocess.run(["ip", "link", "set", "lo", "up"], env=path, check=True)
+
+
+def _make_mount_point(path: Path) -> None:
+    """Create a directory: in an overlay in memory, if the user who started the kernel cannot write there."""
+    if not path.is_dir() and not os.access(path.parent, os.W_OK):
+        upper, work = (_OWN / path.name / each for each in ("upper", "work"))
+        upper.mkdir(parents=True)
+        work.mkdir()
+        layers = f"lowerdir={path.parent},upperdir={upper},workdir={work}"
+        linux.mount("overlay", path.parent, "overlay", options=layers)
+    path.mkdir(exist_ok=True)
 
 
 def _run(job: Job) -> int:

@@ -59,8 +59,8 @@ def test_firewall_check_needs_a_tool_whose_rules_the_kernel_accepts(
 def test_demo_requires_iptables_under_user_mode_linux(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    install(tmp_path, monkeypatch, *programs.PACKAGES, "nft", "linux.uml")
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    install(tmp_path, monkeypatch, *programs.PACKAGES, "nft", "linux.uml", "modprobe")
+    monkeypatch.setattr("swarmnet.cli.lab.kernel.SYSTEM_PATH", ())
     monkeypatch.setattr("swarmnet.cli.lab.runner.with_logs", lambda *_: pytest.fail("started all the same"))
     with pytest.raises(NotSupportedHere, match="iptables") as refused:
         commands.demo.main(["--kernel", "uml"], standalone_mode=False)

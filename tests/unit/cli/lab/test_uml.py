@@ -1,45 +1,77 @@
-"""Tests of how a user-mode-linux kernel is ended and prioritized."""
+"""How user-mode-linux is started and ended, with a script in place of the kernel."""
 
-from __future__ import annotations
-
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from swarmnet.cli.lab import uml
-from swarmnet.core.errors import Internal
+from swarmnet.core.errors import Internal, NotSupportedHere
+
+FINISH = 'for each; do case $each in uml_dir=*) echo 3 >"${each#*=}/status";; esac; done'
 
 
-def test_kernel_that_hangs_at_power_off_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def kernel(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     monkeypatch.setattr(uml, "_POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(uml, "_SWITCH_OFF_S", 0.01)
-    status = tmp_path / "status"
-    (tmp_path / "console").touch()
-    looping = ["sh", "-c", f"echo $$ > {tmp_path}/pid; echo 3 > {status}; exec sleep infinity"]
-    assert uml._boot(looping, [], lambda: uml._is_over(tmp_path)) == -9
+    monkeypatch.setattr(uml, "_MEMORY_BYTES", 1)
+    monkeypatch.setattr(uml.uml_registers, "_PROCESSORS", Path(os.devnull))
+
+    def install(script):
+        (tmp_path / uml.UML).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / uml.UML).chmod(0o755)
+
+    return install
+
+
+def test_kernel_that_hangs_at_power_off_is_killed(kernel, tmp_path):
+    kernel(f"echo $$ >{tmp_path}/pid; {FINISH}; exec sleep infinity")
+    assert uml.run(["true"]) == 3
     assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()
 
 
-def test_panicked_kernel_is_killed_and_its_message_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    def panicking(folder: Path, memory: str, console: int, browsers: int) -> list[str]:
-        return ["bash", "-c", f"echo 'Kernel panic - not syncing: no init' >&{console}; exec sleep infinity"]
-
-    monkeypatch.setattr(uml, "_POLL_INTERVAL_S", 0.01)
-    monkeypatch.setattr(uml, "_SWITCH_OFF_S", 0.01)
-    monkeypatch.setattr(uml, "_command", panicking)
+def test_panicked_kernel_is_killed_and_its_message_reported(kernel):
+    kernel("echo 'Kernel panic - not syncing: no init' >&2; exec sleep infinity")
     with pytest.raises(Internal, match="before the command finished: Kernel panic - not syncing: no init"):
         uml.run(["true"])
 
 
-def test_kernel_exit_status_is_returned() -> None:
-    assert uml._boot(["sh", "-c", "exit 5"], [], lambda: False) == 5
+def test_kernel_exit_status_is_reported(kernel):
+    kernel("exit 5")
+    with pytest.raises(Internal, match="status 5"):
+        uml.run(["true"])
 
 
-def test_only_the_kernels_autogroup_is_boosted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(uml, "_POLL_INTERVAL_S", 0.01)
+def test_forbidden_ptrace_is_named(kernel):
+    kernel("echo 'ptrace: Operation not permitted' >&2; exit 1")
+    with pytest.raises(NotSupportedHere, match="may not use ptrace"):
+        uml.run(["true"])
+
+
+@pytest.mark.root
+def test_guest_processes_end_when_the_launcher_is_killed(kernel):
+    kernel("sleep 60 & echo up; wait")
+    argv = [sys.executable, "-c", "from swarmnet.cli.lab import uml; uml._MEMORY_BYTES = 1; uml.run([])"]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE) as launcher:
+        assert launcher.stdout.readline() == b"up\n"
+        launcher.kill()
+        assert launcher.communicate(timeout=30)[0] == b""  # a survivor would hold the pipe open
+
+
+def test_refusal_says_why_each_directory_cannot_hold_the_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(uml, "_MEMORY_BYTES", 1 << 62)
+    with pytest.raises(NotSupportedHere, match=r"missing is not writable; .* has only \d+ MiB free"):
+        uml.memory_directory([tmp_path / "missing", tmp_path])
+
+
+@pytest.mark.root
+def test_only_the_kernels_autogroup_is_boosted(kernel):
     own = Path("/proc/self/autogroup")  # a kernel may lack autogroups
     before = own.read_text() if own.exists() else ""
-    session = "setsid timeout 60 sh -c"
-    preferred = "while [ -e /proc/self/autogroup ] && ! grep -q 'nice -20' /proc/self/autogroup; do :; done"
-    assert uml._boot(["sh", "-c", f'{session} "{preferred}"; exit 5'], [], lambda: False) == 5
+    kernel(f"while [ -e {own} ] && ! grep -q 'nice -20' {own}; do :; done; {FINISH}")
+    assert uml.run(["true"]) == 3
     assert (own.read_text() if own.exists() else "") == before

@@ -43,6 +43,7 @@ def transfer(library: ctypes.CDLL, request: int, pid: int, registers: bytearray)
     return library.ptrace(request, pid, ctypes.c_void_p(XSTATE), vector)
 
 
+@pytest.mark.extended
 def test_partial_register_set_is_padded(tmp_path: Path, traced: int) -> None:
     with uml_registers.preloaded(tmp_path) as (descriptor,):
         padding = ctypes.CDLL(f"/proc/self/fd/{descriptor}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
 from pathlib import Path
 from typing import cast
@@ -13,14 +12,13 @@ from swarmnet.cli.doctor import programs
 from swarmnet.cli.lab import kernel as kernels
 from swarmnet.cli.lab import runner, uml
 from swarmnet.cli.lab.demo.attacks import ATTACKER, OUTSIDER
-from swarmnet.core.errors import NotSupportedHere
 
 _RUN_STEPS = (sys.executable, "-m", "swarmnet.cli.lab.demo.main")
 
 
 @click.command()
 @click.option("--kernel", type=click.Choice(["auto", "host", "uml"]), default="auto", show_default=True,
-              help="auto: the running kernel if it supports ESP, else user-mode-linux.")  # fmt: skip
+              help="auto: user-mode-linux if ESP or privileges are missing.")  # fmt: skip
 @click.option("--logs", type=click.Path(file_okay=False, path_type=Path), metavar="DIR",
               help="Keep the daemons' logs here (default: a new directory, kept on failure).")  # fmt: skip
 def demo(kernel: str, logs: Path | None) -> None:
@@ -33,16 +31,8 @@ def demo(kernel: str, logs: Path | None) -> None:
     Example:
       swarmnet demo
     """
-    kernels.require_root()
-    programs.require()
-    chosen = kernels.choose(cast("kernels.Kernel", kernel))
-    if chosen == "uml":
-        if shutil.which("iptables") is None:
-            raise NotSupportedHere(
-                "user-mode-linux needs iptables for firewall rules, but it is not installed",
-                hint="apt-get install iptables",
-            )
-        click.echo("This kernel has no ESP support; booting user-mode-linux on the same file system.")
+    chosen = kernels.choose(cast("kernels.Kernel", kernel), lambda text: click.echo(f"lab: {text}"))
+    programs.require("nft")
 
     def start(folder: Path) -> int:
         if chosen == "uml":
