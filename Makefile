@@ -4,49 +4,67 @@ SHELL := /bin/bash
 .ONESHELL:
 
 BIN := .venv/bin
-# Packages for a lab with encrypted networks. `make demo` installs only these.
-LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables python3 python3-venv user-mode-linux
+# Packages for a lab with encrypted networks. `make demo` and `make test` install only these.
+LAB_PACKAGES := busybox-static ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables python3 python3-venv user-mode-linux zstd
 # On a processor with AMX the lab compiles a small library for user-mode-linux.
 AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
-TEST_PACKAGES := busybox-static chromium-headless-shell containernetworking-plugins dnsmasq-base docker-registry docker.io etcd-server fish gcc golang-go python3-dev spin strongswan-charon tcpdump zookeeper zsh zstd
+TEST_PACKAGES := chromium-headless-shell containernetworking-plugins dnsmasq-base docker-registry docker.io etcd-server fish gcc golang-go procps python3-dev spin strongswan-charon tcpdump xz-utils zookeeper zsh
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
+SUITE = $(BIN)/python -m tests.suites $@ $(ARGS)
 UML := .venv/uml
+# An environment with the compiled wheel. Benchmarks use it; BENCH_VENV=.venv measures the sources instead.
+PACKAGED := out/packaged
+BENCH_VENV := $(PACKAGED)
+BENCH = $(BENCH_VENV)/bin/python -m bench
+ROOTS := proto core host client manager worker cli
 RUN_KERNEL := $(BIN)/swarmnet lab kernel --
 INSTALL := packaging/install-missing
 # Without its cache, every pytest process rewrites the asserts of all tests and plugins again.
 unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
-export PATH := $(CURDIR)/$(UML):$(PATH)
+export PATH := $(CURDIR)/$(UML):$(PATH):/usr/sbin:/sbin
 
-.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-applications test-runtimes test-compose test-docker-tools product demo bench-balancer bench-cli bench-cni bench-dns bench-idle-worker bench-policy bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-idle-connections bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-wheel test-host test-kernel test-vm test-applications test-runtimes test-compose test-docker-tools product demo sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use:
   demo                    Show an encrypted network in a lab on this machine
-  product                 Install swarmnet in .venv, with the packages that a lab needs
-  package                 Build and test the wheels, sdist and Debian package in dist/
+  product                 Install swarmnet in .venv, with a lab's packages
+  package                 Build and test the wheels and Debian package in dist/
 
-Develop:
-  setup                   Install everything for development
-  check                   Run linters, mypy and the model checker; check generated files, links and alert rules
-  docs                    Regenerate the reference pages, and build the site in out/site
+Develop (ARGS="-k NAME" selects tests):
+  check                   Run the linters and mypy (no root)
+  test-quick              Run the fast unit tests (no root)
+  test                    Run unit tests, simulations and an encrypted swarm
+  test-extended           Run the other tests of CI (installs 1 GiB of packages)
+  docs                    Regenerate the reference pages, and build out/site
   proto                   Regenerate the gRPC stubs
-  golden                  Regenerate the tests' expected CLI output and firewall rules; review the diff
-  dashboard               Rebuild the dashboard page from cli/dashboard
   clean                   Remove .venv, out/ and caches
 
-Test (ARGS="FILE -k NAME" selects tests for test-host and test-kernel):
-  test                    Run all tests
-  test-quick              Run the unit, scenario and short simulation tests
-  test-host               Run the tests that work on any kernel
-  test-kernel             Run the tests that need ESP
+  help-all                List the long tests, simulations and benchmarks too
+endef
+
+define MORE_HELP
+
+Maintain:
+  setup                   Install everything that test-extended needs
+  compiled                Install the compiled wheel in out/packaged
+  golden                  Regenerate the tests' expected CLI output and firewall rules; review the diff
+  dashboard               Rebuild the dashboard page from cli/dashboard
+
+Test:
+  check-extended          Check the rotation model and the alert rules (part of test-extended)
+  test-wheel              Test the compiled wheel (part of test-extended)
+  test-host               Run tests on this kernel [ARGS="FILE -k NAME"]
+  test-kernel             Run tests that need ESP [ARGS="FILE -k NAME"]
   test-vm                 Test the Debian package on two VMs [FROM_DEB=FILE to upgrade from it]
   test-applications       Run nginx, PostgreSQL and etcd from a local registry on an encrypted network
   test-runtimes           Attach containers of Podman and Nomad (needs micromamba)
   test-compose            Test compose.yaml with Compose 1.29 and v2
   test-docker-tools       Test three Docker clients, the SDK, Traefik and Ansible
-  fresh                   Run the demo on a fresh Debian [RELEASE=trixie TARGETS="check test"]
-  try-fresh               Install the packages from dist/ on fresh Debian 12 and 13
+  fresh                   Run the demo on a fresh Debian [RELEASE=trixie RUN_AS=container|user TARGETS="demo test"]
+  try-guides              Run the commands of the tutorial and the policy walkthrough
+  try-fresh               Install the packages from dist/ on fresh Debian 12 and 13 (needs micromamba)
   try-lowest              Test the lowest allowed library versions
   try-pythons             Test Python 3.11 to 3.14 (needs micromamba)
 
@@ -90,18 +108,23 @@ endef
 help:
 	@:$(info $(HELP))
 
+help-all: help
+	@:$(info $(MORE_HELP))
+
 # --- setup: each step leaves a stamp file and runs again only when its inputs change
-setup: bytecode compiled .venv/bin/promtool .venv/bin/cnitool $(UML)
+setup: bytecode .venv/bin/promtool .venv/bin/cnitool $(UML)
 
 # A lab starts many processes at once, and in user-mode-linux compiling is slow. pytest compiles test_*.py itself.
 bytecode: .venv/.synced
-	@$(BIN)/python -m compileall -q -x '/test_[^/]*$$' proto core host client manager worker cli bench tests
+	@$(BIN)/python -m compileall -q -x '/test_[^/]*$$' $(ROOTS) bench tests
 
-COMPILED = .venv/lib/python3*/site-packages/swarmnet/core/compiled.sha256
+.venv/.uv:
+	@packaging/make-venv
+	touch $@
 
 .venv/.lab-packages: Makefile
 	@$(INSTALL) $(LAB_PACKAGES) $(AMX_PACKAGES)
-	[ -x $(BIN)/python ] || /usr/bin/python3 -m venv .venv   # Debian's Python is twice as fast as an unoptimized build
+	mkdir -p $(@D)
 	touch $@
 
 .venv/.packages: .venv/.lab-packages
@@ -110,25 +133,24 @@ COMPILED = .venv/lib/python3*/site-packages/swarmnet/core/compiled.sha256
 	docker buildx version >/dev/null 2>&1 || ! apt-cache show docker-buildx >/dev/null 2>&1 || $(INSTALL) docker-cli docker-buildx
 	touch $@
 
-.venv/.uv: .venv/.lab-packages
-	@[ -x $(BIN)/uv ] || $(BIN)/python -m pip install --quiet --disable-pip-version-check uv
-	touch $@
-
 # Install the runtime dependencies, and keep any other installed packages.
 .venv/.product: .venv/.uv pyproject.toml uv.lock
 	@echo 'Installing Python packages into .venv'
-	HATCH_BUILD_NO_HOOKS=1 $(BIN)/uv sync --frozen --quiet --no-dev --inexact --compile-bytecode
+	$(BIN)/uv sync --frozen --quiet --no-dev --inexact --compile-bytecode
 	touch $@
 
-.venv/.synced: .venv/.uv .venv/.packages pyproject.toml uv.lock
-	@HATCH_BUILD_NO_HOOKS=1 $(BIN)/uv sync --frozen --quiet --compile-bytecode
+.venv/.synced: .venv/.uv pyproject.toml uv.lock
+	@$(BIN)/uv sync --frozen --quiet --compile-bytecode
 	touch $@
 
-# Compile the modules listed in core/compile.py unless they are current. HATCH_BUILD_NO_HOOKS=1 skips this.
-compiled: .venv/.synced
-	@sha256sum --check --status $(COMPILED) 2>/dev/null ||
-	  $(BIN)/uv sync --frozen --quiet --reinstall-package swarmnet
-	[ -n "$(HATCH_BUILD_NO_HOOKS)" ] || sha256sum --check --quiet $(COMPILED)   # detect a build that fell back to the sources
+compiled: $(PACKAGED)/.synced
+
+$(PACKAGED)/.synced: pyproject.toml uv.lock core/compile.py $(shell find $(ROOTS:=/swarmnet) -name '*.py') | .venv/.uv .venv/.packages
+	@echo 'Compiling the wheel into $(PACKAGED)'
+	UV_PROJECT_ENVIRONMENT=$(PACKAGED) $(BIN)/uv sync --frozen --quiet --compile-bytecode --python $(BIN)/python \
+	  --no-editable --reinstall-package swarmnet
+	[ -n "$(HATCH_BUILD_NO_HOOKS)" ] || ls $(PACKAGED)/lib/*/site-packages/swarmnet_*__mypyc*.so >/dev/null   # a failed build falls back to the sources
+	touch $@
 
 # promtool checks the alert rules. It is a separate package from Debian 13, and part of prometheus before that.
 .venv/bin/promtool: .venv/.packages
@@ -179,7 +201,7 @@ $(TOOLS)/python: .venv/.uv
 	@folder=$$(mktemp -d)
 	$(BIN)/uv venv --quiet --python /usr/bin/python3 $$folder/made
 	$(BIN)/uv pip install --quiet --python $$folder/made 'docker==7.*' 'ansible-core==2.19.*'
-	$(BIN)/python -m pip download -qq --disable-pip-version-check --no-deps --dest $$folder 'ansible==12.*'
+	$(BIN)/uv tool run --quiet pip download -qq --disable-pip-version-check --no-deps --dest $$folder 'ansible==12.*'
 	for each in docker library_inventory_filtering_v1; do
 	  busybox unzip -q $$folder/ansible-*.whl "ansible_collections/community/$$each/*" -d $$folder/made
 	done
@@ -202,74 +224,36 @@ $(TOOLS)/conda:
 	micromamba create --yes --quiet --prefix $(CURDIR)/$@ --channel conda-forge podman netavark nomad
 
 # --- quality
-# Use the sources directly, because `make -j2 check test` reinstalls the package concurrently.
-check: private export PYTHONPATH := proto:core:host:client:manager:worker:cli
-check: .venv/.synced .venv/bin/promtool
+check: .venv/.synced
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/lint-imports
 	$(BIN)/python proto/generate.py --check
 	(cd cli/dashboard; sha256sum --check --quiet built.sha256)   # on failure, run `make dashboard`
 	$(BIN)/python docs/build.py --check
+	$(BIN)/python -m tests.suites --check
+	$(BIN)/mypy
+
+check-extended: setup
 	$(BIN)/promtool check rules monitoring/alerts.yml
 	$(BIN)/promtool test rules monitoring/alerts_test.yml
 	$(BIN)/python -m tests.sim.rotation_model
-	$(BIN)/mypy
 
-# Shell functions that run tests in parts, side by side. The parts share no test files, so each file is collected once.
-#   part NICENESS NAME TARGET [VARIABLE=VALUE...]   starts a part, with its output in out/test-NAME.txt
-#   results                                         follows the output of one part after the other, and fails if one failed
-define parts
-mkdir -p out
-pids=() names=()
-part() {
-  : >out/test-$$2.txt
-  nice -n $$1 $(MAKE) --no-print-directory --assume-old=setup "$${@:3}" >out/test-$$2.txt 2>&1 &
-  pids+=($$!) names+=($$2)
-}
-results() {
-  local status=0
-  for each in $${!pids[@]}; do
-    tail -n +1 -f -s 0.2 --pid=$${pids[each]} out/test-$${names[each]}.txt
-    wait $${pids[each]} || status=1
-  done
-  for each in $${names[@]}; do echo "$$each: $$(grep '^=.* in [0-9]' out/test-$$each.txt | tail -n 1)"; done
-  return $$status
-}
-endef
+# tests/suites.py says which tests each target runs.
+test-quick: bytecode
+	@$(SUITE)
 
-FOLDERS := $(filter-out %/__pycache__ tests/unit,$(patsubst %/,%,$(wildcard tests/*/ tests/unit/*/)))
-MANAGER := tests/unit/manager
-CORE := $(addprefix tests/,unit/core scenarios sim)
-UNITS := $(filter-out $(MANAGER) $(CORE),$(filter tests/unit/%,$(FOLDERS)))
-LONG := $(addprefix tests/,attack chaos drills engine soak)
-OTHERS := $(filter-out tests/e2e $(MANAGER) $(CORE) $(UNITS) $(LONG),$(FOLDERS))
+test: .venv/.lab-packages bytecode
+	@$(SUITE)
+
+test-extended: setup
+	@$(MAKE) --no-print-directory -j2 check-extended test-wheel ARGS=
+	$(SUITE)
+
+test-wheel: setup compiled
+	@$(PACKAGED)/bin/python -m tests.suites $@ $(ARGS)
+
 ON_HOST := not kernel and not compose and not vm and not applications and not runtimes
-
-# The ESP kernel has one CPU and takes longest, so it has the highest priority. Tests with daemons often wait and come next.
-# Simulations and unit tests fill the gaps, and keep both CPUs busy at the end.
-test: setup
-	@+$(parts)
-	part 0 long test-host ARGS="$(LONG)"
-	part -5 kernel test-kernel
-	part 0 e2e test-host ARGS="-n 3 --dist loadfile --no-loadscope-reorder tests/e2e"
-	part 0 others test-host ARGS="$(OTHERS)"
-	part 4 units test-host ARGS="$(UNITS)"
-	part 4 manager test-host ARGS="$(MANAGER)"
-	part 4 core test-host ARGS="$(CORE)"
-	results
-
-# Compiling takes longer than these tests, so they run on the sources unless the compiled modules are current.
-test-quick: QUICK := test-host ON_HOST="$(ON_HOST) and not slow and not sources"
-test-quick: bytecode .venv/bin/promtool
-	@+$(parts)
-	sha256sum --check --status $(COMPILED) 2>/dev/null || export PYTHONPATH=$(CURDIR)/core:$(CURDIR)/manager:$(CURDIR)/worker
-	part 0 manager $(QUICK) ARGS="$(MANAGER)"
-	part 0 cli $(QUICK) ARGS="tests/unit/cli"
-	part 0 units $(QUICK) ARGS="$(filter-out tests/unit/cli,$(UNITS))"
-	part 5 core $(QUICK) ARGS="$(CORE)"   # it never waits, so it fills the gaps
-	results
-
 test-host: setup
 	@temporary=$$(mktemp -d /tmp/tests-XXXXXX)   # not shared with another run; kept when a test failed
 	$(PYTEST) -m "$(ON_HOST)" --basetemp=$$temporary/t $(ARGS)
@@ -286,89 +270,57 @@ out/vm/image/root.img: tests/vm/build-image
 test-vm: setup out/vm/image/root.img
 	@$(INSTALL) qemu-system-x86
 	packaging/build --no-trials
-	$(PYTEST) -m vm -v -s -x --durations=0 tests/vm $(ARGS)
+	$(SUITE)
 
 out/applications/built: tests/applications/build-images
 	@tests/applications/build-images $(@D)
 
 test-applications: setup out/applications/built
-	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m applications tests/applications $(ARGS)
+	@$(SUITE)
 
 test-runtimes: setup .venv/runtimes
-	@$(PYTEST) -m "runtimes and not kernel" tests/runtimes $(ARGS)
-	$(RUN_KERNEL) $(PYTEST) -p no:xdist -m kernel tests/runtimes
+	@$(SUITE)
 
 test-compose: setup .venv/bin/docker-compose-v2
 	@$(INSTALL) debootstrap docker-compose
-	$(PYTEST) -m compose -s tests/compose $(ARGS)
+	$(SUITE)
 
 test-docker-tools: setup $(TOOLS)/python $(TOOLS)/docker-13 $(TOOLS)/conda
 	@export DOCKER_CLIENTS=/usr/bin/docker:$(CURDIR)/$(TOOLS)/docker-13:$(CURDIR)/$(TOOLS)/conda/bin/docker
 	export TRAEFIK=$(CURDIR)/$(TOOLS)/conda/bin/traefik
-	$(PYTEST) -m "not kernel" tests/tools tests/e2e/test_docker_client.py $(ARGS)
-	$(RUN_KERNEL) $(PYTEST) -k encrypted tests/{tools/test_with_tasks,e2e/test_docker_client,engine/test_container_services}.py $(ARGS)
+	$(SUITE)
 
 # --- the product
-# Run from the sources, which needs no compiler, unless the compiled modules are current.
-product: .venv/.product
-	@sha256sum --check --status $(COMPILED) 2>/dev/null || [ ! -e "$$(echo $(COMPILED))" ] ||
-	  HATCH_BUILD_NO_HOOKS=1 $(BIN)/uv sync --frozen --quiet --no-dev --inexact --reinstall-package swarmnet
-	$(BIN)/python -m compileall -q proto core host client manager worker cli
+product: .venv/.lab-packages .venv/.product
+	@$(BIN)/python -m compileall -q $(ROOTS)
 
 demo: product
 	@$(BIN)/swarmnet demo
 
-bench-cluster: setup
+try-guides: product
+	@packaging/try-guides
+
+# --- benchmarks
+bench-%: setup $(BENCH_VENV)/.synced
+	@$(BENCH).$(subst -,_,$*) $(ARGS)
+
+bench-strangers: bench-idle-connections ;
+
+bench-cluster: setup $(BENCH_VENV)/.synced
 	@status=0
-	$(BIN)/python -m bench.cluster $(ARGS) || status=1
-	[ -n "$(ARGS)" ] || $(BIN)/python -m bench.scale || status=1
+	$(BENCH).cluster $(ARGS) || status=1
+	[ -n "$(ARGS)" ] || $(BENCH).scale || status=1
 	exit $$status
 
-bench-balancer: setup
-	@$(BIN)/python -m bench.balancer $(ARGS)
+bench-datapath: setup $(BENCH_VENV)/.synced
+	@$(RUN_KERNEL) $(BENCH).datapath $(ARGS)
 
-bench-cni: setup
-	@$(BIN)/python -m bench.cni $(ARGS)
-
-bench-dns: setup
-	@$(BIN)/python -m bench.dns $(ARGS)
-
-bench-idle-worker: setup
-	@$(BIN)/python -m bench.idle_worker $(ARGS)
-
-bench-policy: setup
-	@$(BIN)/python -m bench.policy $(ARGS)
-
-bench-docker-api: setup
-	@$(BIN)/python -m bench.docker_api $(ARGS)
-
-bench-cli: setup
-	@$(BIN)/python -m bench.cli $(ARGS)
-
-bench-scale: setup
-	@$(BIN)/python -m bench.scale $(ARGS)
-
-bench-loops: setup
-	@$(BIN)/python -m bench.loops $(ARGS)
-
-bench-logs: setup
-	@$(BIN)/python -m bench.logs $(ARGS)
-
-bench-size: setup
-	@$(BIN)/python -m bench.size $(ARGS)
-
-bench-idle-connections bench-strangers: setup
-	@$(BIN)/python -m bench.idle_connections $(ARGS)
-
-bench-gossip: setup
-	@$(INSTALL) golang-go golang-github-hashicorp-memberlist-dev
+bench-gossip: setup $(BENCH_VENV)/.synced
+	@$(INSTALL) golang-github-hashicorp-memberlist-dev
 	GO111MODULE=off GOPATH=/usr/share/gocode GOCACHE=$(CURDIR)/out/go-cache go build -o out/bench-memberlist ./bench/memberlist
-	$(BIN)/python -m bench.gossip $(ARGS)
+	$(BENCH).gossip $(ARGS)
 
-bench-raft: setup
-	@command -v etcd >/dev/null || $(INSTALL) etcd-server
-	$(BIN)/python -m bench.raft $(ARGS)
-
+# --- simulations and faults
 sim: setup
 	@$(BIN)/python -m tests.sim.gossip_runner --nodes $(or $(NODES),25) \
 	  $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000))
@@ -379,15 +331,6 @@ sim-years: setup
 fuzz: setup
 	@export FUZZ_SECONDS=$(or $(SECONDS),600) FUZZ_SEED=$(or $(SEED),1)
 	$(PYTEST) -o timeout=0 tests/fuzz $(ARGS)
-
-bench-keys: setup
-	@$(BIN)/python -m bench.keys $(ARGS)
-
-bench-kvstore: setup
-	@$(BIN)/python -m bench.kvstore $(ARGS)
-
-bench-datapath: setup
-	@$(RUN_KERNEL) $(BIN)/python -m bench.datapath $(ARGS)
 
 sim-raft: setup
 	@$(BIN)/python -m tests.sim.raft_runner $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),10000))
@@ -424,7 +367,7 @@ soak: setup
 
 fresh:
 	@$(INSTALL) debootstrap
-	packaging/fresh $(or $(RELEASE),bookworm) $(TARGETS)
+	PACKAGES='$(LAB_PACKAGES) $(AMX_PACKAGES)' packaging/fresh $(or $(RELEASE),bookworm) $(or $(RUN_AS),root) $(TARGETS)
 
 package: setup
 	@command -v systemd-analyze >/dev/null || $(INSTALL) systemd
@@ -432,7 +375,7 @@ package: setup
 
 try-fresh: setup
 	@$(INSTALL) debootstrap
-	packaging/try-fresh $(or $(RELEASE),bookworm trixie)
+	packaging/try-fresh $(or $(RELEASE),bookworm trixie trixie:3.12 trixie:3.14)
 
 try-lowest: setup
 	@packaging/try-lowest
@@ -440,15 +383,14 @@ try-lowest: setup
 try-pythons: .venv/.lab-packages
 	@packaging/try-pythons $(ARGS)
 
-docs: setup
+docs: .venv/.synced
 	@$(BIN)/python docs/build.py
 	echo 'out/site/index.html'
 
-golden: setup
+golden: .venv/.synced
 	@GOLDEN=write $(PYTEST) -q tests/unit/cli/test_golden.py tests/unit/core/network/firewall
 	git diff --stat '*golden/*'
 
-# Not after `compiled`: a core that uses a new field compiles only with the new stubs.
 proto: .venv/.synced
 	$(BIN)/python proto/generate.py
 

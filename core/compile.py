@@ -1,8 +1,7 @@
-"""Hatchling build hook that compiles the hot modules with mypyc, for wheels and editable installs.
+"""Hatchling build hook that compiles the hot modules with mypyc, for wheels.
 
-The sources behave the same, and are used if there is no compiler, with HATCH_BUILD_NO_HOOKS=1, or with
-PYTHONPATH=core:manager:worker. An editable install puts the compiled modules in site-packages, which is
-searched first, together with their sources' digests for `sha256sum --check`.
+The sources behave the same. They are used in editable installs, without a compiler, and with
+HATCH_BUILD_NO_HOOKS=1. List a module only if a benchmark shows the gain (docs/performance.md).
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ import os
 import shlex
 import subprocess
 import sysconfig
-from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -45,18 +43,17 @@ GROUPS: Final = {
 """The source file patterns of each shared library. The libraries are compiled in parallel."""
 _DIRECT_CALLS: Final = ("-fno-semantic-interposition", "-fno-plt")
 """With -Bsymbolic, these spare each call a jump through the dynamic linker's table."""
-DIGESTS: Final = "swarmnet/core/compiled.sha256"
 
 
 class Compile(BuildHookInterface):  # type: ignore[type-arg]
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        if version == "editable":
+            return
         root = Path(self.root)
         groups = {
             name: sorted(str(path.relative_to(root)) for each in patterns for path in root.glob(each))
             for name, patterns in GROUPS.items()
         }
-        sources = [Path(__file__), *(root / path for paths in groups.values() for path in paths)]
-        digests = "".join(f"{sha256(path.read_bytes()).hexdigest()}  {path}\n" for path in sources)
         self._out = TemporaryDirectory()
         try:
             _try_compiler(Path(self._out.name))
@@ -64,16 +61,12 @@ class Compile(BuildHookInterface):  # type: ignore[type-arg]
         except (Exception, SystemExit) as error:  # the latter is mypyc's way to give up
             self.app.display_warning(f"swarmnet: without its compiled parts, which are faster: {error}")
             return
-        if version == "editable":
-            listed = Path(self._out.name, "digests")
-            listed.write_text(digests)
-            build_data["force_include_editable"] = compiled | {str(listed): DIGESTS}
-        else:
-            build_data["force_include"] |= compiled
+        build_data["force_include"] |= compiled
         build_data |= {"pure_python": False, "infer_tag": True}
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
-        self._out.cleanup()
+        if version != "editable":
+            self._out.cleanup()
 
 
 def _try_compiler(out: Path) -> None:

@@ -1,14 +1,19 @@
 # Shell functions for isolated Debian roots in out/fresh. Source this file.
 
-# make_root RELEASE: create the root if it is missing, and set $root.
+# make_root RELEASE [NAME]: set $root to a new copy of a minimal Debian with git and make.
 make_root() {
-	root=$PWD/out/fresh/$1
-	if [ ! -e "$root/made" ]; then
-		rm -rf "$root"
-		mkdir -p "$root"
-		debootstrap --variant=minbase --include=ca-certificates,git,make,python3 "$1" "$root"
-		touch "$root/made"
+	local original=$PWD/out/fresh/$1.original
+	if [ ! -e "$original/made" ]; then
+		rm -rf "$original"
+		mkdir -p "$original"
+		echo "Installing Debian $1 in $original"
+		debootstrap --variant=minbase --include=ca-certificates,git,make "$1" "$original" >"$original.log" ||
+			{ tail "$original.log"; return 1; }
+		touch "$original/made"
 	fi
+	root=$PWD/out/fresh/${2:-$1}
+	rm -rf --one-file-system "$root"
+	cp -a "$original" "$root"
 	copy_host_settings
 }
 

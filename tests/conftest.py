@@ -1,24 +1,17 @@
-"""Hooks for all tests: `kernel` tests need ESP, `sources` tests run uncompiled, and a skip fails the run."""
+"""Hooks for all tests: `kernel` tests need ESP, and a skip fails the run."""
 
 from __future__ import annotations
 
 import gc
 import os
 import signal
-import subprocess
-import sysconfig
 from collections.abc import Generator
 from functools import cache
-from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
-from tests.on_sources import SOURCES, OnSources, serve
 
 from swarmnet.cli.lab import kernel
-from swarmnet.core.network.gossip import protocol
-
-_ON_SOURCES = pytest.StashKey[OnSources]()
 
 # Daemons inherit this, so a test with a missing image never contacts a registry that it did not start.
 os.environ["SWARMNET_ALLOWED_REGISTRIES"] = "127.0.0.1"
@@ -32,17 +25,10 @@ settings.load_profile("swarmnet")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Exit if the compiled modules were built from older sources."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in a script's background jobs
     # mypyc's generators use this form of throw(), which Python 3.12 and later deprecate.
     throw_warning = r"ignore:the \(type, exc, tb\) signature of throw:DeprecationWarning"
     config.addinivalue_line("filterwarnings", throw_warning)
-    digests = Path(sysconfig.get_path("platlib"), "swarmnet/core/compiled.sha256")
-    if (
-        _is_compiled()
-        and subprocess.run(["sha256sum", "--check", "--status", digests], check=False).returncode
-    ):
-        pytest.exit(f"compiled modules are out of date: run `make setup`, or set PYTHONPATH={SOURCES}", 1)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -55,28 +41,6 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(5_000)
         gc.enable()
-
-
-def _is_compiled() -> bool:
-    return Path(protocol.__file__).suffix == ".so"
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run `sources` tests in a process without compiled modules, since compiled callers ignore patches."""
-    if not pyfuncitem.get_closest_marker("sources") or not _is_compiled():
-        return None
-    session = pyfuncitem.session
-    if _ON_SOURCES not in session.stash:
-        session.stash[_ON_SOURCES] = OnSources(session)
-        session.config.add_cleanup(session.stash[_ON_SOURCES].end)
-    if failure := session.stash[_ON_SOURCES].failure(pyfuncitem.nodeid):
-        pytest.fail(failure, pytrace=False)
-    return True
-
-
-def pytest_runtestloop(session: pytest.Session) -> bool | None:
-    return serve(session)
 
 
 @cache

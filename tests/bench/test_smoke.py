@@ -62,4 +62,5 @@ def test_every_benchmark_has_a_smoke_run() -> None:
         name for name, text in modules.items() if "reporting(" in text or not name.startswith(parts)
     }
     assert benchmarks == set(FIGURES)
-    assert set(re.findall(r"-m bench\.(\w+)", (ROOT / "Makefile").read_text())) == benchmarks
+    listed = re.findall(r"^  bench-(\S+)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert {each.replace("-", "_") for each in listed} == benchmarks

@@ -10,10 +10,6 @@ from tests.e2e.labs import Swarm, eventually, run_cli_on, running
 def test_hosts_are_joined_labelled_drained_and_demoted_by_name(tmp_path: Path) -> None:
     with running(tmp_path, "--both", "--no-join", "--managers", "2", "--workers", "0") as lab:
         first, second = Swarm(lab), Swarm(lab, "m2")
-        eventually(
-            lambda: not any(run_cli_on(lab, host, "info --worker").status for host in ("m1", "m2")),
-            "the workers run",
-        )
         first.ask("swarm init --with-worker")
         *_, token, address = first.ask("swarm join-token worker").split()
         assert run_cli_on(lab, "m2", f"swarm join --with-worker --token {token} {address}").status == 1

@@ -14,9 +14,6 @@ FAULTY: Final = 2
 SEED: Final = 5
 """With this seed, the leader and a worker are killed first."""
 WORKERS: Final = 3
-UNDER_FAULTS: Final = "datagrams lost in rotations under faults"
-"""`make hitless` requires 0 for this figure. Alongside other tests, the lab's single CPU drops a few packets.
-"""
 
 
 @pytest.mark.kernel
@@ -24,9 +21,8 @@ UNDER_FAULTS: Final = "datagrams lost in rotations under faults"
 def test_rotations_lose_no_datagrams_unless_senders_switch_first(tmp_path: Path) -> None:
     status = hitless(ROTATIONS, FAULTY, SEED, WORKERS, tmp_path, kernel="host", scale="short")
     figures = [json.loads(each) for each in (tmp_path / FIGURES).read_text().splitlines()]
-    missed = {each["case"] for each in figures if each["ok"] is False}
-    assert missed <= {UNDER_FAULTS}
-    assert status == bool(missed)
+    assert [each for each in figures if each["ok"] is False] == []
+    assert status == 0
     seen = {each["case"]: each["max"] for each in figures}
     assert seen["rotations of networks"] >= ROTATIONS
     assert seen["rotations under faults"] >= FAULTY
@@ -34,6 +30,6 @@ def test_rotations_lose_no_datagrams_unless_senders_switch_first(tmp_path: Path)
     assert seen["daemons killed: rotating under faults"] > 0
     assert seen["control packets lost: rotating under faults"] > 0
     assert seen["datagrams lost in rotations"] == 0
-    assert seen[UNDER_FAULTS] <= 0.002 * seen["datagrams sent in rotations under faults"]
+    assert seen["datagrams lost in rotations under faults"] == 0
     assert seen["plaintext packets on the underlay"] == 0
     assert seen["datagrams lost with senders first"] > 0

@@ -38,7 +38,6 @@ def is_accepted(cluster: Cluster, sealer: Sealer, body: bytes) -> bool:
     return bool(node.core.endpoints(NETWORK))
 
 
-@pytest.mark.sources
 def test_update_takes_one_hop_and_no_check_of_the_owners_signature(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, keys, sent = paired(12), [], Counter[str]()
     monkeypatch.setattr(signatures, "verify_claim", lambda key, _: keys.append(key) or True)

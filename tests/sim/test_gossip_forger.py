@@ -220,7 +220,6 @@ def test_one_sender_counts_as_one_accuser() -> None:
     assert member.suspicion._accusers == {"n002"}
 
 
-@pytest.mark.sources
 def test_sender_of_many_invalid_rumors_is_ignored() -> None:
     forger = Forger()
     victim = forger.member("n001")
@@ -235,7 +234,6 @@ def test_sender_of_many_invalid_rumors_is_ignored() -> None:
     assert len(verified) == MAX_INVALID_RUMORS
 
 
-@pytest.mark.sources
 def test_sender_of_many_invalid_deltas_is_ignored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

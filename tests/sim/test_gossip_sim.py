@@ -26,7 +26,7 @@ def all_declared_dead(cluster: Cluster, name: str) -> bool:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.slow
+@pytest.mark.extended
 def test_cluster_converges_without_leaks_after_random_faults() -> None:
     """gossip_simulation.py defines the faults and invariants. `make sim` runs more seeds."""
     outcomes = [each for some in run_all(25, SIMULATION_SEEDS) for each in some]

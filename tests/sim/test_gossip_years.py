@@ -14,7 +14,7 @@ from tests.sim.gossip_years import Years
 
 from swarmnet.core.network.gossip.timing import Timing
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 NODES = 10
 LOSS = 0.2
 HASTY = Timing(suspicion_s=0.0003)

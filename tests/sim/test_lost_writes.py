@@ -312,7 +312,6 @@ NEEDED = [
 ]
 
 
-@pytest.mark.sources
 @pytest.mark.parametrize(("scenario", "names", "without"), NEEDED, ids=[each.__name__ for *_, each in NEEDED])
 async def test_engine_loses_writes_without_each_guard_rule(
     scenario: Scenario,

@@ -49,7 +49,6 @@ async def test_restored_directories_violate_no_invariant() -> None:
         assert outcome.violation is None, f"SEED={seed}: {outcome.violation}\n{outcome.story}"
 
 
-@pytest.mark.sources
 @pytest.mark.parametrize(
     ("where", "name", "seeds"), [(directory, "is_copy", range(30, 36)), (Journal, "join_at", range(7, 13))]
 )
@@ -67,7 +66,6 @@ async def test_restored_machines_violate_no_invariant() -> None:
         assert outcome.violation is None, f"SEED={seed}: {outcome.violation}\n{outcome.story}"
 
 
-@pytest.mark.sources
 async def test_restored_machine_violates_an_invariant_without_rollback_detection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -139,7 +137,6 @@ PROTECTIONS: list[tuple[Patch, range]] = [
 ]
 
 
-@pytest.mark.sources
 @pytest.mark.parametrize(("without", "seeds"), PROTECTIONS, ids=[each.__name__ for each, _ in PROTECTIONS])
 async def test_simulation_fails_without_each_safeguard(
     without: Patch, seeds: range, monkeypatch: pytest.MonkeyPatch

@@ -18,7 +18,7 @@ from swarmnet.core.network.keys.rotation import FINAL_WAIT_S, Ack, ScopeTimers, 
 from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
 from swarmnet.worker.network.keys.scopes import parse_scopes
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 _TERMS = Terms(period_s=1e6, deadline_s=2 * FINAL_WAIT_S, grace_s=FINAL_WAIT_S)
 _EVENT_S = 1 / 256
 """Time passes between events too, but all events of a run together take less than the shortest wait."""

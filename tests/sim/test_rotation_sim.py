@@ -55,7 +55,7 @@ async def test_fault_free_rotation_goes_through_all_phases() -> None:
 
 
 @pytest.mark.parametrize("fault", list(scenarios.interruptions(TWO)), ids=scenarios.named)
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_rotation_survives_a_fault_at_any_step(fault: list[scenarios.Event]) -> None:
     for at in range(len(SCRIPT) + 1):
         await scenarios.interrupted(SCRIPT, at, fault)
@@ -74,7 +74,7 @@ async def test_rotation_waits_for_a_slow_worker_and_an_absent_one_catches_up() -
 
 @pytest.mark.parametrize("name", TWO)
 @pytest.mark.parametrize("then", scenarios.AFTER_A_KILL, ids=scenarios.named)
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_rotation_survives_a_kill_at_any_kernel_change(name: str, then: list[scenarios.Event]) -> None:
     for at, event in enumerate(SCRIPT):
         if event == ("deliver", name):

@@ -92,6 +92,7 @@ def test_rules_and_dashboard_use_only_exported_metrics() -> None:
     assert asked - known() == set()
 
 
+@pytest.mark.extended
 def test_the_dashboards_queries_are_well_formed(tmp_path: Path) -> None:
     rules = [{"record": f"q{number}", "expr": expr} for number, expr in enumerate(dashboard())]
     (tmp_path / "rules.yml").write_text(json.dumps({"groups": [{"name": "dashboard", "rules": rules}]}))
@@ -102,6 +103,7 @@ def test_the_dashboards_queries_are_well_formed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("file", "how"), [("prometheus.yml", ()), ("agent.yml", ("--agent",))])
+@pytest.mark.extended
 def test_prometheus_accepts_the_config_files(file: str, how: tuple[str, ...]) -> None:
     checked = subprocess.run(
         [PROMTOOL, "check", "config", *how, MONITORING / file], capture_output=True, text=True, check=False

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.root
+
 ROOT = Path(__file__).parents[3]
 PRESETS = "/run/systemd/system-preset"
 
@@ -71,26 +73,23 @@ def test_docker_io_is_skipped_when_another_engine_is_installed(host: Path) -> No
     assert _apt_arguments(host, "docker.io") == ""
 
 
-def test_demo_installs_only_the_lab_packages() -> None:
+def _packages_of(target: str) -> set[str]:
     made = subprocess.run(
-        ["make", "--dry-run", "--always-make", "demo"],
+        ["make", "--dry-run", "--always-make", target],
         cwd=ROOT, env=os.environ | {"MAKEFLAGS": ""}, capture_output=True, text=True, check=True,
     )  # fmt: skip
-    packages = re.findall(r"install-missing (.*)", made.stdout)
-    assert len(packages) == 1
-    has_amx = "amx_tile" in Path("/proc/cpuinfo").read_text()
-    assert set(packages[0].split()) == {
-        *(("gcc", "libc6-dev") if has_amx else ()),
-        *(
-            "ca-certificates",
-            "iproute2",
-            "iptables",
-            "iputils-ping",
-            "kmod",
-            "libseccomp2",
-            "nftables",
-            "python3",
-            "python3-venv",
-            "user-mode-linux",
-        ),
-    }
+    return set(" ".join(re.findall(r"install-missing (.*)", made.stdout)).split())
+
+
+def test_only_the_extended_tests_install_large_packages() -> None:
+    large = {"chromium-headless-shell", "docker.io", "golang-go", "zookeeper"}
+    assert _packages_of("check") == _packages_of("test-quick") == set()
+    assert _packages_of("test") == _packages_of("demo")
+    assert large <= _packages_of("setup") - _packages_of("test")
+
+
+def test_user_other_than_root_is_told_what_to_install(host: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    _program(host / "id", "echo 1000")
+    with pytest.raises(subprocess.CalledProcessError):
+        _apt_arguments(host, "iproute2", "kmod")
+    assert capfd.readouterr().err.endswith("sudo apt-get install kmod\n")

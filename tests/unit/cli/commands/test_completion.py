@@ -107,6 +107,7 @@ def test_script_completes_in_bash(host: Host) -> None:
     assert (ran.stdout, ran.stderr) == ("inspect\n", "")
 
 
+@pytest.mark.extended
 def test_script_completes_in_fish(host: Host, tmp_path: Path) -> None:
     script = tmp_path / "swarmnet.fish"
     script.write_text(host.swarmnet("completion", "fish").out)
@@ -124,7 +125,7 @@ zpty -r -m shell seen '*rm backend*' && echo completed
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_script_completes_in_zsh(host: Host, tmp_path: Path) -> None:
     """zsh completes only on a terminal, so the test runs it in a pty."""
     (tmp_path / "_swarmnet").write_text(host.swarmnet("completion", "zsh").out)

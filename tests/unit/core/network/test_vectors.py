@@ -57,7 +57,7 @@ def epoch_of(v: dict[str, Any]) -> derivation.EpochSecret:
     return derivation.EpochSecret(v["scope"], v["epoch"], secret(v, "secret"))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_generator_script_reproduces_the_vector_file() -> None:
     made = subprocess.run(["bash", str(DOCS / "test-vectors.sh")], capture_output=True, check=True).stdout
     assert made == (DOCS / "test-vectors.json").read_bytes()

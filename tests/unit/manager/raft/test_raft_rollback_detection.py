@@ -118,7 +118,6 @@ def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Net]:
     net.close()
 
 
-@pytest.mark.sources
 @pytest.mark.parametrize("restarted", [False, True])
 @pytest.mark.slow
 async def test_acknowledged_entry_survives_an_election_with_a_rolled_back_manager(

@@ -12,6 +12,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import exec_process, shims
 from swarmnet.worker.orchestrator.process.programs import program
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "namespace"]
 
 _SHIM_0_2_0 = ("shim", "fork_server", "exec_shim", "exec_in_task", "hide_in_task")

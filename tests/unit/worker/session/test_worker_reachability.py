@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
 
+import pytest
 from tests.unit.datapath_cases import remote
 
 from swarmnet.api.v1.dispatcher_pb2 import NetworkService
@@ -19,6 +20,8 @@ from swarmnet.core.network.enforcement.rules import NetworkPolicy
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.policy import Mode, parse_rules
 from swarmnet.worker.session.reachability import Reachability
+
+pytestmark = pytest.mark.root
 
 T = TypeVar("T")
 

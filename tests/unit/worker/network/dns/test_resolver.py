@@ -35,6 +35,8 @@ from swarmnet.worker.network.dns.saved_views import SavedViews, load
 from swarmnet.worker.network.dns.server import Sockets
 from swarmnet.worker.network.dns.udp_pool import UdpPool, UdpSocket
 
+pytestmark = pytest.mark.root
+
 TASK = "t" * 25
 FIRST, SECOND = "127.77.0.1", "127.77.0.2"
 Received = tuple[dns.message.Message, Any]

@@ -142,6 +142,7 @@ def test_capture_waits_for_a_slow_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     assert peer.now < probes._LONGEST_S
 
 
+@pytest.mark.root
 def test_slow_host_still_sends_all_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[tuple[str, int]] = []
 

@@ -16,6 +16,8 @@ from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, be
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import volumes
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "namespace", "tmp_path"]
 
 

@@ -24,7 +24,7 @@ from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.images.oci import this_architecture
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.root
 FILES = [folder("bin"), file("bin/run", b"#!/bin/sh", 0o755)]
 
 
@@ -136,13 +136,17 @@ async def test_oci_archive_is_named_by_option_annotation_or_origin(
     assert ((await store.prepare(found, "task")).root / "bin/run").exists()
 
 
+async def test_truncated_zstd_archive_is_refused(service: ImageService) -> None:
+    loaded = await load(service, zstd(docker_archive("a"))[:-300])
+    assert "zstd data is corrupt or truncated" in loaded.error
+
+
 @pytest.mark.parametrize(
     ("archive", "error"),
     [
         (b"", "not an image archive"),
         (b"no tar at all" * 100, "not an image archive"),
         (gzip.compress(docker_archive("a"), mtime=0)[:-300], "not an image archive, or truncated"),
-        (zstd(docker_archive("a"))[:-300], "zstd data is corrupt or truncated"),
         (docker_archive("a")[:-12000], "not an image archive, or truncated"),
         (packed(FILES), "neither a manifest.json nor an index.json"),
         (docker_archive(), "set one with --name"),

@@ -19,7 +19,7 @@ from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.manager.orchestrator.scheduler_filters import has_image
 from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, ImageStore, User, arguments_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.root
 TASK = "task"
 
 

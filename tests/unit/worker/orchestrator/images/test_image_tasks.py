@@ -19,6 +19,8 @@ from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.orchestrator.process.launch_fields import Volumes, spec_fields
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "mini", "namespace"]
 
 _NET_BIND_SERVICE = 1 << 10

@@ -15,6 +15,8 @@ from tests.unit.image_layouts import Layer, file, folder, link, packed
 
 from swarmnet.worker.orchestrator.images.layers import Tree, decompressed
 
+pytestmark = pytest.mark.root
+
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:

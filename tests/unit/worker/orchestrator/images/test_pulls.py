@@ -24,7 +24,7 @@ from swarmnet.host.registry.client import Repository
 from swarmnet.worker.orchestrator.images.images import ImageStore
 
 __all__ = ["tmp_path"]
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 
 LAYER = packed([file("version", b"1")])
 LOGIN = {"username": "me", "password": "correct horse"}

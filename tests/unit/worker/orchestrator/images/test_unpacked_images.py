@@ -19,7 +19,7 @@ from swarmnet.worker.orchestrator.images import oci, unpacked_images, unpacking
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process.programs import program
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.root
 FILES = 100
 
 

@@ -19,6 +19,8 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec, Termi
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.worker.orchestrator.process import exec_process
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "namespace"]
 
 

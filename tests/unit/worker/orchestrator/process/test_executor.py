@@ -28,6 +28,8 @@ from swarmnet.worker.orchestrator.process.usage import read_usage
 from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.shim import tasklog
 
+pytestmark = pytest.mark.root
+
 _CLONE_NEWNET = 0x40000000
 _MS_BIND = 0x1000
 _libc = ctypes.CDLL(None, use_errno=True)

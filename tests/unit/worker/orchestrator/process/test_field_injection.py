@@ -18,6 +18,8 @@ from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.shim import bencode, shim
 from swarmnet.worker.orchestrator.shim.task_mounts import encode_mount
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "mini", "namespace"]
 
 _INJECTION = "A=1\0capabilities=21\0mount=bind\x01/etc\x01/mine\x01\x01"

@@ -22,6 +22,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import private, private_watch
 from swarmnet.worker.orchestrator.process.taskdir import Launch, TaskDirectory
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "mini", "namespace"]
 
 

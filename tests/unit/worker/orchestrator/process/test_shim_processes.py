@@ -15,6 +15,8 @@ from swarmnet.worker.orchestrator.executors import owner_of
 from swarmnet.worker.orchestrator.process import shim_processes, taskdir
 from swarmnet.worker.orchestrator.process.executor import has_ended
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "namespace"]
 
 

@@ -19,6 +19,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import shims, taskdir
 from swarmnet.worker.orchestrator.shim.fork_server import SOCKET_FD
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "namespace"]
 
 _SAME = ("cgroup", "cmdline", "comm", "environ", "limits", "loginuid", "oom_score_adj", "timerslack_ns")

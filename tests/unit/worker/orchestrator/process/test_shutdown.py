@@ -12,6 +12,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator import long_waits
 from swarmnet.worker.orchestrator.process import shutdown, taskdir
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "namespace"]
 
 SLOW_TO_STOP = "trap 'echo TERM' TERM; trap 'sleep 0.2; echo clean; exit' USR1; echo up; sleep 999 & wait"

@@ -27,6 +27,8 @@ from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.shim import shim
 from swarmnet.worker.threads import Threads
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "namespace"]
 
 

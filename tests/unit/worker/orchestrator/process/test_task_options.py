@@ -19,6 +19,8 @@ from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.shim import tasklog
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "namespace"]
 
 

@@ -19,6 +19,8 @@ from swarmnet.worker.orchestrator.process.executor import has_ended
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.shim import task_mounts
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "namespace"]
 
 AT = "/run/data"

@@ -19,6 +19,8 @@ from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, be
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.sandbox import rootfs
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "mini", "namespace"]
 
 _PLACES = ("/", "/etc", "/usr/bin", "/var/tmp", "/root", "/sys", "/proc/sys/kernel", "/proc/irq")

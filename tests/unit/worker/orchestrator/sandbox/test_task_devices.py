@@ -18,6 +18,8 @@ from swarmnet.core.errors import NotSupportedHere
 from swarmnet.core.orchestrator.privileges import capabilities_of
 from swarmnet.worker.orchestrator.sandbox import cgroups, rootfs
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "mini", "namespace"]
 
 _HARMLESS = {"null", "zero", "full", "random", "urandom", "tty", "pts"}

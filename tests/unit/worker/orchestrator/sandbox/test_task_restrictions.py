@@ -17,6 +17,8 @@ from swarmnet.host.system import seccomp
 from swarmnet.worker.orchestrator.process import launch_fields
 from swarmnet.worker.orchestrator.sandbox import syscalls
 
+pytestmark = pytest.mark.root
+
 __all__ = ["bench", "namespace"]
 
 _ADD_KEY, _KEYCTL = {"x86_64": (248, 250), "aarch64": (217, 219)}[os.uname().machine]

@@ -1,39 +1,20 @@
-"""Run the commands of the README and the tutorial verbatim."""
+"""Run the commands of the README verbatim. packaging/try-guides runs those of the tutorial."""
 
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 import pytest
 from tests import registries
 from tests.e2e.cli import shorten_retire_grace
-from tests.e2e.labs import SWARMNET, eventually, run_cli_on, run_dir, running
+from tests.e2e.labs import eventually, run_cli_on, run_dir, running
 
-from swarmnet.cli.lab.instance import HOSTS, Lab
+from swarmnet.cli.lab.instance import Lab
 
 ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.kernel
-_SHORTEN_GRACE: Final = f"""
-{sys.executable} -c 'from tests.e2e import cli; cli.shorten_retire_grace("{HOSTS}/m1/run")'
-"""
-
-
-def test_tutorial_commands_succeed() -> None:
-    text = (ROOT / "docs/tutorial.md").read_text()
-    options = re.findall(r"swarmnet lab shell (.*)", text)[0].split()
-    commands = re.findall(r"^    lab# (.*)$", text, re.MULTILINE)
-    assert len(commands) > 10
-    argv = [SWARMNET, "lab", "run", "--kernel", "host", *options, "--", "sh", "-exc"]
-    script = _SHORTEN_GRACE + "\n".join(commands)
-    ran = subprocess.run(
-        [*argv, script], cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
-    )
-    assert ran.returncode == 0, ran.stdout
 
 
 def test_readme_quick_start_creates_swarm_from_bare_hosts(
