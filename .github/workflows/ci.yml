@@ -1,0 +1,58 @@
+# The same make targets as .ci/run, as parallel jobs, and the long suites every night.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  quick:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - run: make check test-quick
+
+  tests:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {targets: demo try-guides test, run-as: container, release: bookworm}
+          - {targets: demo test, run-as: root, release: trixie}
+          - {targets: test-extended, run-as: root, release: bookworm}
+    uses: ./.github/workflows/debian.yml
+    with:
+      targets: ${{ matrix.targets }}
+      run-as: ${{ matrix.run-as }}
+      release: ${{ matrix.release }}
+
+  nightly:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - targets: test-vm
+          - targets: test-applications test-compose
+          - targets: test-runtimes test-docker-tools
+          - targets: package try-fresh try-lowest try-pythons
+          - targets: sim sim-rotation sim-raft
+          - targets: attack kills drills fuzz
+          - targets: chaos-raft soak
+          - targets: hitless
+          - {targets: upgrade, from: 0.1.0}
+          - {targets: upgrade, from: 0.2.0}
+          - {targets: upgrade, from: 0.3.0}
+    uses: ./.github/workflows/debian.yml
+    with:
+      targets: ${{ matrix.targets }}
+      from: ${{ matrix.from || '' }}
+      micromamba: true

@@ -1,0 +1,32 @@
+# Runs make targets in a fresh Debian root, because the tests need Debian's packages.
+name: Debian
+
+on:
+  workflow_call:
+    inputs:
+      targets: {type: string, required: true}
+      release: {type: string, default: bookworm}
+      run-as: {type: string, default: root}
+      from: {type: string, default: ""}
+      micromamba: {type: boolean, default: false}
+
+permissions:
+  contents: read
+
+jobs:
+  make:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    env:
+      TARGETS: ${{ inputs.targets }}
+      RELEASE: ${{ inputs.release }}
+      RUN_AS: ${{ inputs.run-as }}
+      FROM: ${{ inputs.from }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # upgrades install earlier releases
+      - if: inputs.micromamba
+        uses: mamba-org/setup-micromamba@v2
+      - run: sudo packaging/install-missing debian-archive-keyring
+      - run: sudo --preserve-env=TARGETS,RELEASE,RUN_AS,FROM env "PATH=$PATH" make fresh
