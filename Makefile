@@ -5,10 +5,10 @@ SHELL := /bin/bash
 
 BIN := .venv/bin
 # Packages for a lab with encrypted networks. `make demo` and `make test` install only these.
-LAB_PACKAGES := busybox-static ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables python3 python3-venv user-mode-linux zstd
+LAB_PACKAGES := busybox-static ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables procps python3 python3-venv user-mode-linux zstd
 # On a processor with AMX the lab compiles a small library for user-mode-linux.
 AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
-TEST_PACKAGES := chromium-headless-shell containernetworking-plugins dnsmasq-base docker-registry docker.io etcd-server fish gcc golang-go procps python3-dev spin strongswan-charon tcpdump xz-utils zookeeper zsh
+TEST_PACKAGES := chromium-headless-shell containernetworking-plugins dnsmasq-base docker-registry docker.io etcd-server fish gcc golang-go python3-dev spin strongswan-charon tcpdump xz-utils zookeeper zsh
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 SUITE = $(BIN)/python -m tests.suites $@ $(ARGS)
 UML := .venv/uml

@@ -11,9 +11,10 @@ Each measurement runs balancer_run.py in a new lab on the host kernel. A smoke r
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Final
 
-from bench.cluster import CURRENT, Release, run_in_lab
+from bench.cluster import CURRENT, run_in_lab
 from bench.previous_release import install_release
 from bench.report import NO_PEER, Report, Target, new_parser, parse, reporting
 
@@ -21,7 +22,7 @@ _CASES: Final = ("services", "tasks", "drain")
 _CHANGE: Final = "worker CPU for one endpoint change"
 
 
-def measure(release: Release, *arguments: object) -> dict[str, list[float]]:
+def measure(release: Path, *arguments: object) -> dict[str, list[float]]:
     lab = "--managers", "1", "--workers", "3", "--kernel", "host"
     return run_in_lab(release, lab, "bench.balancer_run", [str(each) for each in arguments])
 
@@ -39,7 +40,7 @@ def compare(report: Report, case: str, beside: str, running: int) -> None:
         return
     arguments = ("change", 100, 100, running) if case == "tasks" else ("drain", 60, 100)
     ours = measure(CURRENT, *arguments)
-    theirs = measure(Release(install_release(beside)), *arguments) if beside else {}
+    theirs = measure(install_release(beside), *arguments) if beside else {}
     if case == "tasks":
         peer, target = theirs.get("many", NO_PEER), Target(0.05, "ratio") if beside else None
         report.figure(f"{_CHANGE}, 100 local tasks", "ms", ours["many"], target, peer=peer, peer_name=beside)

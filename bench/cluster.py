@@ -6,38 +6,28 @@ Networks are plain on the host kernel and encrypted on the ESP kernel. Each run 
 cluster_run.py in it. A smoke run uses only the host kernel.
 
 With --beside, runs alternate with those of a previous release, and starting a task must be at most 10% slower
-than in that release. Beside 0.1.0, a new service must take at most 0.8 times as long. Both run uncompiled.
+than in that release. Beside 0.1.0, a new service must take at most 0.8 times as long.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from bench.cluster_run import NEW_SERVICE, STARTED
 from bench.previous_release import commit_of, install_release
 from bench.report import Report, Target, new_parser, parse, reporting
 
 ROOT: Final = Path(__file__).parents[1]
-_SOURCES: Final = ":".join(str(ROOT / each) for each in ("core", "manager", "worker"))
-"""A PYTHONPATH that makes the sources take precedence over their compiled modules."""
 
 
-class Release(NamedTuple):
-    """A release to measure: its `swarmnet` executable and extra environment variables."""
-
-    swarmnet: Path
-    variables: Mapping[str, str] = {}
-
-
-CURRENT: Final = Release(Path(sys.executable).with_name("swarmnet"))
+CURRENT: Final = Path(sys.executable).with_name("swarmnet")
 
 _MAX_SLOWDOWN: Final = Target(1.1, "ratio")
 TARGET: Final = {
@@ -55,7 +45,7 @@ TARGET: Final = {
 }
 
 
-def measure(kernel: str, release: Release, *, smoke: bool) -> dict[str, list[float]]:
+def measure(kernel: str, release: Path, *, smoke: bool) -> dict[str, list[float]]:
     """Run cluster_run.py once in a new lab, and return its samples by case."""
     lab = "--managers", "3", "--workers", "3", "--kernel", kernel, "--no-join"
     arguments = "plain" if kernel == "host" else "encrypted", *(["--smoke"] if smoke else [])
@@ -63,18 +53,17 @@ def measure(kernel: str, release: Release, *, smoke: bool) -> dict[str, list[flo
 
 
 def run_in_lab(
-    release: Release, options: Sequence[str], module: str, arguments: Sequence[str]
+    release: Path, options: Sequence[str], module: str, arguments: Sequence[str]
 ) -> dict[str, list[float]]:
     """Run a module in a new lab, and return the samples that it writes to the file in its first argument."""
     with tempfile.TemporaryDirectory() as folder:
         figures = Path(folder) / "figures.json"
-        lab = [str(release.swarmnet), "lab", "run", *options]
+        lab = [str(release), "lab", "run", *options]
         inside = [sys.executable, "-m", module, str(figures), *arguments]
         done = subprocess.run(
             [*lab, "--logs", f"{folder}/logs", "--", *inside],
             stderr=subprocess.PIPE,
             cwd=ROOT,
-            env=os.environ | release.variables,
             check=False,
         )
         if done.returncode:
@@ -91,10 +80,7 @@ def main() -> None:
     arguments = parse(parser, runs=1)
     releases = [CURRENT]
     if arguments.beside:
-        releases = [
-            CURRENT._replace(variables={"PYTHONPATH": _SOURCES}),
-            Release(install_release(arguments.beside)),
-        ]
+        releases.append(install_release(arguments.beside, compiled=True))
     kernels = arguments.kernel or (("host",) if arguments.smoke else ("host", "uml"))
     with reporting("cluster", smoke=arguments.smoke) as report:
         for kernel in kernels:

@@ -18,17 +18,16 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 CORE: Final = (
     "audit",
-    *(f"network/{each}" for each in ("addresses", "endpoints", "entitlement", "index", "gossip/*")),
+    *(f"network/{each}" for each in ("endpoints", "gossip/*")),
     *(f"network/{each}" for each in ("dns_messages", "dns_names", "keys/replay", "keys/vouchers")),
-    *(f"orchestrator/{each}" for each in ("placement", "references", "task_endpoints")),
     *(f"store/{each}" for each in ("calls", "conflicts", "events", "history", "requests", "state")),
 )
 RAFT: Final = (
-    *("acceptance", "candidacy", "election", "engine", "entries", "guard", "node", "outbox", "pending"),
-    *("reads", "results", "rollback_detection", "storage/seal", "storage/segments", "transport/codec"),
+    *("acceptance", "engine", "entries", "guard", "node", "outbox", "pending"),
+    *("results", "storage/seal", "storage/segments", "transport/codec"),
 )
 WORKER: Final = (
-    *(f"dns/{each}" for each in ("forwarder", "host_config", "poller", "server", "streams")),
+    *(f"dns/{each}" for each in ("forwarder", "host_config", "poller", "server")),
     *(f"dns/{each}" for each in ("udp_pool", "upstream")),
     *(f"gossip/{each}" for each in ("datagrams", "transport")),
 )

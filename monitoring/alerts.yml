@@ -1,4 +1,4 @@
-# Prometheus alert rules; see docs/monitoring.md. `make check` tests them with promtool.
+# Prometheus alert rules; see docs/monitoring.md. `make check-extended` tests them with promtool.
 groups:
   - name: swarmnet-managers
     rules:

@@ -73,6 +73,14 @@ _UNITS: Final = (
 )
 _ROTATION: Final = "e2e/test_encrypted_swarm.py"
 _DOCKER: Final = "e2e/test_docker_client.py"
+# The tests of the modules in core/compile.py.
+_COMPILED_NETWORK: Final = """
+    unit/core/network unit/worker/network/dns unit/worker/network/gossip scenarios sim/test_gossip_sim.py
+"""
+_COMPILED_RAFT: Final = """
+    unit/core/store unit/core/test_audit.py unit/manager/test_store.py
+    unit/manager/raft -unit/manager/raft/test_raft_rollback_detection.py
+"""
 
 TARGETS: Final[dict[str, list[list[Part]]]] = {
     "test-quick": [[replace(each, markers="-root -slow -extended") for each in _UNITS]],
@@ -93,6 +101,13 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("extended", "unit sim", "extended", niceness=4),
         ],
         [Part("hitless", "hitless", "kernel")],  # alone: a lab that is short of CPU time drops packets
+    ],
+    "test-wheel": [
+        [
+            Part("wheel-e2e", "e2e/test_cluster.py unit/cli/commands/test_stack.py"),
+            Part("wheel-network", _COMPILED_NETWORK, "-extended"),
+            Part("wheel-raft", _COMPILED_RAFT),
+        ]
     ],
     "test-applications": [[Part("applications", "applications", needs_esp=True)]],
     "test-compose": [[Part("compose", "compose", options="-s")]],
@@ -140,6 +155,7 @@ def run(stages: Sequence[Sequence[Part]], arguments: Sequence[str]) -> bool:
 class _Coverage:
     """A pytest plugin that fails the collection if no target runs some test."""
 
+    @pytest.hookimpl(tryfirst=True)  # before pytest lists the tests
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         parts = {part: set(part.files()) for stages in TARGETS.values() for stage in stages for part in stage}
 
@@ -151,8 +167,8 @@ class _Coverage:
 
         if orphans := [each.nodeid for each in session.items if not is_run(each)]:
             pytest.exit("\n".join(["no target in tests/suites.py runs these tests:", *orphans]), 1)
-        print(f"Each of {len(session.items)} tests belongs to a target")
-        session.items.clear()  # or pytest would list them
+        if not session.testsfailed:
+            pytest.exit(f"each of {len(session.items)} tests belongs to a target", 0)
 
 
 def main(target: str, *arguments: str) -> int:

@@ -51,7 +51,7 @@ def swarm(shared_lab: _SharedLab, request: pytest.FixtureRequest) -> Swarm:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Order the test files: those with a longer timeout first, those that use the shared lab last.
 
-    `make test` runs other files in parallel with the slow ones. The shared lab runs until the session ends.
+    `make test-extended` runs other files beside the slow ones. The shared lab runs until the session ends.
     """
     longest = {item.path for item in items if item.get_closest_marker("timeout")}
     sharing = {item.path for item in items if "shared_lab" in getattr(item, "fixturenames", ())}

@@ -165,7 +165,7 @@ def test_missing_kernel_features_list_the_modules_to_load(monkeypatch: pytest.Mo
     assert (esp.state, "esp4" in esp.fix) == ("problem", True)
 
 
-@pytest.mark.root
+@pytest.mark.extended
 def test_missing_conntrack_timeouts_are_a_hint() -> None:
     assert list(host_checks._udp_timeouts(host_checks._works)) == []
     (finding,) = host_checks._udp_timeouts(lambda _: False)

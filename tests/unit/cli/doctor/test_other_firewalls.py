@@ -13,7 +13,7 @@ from swarmnet.cli.doctor.other_firewalls import Host, findings
 from swarmnet.cli.lab import profiles
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
-pytestmark = pytest.mark.root
+pytestmark = pytest.mark.extended
 
 RULES = Path(profiles.__file__).with_name("rules")
 MANAGER = {"2374/tcp", "2377/tcp", "2378/tcp"}

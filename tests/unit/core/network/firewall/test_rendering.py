@@ -98,7 +98,7 @@ def test_rules_match_golden_file(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [each for each in RENDERED if each.endswith(".nft")])
-@pytest.mark.root
+@pytest.mark.extended
 def test_nft_accepts_rules_without_protocol_and_service_names(tmp_path: Path, name: str) -> None:
     """A minimal Debian has neither /etc/protocols nor /etc/services."""
     empty = tmp_path / "empty"

@@ -19,7 +19,7 @@ from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, be
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.sandbox import rootfs
 
-pytestmark = pytest.mark.root
+pytestmark = pytest.mark.extended
 
 __all__ = ["bench", "mini", "namespace"]
 

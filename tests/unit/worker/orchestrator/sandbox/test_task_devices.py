@@ -18,7 +18,7 @@ from swarmnet.core.errors import NotSupportedHere
 from swarmnet.core.orchestrator.privileges import capabilities_of
 from swarmnet.worker.orchestrator.sandbox import cgroups, rootfs
 
-pytestmark = pytest.mark.root
+pytestmark = pytest.mark.extended
 
 __all__ = ["bench", "mini", "namespace"]
 

@@ -17,7 +17,7 @@ from swarmnet.host.system import seccomp
 from swarmnet.worker.orchestrator.process import launch_fields
 from swarmnet.worker.orchestrator.sandbox import syscalls
 
-pytestmark = pytest.mark.root
+pytestmark = pytest.mark.extended
 
 __all__ = ["bench", "namespace"]
 
