@@ -37,6 +37,7 @@ pytestmark = pytest.mark.parametrize("release", CLIENTS)
 @pytest.fixture
 def recorded(release: str, tmp_path: Path) -> Path:
     with tarfile.open(FOLDER / f"{release}.tar.xz") as archive:
+        archive.extraction_filter = lambda member, _: member  # Python 3.11.2 has no `filter` argument
         archive.extractall(tmp_path)
     return tmp_path
 
