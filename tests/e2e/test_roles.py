@@ -120,7 +120,7 @@ def test_impossible_role_changes_are_refused_with_reason(swarm_of_two: Swarm) ->
     eventually(lambda: nodes(swarm)["m2"]["Status"] == "Down", "m2 is a worker, without a worker daemon")
     assert inspected(swarm, "m2")["Status"]["Message"] == (
         "demoted: no swarmnet-worker has taken over on its host yet. "
-        "Start it there, or remove the node with `swarmnet node rm`"
+        f"Start it there, or remove the node with `swarmnet node rm {inspected(swarm, 'm2')['ID']}`"
     )
     assert refusal(swarm, "node demote m1") == (
         "Error: attempting to demote the last manager of the swarm\n"

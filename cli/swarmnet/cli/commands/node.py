@@ -440,7 +440,7 @@ def _summary(found: NamedNode) -> list[tuple[str, object]]:
         lines.append(("Manager on its host", node.host_manager_id))
     if capabilities.network_only:
         lines.append(("Network only", "yes"))
-    esp = "yes" if capabilities.esp else f"no: {capabilities.esp_reason}"
+    esp = "yes" if capabilities.esp else f"no: {'. '.join(capabilities.esp_reason.splitlines())}"
     return [
         *lines,
         ("Data path address", node.data_path_address),

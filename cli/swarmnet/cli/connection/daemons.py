@@ -107,16 +107,18 @@ def running_daemons(run_dir: str) -> list[Kind]:
     return [kind for kind in KINDS if not connect_error(Endpoint(path=f"{run_dir}/{kind}.sock"))]
 
 
-def find_daemon(run_dir: str, wanted: Kind | None = None) -> Daemon:
+def find_daemon(run_dir: str, wanted: Kind | None = None, *, if_both: Kind | None = None) -> Daemon:
     """Return the running daemon, of kind `wanted` if given.
 
-    Raise Unavailable if none is running, or InvalidArgument if both are and `wanted` is None.
+    Raise Unavailable if none is running, or InvalidArgument if both are and no kind is given.
     """
     endpoints = {kind: Endpoint(path=f"{run_dir}/{kind}.sock") for kind in KINDS if wanted in {None, kind}}
     refusals = {kind: connect_error(endpoint) for kind, endpoint in endpoints.items()}
     running = [kind for kind, why in refusals.items() if not why]
     if len(running) == 1:
         return Daemon(running[0], endpoints[running[0]])
+    if running and if_both is not None:
+        return Daemon(if_both, endpoints[if_both])
     if running:
         raise InvalidArgument(
             "both swarmnet-manager and swarmnet-worker run on this host",

@@ -39,6 +39,7 @@ def form(lab: Lab, *, join: bool, both: bool, report: Callable[[str], None]) -> 
 async def _form(lab: Lab, report: Callable[[str], None], *, join: bool, both: bool) -> None:
     managers, workers = lab.of_kind("manager"), lab.of_kind("worker")
     started = time.monotonic()
+    report("starting the daemons")
     for host in (*managers, *workers):  # sequentially, so that each gets the full timeout
         await wait_for_daemon(lab, host)
         if both:

@@ -32,7 +32,7 @@ _POLL_S: Final = (0.2, 5.0)
 """The interval for polling Raft's members: during a role change, and otherwise."""
 _DEMOTED: Final = (
     "demoted: no swarmnet-worker has taken over on its host yet. Start it there, or remove the node with "
-    "`swarmnet node rm`"
+    "`swarmnet node rm {id}`"
 )
 _CERTIFICATE_FIELDS: Final = ("certificate_root", "certificate_expires_at", "trusted_roots")
 """The Node fields that the daemon of the new role reports again."""
@@ -178,7 +178,7 @@ def _become_manager(node: types.Node) -> None:
 
 def _become_worker(node: types.Node) -> None:
     node.role, node.state = types.ROLE_WORKER, types.NODE_STATE_DOWN
-    node.demoted, node.message = True, _DEMOTED
+    node.demoted, node.message = True, _DEMOTED.format(id=node.meta.id)
     for manager_field in ("address", "bootstrap_address", *_CERTIFICATE_FIELDS):
         node.ClearField(manager_field)
 

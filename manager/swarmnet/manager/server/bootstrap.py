@@ -120,7 +120,8 @@ class BootstrapService(ca_pb2_grpc.BootstrapServicer):
         if wanted in _NAMES and wanted != role:
             raise InvalidArgument(
                 f"the join token is for a {_NAMES[role]}, and this is a {_NAMES[wanted]}",
-                hint=f"Print the right token on a manager with `swarmnet swarm join-token {_NAMES[wanted]}`.",
+                hint=f"Print the right token on a manager with `swarmnet swarm join-token {_NAMES[wanted]}`. "
+                f"If this host runs both daemons, you can add --{_NAMES[role]} instead.",
             )
         return role
 

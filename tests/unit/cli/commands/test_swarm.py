@@ -114,7 +114,15 @@ def test_reconnect_sends_the_manager_addresses(host: Host, kind: str) -> None:
     assert fake.requests["Reconnect"] == [local_pb2.ReconnectRequest(addresses=["10.0.0.7", "10.0.0.8"])]
 
 
-@pytest.mark.parametrize("verb", ["join --token x m1", "leave", "reconnect m1"])
+def test_printed_join_command_joins_the_worker_of_a_host_with_both_daemons(host: Host) -> None:
+    manager, worker = _joinable(host.manager()), _joinable(host.worker())
+    assert host.swarmnet("swarm", "join", "--token", "x", "m1").status == 0
+    assert (len(manager.requests), len(worker.requests)) == (0, 1)
+    assert host.swarmnet("swarm", "join", "--token", "x", "m1", "--manager").status == 0
+    assert len(manager.requests) == 1
+
+
+@pytest.mark.parametrize("verb", ["leave", "reconnect m1"])
 def test_host_with_both_daemons_requires_selecting_one(host: Host, verb: str) -> None:
     manager, worker = _joinable(host.manager()), _joinable(host.worker())
     result = host.swarmnet("swarm", *verb.split())

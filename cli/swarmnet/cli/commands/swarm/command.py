@@ -203,7 +203,8 @@ def join(
 ) -> None:
     """Join a swarm as a worker or manager. The token must match this host's daemon.
 
-    With --with-worker and a manager token, this host's manager joins, and then its worker.
+    On a host with both daemons, the worker joins. With a manager token, add --manager, or --with-worker to
+    join both.
 
     The token is a secret. Use --token-file to hide it from other users, who can read command lines.
 
@@ -217,7 +218,7 @@ def join(
             hint="Use --with-worker and a manager token to join both daemons, or --worker for the worker.",
         )
     request = local_pb2.JoinRequest(token=_read_token(token, token_file), addresses=addresses)
-    daemon = find_daemon(session.run_dir, "manager" if with_worker else kind)
+    daemon = find_daemon(session.run_dir, "manager" if with_worker else kind, if_both="worker")
     worker = find_idle_worker(session, "use --manager instead of --with-worker") if with_worker else None
     answer = daemon.call(lambda local: local.Join, request)
     echo(f"This node joined a swarm as a {daemon.kind}.")
