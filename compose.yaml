@@ -42,32 +42,32 @@ services:
     <<: *manager
     hostname: m1
     networks: {underlay: {ipv4_address: 10.133.0.11}}
-    volumes: ["m1:/var/lib/swarmnet", "m1-run:/run/swarmnet"]
+    volumes: ["m1:/var/lib/swarmnet", "m1-memory:/run/swarmnet"]
   m2:
     <<: *manager
     hostname: m2
     networks: {underlay: {ipv4_address: 10.133.0.12}}
-    volumes: ["m2:/var/lib/swarmnet", "m2-run:/run/swarmnet"]
+    volumes: ["m2:/var/lib/swarmnet", "m2-memory:/run/swarmnet"]
   m3:
     <<: *manager
     hostname: m3
     networks: {underlay: {ipv4_address: 10.133.0.13}}
-    volumes: ["m3:/var/lib/swarmnet", "m3-run:/run/swarmnet"]
+    volumes: ["m3:/var/lib/swarmnet", "m3-memory:/run/swarmnet"]
   w1:
     <<: *worker
     hostname: w1
     networks: {underlay: {ipv4_address: 10.133.0.21}}
-    volumes: ["w1:/var/lib/swarmnet", "w1-run:/run/swarmnet"]
+    volumes: ["w1:/var/lib/swarmnet", "w1-memory:/run/swarmnet"]
   w2:
     <<: *worker
     hostname: w2
     networks: {underlay: {ipv4_address: 10.133.0.22}}
-    volumes: ["w2:/var/lib/swarmnet", "w2-run:/run/swarmnet"]
+    volumes: ["w2:/var/lib/swarmnet", "w2-memory:/run/swarmnet"]
   w3:
     <<: *worker
     hostname: w3
     networks: {underlay: {ipv4_address: 10.133.0.23}}
-    volumes: ["w3:/var/lib/swarmnet", "w3-run:/run/swarmnet"]
+    volumes: ["w3:/var/lib/swarmnet", "w3-memory:/run/swarmnet"]
 
   # Joins the nodes into one swarm through their sockets, then exits. On real hosts, run these commands by hand.
   swarm:
@@ -80,8 +80,8 @@ services:
       w1: {condition: service_healthy}
       w2: {condition: service_healthy}
       w3: {condition: service_healthy}
-    volumes: ["m1-run:/hosts/m1", "m2-run:/hosts/m2", "m3-run:/hosts/m3",
-              "w1-run:/hosts/w1", "w2-run:/hosts/w2", "w3-run:/hosts/w3"]
+    volumes: ["m1-memory:/hosts/m1", "m2-memory:/hosts/m2", "m3-memory:/hosts/m3",
+              "w1-memory:/hosts/w1", "w2-memory:/hosts/w2", "w3-memory:/hosts/w3"]
     command:
       - sh
       - -ec
@@ -107,4 +107,17 @@ networks:
     internal: true
     ipam: {config: [{subnet: 10.133.0.0/24}]}
 
-volumes: {m1: , m2: , m3: , w1: , w2: , w3: , m1-run: , m2-run: , m3-run: , w1-run: , w2-run: , w3-run: }
+# Run directories hold keys, so they are in memory.
+volumes:
+  m1:
+  m2:
+  m3:
+  w1:
+  w2:
+  w3:
+  m1-memory: &memory {driver_opts: {type: tmpfs, device: tmpfs, o: "mode=755"}}
+  m2-memory: *memory
+  m3-memory: *memory
+  w1-memory: *memory
+  w2-memory: *memory
+  w3-memory: *memory

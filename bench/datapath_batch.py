@@ -91,7 +91,8 @@ class Installers:
         self._batch.write_text("\n".join(lines) + "\n")
 
     def ours(self) -> None:
-        ledger = Ledger(self._folder / "ledger" / f"{time.monotonic_ns()}.json")
+        folder = self._folder / "ledger" / str(time.monotonic_ns())
+        ledger = Ledger(folder, folder)
         kernel = Kernel(self._links, Ipsec(self._netlink, ledger), self._balancers)
         failures = kernel.execute(plan(self._desired, Layout()), Layout(), {})
         assert not failures, failures

@@ -25,7 +25,6 @@ from swarmnet.worker.network.datapath.datapath import Capability, Datapath
 from swarmnet.worker.network.datapath.kernel import Kernel
 from swarmnet.worker.network.firewall.firewall import Firewall
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
-from swarmnet.worker.network.ipsec.ledger import Ledger
 from swarmnet.worker.network.keys.epoch_pair_keys import erase
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.reconciler import NetworkReconciler
@@ -54,7 +53,7 @@ class SimDatapath(Datapath):
     def __init__(self, kernel: FakeKernel, folder: Path) -> None:
         super().__init__(folder / "run", folder / "state")
         self._writer.shutdown()
-        self._ledger = Ledger(self._ledger_path)
+        self._ledger = self._open_ledger()
         links: Any = kernel
         netlink: Any = kernel
         balancers: Any = kernel
@@ -185,8 +184,12 @@ class SimWorker:
     def reboot(self) -> None:
         self.kernel.wipe()
         erase(self._key_folder)
+        (self._folder / "run/ledger.json").unlink()
         self.tasks.known.clear()
-        self.start()
+        if self.pair_key is None:
+            self.start()
+        else:
+            self.replace_pair_key()
 
     async def take(self, assignment: dispatcher.Assignment) -> None:
         """Run one reconcile pass for the assignment. If the pass is killed, start a new process."""

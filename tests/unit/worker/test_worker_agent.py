@@ -61,7 +61,7 @@ class Kernel:
 
     async def reconcile(self) -> Report:
         self.repair_count += 1
-        return replace(self._report(), repairs=self.repairs)
+        return replace(self._report() if self.desired else Report(), repairs=self.repairs)
 
     async def handle_rollback(self, number: int) -> bool:
         self.rollback, before = max(number, self.rollback), self.rollback
@@ -874,3 +874,23 @@ async def test_routing_options_reach_the_data_path(bench: Bench) -> None:
     assert forwarder.ports == (MeshPort("tcp", 8080, 80, ("10.0.1.3",), keep_client_address=True),)
     assert [each.host_ip for each in forwarder.host_ports] == ["10.0.0.0/8"]
     assert server.client_ports == {("tcp", 80)}
+
+
+async def test_saved_assignment_keeps_running_tasks_but_starts_and_reports_nothing(tmp_path: Path) -> None:
+    bench, waiting = Bench(tmp_path / "endpoints.json"), task(meta=types.Meta(id="w" * 25))
+    bench.tasks.becomes(TASK, types.TASK_STATE_RUNNING)
+    saved = dispatcher.Assignment(node_id=WORKER, tasks=[task(), waiting])
+    bench.agent.resume(saved)
+    await bench.agent.reconcile(1)
+    assert [each.id for each in bench.kernel.desired[-1].sandboxes] == [TASK]
+    assert (bench.tasks.specs, bench.reports.qsize()) == ({}, 0)
+    bench.agent.assign(saved)
+    await bench.agent.reconcile(2)
+    assert (list(bench.tasks.specs), bench.reports.qsize()) == (["w" * 25], 1)
+
+
+async def test_firewall_is_repaired_without_any_assignment(tmp_path: Path) -> None:
+    bench = Bench(tmp_path / "endpoints.json")
+    bench.agent.repair()
+    await bench.agent.reconcile(1)
+    assert (bench.kernel.repair_count, bench.kernel.desired) == (1, [])

@@ -1,7 +1,7 @@
 """The agent: the loop that runs the network reconciler and then the task reconciler, and reports the result.
 
 Passes run one at a time on the newest assignment; inputs that arrive during a pass are handled together in
-the next. Nothing is written before the first assignment, so a restart leaves tasks and traffic untouched.
+the next. Without an assignment only the firewall is repaired, so tasks and traffic stay untouched.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ class Agent:
         self._groups = GroupCache()
         self._wake = asyncio.Event()
         self._retry_s = 0.0
+        self._resumed: TaskAssignment | None = None
         self.last_error = ""
         """The first error of the last pass; empty if the node matches its assignment."""
 
@@ -65,6 +66,15 @@ class Agent:
         """Replace this node's whole assignment: the managers' message, or a (network, tasks) pair."""
         self._pending = assignment
         self._wake.set()
+
+    def resume(self, saved: dispatcher.Assignment) -> None:
+        """Maintain the previous process's assignment until a new one arrives.
+
+        The managers may have moved its tasks since, so none is started and nothing is reported.
+        """
+        networks, tasks = split_assignment(saved, self._groups)
+        self._resumed = self._tasks.already_started(tasks)
+        self.assign((networks, self._resumed))
 
     def wake(self) -> None:
         """Request a reconciliation pass, because the desired or the actual state has changed."""
@@ -82,7 +92,8 @@ class Agent:
 
     async def run(self) -> None:
         """Reconcile the node whenever requested or due, retrying errors with backoff. Never returns."""
-        clock, deadline = asyncio.get_running_loop().time, None
+        clock = asyncio.get_running_loop().time
+        deadline: float | None = clock()
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
@@ -108,6 +119,7 @@ class Agent:
             )
             self._pending = None
         if self._assignment is None:
+            await self._network.repair_firewall(now)
             return ""
         networks, tasks = self._assignment
         self._tasks.remove_unassigned(tasks)
@@ -133,8 +145,9 @@ class Agent:
         statuses = self._tasks.statuses(tasks, status)
         if self._external is not None:
             statuses |= self._external.end_pass(status)
-        self._reported = statuses, status.keys
-        self._report(*self._reported)
+        if tasks is not self._resumed:
+            self._reported, self._resumed = (statuses, status.keys), None
+            self._report(*self._reported)
 
     def _report_failure(self, exception: Exception) -> str:
         """Log and report an exception that aborted a pass, and return its one-line description."""

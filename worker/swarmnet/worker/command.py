@@ -216,7 +216,7 @@ def config_of(arguments: argparse.Namespace) -> Config:
         cluster_store_keys=_store_keys(arguments.cluster_store_keys, store),
         detected=_detected_fields(arguments) if not named else frozenset(),
     )
-    prepare(config.state_dir, "state", 0o700, _NAME)
+    prepare(config.state_dir, "state", 0o700, _NAME, may_be_full=True)
     prepare(config.run_dir, "run", 0o755, _NAME)
     claim(config.state_dir, _NAME)
     return config

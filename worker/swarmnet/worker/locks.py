@@ -22,7 +22,8 @@ def lock(config: Config) -> list[int]:
 
 
 def _lock_file(path: Path, flag: str) -> int:
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    # Read-only, so that a worker can restart on a disk that was remounted after errors.
+    descriptor = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -1,6 +1,4 @@
-"""The components of a worker in a swarm: session, agent, gossip, data path, executors and certificate
-renewal.
-"""
+"""The components of a worker in a swarm: the common runtime, session, gossip and certificate renewal."""
 
 from __future__ import annotations
 
@@ -9,9 +7,9 @@ import os
 import platform
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import structlog
 
@@ -22,38 +20,24 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import UNKNOWN
 from swarmnet.core.network import policy
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.generic_resources import parse_owned
 from swarmnet.core.orchestrator.node_features import FEATURES
 from swarmnet.host.aio.background_writer import BackgroundWriter
-from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.node.renewal import Renewal
-from swarmnet.worker import saved_state
-from swarmnet.worker.agent import Agent
+from swarmnet.worker import saved_assignment, saved_state
 from swarmnet.worker.config import Config
 from swarmnet.worker.host_address import AddressWatch
-from swarmnet.worker.memory import Sweeper
 from swarmnet.worker.metrics import MemberReading
-from swarmnet.worker.network.datapath.datapath import Capability
-from swarmnet.worker.network.dns.host_config import HostFiles
-from swarmnet.worker.network.dns.query_sockets import QuerySockets
-from swarmnet.worker.network.dns.resolver import Resolvers
-from swarmnet.worker.network.esp_watch import EspWatch
-from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.keys import epoch_pair_keys
-from swarmnet.worker.network.overlay.pathmtu import measure_path_mtu
-from swarmnet.worker.network.path_monitor import PathMtuMonitor
-from swarmnet.worker.network.reconciler import Discovery, Kernel, NetworkReconciler
-from swarmnet.worker.orchestrator.attachments import Attachments
-from swarmnet.worker.orchestrator.executors import make_executors
-from swarmnet.worker.orchestrator.reconciler import TaskReconciler
+from swarmnet.worker.network.reconciler import Discovery
 from swarmnet.worker.plugins import records
 from swarmnet.worker.plugins.containers import Containers
+from swarmnet.worker.runtime import Datapath, Runtime
 from swarmnet.worker.session import node_queries
 from swarmnet.worker.session.addresses import KnownManagers
 from swarmnet.worker.session.disk_watch import DiskWatch
@@ -68,27 +52,8 @@ from swarmnet.worker.session.stream import Session
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 _REJECTED_PREFIXES: Final = ("dropped_", "refused_")
 """The name prefixes of gossip's counters of rejected messages."""
-
-
-class Datapath(Kernel, node_queries.Kernel, Protocol):
-    """The data path operations and callbacks that a worker uses."""
-
-    on_soft_limit: Callable[[], None]
-    on_flush: Callable[[], None]
-    on_applied: Callable[[Desired], None]
-
-    async def can_enforce_policy(self) -> bool: ...
-    async def policy_counters(self) -> dict[str, dict[str, int]]: ...
-    async def start(self) -> Capability: ...
-    async def prepare(self) -> None: ...
-    async def run_in_sandbox(self, sandbox_id: str, work: Callable[[], T]) -> T: ...
-    async def remove_sandbox(self, sandbox_id: str) -> None: ...
-    async def underlay_mtu(self, address: str) -> int | None: ...
-    async def remove_all(self, *, comes_back: bool = False) -> None: ...
-    async def close(self) -> None: ...
 
 
 class Gossip(Discovery, Protocol):
@@ -138,10 +103,8 @@ class Membership:
         self.cluster_version = UNKNOWN
         self._unreachable_reason = ""
         """The reason that other nodes cannot reach this one; empty if they can."""
-        self.executor = make_executors(config, self._task_changed)
         self._features = list(FEATURES)
-        self._query_sockets = QuerySockets(datapath.run_in_sandbox)
-        self._resolvers = Resolvers(self._query_sockets.sockets, HostFiles(config.resolv_conf), config.names)
+        self._saved = saved_assignment.SavedAssignment(config.run_dir, pair_key.public)
         self._renewal = Renewal(
             identity, IdentityFiles(config.state_dir), managers.addresses_to_try, rng, sign=pair_key.sign
         )
@@ -155,56 +118,40 @@ class Membership:
             explain=self._renewal.explain,
             sign=pair_key.sign,
         )
-        sweep = Sweeper().schedule
-        self._network = NetworkReconciler(
-            config.data_path,
-            datapath,
-            self._gossip,
-            endpoints_file=config.endpoints,
-            retired_file=config.retired_epochs,
-            encap=config.data_path_udp,
-            pair_key=pair_key,
-            pair_keys_dir=config.epoch_pair_keys,
-            serve_dns=self._serve_dns,
-            notify=self.session.notice,
-            on_key_dropped=sweep,
-        )
         self.containers = Containers(
             config.containers,
             self._ask_dispatcher,
             has_session=lambda: bool(self.session.manager_id),
             wake=self._wake,
-            request_repair=self._network.request_repair,
+            request_repair=self._repair,
             remove_sandbox=datapath.remove_sandbox,
         )
-        self._agent = Agent(
-            self._network, TaskReconciler(self.executor, sweep), self._report, self.containers
+        self._runtime = runtime = Runtime(
+            config,
+            datapath,
+            self._gossip,
+            ask=self._ask_dispatcher,
+            report=self._report,
+            notify=self.session.notice,
+            on_change=self._describe,
+            pair_key=pair_key,
+            external=self.containers,
         )
-        self._paths = PathMtuMonitor(datapath, measure_path_mtu, self.session.notice)
+        self._agent, self.executor, self.attachments = runtime.agent, runtime.executors, runtime.attachments
         self._reachability = Reachability(datapath)
         self._ports = PortWatch(datapath, self.executor.statuses, self._agent.wake)
-        datapath.on_soft_limit, datapath.on_flush = self._agent.wake, self._agent.repair
         datapath.on_applied = self._on_applied
         self._promotion = Promotion(
             config.manager_socket,
             managers,
             self._connect,
-            lambda: self.session.describe(self._capabilities()),
+            self._describe,
             pair_key.sign,
-        )
-        self.attachments = Attachments(
-            config.state_dir,
-            self._ask_dispatcher,
-            self.executor.statuses,
-            self.executor.read_container,
-            self.executor.wait_until_unused,
         )
         self._exec_sessions = ExecSessions(
             lambda: self.session.address, self._connect, self.executor.begin_exec
         )
-        self._disk = DiskWatch(config.state_dir, lambda: self.session.describe(self._capabilities()))
-        self._esp = EspWatch(datapath.start, self._task_changed)
-        self._jobs: list[asyncio.Task[None]] = []
+        self._disk = DiskWatch(config.state_dir, self._describe)
         self.ended: asyncio.Future[dispatcher.Removed] = asyncio.get_running_loop().create_future()
 
     def refused(self) -> dict[str, int]:
@@ -219,43 +166,37 @@ class Membership:
             self._agent.last_error,
             self._promotion.last_error,
         )
-        return next(filter(None, errors), "")
+        return "; ".join(filter(None, errors))
 
     async def start(self) -> None:
         """Adopt the previous process's tasks and kernel state, and start connecting to a manager."""
-        await self._resolvers.resume()  # first, because tasks have had no DNS since the last worker stopped
-        await self._esp.begin()
+        await self._runtime.adopt()
         if await self._datapath.can_enforce_policy():
             self._features.append(policy.NODE_FEATURE)
-        await self.executor.adopt()
         await self._promotion.refresh()  # reports the node's capabilities, so it must follow the other probes
         await self._gossip.start()
-        self._jobs = [
-            asyncio.create_task(self._supervised(work))
-            for work in (
-                self._run_session(),
-                self._address_watch.run(),
-                self._agent.run(),
-                self._paths.run(),
-                self._renewal.run(),
-                self._promotion.run(),
-                self._disk.run(),
-                self._esp.run(),
-                self._ports.run(),
-                self.containers.run(),
-                self.executor.run_network_plugin(),
-                saved_state.watch(self._on_restore),
-                firewall_watch.watch(self._agent.repair),
-            )
-        ]
+        if (saved := self._saved.load()) is not None:
+            self.containers.assign(saved)
+            self._agent.resume(saved)
+        self._runtime.run(
+            self.ended,
+            self._run_session(),
+            self._address_watch.run(),
+            self._renewal.run(),
+            self._promotion.run(),
+            self._disk.run(),
+            self._ports.run(),
+            self.containers.run(),
+            self.executor.run_network_plugin(),
+            saved_state.watch(self._on_restore),
+        )
         log.info("worker active", node=self.identity.node_id, cluster=self.identity.cluster_id)
 
     async def stop(self) -> None:
         """Stop all components without leaving the swarm. Tasks keep running and traffic keeps flowing."""
         await self._stop_jobs()
-        await self._resolvers.close()
         await self._gossip.stop()
-        await self.executor.close()
+        await self._runtime.close()
         await self._datapath.close()
 
     async def reconnect(self, addresses: Sequence[str]) -> list[str]:
@@ -276,12 +217,11 @@ class Membership:
         """Stop the tasks and remove all kernel state. Raise FailedPrecondition if some cannot be removed."""
         await self._stop_jobs()
         self.managers.erase()  # again, in case a write was in progress when the identity was erased
-        await self.executor.forget_all()
-        await self._resolvers.close()
-        self._query_sockets.keep_only(())
+        saved_assignment.erase(self._config.run_dir)
+        await self._runtime.remove_tasks()
         await self._gossip.leave()
         await self._gossip.stop()
-        await self.executor.close()
+        await self._runtime.close()
         records.erase(self._config.containers)
         epoch_pair_keys.erase(self._config.epoch_pair_keys)
         for file in (self._config.endpoints, self._config.names):
@@ -294,20 +234,9 @@ class Membership:
             await self._datapath.close()
 
     async def _stop_jobs(self) -> None:
-        await cancel_and_wait(*self._jobs)
-        self._jobs.clear()
-        await self._network.close()
+        await self._runtime.stop_jobs()
         await self._managers_writer.close()
-        await self.attachments.close()
         await self._exec_sessions.close()
-
-    async def _supervised(self, work: Coroutine[Any, Any, None]) -> None:
-        try:
-            await work
-        except Exception as error:
-            log.exception("worker failed")
-            if not self.ended.done():
-                self.ended.set_exception(error)
 
     async def _run_session(self) -> None:
         removed = await self.session.run()
@@ -320,12 +249,12 @@ class Membership:
         await self._gossip.stop()
         self._gossip = self._create_gossip(config)
         await self._gossip.start()
-        self._network.move(config.data_path, self._gossip)
+        self._runtime.network.move(config.data_path, self._gossip)
         self._agent.wake()
         self.session.renew()
 
     def _create_gossip(self, config: Config) -> Gossip:
-        return self._make_gossip(config, self.identity.node_id, self._pair_key, lambda _: self._agent.wake())
+        return self._make_gossip(config, self.identity.node_id, self._pair_key, lambda _: self._wake())
 
     def _set_unreachable(self, reason: str) -> None:
         if reason == self._unreachable_reason:
@@ -343,27 +272,22 @@ class Membership:
         await self._agent.replace_keys()
         self.session.renew()
 
-    async def _serve_dns(self, views: Mapping[str, View]) -> None:
-        await self._resolvers.serve(views)
-        self._query_sockets.keep_only(views.keys())
-
     def _on_applied(self, desired: Desired) -> None:
-        self._paths.update(desired)
+        self._runtime.paths.update(desired)
         self._reachability.update(desired)
 
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
-        self.attachments.record_wait_reasons(statuses)
         keys.ledger = self._datapath.ledger_number
         self.session.report(self._ports.with_hints(statuses), keys)
 
     def _wake(self) -> None:
         self._agent.wake()
 
-    def _task_changed(self) -> None:
-        """Handle a change of a task's status or of the node's capabilities."""
-        self.attachments.on_status_change()
+    def _repair(self) -> None:
+        self._agent.repair()
+
+    def _describe(self) -> None:
         self.session.describe(self._capabilities())
-        self._agent.wake()
 
     async def _ask_dispatcher(self, ask: Callable[[Any], Awaitable[Any]]) -> Any:
         def call(channel: Any) -> Awaitable[Any]:
@@ -389,8 +313,8 @@ class Membership:
     def _capabilities(self) -> types.NodeCapabilities:
         ready, reason = self._promotion.readiness
         return types.NodeCapabilities(
-            esp=self._esp.capability.esp and not self._unreachable_reason,
-            esp_reason=self._unreachable_reason or self._esp.capability.reason,
+            esp=self._runtime.esp.capability.esp and not self._unreachable_reason,
+            esp_reason=self._unreachable_reason or self._runtime.esp.capability.reason,
             images=self.executor.images,
             kernel=platform.release(),
             executors=self.executor.names,
@@ -434,7 +358,7 @@ class Membership:
             tunnels=await self._datapath.tunnels(),
             certificate_end_s=self._renewal.identity.expires_at().timestamp(),
             policy=await self._datapath.policy_counters(),
-            dns_limits=dict(self._resolvers.limit_hits),
+            dns_limits=dict(self._runtime.resolvers.limit_hits),
         )
 
     async def _health(self) -> health.NodeHealth:
@@ -445,6 +369,7 @@ class Membership:
         tasks = [each.task for each in assignment.tasks if not is_external(each.task)]
         for task in tasks if self._config.network_only else ():  # managers before 0.3.0 ignore the setting
             task.desired_state = types.TASK_STATE_SHUTDOWN
+        self._saved.save(assignment)
         self.containers.assign(assignment)
         self._agent.assign(assignment)
         self.executor.show_networks(frozenset(each.network.name for each in assignment.networks))

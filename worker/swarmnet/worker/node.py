@@ -30,10 +30,11 @@ from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.node.enrol import Enrolment, Preparation, enrol, identity_from_take_over, prepare
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
 from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.worker import saved_assignment
 from swarmnet.worker.config import Config
 from swarmnet.worker.host_address import with_current_address
 from swarmnet.worker.locks import lock
-from swarmnet.worker.membership import Datapath, MakeDatapath, MakeGossip, Membership
+from swarmnet.worker.membership import MakeDatapath, MakeGossip, Membership
 from swarmnet.worker.metrics import Reading
 from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
@@ -43,6 +44,7 @@ from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.process.executor import has_ended
 from swarmnet.worker.plugins import records
 from swarmnet.worker.plugins.containers import Containers
+from swarmnet.worker.runtime import Datapath
 from swarmnet.worker.session.addresses import KnownManagers
 
 log = structlog.get_logger()
@@ -373,6 +375,7 @@ class Worker:
     async def _clean_up(self) -> None:
         """Remove any tasks and kernel state that an earlier membership left behind."""
         records.erase(self.config.containers)
+        saved_assignment.erase(self.config.run_dir)
         if not (self._error or self._leaving.exists() or _has_entries(self.config.run_dir / "netns")):
             return
         executor = make_executors(self.config, lambda: None)

@@ -10,11 +10,11 @@ import asyncio
 import os
 import secrets
 import shlex
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, Final, NoReturn, Protocol
+from typing import Final, NoReturn, Protocol
 
 import structlog
 
@@ -25,20 +25,12 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import ImagesQuestion, NodeImages
 from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
 from swarmnet.core.network.kvstore.exclusion import store_in_use, swarm_in_use
-from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.worker import saved_state
-from swarmnet.worker.agent import Agent
 from swarmnet.worker.config import Config
 from swarmnet.worker.locks import lock
-from swarmnet.worker.membership import Datapath
-from swarmnet.worker.memory import Sweeper
 from swarmnet.worker.metrics import Reading
-from swarmnet.worker.network.dns.host_config import HostFiles
-from swarmnet.worker.network.dns.resolver import Resolvers
-from swarmnet.worker.network.esp_watch import EspWatch
-from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.kvstore.assignment import network_assignment, sandbox_of
 from swarmnet.worker.network.kvstore.discovery import StoreDiscovery
 from swarmnet.worker.network.kvstore.keyring import Keyring
@@ -50,12 +42,10 @@ from swarmnet.worker.network.kvstore.service import StoreModeService
 from swarmnet.worker.network.kvstore.stores.address import StoreAddress
 from swarmnet.worker.network.kvstore.stores.open import open_store
 from swarmnet.worker.network.kvstore.stores.store import KeyValueStore
-from swarmnet.worker.network.reconciler import NetworkReconciler
-from swarmnet.worker.orchestrator.attachments import Attachments
-from swarmnet.worker.orchestrator.executors import make_executors
 from swarmnet.worker.orchestrator.process.executor import has_ended
-from swarmnet.worker.orchestrator.reconciler import AssignedTask, TaskAssignment, TaskReconciler
+from swarmnet.worker.orchestrator.reconciler import AssignedTask, TaskAssignment
 from swarmnet.worker.orchestrator.store_processes import ExitWatch, LocalDispatcher
+from swarmnet.worker.runtime import Datapath, Runtime
 
 log = structlog.get_logger()
 
@@ -87,22 +77,17 @@ class StoreModeMember:
         self.registry.load()
         self._presence = Presence(self.registry, store, _host_record(config), address.ttl_s)
         self.endpoints = LocalEndpoints(self.registry, self._assign, self._is_in_kernel, self.check)
-        self.executors = make_executors(config, self._task_changed)
         self._exits = ExitWatch(self.endpoints.remove)
-        self._resolvers = Resolvers(datapath.run_in_sandbox, HostFiles(config.resolv_conf), config.names)
-        self._network = NetworkReconciler(
-            config.data_path,
+        local_dispatcher = LocalDispatcher(self.registry.host_id, self.endpoints)
+        self._runtime = runtime = Runtime(
+            config,
             datapath,
             StoreDiscovery(self.registry),
-            endpoints_file=config.endpoints,
-            retired_file=config.retired_epochs,
-            encap=config.data_path_udp,
-            serve_dns=self._resolvers.serve,
-            on_key_dropped=Sweeper().schedule,
+            ask=lambda call: call(local_dispatcher),
+            report=self._report,
+            notify=_log_notices,
         )
-        self._agent = Agent(self._network, TaskReconciler(self.executors), self._report)
-        datapath.on_soft_limit = self._agent.wake
-        datapath.on_flush = self._agent.repair
+        self._agent, self.executors, self.attachments = runtime.agent, runtime.executors, runtime.attachments
         self._keyring = Keyring(self.registry, config.cluster_store_keys, lambda: self._presence.lease)
         self.service = StoreModeService(
             self.registry,
@@ -111,52 +96,34 @@ class StoreModeMember:
             datapath.adopt_namespace,
             _no_encryption_reason(config, address),
         )
-        local_dispatcher = LocalDispatcher(self.registry.host_id, self.endpoints)
-        self.attachments = Attachments(
-            config.state_dir,
-            lambda call: call(local_dispatcher),
-            self.executors.statuses,
-            self.executors.read_container,
-            self.executors.wait_until_unused,
-        )
-        self._esp = EspWatch(datapath.start, self._agent.wake)
         self._parts = (self.registry, self._presence, self._keyring, self._agent)
         self._changed_event = asyncio.Event()
-        self._jobs: list[asyncio.Task[None]] = []
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def start(self) -> None:
         """Adopt the previous worker's endpoints and start up, even if the cluster store is unreachable."""
-        await self._esp.begin()
+        await self._runtime.adopt()
         await self._datapath.prepare()
-        await self._resolvers.resume()
-        await self.executors.adopt()
         self.endpoints.resume(self._is_alive)
         self._assign()
-        components = (
+        self._runtime.run(
+            self.failed,
             self.registry.watch(),
             self.registry.keep_saved(),
             self._presence.run(),
             self.endpoints.run(),
             self._keyring.run(),
-            self._agent.run(),
-            self._esp.run(),
             Reaper(self.registry).run(),
             self._follow_store(),
             saved_state.watch(self._agent.replace_keys),
-            firewall_watch.watch(self._agent.repair),
         )
-        self._jobs = [asyncio.create_task(self._supervised(work)) for work in components]
         log.info("worker active", host=self.registry.host_id, cluster_store=str(self._address))
 
     async def stop(self) -> None:
         """Stop all components. Tasks and traffic continue, and the host's lease expires."""
-        await cancel_and_wait(*self._jobs)
-        await self.attachments.close()
-        await self._resolvers.close()
+        await self._runtime.stop_jobs()
         self._exits.watch({})
-        await self._network.close()
-        await self.executors.close()
+        await self._runtime.close()
         await self._datapath.close()
         await self._store.close()
 
@@ -164,7 +131,7 @@ class StoreModeMember:
         return local.LocalInfo(
             role=types.ROLE_WORKER,
             state="inactive",
-            error=next(filter(None, (each.last_error for each in self._parts)), ""),
+            error="; ".join(dict.fromkeys(filter(None, (each.last_error for each in self._parts)))),
             version=version("swarmnet"),
             running_tasks=len(self.endpoints.by_id),
             cluster_store=str(self._address),
@@ -173,9 +140,9 @@ class StoreModeMember:
     def check(self, network: types.Network) -> None:
         """Raise FailedPrecondition if this host cannot join the network or is not registered in the store."""
         self._presence.check()
-        if network.encrypted and not self._esp.capability.esp:
+        if network.encrypted and not self._runtime.esp.capability.esp:
             raise FailedPrecondition(
-                f"this host cannot use encrypted networks: {self._esp.capability.reason}",
+                f"this host cannot use encrypted networks: {self._runtime.esp.capability.reason}",
                 hint="Use another host, or a network without --opt encrypted.",
             )
 
@@ -218,18 +185,6 @@ class StoreModeMember:
             if has_ended(statuses[id_]):
                 self.endpoints.remove(id_)
         self.endpoints.wake()  # the kernel may have released a removed endpoint
-
-    def _task_changed(self) -> None:
-        self.attachments.on_status_change()
-        self._agent.wake()
-
-    async def _supervised(self, work: Coroutine[Any, Any, None]) -> None:
-        try:
-            await work
-        except Exception as error:
-            log.exception("worker failed")
-            if not self.failed.done():
-                self.failed.set_exception(error)
 
     def _is_alive(self, endpoint: shared.SharedEndpoint) -> bool:
         id_ = endpoint.task.meta.id
@@ -325,6 +280,12 @@ class StoreModeWorker:
             "This node is not part of a swarm",
             hint="Its networks are in a cluster store: see `swarmnet info`.",
         )
+
+
+def _log_notices(notices: Iterable[dispatcher.NodeNotice]) -> None:
+    """Log the events that a swarm would record."""
+    for each in notices:
+        log.warning("node event", action=each.action, network=each.network_id, reason=each.reason)
 
 
 async def _is_in_swarm(manager: Path) -> bool:

@@ -25,6 +25,7 @@ from swarmnet.core import limits
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.network.datapath.layout import endpoint_mtu
 from swarmnet.host.system import disk, libc
+from swarmnet.host.system.boot import is_in_memory
 
 _ETHERNET_MTU: Final = 1500
 _SLOW_DISK_S: Final = 0.01
@@ -112,6 +113,13 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
     yield _mtu(_underlay(), running)
     yield _clock()
     yield _disk(state_dir)
+    if "worker" in running and not is_in_memory(Path(run_dir)):
+        yield Finding(
+            "run directory",
+            f"{run_dir} is no tmpfs: pair keys reach the disk, and repairs after a restart need a manager",
+            "warning",
+            "Mount a tmpfs there, or choose one with `swarmnet-worker --run-dir`.",
+        )
     yield _engine()
 
 

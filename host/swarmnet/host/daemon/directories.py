@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
+from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final
@@ -20,10 +22,11 @@ RELEASE_FILE: Final = "release.json"
 """A file in a state directory that names its format and the release that used it last."""
 
 
-def prepare(directory: Path, kind: str, mode: int, daemon: str) -> None:
+def prepare(directory: Path, kind: str, mode: int, daemon: str, *, may_be_full: bool = False) -> None:
     """Create the state or run directory (`kind`). Raise FailedPrecondition if it is not writable.
 
-    `mode` is applied to a new directory, and always to the state directory.
+    `mode` is applied to a new directory, and always to the state directory. `may_be_full` accepts a full or
+    read-only disk, if the daemon has used the directory before.
     """
     probe = directory / f".writable.{os.getpid()}"
     try:
@@ -33,6 +36,9 @@ def prepare(directory: Path, kind: str, mode: int, daemon: str) -> None:
         probe.touch()
         probe.unlink()
     except OSError as error:
+        is_disk_fault = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
+        if may_be_full and is_disk_fault and (directory / RELEASE_FILE).exists():
+            return
         raise FailedPrecondition(
             f"the {kind} directory {directory} is not writable: {error.strerror}",
             hint=f"Run {daemon} as root, or choose another: --{kind}-dir DIR.",
@@ -53,7 +59,8 @@ def claim(state_dir: Path, daemon: str) -> None:
             f'{page("upgrade.md")}, "Downgrading".',
         )
     if release != version("swarmnet"):
-        _write_stamp(state_dir, written)
+        with suppress(OSError):  # the format is unchanged, and the release only appears in messages
+            _write_stamp(state_dir, written)
 
 
 def set_format(state_dir: Path, number: int) -> None:

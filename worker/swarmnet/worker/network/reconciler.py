@@ -258,6 +258,10 @@ class NetworkReconciler:
         self._remote_writer.keep(self._remote.all_endpoints())
         return self._status(assignment, sandboxes, report, error)
 
+    async def repair_firewall(self, now: float) -> None:
+        """Repair the rules that every worker has, if a repair is due. This needs no assignment."""
+        await self._programmer.repair_if_due(now)
+
     def failed_status(
         self, assignment: NetworkAssignment, sandboxes: Sequence[Sandbox], error: str
     ) -> NetworkStatus:
@@ -361,11 +365,12 @@ class NetworkReconciler:
         self._epoch_pair_keys.add_to(keys)
         errors = (
             error,
-            self._retired.error,
+            _lost_keys_error(assignment, report),
             *assignment.key_errors.values(),
             *(each.error for each in report.networks.values()),
             *report.sandboxes.values(),
             *report.unpublished.values(),
+            self._retired.error,
         )
         statuses = {each.id: self._sandbox_status(each, report) for each in sandboxes}
         self._namespaces.keep_only(statuses)
@@ -376,6 +381,16 @@ class NetworkReconciler:
         ready = not error and not any(each.network_id in unpublished for each in sandbox.endpoints)
         namespace = self._namespaces.of(sandbox.id, sandbox.id)
         return SandboxStatus(namespace, error, ready, sandbox.id in self._with_clients_to_move)
+
+
+def _lost_keys_error(assignment: NetworkAssignment, report: Report) -> str:
+    names = sorted(each.network.name for id_, each in assignment.networks.items() if id_ in report.lost_keys)
+    if not names:
+        return ""
+    return (
+        f"the security associations (SAs) of {', '.join(names)} were lost, and their keys would now admit "
+        "replays. Traffic resumes after a key rotation, which starts once a manager or the store is reachable"
+    )
 
 
 def _sandbox_error(sandbox: Sandbox, report: Report) -> str:
@@ -409,14 +424,7 @@ class _Programmer:
         try:
             report = await self._kernel.apply(desired)
             self._warn_of_overlaps(assignment, report.shadowed)
-            if self.repair_requested:
-                self.repair_requested, self.repair_at = False, now  # even in the first pass
-            if now >= self.repair_at:
-                if self.repair_at:
-                    report = await self._kernel.reconcile()
-                    repairs = report.repairs.items()
-                    self._notify([NodeNotice(action="repair", network_id=n, reason=r) for n, r in repairs])
-                self.repair_at = asyncio.get_running_loop().time() + REPAIR_PERIOD_S
+            report = await self.repair_if_due(now) or report
         except (SwarmnetError, OSError) as error:
             reason = " ".join(str(error).splitlines())
             if reason != self._last_error:
@@ -427,6 +435,19 @@ class _Programmer:
         invalid = assignment.key_errors.keys() & report.networks.keys()
         errors = {id_: replace(report.networks[id_], error=assignment.key_errors[id_]) for id_ in invalid}
         return replace(report, networks=report.networks | errors), ""
+
+    async def repair_if_due(self, now: float) -> Report | None:
+        """Compare the kernel's state with the desired one, if that was requested or its period has ended."""
+        if now < self.repair_at and not self.repair_requested:
+            return None
+        report = None
+        if self.repair_requested or self.repair_at:  # the first call only starts the period
+            self.repair_requested, self.repair_at = False, now  # stays due if it fails
+            report = await self._kernel.reconcile()
+            repairs = report.repairs.items()
+            self._notify([NodeNotice(action="repair", network_id=n, reason=r) for n, r in repairs])
+        self.repair_at = asyncio.get_running_loop().time() + REPAIR_PERIOD_S
+        return report
 
     def failed_report(
         self, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], error: str

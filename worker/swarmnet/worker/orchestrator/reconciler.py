@@ -67,6 +67,13 @@ class TaskReconciler:
         """The start and end of each draining task's drain period, in event loop time."""
         self._live_sandboxes = ResultCache(_live_sandbox)
 
+    def already_started(self, assignment: TaskAssignment) -> TaskAssignment:
+        """Return the assignment without the tasks that have yet to be started."""
+        known = self._runner.statuses()
+        return replace(
+            assignment, tasks={id_: each for id_, each in assignment.tasks.items() if id_ in known}
+        )
+
     def remove_unassigned(self, assignment: TaskAssignment) -> None:
         """Stop the tasks that are no longer assigned, and delete those whose logs are not needed either."""
         if self._blob_ids - assignment.blobs.keys():

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, IntEnum
 from hashlib import sha256
 from ipaddress import ip_address
 from typing import Final, NamedTuple
@@ -44,6 +44,15 @@ class SaId(NamedTuple):
     spi: int
 
 
+class KeySource(IntEnum):
+    """This node's own input to an SA's key, from the longest-lived to the shortest."""
+
+    SHARED = 0
+    """None: the key depends only on the epoch secret, and is the same after a reboot."""
+    BOOT_KEY = 1
+    EPOCH_PAIR_KEY = 2
+
+
 @dataclass(frozen=True, slots=True)
 class Sa:
     """A security association: one direction between two nodes in one epoch.
@@ -64,6 +73,7 @@ class Sa:
     epoch: int = field(default=0, compare=False)
     outbound: bool = field(default=False, compare=False)
     key: SecretBytes | None = field(default=None, compare=False, repr=False)
+    key_source: KeySource = field(default=KeySource.SHARED, compare=False)
 
     @property
     def id(self) -> SaId:
@@ -179,6 +189,7 @@ def _pair(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch) -
         (desired.node_id, peer.node_id, desired.address, outbound_id(desired, network, peer, epoch.number)),
     )
     pair_secret = _pair_secret(desired, peer, epoch)
+    own = KeySource.BOOT_KEY if epoch.own_pair_key is None else KeySource.EPOCH_PAIR_KEY
     for sender, receiver, source, (destination, number) in ends:
         key = esp_key(epoch.secret, sender, receiver, pair_secret)
         key_fingerprint = fingerprint(key.reveal())
@@ -194,6 +205,7 @@ def _pair(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch) -
             epoch=epoch.number,
             outbound=sender == desired.node_id,
             key=key,
+            key_source=KeySource.SHARED if pair_secret is None else own,
         )
 
 

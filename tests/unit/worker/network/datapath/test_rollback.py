@@ -15,30 +15,32 @@ from swarmnet.worker.network.ipsec.ipsec import Ipsec
 from swarmnet.worker.network.ipsec.ledger import Ledger
 from swarmnet.worker.network.netlink.netlink import Netlink, NetlinkError
 
+LATER = 1 << 60
+
 
 async def test_repeated_rollback_notice_rereads_the_kernel_only_once(
     tmp_path: Path,
 ) -> None:
     datapath = Datapath(tmp_path / "run", tmp_path / "state")
-    datapath._ledger = Ledger(tmp_path / "ledger.json")
+    datapath._ledger = Ledger(tmp_path, tmp_path)
     datapath._ipsec = Ipsec(None, datapath._ledger)
     datapath._actual = Layout()
-    assert await datapath.handle_rollback(7)
+    assert await datapath.handle_rollback(LATER)
     assert datapath._actual is None
     datapath._actual = known = Layout()
-    assert not await datapath.handle_rollback(7)
+    assert not await datapath.handle_rollback(LATER)
     assert datapath._actual is known
 
 
 def test_rollback_stays_unhandled_if_an_sa_cannot_be_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ledger, netlink = Ledger(tmp_path / "ledger.json"), Mock(Netlink)
+    ledger, netlink = Ledger(tmp_path, tmp_path), Mock(Netlink)
     ipsec, sas = Ipsec(netlink, ledger), layout(desired(network()), 1500).sas.values()
     monkeypatch.setattr(ipsec, "sas", lambda: [(sa, None) for sa in sas])
     netlink.batch.return_value = [None, NetlinkError(errno.EPERM, "not permitted")]
     with pytest.raises(NetlinkError):
-        ipsec.handle_rollback(7)
-    assert ledger.number == 0
+        ipsec.handle_rollback(LATER)
+    assert ledger.number < LATER
     netlink.batch.return_value = [None, NetlinkError(errno.ESRCH, "no such process")]
-    assert ipsec.handle_rollback(7)
+    assert ipsec.handle_rollback(LATER)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import shutil
+import errno
+import json
 import stat
 from dataclasses import replace
 from pathlib import Path
@@ -11,13 +12,16 @@ import pytest
 from tests.power import Power
 from tests.unit.datapath_cases import desired, network
 
-from swarmnet.core.errors import Internal
 from swarmnet.core.network.datapath.layout import Layout, layout
-from swarmnet.core.network.datapath.xfrm import Sa
+from swarmnet.core.network.datapath.xfrm import KeySource, Sa
+from swarmnet.core.network.keys.derivation import EpochSecret
+from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role
+from swarmnet.core.secret import SecretBytes
 from swarmnet.host.system import libc
 from swarmnet.worker.network.datapath.report import NetworkReport, report
 from swarmnet.worker.network.ipsec import ledger as ledger_module
 from swarmnet.worker.network.ipsec.ledger import Count, Ledger
+from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
 
 DESIRED = desired(network(phase="prepared"))
 NET = DESIRED.networks[0].id
@@ -30,223 +34,182 @@ def reported(actual: Layout) -> NetworkReport:
     return report(DESIRED, WANTED, actual, {}, frozenset())[NET]
 
 
-def begins(path: Path, *sas: Sa) -> list[int]:
-    """Reopen the ledger, as after a restart, and return the starting sequence number of each SA."""
-    numbers = Ledger(path).begin(sas)
-    return [numbers[sa.fingerprint] for sa in sas]
+class Node:
+    """A worker's directories. Each call opens the ledger again, as after a restart."""
+
+    def __init__(self, folder: Path) -> None:
+        self.run, self.state = folder / "run", folder / "state"
+        self.file = self.run / "ledger.json"
+
+    def ledger(self) -> Ledger:
+        return Ledger(self.run, self.state)
+
+    def begins(self, *sas: Sa) -> list[int]:
+        return list(self.ledger().begin(sas).values())
+
+    def follow(self, *roles: tuple[int, Role]) -> None:
+        live = (Epoch(EpochSecret(NET, number, SecretBytes(bytes(32))), role) for number, role in roles)
+        self.ledger().follow([Epochs(NET, tuple(live))])
+
+    def trusts(self, epoch: int, source: KeySource, scope: str = NET) -> bool:
+        name = f"{scope} {epoch} {source}"
+        sa = replace(OUTBOUND[0], scope=scope, epoch=epoch, key_source=source, fingerprint=name)
+        (begin,) = self.begins(sa)
+        assert (begin >= 1 << 62) == self.ledger().lost(sa) == (begin != 0)
+        return begin == 0
+
+    def boot_key(self) -> bytes:
+        return PairKeyFile(self.run, self.state).load().public
 
 
-def test_new_key_starts_at_zero(tmp_path: Path) -> None:
-    path = tmp_path / "state" / "ledger.json"
-    assert begins(path, *OUTBOUND, *INBOUND) == [0] * 8
-    assert not any(Ledger(path).lost(sa) for sa in WANTED.sas.values())
+@pytest.fixture
+def node(tmp_path: Path) -> Node:
+    return Node(tmp_path)
 
 
-def test_deleted_sa_resumes_after_its_last_sequence_number(tmp_path: Path) -> None:
+def fill(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write = ledger_module.replace_file
+
+    def unless_full(path: Path, data: bytes, **options: bool) -> None:
+        if path.is_relative_to(folder):
+            raise OSError(errno.ENOSPC, "full")
+        write(path, data, **options)
+
+    monkeypatch.setattr(ledger_module, "replace_file", unless_full)
+
+
+def test_new_key_starts_at_zero(node: Node) -> None:
+    assert node.begins(*OUTBOUND, *INBOUND) == [0] * 8
+    assert not any(map(node.ledger().lost, WANTED.sas.values()))
+
+
+def test_deleted_sa_resumes_after_its_last_sequence_number(node: Node) -> None:
     """An outbound SA gets a margin for packets sent after its counter was read. An inbound one needs none."""
-    path = tmp_path / "ledger.json"
-    begins(path, OUTBOUND[0], INBOUND[0])
-    Ledger(path).end({OUTBOUND[0].fingerprint: Count(sent=7), INBOUND[0].fingerprint: Count(received=5)})
-    assert begins(path, OUTBOUND[0], INBOUND[0]) == [7 + (1 << 20), 5]
-    assert not Ledger(path).lost(OUTBOUND[0])
+    node.begins(OUTBOUND[0], INBOUND[0])
+    node.ledger().end({OUTBOUND[0].fingerprint: Count(sent=7), INBOUND[0].fingerprint: Count(received=5)})
+    assert node.begins(OUTBOUND[0], INBOUND[0]) == [7 + (1 << 20), 5]
+    assert not node.ledger().lost(OUTBOUND[0])
 
 
-def test_vanished_sa_restarts_at_a_random_high_number_and_its_key_is_lost(tmp_path: Path) -> None:
-    """An SA vanishes without a final count after a reboot or a flush."""
-    path = tmp_path / "ledger.json"
-    began = [begins(path, OUTBOUND[0])[0] for _ in range(4)]
+@pytest.mark.parametrize("sa", [OUTBOUND[0], INBOUND[0]], ids=["no nonce repeats", "no replay passes"])
+def test_vanished_sa_restarts_at_a_random_high_number_and_its_key_is_lost(node: Node, sa: Sa) -> None:
+    began = [node.begins(sa)[0] for _ in range(4)]
     assert began[0] == 0
     assert all(1 << 62 <= each < 1 << 63 for each in began[1:])
-    assert len({each >> 40 for each in began}) == 4
-    assert [Ledger(path).lost(sa) for sa in OUTBOUND] == [True, False, False, False]
-    begins(path, INBOUND[0])
-    assert begins(path, INBOUND[0]) == [0]  # an inbound SA sends nothing, so it can reuse no nonce
-    assert Ledger(path).lost(INBOUND[0])
-    Ledger(path).end({OUTBOUND[0].fingerprint: Count(sent=began[-1] + 1)})
-    assert begins(path, OUTBOUND[0]) == [began[-1] + 1 + (1 << 20)]
-    assert Ledger(path).lost(OUTBOUND[0])
+    assert len({each >> 32 for each in began}) == 4
+    assert [each for each in WANTED.sas.values() if node.ledger().lost(each)] == [sa]
 
 
-def test_ledger_from_backup_reuses_no_number_and_requests_new_keys(tmp_path: Path) -> None:
-    """The backup may predate the epoch, and then has no record of its keys."""
-    folder, backup = tmp_path / "datapath", tmp_path / "backup"
-    begins(folder / "ledger.json", OUTBOUND[0])
-    shutil.copytree(folder, backup)
-    begins(folder / "ledger.json", *OUTBOUND)
-    shutil.rmtree(folder)
-    shutil.copytree(backup, folder)
-    ledger = Ledger(folder / "ledger.json")
-    numbers = ledger.begin([*OUTBOUND, *INBOUND])
-    assert min(numbers.values()) >= 1 << 62
-    assert all(map(ledger.lost, [*OUTBOUND, *INBOUND]))
-
-    later = replace(OUTBOUND[0], epoch=OUTBOUND[0].epoch + 16, fingerprint="later")
-    assert ledger.begin([later]) == {later.fingerprint: 0}
-    assert not ledger.lost(later)
-    ledger.forget({later.scope: frozenset({later.epoch})})
-    assert not Ledger(folder / "ledger.json")._is_copy
-
-
-def test_no_number_is_sent_twice_after_a_power_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The result of `begin`, and the file's directory entry, are on disk before the SA is installed."""
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    power = Power(disk, monkeypatch)
-    # otherwise the recovered files would count as a copy
-    monkeypatch.setattr(libc, "birth", lambda _path: "")
-    began = []
-    for _ in range(3):
-        began += begins(disk / "datapath" / "ledger.json", OUTBOUND[0])
-        power.cut()
-    assert len({each >> 40 for each in began}) == 3
-
-
-def test_disk_restored_repeatedly_reuses_no_number(tmp_path: Path) -> None:
-    """The whole disk is restored, so nothing on it reveals the rollback."""
-    path = tmp_path / "ledger.json"
-    begins(path, OUTBOUND[0])
-    snapshot, began = path.read_bytes(), []
-    for _ in range(3):
-        path.write_bytes(snapshot)
-        began += begins(path, OUTBOUND[0])
-    assert len({each >> 40 for each in began}) == 3
-
-
-def test_rollback_notice_distrusts_all_current_keys(tmp_path: Path) -> None:
-    path = tmp_path / "ledger.json"
-    ledger = Ledger(path)
-    ledger.begin([OUTBOUND[0]])
-    snapshot = path.read_bytes()
-    ledger.begin(OUTBOUND[1:])
-    path.write_bytes(snapshot)
-    restored = Ledger(path)
-    assert restored.number < ledger.number
-    assert restored.handle_rollback(ledger.number + 1)
-    assert not restored.handle_rollback(ledger.number + 1)
-    for again in (restored, Ledger(path)):
-        assert again.number > ledger.number
-        begun = again.begin([*OUTBOUND, *INBOUND])
-        assert min(begun.values()) >= 1 << 62, "inbound SAs must reject replays too"
-        assert all(map(again.lost, OUTBOUND))
-    later = replace(OUTBOUND[0], epoch=OUTBOUND[0].epoch + 16, fingerprint="later")
-    assert restored.begin([later]) == {later.fingerprint: 0}
-
-
-def test_restart_during_rotation_after_rollback_trusts_newer_keys(tmp_path: Path) -> None:
-    path = tmp_path / "ledger.json"
-    ledger = Ledger(path)
-    assert ledger.handle_rollback(7)
-    ledger.begin(OUTBOUND)
-    again = Ledger(path)
-    again.forget({NET: frozenset({1, 2})})
-    later = replace(OUTBOUND[0], epoch=3, fingerprint="later")
-    assert again.begin([later]) == {"later": 0}
-    assert not again.lost(later)
-
-
-def test_absent_network_stays_distrusted_without_affecting_others(tmp_path: Path) -> None:
-    path = tmp_path / "ledger.json"
-    ledger = Ledger(path)
-    assert ledger.handle_rollback(7)
-    gone = replace(OUTBOUND[0], scope="gone", fingerprint="gone")
-    ledger.begin([*OUTBOUND, gone])
-    ledger.forget({NET: frozenset({3})})
-    new = replace(OUTBOUND[0], scope="new", fingerprint="new")
-    back = replace(gone, fingerprint="another peer's")
-    for instance in (ledger, Ledger(path)):
-        assert instance.begin([new]) == {"new": 0}
-        assert not instance.lost(new)
-        instance.end({"new": Count()})
-        inbound = replace(INBOUND[0], scope="gone", fingerprint="inbound")
-        assert min(instance.begin([back, inbound]).values()) >= 1 << 62
-
-
-def test_number_grows_with_each_saved_change(tmp_path: Path) -> None:
-    path = tmp_path / "ledger.json"
-    ledger = Ledger(path)
-    numbers = [ledger.number]
-    for sa in OUTBOUND:
-        ledger.begin([sa])
-        numbers.append(ledger.number)
-        assert Ledger(path).number == ledger.number
-    assert numbers == sorted(set(numbers))
-
-
-def test_key_is_lost_beyond_32_bit_sequence_numbers(tmp_path: Path) -> None:
-    path = tmp_path / "ledger.json"
-    begins(path, OUTBOUND[0])
-    Ledger(path).end({OUTBOUND[0].fingerprint: Count(sent=1 << 32)})
-    begins(path, OUTBOUND[0])
-    assert Ledger(path).lost(OUTBOUND[0])
-
-
-def test_unknown_sa_is_not_recorded(tmp_path: Path) -> None:
-    path = tmp_path / "ledger.json"
-    Ledger(path).end({"unknown": Count(sent=1)})
-    assert not path.exists()
-
-
-def test_old_epochs_are_dropped_but_absent_networks_are_kept(tmp_path: Path) -> None:
-    ledger = Ledger(tmp_path / "ledger.json")
-    for _ in range(2):
-        ledger.begin(OUTBOUND)
-    ledger.forget({"another": frozenset({9})})
-    assert all(ledger.lost(sa) for sa in OUTBOUND)
-    ledger.forget({NET: frozenset({2})})
-    reopened = Ledger(tmp_path / "ledger.json")
-    assert {sa.epoch: reopened.lost(sa) for sa in OUTBOUND} == {1: False, 2: True}
-
-
-@pytest.mark.parametrize("network", ["each time another", "the same"])
-def test_ended_keys_are_evicted_and_restart_at_a_high_number(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, network: str
+def test_after_a_power_cut_shared_keys_are_lost_until_an_epoch_is_seen_arriving(
+    node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    node.state.mkdir()
+    power = Power(node.state, monkeypatch)
+    assert node.trusts(1, KeySource.SHARED)
+    power.cut()
+    monkeypatch.setattr(ledger_module, "boot_id", lambda: b"another")
+    assert node.trusts(1, KeySource.BOOT_KEY)
+    node.follow((1, Role.CURRENT), (2, Role.NEXT))  # possibly from an outdated cache
+    node.follow((3, Role.CURRENT))
+    node.follow((3, Role.CURRENT), (4, Role.NEXT))
+    assert [node.trusts(epoch, KeySource.SHARED) for epoch in range(1, 6)] == [False] * 3 + [True] * 2
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda file: file.write_text("[")])
+def test_pair_keys_end_with_the_ledger(node: Node, damage) -> None:
+    key = node.boot_key()
+    node.begins(*OUTBOUND)
+    assert node.boot_key() == key
+    damage(node.file)
+    assert node.boot_key() != key
+
+
+def test_full_run_directory_stops_nothing_but_a_restart_replaces_the_keys(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key, ledger = node.boot_key(), node.ledger()
+    fill(node.run, monkeypatch)
+    assert set(ledger.begin(OUTBOUND).values()) == {0}
+    assert node.boot_key() != key
+
+
+def test_state_disk_that_was_never_writable_refuses_only_shared_keys(node: Node) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        fill(node.state, patch)
+        assert node.trusts(1, KeySource.BOOT_KEY)
+        with pytest.raises(OSError, match="full"):
+            node.trusts(1, KeySource.SHARED)
+    assert node.trusts(1, KeySource.SHARED)
+
+
+def test_rollback_loses_every_key_that_can_have_been_used_since_the_snapshot(node: Node) -> None:
+    node.follow((1, Role.CURRENT))
+    number = node.ledger().number + 5
+    assert node.ledger().handle_rollback(number)
+    assert not node.ledger().handle_rollback(number)
+    node.follow((1, Role.CURRENT))
+    node.follow((2, Role.CURRENT))  # its pair key is the spare, which the snapshot holds
+    node.follow((2, Role.CURRENT), (3, Role.NEXT))
+    assert [node.trusts(epoch, KeySource.EPOCH_PAIR_KEY) for epoch in (1, 2, 3)] == [False, False, True]
+    assert [node.trusts(1, source, "joined later") for source in KeySource] == [False, False, True]
+
+
+def test_number_grows_with_each_saved_change(node: Node) -> None:
+    before = node.ledger().number
+    node.begins(OUTBOUND[0])
+    assert node.ledger().number == before + 1
+
+
+def test_key_is_lost_beyond_32_bit_sequence_numbers(node: Node) -> None:
+    node.begins(OUTBOUND[0])
+    node.ledger().end({OUTBOUND[0].fingerprint: Count(sent=1 << 32)})
+    node.begins(OUTBOUND[0])
+    assert node.ledger().lost(OUTBOUND[0])
+
+
+def test_old_epochs_are_dropped_but_absent_networks_are_kept(node: Node) -> None:
+    absent = replace(OUTBOUND[0], scope="absent", fingerprint="absent")
+    node.begins(*OUTBOUND, absent)
+    node.follow((2, Role.CURRENT))
+    assert {sa.epoch: node.ledger().knows([sa]) for sa in OUTBOUND} == {1: False, 2: True}
+    assert node.ledger().knows([absent])
+
+
+def test_ended_keys_are_bounded_and_then_lost(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledger_module, "_MAX_ENDED_KEYS", 20)
-    path = tmp_path / "ledger.json"
-    stays = replace(OUTBOUND[0], scope="the same", fingerprint="stays")
-    Ledger(path).begin([stays])
-    sas = [
-        replace(OUTBOUND[0], scope=network if network == "the same" else f"net {n}", fingerprint=f"key {n}")
-        for n in range(100)
-    ]
-    for sa in sas:
-        ledger = Ledger(path)
-        assert not ledger.lost(stays)
-        ledger.begin([sa])
-        ledger.end({sa.fingerprint: Count(sent=7)})
-    assert path.read_text().count("key ") <= 20
-    assert "{}" not in path.read_text()
-    for ledger in (Ledger(path), Ledger(path)):
-        (began,) = ledger.begin([sas[0]]).values()
-        assert began >= 1 << 62
-        assert ledger.lost(sas[0])
-    later = replace(sas[0], epoch=sas[0].epoch + 1, fingerprint="later")
-    assert ledger.begin([later]) == {"later": 0}
+    sas = [replace(OUTBOUND[0], fingerprint=f"key {n}") for n in range(21)]
+    node.begins(OUTBOUND[0], *sas)
+    node.ledger().end({sa.fingerprint: Count(sent=7) for sa in sas})
+    assert not node.ledger().knows(sas)
+    assert node.begins(sas[0])[0] >= 1 << 62
+    assert not node.ledger().lost(OUTBOUND[0])
 
 
-def test_file_holds_no_key_and_is_private(tmp_path: Path) -> None:
-    path = tmp_path / "ledger.json"
-    Ledger(path).begin(OUTBOUND)
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_ledger_of_an_earlier_release_is_taken_over_once(node: Node, is_copy: bool) -> None:
+    ended, vanished, unused = OUTBOUND[:3]
+    keys = {ended.fingerprint: [9, False, False], vanished.fingerprint: [0, True, False]}
+    (folder := node.state / "datapath").mkdir(parents=True)
+    (folder / "ledger.json").write_text(json.dumps({NET: {1: keys}, "": {0: {"": [3, False, False]}, 1: {}}}))
+    (folder / "home").write_text("elsewhere" if is_copy else libc.birth(str(folder)))
+    began = [min(each, 1 << 62) for each in node.begins(ended, vanished, unused)]
+    assert began == ([1 << 62] * 3 if is_copy else [9, 1 << 62, 0])
+    node.file.unlink()
+    assert node.begins(ended)[0] >= 1 << 62
+
+
+def test_file_holds_no_key_and_is_private(node: Node) -> None:
+    node.begins(*OUTBOUND)
+    assert stat.S_IMODE(node.file.stat().st_mode) == 0o600
     for sa in OUTBOUND:
         assert sa.key is not None
-        assert sa.key.reveal().hex() not in path.read_text()
+        assert sa.key.reveal().hex() not in node.file.read_text()
 
 
-def test_damaged_ledger_is_reported_and_not_overwritten(tmp_path: Path) -> None:
-    path = tmp_path / "ledger.json"
-    path.write_text('{"net": [')
-    with pytest.raises(Internal, match=str(path)):
-        Ledger(path)
-    assert path.read_text() == '{"net": ['
-
-
-def test_erase_leaves_nothing(tmp_path: Path) -> None:
-    ledger = Ledger(tmp_path / "ledger.json")
-    ledger.begin([*OUTBOUND, *OUTBOUND])
-    ledger.erase()
-    assert not any(ledger.lost(sa) for sa in OUTBOUND)
-    assert list(tmp_path.iterdir()) == []
+def test_erase_leaves_nothing(node: Node, tmp_path: Path) -> None:
+    node.begins(*OUTBOUND)
+    node.ledger().erase()
+    assert [each for each in tmp_path.rglob("*") if each.is_file()] == []
 
 
 def test_report_of_a_fully_installed_network() -> None:

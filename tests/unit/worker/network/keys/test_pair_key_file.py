@@ -29,7 +29,7 @@ def test_key_is_saved_with_private_permissions(tmp_path: Path) -> None:
 
 def test_each_boot_gets_a_new_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     boot = tmp_path / "boot_id"
-    monkeypatch.setattr(pair_key_file, "BOOT_ID", boot)
+    monkeypatch.setattr("swarmnet.host.system.boot.BOOT_ID", boot)
     keys = []
     for boot_id in (
         UUID(int=1),
@@ -49,7 +49,7 @@ def test_an_upgrade_moves_the_key_off_the_disk_and_keeps_it_until_the_next_boot(
 ) -> None:
     boot = tmp_path / "boot_id"
     boot.write_text(f"{UUID(int=1)}\n")
-    monkeypatch.setattr(pair_key_file, "BOOT_ID", boot)
+    monkeypatch.setattr("swarmnet.host.system.boot.BOOT_ID", boot)
     private, legacy = bytes(range(PAIR_KEY_BYTES)), tmp_path / "state/certificates/pair.key"
     legacy.parent.mkdir(parents=True)
     legacy.write_bytes(private + boot_id)

@@ -34,7 +34,6 @@ from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.datapath.layout import Layout, LayoutCache, fit_mtu
 from swarmnet.core.network.datapath.plan import BuildSandbox, Step, plan
 from swarmnet.core.network.datapath.repairs import repairs
-from swarmnet.core.network.datapath.xfrm import Sa
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
@@ -82,7 +81,7 @@ class Capability:
 class Datapath:
     """The kernel state of a worker's networks. After `start`, concurrent calls are applied one at a time.
 
-    `run_dir` holds the namespaces and `state_dir` the ledger of used keys. Without `egress_subnets`, free
+    `run_dir` holds the namespaces and the ledger of used keys. Without `egress_subnets`, free
     ones are chosen. The callback `on_soft_limit` runs when an SA reaches its soft limit, `on_flush` when
     another program flushes SAs or policies, and `on_applied` after each `apply`.
     """
@@ -91,7 +90,7 @@ class Datapath:
         self._namespaces = Namespaces(run_dir / "netns")
         self._enforcer = Enforcer(self._namespaces)
         self._balancers = Balancers(self._namespaces)
-        self._ledger_path = state_dir / "datapath" / "ledger.json"
+        self._open_ledger = partial(Ledger, run_dir, state_dir)
         self._encapsulation = Encapsulation(run_dir / "esp-in-udp")
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="datapath")
         self._capability = Capability(esp=False, reason="the data path is not started")
@@ -351,7 +350,7 @@ class Datapath:
         self._namespaces.clean()
         underlay = Netlink(NETLINK_ROUTE)
         self._sockets.append(underlay)
-        self._ledger = Ledger(self._ledger_path)
+        self._ledger = self._open_ledger()
         self._links = Links(self._namespaces, underlay)
         self._ipsec = Ipsec(None, self._ledger)
         self._kernel = Kernel(self._links, self._ipsec, self._balancers)
@@ -398,6 +397,7 @@ class Datapath:
     def _apply(self, desired: Desired, planned: list[Step]) -> Report:
         """Program the kernel, and add the first plan's steps to `planned`. They hold keys: drop them."""
         self._desired = desired = without_stale_peers(desired)
+        self._ledger.follow(each.epochs for each in desired.networks if each.encrypted)
         self._namespaces.foreign = {sandbox_name(e.id): e.foreign for e in desired.sandboxes if e.foreign}
         mtu = self._links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0
         if mtu is None:
@@ -410,7 +410,6 @@ class Datapath:
             wanted, allowed, no_address = self._layouts.fit_egress(allowed, mtu, pool)
         except (FailedPrecondition, ResourceExhausted) as error:
             return all_failed(desired, str(error))
-        self._ledger.forget({each.id: frozenset(each.epochs.numbers()) for each in allowed.networks})
         failures = refused | no_address | self._converge(wanted, allowed, planned)
         return self._report(desired, wanted, failures)
 
@@ -483,24 +482,18 @@ class Datapath:
 
     def _report(self, desired: Desired, wanted: Layout, failures: dict[str, str]) -> Report:
         release_gil()
-        networks = report(desired, wanted, self._cached_layout(), failures, self._exhausted(desired, wanted))
+        current = {each.id: each.epochs.current.number for each in desired.networks if each.epochs.current}
+        used_up, lost = self._ipsec.scopes_to_rekey(
+            [sa for sa in wanted.sas.values() if current.get(sa.scope) == sa.epoch]
+        )
+        networks = report(desired, wanted, self._cached_layout(), failures, used_up | lost)
         names = {sandbox_name(sandbox.id): sandbox.id for sandbox in desired.sandboxes}
         return Report(
             networks,
             {id_: failures[name] for name, id_ in names.items() if name in failures},
             egress={names[name]: found for name, found in self._egress().items() if name in names},
+            lost_keys=lost,
         )
-
-    def _exhausted(self, desired: Desired, wanted: Layout) -> frozenset[str]:
-        """Return the networks whose key must rotate: its sequence numbers are nearly used up or were lost."""
-        used_up = self._ipsec.exhausted_sas()
-        current = {each.id: each.epochs.current.number for each in desired.networks if each.epochs.current}
-
-        def needs_new_key(sa: Sa) -> bool:
-            return (sa.outbound and sa.id in used_up) or self._ledger.lost(sa)
-
-        in_use = (sa for sa in wanted.sas.values() if current.get(sa.scope) == sa.epoch)
-        return frozenset(sa.scope for sa in in_use if needs_new_key(sa))
 
     def _tunnels(self) -> tuple[NetworkTunnels, ...]:
         if self._desired is None:

@@ -41,6 +41,7 @@ class Report:
     unpublished   the error of each connected sandbox whose ports are not published, by ID
     egress        the egress addresses of each sandbox, by ID
     shadowed      the host route that a network's subnet overlaps, by subnet
+    lost_keys     the IDs of the networks whose traffic waits for a key rotation, because SAs were lost
     """
 
     networks: dict[str, NetworkReport] = field(default_factory=dict)
@@ -49,6 +50,7 @@ class Report:
     unpublished: Mapping[str, str] = field(default_factory=dict)
     egress: dict[str, tuple[str, ...]] = field(default_factory=dict)
     shadowed: Mapping[str, str] = field(default_factory=dict)
+    lost_keys: frozenset[str] = frozenset()
 
 
 def installed(desired: Desired, network: DesiredNetwork, wanted: Layout, actual: Layout) -> tuple[int, ...]:

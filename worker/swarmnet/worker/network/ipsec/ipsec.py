@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final, TypeVar
 
@@ -63,6 +63,12 @@ class Ipsec:
             self._usage_is_stale = False
             self.sas()
         return self._exhausted
+
+    def scopes_to_rekey(self, in_use: Collection[Sa]) -> tuple[frozenset[str], frozenset[str]]:
+        """Return the scopes of the SAs that have reached a soft limit, and of those whose key is lost."""
+        exhausted = self.exhausted_sas()
+        used_up = frozenset(sa.scope for sa in in_use if sa.outbound and sa.id in exhausted)
+        return used_up, frozenset(sa.scope for sa in in_use if self._ledger.lost(sa))
 
     def invalidate_usage(self) -> None:
         """Make the next `exhausted_sas` list the SAs again. Safe to call from any thread."""

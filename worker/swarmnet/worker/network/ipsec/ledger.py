@@ -1,51 +1,46 @@
-"""The ledger of used keys: each key's ESP sequence number, kept across restarts of the worker and the host.
+"""The ledger of used keys: the sequence number after which each key's next SA must start.
 
-An SA's nonces derive from its sequence numbers (RFC 4106, section 3.1), so none may be sent twice under one
-key, and none may be accepted twice (RFC 4303, section 3.4.3). But SAs are recreated when a node rejoins a
-network, after a flush and after a reboot. So the ledger records where the next SA of each key must start,
-depending on how the last one ended:
+No sequence number may be sent or accepted twice under one key (RFC 4106, section 3.1; RFC 4303, section
+3.4.3), but SAs are recreated. So one rule decides: a key whose whole use the ledger has seen continues
+counting, and any other is `lost`. A lost key's SAs start out of every peer's reach, so they deliver nothing,
+and the node requests a rotation. docs/wire-formats.md has the whole argument.
 
-    deleted by the worker   after the kernel's last count; the peer follows
-    vanished                the count is unknown. An outbound SA starts at a random, unreachably high number.
-                            The peer cannot follow, because only half of the number is on the wire. The key is
-                            `lost`: the node requests a rotation, and no traffic passes until then
-    rolled back             the ledger is from a backup, or the host from a snapshot, and may predate the key.
-                            All current keys count as vanished, and inbound SAs jump too, because they would
-                            accept replays of packets recorded since
-    evicted                 when there are too many ended keys, some are dropped and then count as vanished
-
-The ledger holds fingerprints, never keys. The file `home` beside it detects a copied directory (libc.birth).
-A host restored as a whole is notified by the managers, which know the ledger's highest `number`.
+The ledger is in the run directory with the pair keys, and they are replaced if it is missing. It holds
+fingerprints, never keys.
 """
 
 from __future__ import annotations
 
 import json
 import secrets
+import time
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from swarmnet.core.errors import Internal
-from swarmnet.core.network.datapath.xfrm import Sa
-from swarmnet.host.system import libc
+import structlog
+
+from swarmnet.core.network.datapath.xfrm import KeySource, Sa
+from swarmnet.core.network.keys.epochs import Epochs, Role
+from swarmnet.host.system.boot import boot_id
 from swarmnet.host.system.files import replace_file
+from swarmnet.worker.compat import legacy_ledger
 
-_HOME: Final = "home"
-_OWN: Final = ""
-"""The pseudo-scope under which the ledger stores its own metadata."""
+log = structlog.get_logger()
+
+_FILE: Final = "ledger.json"
+_MARKER: Final = "datapath/used"
+"""A file in the state directory. Its existence says that this node has had a ledger."""
 _MARGIN: Final = 1 << 20
 """An allowance for packets sent between reading an SA's counter and deleting it."""
 _FAR: Final = 1 << 62
 """A sequence number that no key reaches in normal use. As many numbers remain after the random start."""
-_ROLLED_BACK: Final = b"put back"
-"""The content of `home` after a rollback. It matches no directory's birth time."""
-_MAX_ENDED_KEYS: Final = 20_000
-"""The most ended keys to remember, at 60 bytes each. Removed networks leave them behind, and so does a peer
-that keeps changing its pair key."""
 _FOLLOWED: Final = 1 << 32
 """A new SA at the peer correctly interprets every sequence number below this."""
+_MAX_ENDED_KEYS: Final = 20_000
+"""The most keys without an SA to remember. Removed networks and peers' replaced pair keys leave them."""
 
 
 class Count(NamedTuple):
@@ -55,223 +50,193 @@ class Count(NamedTuple):
     received: int = 0
 
 
+class _Use(NamedTuple):
+    """One key's record. Its SA starts after `begin`, and may be in the kernel while `is_open`."""
+
+    scope: str
+    epoch: int
+    begin: int
+    is_open: bool
+
+
+class _Watch(NamedTuple):
+    """The ledger's knowledge of one scope's epochs."""
+
+    newest: int = 0
+    fresh_from: int = 0
+    """The first epoch that the ledger saw arrive before anyone sent with it, or 0."""
+    in_doubt: bool = False
+    """True if keys of earlier epochs may have been used without a record, whatever their source."""
+
+
 @dataclass(slots=True)
-class _Use:
-    """The usage record of one ESP key.
-
-    Its next SA starts after sequence number `begin`. `open` means that an SA with the key may be in the
-    kernel.
-    """
-
-    begin: int = 0
-    open: bool = False
-    lost: bool = False
+class _Content:
+    covers: int
+    """The longest-lived KeySource whose keys are all younger than the ledger."""
+    number: int = field(default_factory=lambda: time.time_ns() // 1_000_000)
+    """Counts changes. It starts from the clock, because the managers take a decrease for a rollback."""
+    uses: dict[str, _Use] = field(default_factory=dict)
+    watches: dict[str, _Watch] = field(default_factory=dict)
 
 
 class Ledger:
-    """The ESP sequence numbers used with each key, kept in one file by scope, epoch and key fingerprint."""
+    """The ESP sequence numbers used with each key, by key fingerprint."""
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._uses: dict[str, dict[int, dict[str, _Use]]] = _load(path)
-        own = self._uses.pop(_OWN, {0: {}})
-        notes = own[0]
-        self._evicted = {scope: use.begin for scope, use in own.get(1, {}).items()}
-        """The newest epoch of each scope from which keys were evicted."""
-        self.number = notes.pop("", _Use()).begin
-        """The sequence number of the ledger's last saved change."""
-        made = (each for epochs in self._uses.values() for each in epochs.values())
-        self._by_key = {key: use for each in made for key, use in each.items()}
-        self._is_copy = _is_copy(path.parent)
-        self._distrusted = {} if self._is_copy else {scope: use.begin for scope, use in notes.items()}
-        """The newest epoch of each scope whose keys may have been used beyond what this ledger records."""
-        if self._is_copy:
-            self._mark_all_lost()
+    def __init__(self, run_dir: Path, state_dir: Path) -> None:
+        self._path, self._marker = run_dir / _FILE, state_dir / _MARKER
+        self._is_marked = self._marker.exists()
+        self._is_saved = True
+        new = _Content(KeySource.BOOT_KEY if self._is_marked else KeySource.SHARED)
+        self._content = _load(self._path) or _imported(state_dir, is_current=not self._is_marked) or new
+        self._write()
+        with suppress(OSError):  # `begin` retries if it needs the marker
+            legacy_ledger.retire(state_dir, self._marker)
+            self._mark()
+
+    @property
+    def number(self) -> int:
+        """A counter that decreases only if the host is restored from a memory snapshot."""
+        return self._content.number
 
     def begin(self, sas: Iterable[Sa]) -> dict[str, int]:
-        """Record that SAs are about to be installed. Return the sequence number to start after, by
-        fingerprint."""
-        begins, sas = {}, tuple(sas)
-        if self._is_copy:
-            self._distrust((sa.scope, sa.epoch) for sa in sas)
+        """Record that SAs are about to be installed, and return the number to start after by fingerprint.
+
+        Raise OSError, and record nothing, if a later process could take these keys for unused.
+        """
+        before, opened = self._content.uses, {}
         for sa in sas:
-            uses = self._uses.setdefault(sa.scope, {}).setdefault(sa.epoch, {})
-            is_distrusted = sa.epoch <= max(
-                each.get(sa.scope, 0) for each in (self._distrusted, self._evicted)
-            )
-            unknown = _Use(open=is_distrusted)
-            use = self._by_key[sa.fingerprint] = uses.setdefault(sa.fingerprint, unknown)
-            if use.open and (sa.outbound or is_distrusted):
-                use.begin = _FAR + secrets.randbelow(_FAR)
-            use.lost = use.lost or use.open or use.begin >= _FOLLOWED
-            use.open = True
-            begins[sa.fingerprint] = use.begin
-        if begins:
-            self._save()
-        return begins
+            if sa.key_source is KeySource.SHARED:
+                self._mark()
+            use = before.get(sa.fingerprint) or _Use(sa.scope, sa.epoch, 0, not self._is_covered(sa))
+            begin = _FAR + secrets.randbelow(_FAR) if use.is_open else use.begin
+            opened[sa.fingerprint] = _Use(sa.scope, sa.epoch, begin, True)
+        if opened:
+            self._content.uses = before | opened
+            try:
+                self._save()
+            except OSError:
+                self._content.uses = before
+                raise
+        return {key: use.begin for key, use in opened.items()}
 
-    def handle_rollback(self, number: int) -> bool:
-        """Mark the ESP sequence numbers of all current keys as unknown, after a restore from a snapshot.
-
-        The ledger's change counter continues from `number`. Return False if this rollback was already
-        handled.
-        """
-        if number <= self.number:
-            return False
-        replace_file(self._path.parent / _HOME, _ROLLED_BACK)
-        self._is_copy, self._distrusted = True, {}
-        self._mark_all_lost()
-        self._save(number)
-        return True
-
-    def _mark_all_lost(self) -> None:
-        for use in self._by_key.values():
-            use.open = use.lost = True
-
-    def _distrust(self, epochs: Iterable[tuple[str, int]]) -> None:
-        """After a rollback, mark each scope's key epochs as possibly used, up to its first current one."""
-        newest: dict[str, int] = {}
-        for scope, epoch in epochs:
-            newest[scope] = max(newest.get(scope, 0), epoch)
-        self._distrusted = newest | self._distrusted
-
-    def _trust(self, live: Mapping[str, frozenset[int]]) -> None:
-        """End the rollback state once no live network uses a key epoch that may predate the rollback.
-
-        Scopes that are not in `live` stay distrusted.
-        """
-        distrusted = self._distrusted.items()
-        late = {scope: last for scope, last in distrusted if min(live.get(scope, ()), default=0) <= last}
-        if self._is_copy and self._distrusted and late.keys().isdisjoint(live):
-            self._is_copy, self._distrusted = False, late
-            self._save()
+    def _is_covered(self, sa: Sa) -> bool:
+        """Report whether any earlier use of this SA's key would be in the ledger."""
+        watch = self._content.watches.get(sa.scope, _Watch())
+        is_younger = sa.key_source >= self._content.covers and not watch.in_doubt
+        return is_younger or 0 < watch.fresh_from <= sa.epoch
 
     def knows(self, sas: Iterable[Sa]) -> bool:
         """Report whether the ledger has a record of any of these SAs."""
-        return any(sa.fingerprint in self._by_key for sa in sas)
+        return any(sa.fingerprint in self._content.uses for sa in sas)
+
+    def lost(self, sa: Sa) -> bool:
+        """Report whether this SA's key must be rotated, because peers cannot follow its sequence numbers."""
+        use = self._content.uses.get(sa.fingerprint)
+        return use is not None and use.begin >= _FOLLOWED
 
     def end(self, counts: Mapping[str, Count]) -> None:
         """Record the final sequence numbers, by fingerprint, of SAs that were or are about to be deleted."""
-        known = counts.keys() & self._by_key.keys()
+        uses = self._content.uses
+        if not (known := counts.keys() & uses.keys()):
+            return
         for key in known:
-            use, count = self._by_key[key], counts[key]
-            last = count.sent + _MARGIN if count.sent else count.received
-            use.begin, use.open = max(use.begin, last), False
-        if known:
-            self._evict()
-            self._save()
+            last = counts[key].sent + _MARGIN if counts[key].sent else counts[key].received
+            uses[key] = uses[key]._replace(begin=max(uses[key].begin, last), is_open=False)
+        if len(ended := [key for key, use in uses.items() if not use.is_open]) > _MAX_ENDED_KEYS:
+            self._doubt({uses.pop(key).scope for key in ended})
+        self._save()
 
-    def _evict(self) -> None:
-        """If too many keys have no SA, evict their records to half the limit, unused epochs first."""
-        if len(self._by_key) <= _MAX_ENDED_KEYS:
-            return
-        ended = {
-            (scope, epoch): [key for key, use in made.items() if not use.open]
-            for scope, epochs in self._uses.items()
-            for epoch, made in epochs.items()
-        }
-        left = sum(map(len, ended.values()))
-        if left <= _MAX_ENDED_KEYS:
-            return
-        for scope, epoch in sorted(ended, key=lambda at: len(ended[at]) < len(self._uses[at[0]][at[1]])):
-            if left <= _MAX_ENDED_KEYS // 2:
-                break
-            left -= len(ended[scope, epoch])
-            self._evicted[scope] = max(self._evicted.get(scope, 0), epoch)
-            for key in ended[scope, epoch]:
-                del self._uses[scope][epoch][key], self._by_key[key]
-            if not self._uses[scope][epoch]:
-                del self._uses[scope][epoch]
-            if not self._uses[scope]:
-                del self._uses[scope]
+    def follow(self, live: Iterable[Epochs]) -> None:
+        """Note each scope's new epochs, and drop the records of its retired ones. Call it before `begin`."""
+        content, oldest, changed = self._content, {}, {}
+        for epochs in (each for each in live if each.live):
+            oldest[epochs.scope], newest = epochs.live[0].number, epochs.live[-1]
+            watch = content.watches.get(epochs.scope, _Watch())
+            if newest.number > watch.newest:
+                # The first assignment may be a saved one, whose next epoch has since been used.
+                fresh = newest.number if watch.newest and newest.role is Role.NEXT else 0
+                changed[epochs.scope] = _Watch(newest.number, watch.fresh_from or fresh, watch.in_doubt)
+        if changed:
+            content.uses = {
+                k: use for k, use in content.uses.items() if use.epoch >= oldest.get(use.scope, 0)
+            }
+            needed = oldest.keys() | {use.scope for use in content.uses.values()}
+            kept = {
+                scope: each for scope, each in content.watches.items() if scope in needed or each.in_doubt
+            }
+            content.watches = kept | changed
+            with suppress(OSError):  # the older file only doubts more keys
+                self._save()
 
-    def lost(self, sa: Sa) -> bool:
-        """Report whether this SA's key must be rotated because its last sequence number is unknown."""
-        use = self._by_key.get(sa.fingerprint)
-        return use is not None and use.lost
+    def handle_rollback(self, number: int) -> bool:
+        """Treat all existing keys as lost, after a restore from a snapshot, and count on from `number`.
 
-    def forget(self, live: Mapping[str, frozenset[int]]) -> None:
-        """Drop the sequence number records of key epochs older than their scope's oldest epoch in `live`."""
-        if self._is_copy:  # its SAs may already exist from before a restart
-            here = live.keys() & self._uses.keys()
-            self._distrust((scope, epoch) for scope in here for epoch in live[scope])
-        over = [
-            (scope, epoch)
-            for scope, numbers in live.items()
-            if numbers
-            for epoch in self._uses.get(scope, {})
-            if epoch < min(numbers)
-        ]
-        for scope, epoch in over:
-            for key in self._uses[scope].pop(epoch):
-                del self._by_key[key]
-        for scope, numbers in live.items():
-            if numbers and min(numbers) > self._evicted.get(scope, 0):
-                self._evicted.pop(scope, None)
-        if over:
-            self._save()
-        self._trust(live)
+        Return False if this rollback was already handled.
+        """
+        content = self._content
+        if number <= content.number:
+            return False
+        self._doubt({*content.watches, *(use.scope for use in content.uses.values())})
+        content.covers, content.number, content.uses = KeySource.EPOCH_PAIR_KEY, number, {}
+        self._write()
+        return True
+
+    def _doubt(self, scopes: Iterable[str]) -> None:
+        self._content.watches |= dict.fromkeys(scopes, _Watch(in_doubt=True))
 
     def erase(self) -> None:
         """Delete the ledger, for a node that has left the cluster."""
-        self._uses.clear()
-        self._by_key.clear()
-        self._distrusted.clear()
-        self._evicted.clear()
-        self.number = 0
-        for path in (self._path, self._path.with_name(_HOME)):
+        self._content, self._is_marked = _Content(KeySource.SHARED), False
+        for path in (self._marker, self._path):
             path.unlink(missing_ok=True)
 
-    def _save(self, number: int = 0) -> None:
-        number = max(number, self.number + 1)
-        content = {
-            scope: {
-                epoch: {key: [use.begin, use.open, use.lost] for key, use in made.items()}
-                for epoch, made in epochs.items()
-            }
-            for scope, epochs in self._uses.items()
-        }
-        own = {"": number} | self._distrusted
-        content[_OWN] = {
-            place: {key: [value, False, False] for key, value in notes.items()}
-            for place, notes in enumerate((own, self._evicted))
-        }
-        replace_file(self._path, json.dumps(content).encode())
-        self.number = number
-        if not self._is_copy:
-            _record_home(self._path.parent)
+    def _mark(self) -> None:
+        if not (self._is_marked or self._marker.exists()):
+            replace_file(self._marker, b"")
+        self._is_marked = True
+
+    def _save(self) -> None:
+        self._content.number += 1
+        self._write()
+
+    def _write(self) -> None:
+        """Write the file, or else delete it, so that no later process trusts an outdated one."""
+        content = self._content
+        encoded = json.dumps([boot_id().hex(), content.covers, content.number, content.uses, content.watches])
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            replace_file(self._path, encoded.encode(), durable=False)
+        except OSError as error:
+            self._mark()
+            self._path.unlink(missing_ok=True)
+            if self._is_saved:
+                log.warning(
+                    "failed to save the key ledger; a restart will replace the keys", error=str(error)
+                )
+            self._is_saved = False
+        else:
+            self._is_saved = True
 
 
-def _is_copy(folder: Path) -> bool:
-    """Report whether the ledger's directory is a copy. False for 0.1.0 ledgers or without birth times."""
-    try:
-        noted = (folder / _HOME).read_text()
-    except FileNotFoundError:
-        return False
-    return noted not in ("", libc.birth(str(folder)))
+def is_missing(run_dir: Path, state_dir: Path) -> bool:
+    """Report whether this node has had a ledger that is now gone or damaged. Its pair keys must go too."""
+    return (state_dir / _MARKER).exists() and _load(run_dir / _FILE) is None
 
 
-def _record_home(folder: Path) -> None:
-    if not (home := folder / _HOME).exists() or home.read_text() != libc.birth(str(folder)):
-        replace_file(home, libc.birth(str(folder)).encode())
+def _load(path: Path) -> _Content | None:
+    with suppress(FileNotFoundError, ValueError, TypeError, AttributeError):
+        boot, covers, number, uses, watches = json.loads(path.read_bytes())
+        if boot == boot_id().hex():
+            by_key = {key: _Use(*use) for key, use in uses.items()}
+            return _Content(covers, number, by_key, {scope: _Watch(*each) for scope, each in watches.items()})
+    return None
 
 
-def _load(path: Path) -> dict[str, dict[int, dict[str, _Use]]]:
-    if not path.exists():
-        return {}
-    try:
-        stored: dict[str, Any] = json.loads(path.read_text())
-        return {
-            scope: {
-                int(epoch): {
-                    str(key): _Use(int(begin), *map(bool, how)) for key, (begin, *how) in uses.items()
-                }
-                for epoch, uses in epochs.items()
-            }
-            for scope, epochs in stored.items()
-        }
-    except (ValueError, AttributeError, TypeError) as error:
-        raise Internal(
-            f"cannot read the ledger of used keys at {path}: {error}",
-            hint="Delete the file, then run `swarmnet key rotate`, so that no key is used twice.",
-        ) from error
+def _imported(state_dir: Path, *, is_current: bool) -> _Content | None:
+    """Return the ledger of a release before 0.4.0, if there is one and no later ledger has replaced it."""
+    if not is_current or (old := legacy_ledger.read(state_dir)) is None:
+        return None
+    content = _Content(KeySource.EPOCH_PAIR_KEY if old.is_outdated else KeySource.SHARED)
+    content.uses = {key: _Use(*use) for key, use in old.uses.items()}
+    content.watches = dict.fromkeys(old.doubted, _Watch(in_doubt=True))
+    return content

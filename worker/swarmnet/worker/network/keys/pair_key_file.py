@@ -3,27 +3,25 @@
     offset   0           32             48
              private key  boot id       (of the boot in which the key was created)
 
-Each boot gets a new key, even if the run directory survives, and therefore new ESP keys for each peer. The
-disk may have been restored from a snapshot, so the sequence numbers used with the old keys are unknown.
+Each boot gets a new key, even if the run directory survives, and therefore new ESP keys for each peer. So
+does a worker without its ledger, because the sequence numbers used with the old keys are then unknown.
 """
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Final
-from uuid import UUID
 
 import structlog
 
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
+from swarmnet.host.system.boot import boot_id
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.compat.legacy_pair_key import LegacyPairKeyFile
+from swarmnet.worker.network.ipsec import ledger
 
 log = structlog.get_logger()
-
-BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class PairKeyFile:
@@ -31,11 +29,14 @@ class PairKeyFile:
 
     def __init__(self, run_dir: Path, state_dir: Path) -> None:
         self._path = run_dir / "pair.key"
+        self._state_dir = state_dir
         self._legacy = LegacyPairKeyFile(state_dir)
 
     def load(self) -> PairKey:
-        """Return the key of this boot, creating it if necessary."""
-        boot = UUID(BOOT_ID.read_text().strip()).bytes
+        """Return the key of this boot, creating it if necessary. Call this before opening the ledger."""
+        if ledger.is_missing(self._path.parent, self._state_dir):
+            self.erase()
+        boot = boot_id()
         legacy = self._legacy.read(boot)
         saved = self._path.read_bytes() if self._path.exists() else b""
         known = (each[:PAIR_KEY_BYTES] for each in (legacy, saved) if each[PAIR_KEY_BYTES:] == boot)

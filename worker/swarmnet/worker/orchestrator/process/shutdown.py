@@ -32,7 +32,8 @@ def in_progress(state_dir: Path) -> bool:
 
 def clear(state_dir: Path) -> None:
     """Remove the marker of a host shutdown, so that the worker starts tasks again."""
-    (state_dir / _MARKER).unlink(missing_ok=True)
+    with suppress(OSError):  # on a read-only disk, no task could start anyway
+        (state_dir / _MARKER).unlink()
 
 
 async def stop_tasks(state_dir: Path) -> None:

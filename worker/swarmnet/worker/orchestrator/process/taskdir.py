@@ -179,7 +179,7 @@ class TaskDirectory:
 
     def lock(self) -> int:
         """Lock the task's directory and return the descriptor. Raise BlockingIOError if the task is alive."""
-        descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(self.path / "lock", os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

@@ -1,0 +1,148 @@
+"""The components that every worker runs, whether its assignments come from managers or a cluster store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from typing import Any, Protocol
+
+import structlog
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.worker.agent import Agent, ExternalContainers
+from swarmnet.worker.config import Config
+from swarmnet.worker.memory import Sweeper
+from swarmnet.worker.network.datapath.datapath import Capability
+from swarmnet.worker.network.dns.host_config import HostFiles
+from swarmnet.worker.network.dns.query_sockets import QuerySockets
+from swarmnet.worker.network.dns.resolver import Resolvers
+from swarmnet.worker.network.esp_watch import EspWatch
+from swarmnet.worker.network.firewall import firewall_watch
+from swarmnet.worker.network.overlay.pathmtu import measure_path_mtu
+from swarmnet.worker.network.path_monitor import PathMtuMonitor
+from swarmnet.worker.network.reconciler import Discovery, Kernel, NetworkReconciler
+from swarmnet.worker.orchestrator.attachments import Ask, Attachments
+from swarmnet.worker.orchestrator.executors import make_executors
+from swarmnet.worker.orchestrator.reconciler import TaskReconciler
+from swarmnet.worker.session import node_queries
+
+log = structlog.get_logger()
+
+
+class Datapath(Kernel, node_queries.Kernel, Protocol):
+    """The data path operations and callbacks that a worker uses."""
+
+    on_soft_limit: Callable[[], None]
+    on_flush: Callable[[], None]
+    on_applied: Callable[[Desired], None]
+
+    async def can_enforce_policy(self) -> bool: ...
+    async def policy_counters(self) -> dict[str, dict[str, int]]: ...
+    async def start(self) -> Capability: ...
+    async def prepare(self) -> None: ...
+    async def remove_sandbox(self, sandbox_id: str) -> None: ...
+    async def underlay_mtu(self, address: str) -> int | None: ...
+    async def remove_all(self, *, comes_back: bool = False) -> None: ...
+    async def close(self) -> None: ...
+
+
+class Runtime:
+    """Creates, connects, supervises and stops a worker's agent, DNS servers, executors and attachments.
+
+    `ask` calls the dispatcher, `report` receives the result of each pass, and `notify` events for operators.
+    `on_change` is called when a task's status or the node's capabilities change.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        datapath: Datapath,
+        discovery: Discovery,
+        *,
+        ask: Ask,
+        report: Callable[[Mapping[str, dispatcher.TaskStatus], dispatcher.KeyReport], None],
+        notify: Callable[[Iterable[dispatcher.NodeNotice]], None],
+        on_change: Callable[[], None] = lambda: None,
+        pair_key: PairKey | None = None,
+        external: ExternalContainers | None = None,
+    ) -> None:
+        self._on_report, self._on_change = report, on_change
+        self.executors = executors = make_executors(config, self._changed)
+        self.attachments = Attachments(
+            config.state_dir, ask, executors.statuses, executors.read_container, executors.wait_until_unused
+        )
+        self._query_sockets = QuerySockets(datapath.run_in_sandbox)
+        self.resolvers = Resolvers(self._query_sockets.sockets, HostFiles(config.resolv_conf), config.names)
+        sweep = Sweeper().schedule
+        self.network = NetworkReconciler(
+            config.data_path,
+            datapath,
+            discovery,
+            endpoints_file=config.endpoints,
+            retired_file=config.retired_epochs,
+            encap=config.data_path_udp,
+            pair_key=pair_key,
+            pair_keys_dir=config.epoch_pair_keys,
+            serve_dns=self._serve_dns,
+            notify=notify,
+            on_key_dropped=sweep,
+        )
+        self.agent = Agent(self.network, TaskReconciler(executors, sweep), self._report, external)
+        self.esp = EspWatch(datapath.start, self._changed)
+        self.paths = PathMtuMonitor(datapath, measure_path_mtu, notify)
+        datapath.on_soft_limit, datapath.on_flush = self.agent.wake, self.agent.repair
+        datapath.on_applied = self.paths.update
+        self._jobs: list[asyncio.Task[None]] = []
+
+    async def adopt(self) -> None:
+        """Take over the previous process's DNS records, kernel state and tasks."""
+        await self.resolvers.resume()  # first, because tasks have had no DNS since the last worker stopped
+        await self.esp.begin()
+        await self.executors.adopt()
+
+    def run(self, failed: asyncio.Future[Any], *more: Coroutine[Any, Any, None]) -> None:
+        """Start the background jobs, and `more`. `failed` receives the first exception of any of them."""
+
+        async def supervised(work: Coroutine[Any, Any, None]) -> None:
+            try:
+                await work
+            except Exception as error:
+                log.exception("worker failed")
+                if not failed.done():
+                    failed.set_exception(error)
+
+        own = self.agent.run(), self.esp.run(), self.paths.run(), firewall_watch.watch(self.agent.repair)
+        self._jobs = [asyncio.create_task(supervised(work)) for work in (*more, *own)]
+
+    async def stop_jobs(self) -> None:
+        await cancel_and_wait(*self._jobs)
+        self._jobs.clear()
+        await self.network.close()
+        await self.attachments.close()
+
+    async def remove_tasks(self) -> None:
+        """Stop and delete all tasks, and release their DNS sockets."""
+        await self.executors.forget_all()
+        await self._serve_dns({})
+
+    async def close(self) -> None:
+        """Stop serving DNS and watching the tasks, which keep running."""
+        await self.resolvers.close()
+        await self.executors.close()
+
+    async def _serve_dns(self, views: Mapping[str, View]) -> None:
+        await self.resolvers.serve(views)
+        self._query_sockets.keep_only(views.keys())
+
+    def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
+        self.attachments.record_wait_reasons(statuses)
+        self._on_report(statuses, keys)
+
+    def _changed(self) -> None:
+        self.attachments.on_status_change()
+        self._on_change()
+        self.agent.wake()
