@@ -18,7 +18,7 @@ from tests.sim.cluster import MANAGERS_KEY, NETWORK, Cluster
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.network.datapath.xfrm import Sa
 from swarmnet.core.network.endpoints import Endpoint, mac_of, sign
-from swarmnet.manager.dispatcher.restored_workers import RestoredWorkers
+from swarmnet.manager.dispatcher.admission import Counters
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.netlink.netlink import REPLACE, Message, packed
 
@@ -139,10 +139,10 @@ def _with_new_keys(testbed: Testbed, host: Host, shots: list[Shot], *, notified:
 
 def _report_rollback(testbed: Testbed, host: Host) -> None:
     """Have the managers detect from the host's counters that it was restored, and notify it."""
-    managers = RestoredWorkers()
+    managers = Counters()
     hello = dispatcher.Hello(life=b"one", spoken=1, ledger=host.datapath.ledger_number)
-    assert managers.check_counters(host.name, 1, hello) == 0
-    managers.record_contact(host.name, 1, dispatcher.WorkerMessage())
-    number = managers.check_counters(host.name, 2, hello)
+    assert managers.check(hello) == 0
+    managers.count(dispatcher.WorkerMessage())
+    number = managers.check(hello)
     assert host.run(host.datapath.handle_rollback(number))
     host.apply(testbed.wanted(host))

@@ -91,7 +91,7 @@ async def test_manager_reissues_its_expired_certificate(manager: Manager) -> Non
     await manager.start()
     info = await manager.info()
     assert info.state == "error"
-    assert "this manager's certificate cannot be used: it expired at" in info.error
+    assert "this manager's certificate cannot be used: it is not valid until" in info.error
 
 
 async def test_manager_reissues_lost_certificates(manager: Manager) -> None:

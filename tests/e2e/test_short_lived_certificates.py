@@ -98,20 +98,19 @@ def _serial(manager: Host) -> int:
 
 
 def _check_restart_after_expiry(worker: Host, manager: Host) -> None:
-    """Check that after expiry a worker must rejoin, while a manager reissues its own certificate."""
+    """Check that after expiry a worker renews and keeps its ID, and a manager reissues its certificate."""
     offset = len((manager.folder / "log").read_bytes())
+    nodes = set(manager.ok("node", "ls", "-q").split())
     for host in (worker, manager):
         host.kill()
+    before = renewals(worker)
     for host in (worker, manager):
         _wait_until_expired(host)
         host.start()
-    eventually(lambda: "this node's certificate expired at 20" in worker.ok("info"))
-    assert "`swarmnet swarm leave` here and join again" in worker.ok("info")
-    worker.ok("swarm", "leave")
-    assert task_processes() == set()
-    manager.site.hosts[0].ok("service", "rm", "web")
-    token = manager.site.hosts[0].ok("swarm", "join-token", "-q", "worker").strip()
-    worker.ok("swarm", "join", "--token", token, manager.site.hosts[0].bootstrap)
+    first = manager.site.hosts[0]
+    eventually(lambda: renewals(worker) > before)
+    eventually(lambda: first.ok("node", "ls", "--format", "{{.Status}}").split() == ["Ready"] * 4)
+    assert set(first.ok("node", "ls", "-q").split()) == nodes
     assert any("certificate reissued from the local state" in line for line in log_lines(manager, offset))
     eventually(
         lambda: manager.ok("node", "ls", "--format", "{{.ManagerStatus}}").split().count("Reachable") == 2

@@ -196,6 +196,9 @@ class StandIn(
             await _refuse(context, BadToken("A valid join token is necessary to join this cluster"))
         return self._answer(request.csr_pem)
 
+    async def ReissueCertificate(self, request: ca_pb2.ReissueCertificateRequest, context: Any) -> Any:
+        return self._answer(request.csr_pem)
+
     def _answer(self, csr_pem: str, wanted: types.Role.ValueType = 0) -> ca_pb2.IssueCertificateResponse:
         role = _ROLES[wanted or self.role]
         fields = {

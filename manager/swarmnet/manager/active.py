@@ -16,8 +16,8 @@ from swarmnet.api.v1 import control_pb2, control_pb2_grpc, dispatcher_pb2, raft_
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.pipe import Pipe
 from swarmnet.core.compat.version import CURRENT, check_supported, requested_version
-from swarmnet.core.errors import NoLeader, Unauthenticated, Unavailable
-from swarmnet.core.identity.listed_keys import credential_in
+from swarmnet.core.errors import NoLeader, SwarmnetError, Unauthenticated, Unavailable
+from swarmnet.core.identity.listed_keys import accepts_node, credential_in
 from swarmnet.core.schema import new_state
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.daemon.manual import page
@@ -125,6 +125,10 @@ class ActiveManager:
         """This manager's identity, with its most recently renewed certificate."""
         return self._renewal.identity
 
+    def adopt(self, identity: Identity, *, temporary: bool) -> None:
+        """Use another certificate for this manager's key. A temporary one is soon renewed."""
+        self._renewal.adopt(identity, temporary=temporary)
+
     def _make_leader(self) -> Leader:
         roles = RoleManager(self.store, self.peers, self.node_id)
         return Leader(self.store, self._dispatcher, roles, VersionMonitor(self._version_of))
@@ -152,8 +156,8 @@ class ActiveManager:
         return {
             CONTROL: Control(context),
             DISPATCHER: self._dispatcher,
-            AUTHORITY: CertificateService(self.store, issuer, self.node_id),
-            BOOTSTRAP: BootstrapService(self.store, issuer, self._pinned_root),
+            AUTHORITY: CertificateService(self.store, issuer, self.node_id, self.peers.members),
+            BOOTSTRAP: BootstrapService(self.store, issuer, self._pinned_root, self._record_refusal),
         }
 
     def _pinned_root(self) -> bytes:
@@ -198,8 +202,24 @@ class ActiveManager:
         except UnlistedKey:
             await self.store.read_barrier()
             await list_own_key(self.store, self.node_id, credential_in(self.credentials.certificate_pem))
-            check_key(self.store.state, caller)
+            self._recheck_key(caller)
         await list_older_client(self.store, caller)
+
+    def _recheck_key(self, caller: Caller) -> None:
+        """Raise UnlistedKey like `check_key`, and record the refusal if a worker's own key is the cause."""
+        try:
+            check_key(self.store.state, caller)
+        except UnlistedKey as error:
+            node = self.store.state.get(types.Node, caller.node_id)
+            via = self.store.state.get(types.Node, caller.via)
+            is_own = via is None or accepts_node(via, caller.via_credential, types.ROLE_MANAGER)
+            if is_own and node is not None and node.role == types.ROLE_WORKER:
+                self._record_refusal(caller.node_id, error)
+            raise
+
+    def _record_refusal(self, node_id: str, error: SwarmnetError) -> None:
+        if not self.peers.reachable(node_id):  # a copy must not disturb a running manager's entry
+            self._dispatcher.admission.record_refusal(node_id, error)
 
     def check_known(self, caller: Caller, service: str) -> None:
         """Check a caller's membership and key against the local state, for a call served without the leader.
@@ -232,6 +252,7 @@ class ActiveManager:
         """
         if self.leads():
             self._loop.call_soon_threadsafe(partial(self._refusals.note, error, node_id=node_id))
+            self._loop.call_soon_threadsafe(self._record_refusal, node_id, error)
 
     def serving(self, service: str) -> AbstractContextManager[None]:
         return self._streams.serving(service)

@@ -8,7 +8,7 @@ import os
 from collections.abc import Coroutine, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import grpc.aio
 import structlog
@@ -26,11 +26,13 @@ from swarmnet.core.errors import (
     SwarmnetError,
     Unauthenticated,
 )
+from swarmnet.core.identity.certificates import has_valid_root, validity_problem
 from swarmnet.core.identity.tokens import parse_token
 from swarmnet.core.network.kvstore.exclusion import store_in_use
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
 from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.host.aio.ticks import until_tick_s
 from swarmnet.host.daemon.metrics import MetricsServer
 from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node.enrol import identity_from_take_over
@@ -44,7 +46,7 @@ from swarmnet.manager.cluster.cluster_creation import parse_cluster_options
 from swarmnet.manager.cluster.demotion import hand_over, wait_for_demotion
 from swarmnet.manager.cluster.departure import check_may_leave, depart
 from swarmnet.manager.cluster.init_and_join import FIRST_LEAD_S, init_swarm, join_swarm
-from swarmnet.manager.cluster.own_identity import own_identity
+from swarmnet.manager.cluster.own_identity import own_identity, stored_identity, temporary_identity
 from swarmnet.manager.cluster.promotion import become_manager
 from swarmnet.manager.cluster.recovery import (
     check_majority_lost,
@@ -66,6 +68,9 @@ from swarmnet.manager.settings import Settings
 
 log = structlog.get_logger()
 
+_CLOCK_CHECK_S: Final = 2.0
+_REISSUE_RETRY_S: Final = 30.0
+
 
 class Daemon:
     """The manager process. Operations such as init, join and leave run one at a time, and each is atomic."""
@@ -79,6 +84,8 @@ class Daemon:
         """The node's identity during a promotion or demotion, while no ActiveManager runs."""
         self._signing_request: SigningRequest | None = None
         self._background: asyncio.Task[None] | None = None
+        self._clock_watch: asyncio.Task[None] | None = None
+        self._reissuing = asyncio.Lock()
         self._state = "inactive"
         self._error = ""
         self._unusable: FailedPrecondition | None = None
@@ -104,6 +111,8 @@ class Daemon:
         self._socket = await make_socket_server(self._settings.socket, self._swarm, self._pipelines)
         local_pb2_grpc.add_LocalServicer_to_server(LocalService(self), self._socket)
         await self._socket.start()
+        self._clock_watch = asyncio.create_task(self._keep_certificate_valid())
+        self._clock_watch.add_done_callback(self._propagate_failure)
         log.info("manager started", state=self._state, socket=str(self._settings.socket))
 
     async def _resume(self) -> None:
@@ -126,8 +135,39 @@ class Daemon:
             self._continue_role_change(change, credentials)
         else:
             active = ActiveManager(self._settings, self._files, credentials)
+            if credentials != await asyncio.to_thread(stored_identity, self._files):
+                active.adopt(credentials, temporary=True)
             await active.start()
             self._enter(active)
+
+    async def _keep_certificate_valid(self) -> None:
+        """Replace the certificate whenever it is not valid, as after the clock was set. Never returns."""
+        while True:
+            await asyncio.sleep(until_tick_s(_CLOCK_CHECK_S))
+            if self._needs_certificate():
+                async with self._changing, self._reissuing:
+                    if self._active is not None and self._needs_certificate():
+                        await self._replace_certificate(self._active)
+                if self._needs_certificate():
+                    await asyncio.sleep(_REISSUE_RETRY_S)
+
+    def _needs_certificate(self) -> bool:
+        if self._active is None:
+            return False
+        identity, now = self._active.credentials, datetime.now(UTC)
+        return not identity.is_valid(now) and has_valid_root(identity.root_pem, now)
+
+    async def _replace_certificate(self, active: ActiveManager) -> None:
+        stored, now = await asyncio.to_thread(stored_identity, self._files), datetime.now(UTC)
+        if stored is not None and stored.is_valid(now):
+            active.adopt(stored, temporary=False)
+        elif active.peers.leader_id() and active.store.state.cluster() is not None:
+            active.adopt(temporary_identity(active.store.state, active.credentials, now), temporary=True)
+        else:  # Raft applies its journal only under a leader, so the root key must be read from the disk
+            self._active = None
+            await self._end_background()
+            await active.stop()
+            await self._resume()
 
     def move(self, settings: Settings) -> None:
         """Advertise this host's new address."""
@@ -136,6 +176,9 @@ class Daemon:
             self._active.move(settings)
 
     async def stop(self) -> None:
+        if self._clock_watch is not None:
+            async with self._reissuing:
+                await cancel_and_wait(self._clock_watch)
         if self._socket is not None:
             await self._pipelines.end(STOP_GRACE_S)
             await self._socket.stop(STOP_GRACE_S)
@@ -191,7 +234,7 @@ class Daemon:
         if self._active is not None:
             info.node_id, info.cluster_id = self._active.node_id, self._active.cluster_id
             info.manager_id = self._active.peers.leader_id()
-            info.error = self._active.blocked_reason()
+            info.error = self._active.blocked_reason() or _clock_error(self._active.credentials)
             info.managers.extend(each.address for each in self._active.peers.members().values())
             info.refused.update(self._active.refused)
             state = self._active.store.state
@@ -475,6 +518,11 @@ async def check_no_cluster_store(worker: Path) -> None:
     info = await query_daemon(worker)
     if info is not None and info.cluster_store:
         raise store_in_use()
+
+
+def _clock_error(identity: Identity) -> str:
+    problem = validity_problem(identity.certificate_pem, datetime.now(UTC))
+    return problem and f"this manager's certificate {problem}. Set this host's clock; no restart is needed"
 
 
 def lock_state_dir(state_dir: Path) -> int:

@@ -117,19 +117,15 @@ REVIEWED: Final = {
         "manager/dispatcher/registration.py",
         "Give this worker an address",
     ): "Two workers have one address.",
-    ("manager/dispatcher/registration.py", "another host has the identity"): "A worker was cloned.",
-    (
-        "manager/dispatcher/registration.py",
-        "If this host is a copy",
-    ): "The same, shown on the refused host.",
-    ("manager/dispatcher/takeover.py", "If this host is a copy"): "Two processes have one worker's key.",
+    ("manager/dispatcher/admission.py", "another host has the identity"): "A worker was cloned.",
+    ("manager/dispatcher/admission.py", "If this host is a copy"): "Two processes have one worker's key.",
     (
         "manager/cluster/role_manager.py",
         "demoted: no swarmnet-worker",
     ): "A former manager's host has no worker.",
     ("cli/commands/node.py", "The worker of {} stays"): "The manager is out of Raft, or `node rm` refuses.",
     ("cli/commands/swarm/command.py", "conflicting options"): "Only names the option that was given.",
-    ("host/node/renewal.py", "Run `swarmnet node rm {}`"): "A worker rejoined after a long outage.",
+    ("manager/server/reissue.py", "Run `swarmnet swarm leave` on"): "A worker's expired key is not listed.",
 }
 
 

@@ -81,6 +81,25 @@ def digests_of(roots_pem: bytes) -> list[str]:
     return [root_digest(root.public_bytes(Encoding.DER)) for root in parse_certificates(roots_pem)]
 
 
+def is_valid_at(certificate: x509.Certificate, now: datetime) -> bool:
+    return certificate.not_valid_before_utc <= now < certificate.not_valid_after_utc
+
+
+def has_valid_root(roots_pem: bytes, now: datetime) -> bool:
+    """Report whether any root is valid. If none is, the clock is wrong and no new certificate can help."""
+    return any(is_valid_at(root, now) for root in parse_certificates(roots_pem))
+
+
+def validity_problem(chain_pem: bytes, now: datetime) -> str:
+    """Return "expired at ..." or "is not valid until ..." for the first certificate; empty if it is valid."""
+    certificate = parse_certificates(chain_pem)[0]
+    if is_valid_at(certificate, now):
+        return ""
+    if now < certificate.not_valid_before_utc:
+        return f"is not valid until {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
+    return f"expired at {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
+
+
 def expires_at(chain_pem: bytes) -> datetime:
     """Return the expiry time of the chain's first certificate."""
     return parse_certificates(chain_pem)[0].not_valid_after_utc

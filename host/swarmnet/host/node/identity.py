@@ -35,6 +35,8 @@ class Identity:
     certificate_pem: bytes
     key: SecretBytes
     root_pem: bytes
+    bootstrap_ports: tuple[int, ...] = ()
+    """The managers' ports that reissue a worker's expired certificate; empty for the default."""
 
     @property
     def node_id(self) -> str:
@@ -65,8 +67,7 @@ class Identity:
         return is_issued_by_first_root(self.certificate_pem, self.root_pem)
 
     def is_valid(self, now: datetime) -> bool:
-        certificate = self._certificate()
-        return certificate.not_valid_before_utc <= now < certificate.not_valid_after_utc
+        return certificates.is_valid_at(self._certificate(), now)
 
     def expires_at(self) -> datetime:
         return certificates.expires_at(self.certificate_pem)

@@ -17,6 +17,7 @@ from swarmnet.host.system.files import replace_file, sync_folder
 
 _KEY: Final = "node.key"
 _NEXT_KEY: Final = "node.key.next"
+_PORTS: Final = "bootstrap-ports"
 
 
 class Sealing(Protocol):
@@ -61,6 +62,8 @@ class IdentityFiles:
     def save(self, identity: Identity) -> None:
         """Write the identity durably."""
         self._finish_interrupted_save()
+        if identity.bootstrap_ports != self._ports():
+            replace_file(self.folder / _PORTS, " ".join(map(str, identity.bootstrap_ports)).encode())
         replace_file(self.folder / _NEXT_KEY, self._sealing.seal(identity.key))
         replace_file(self.folder / "root.pem", identity.root_pem)
         replace_file(self.certificate, identity.certificate_pem)
@@ -72,8 +75,13 @@ class IdentityFiles:
         certificate, root = self.certificate.read_bytes(), (self.folder / "root.pem").read_bytes()
         written = self.folder / name
         keys = self._sealing.open(written.read_bytes()) if written.exists() else ()
-        found = (Identity(certificate, key, root) for key in keys)
+        found = (Identity(certificate, key, root, self._ports()) for key in keys)
         return next((identity for identity in found if identity.fits()), None)
+
+    def _ports(self) -> tuple[int, ...]:
+        path = self.folder / _PORTS
+        words = path.read_bytes().split() if path.exists() else []
+        return tuple(int(each) for each in words if each.isdigit())
 
     def _finish_interrupted_save(self) -> None:
         """Finish a save that crashed while the current key was still in `node.key.next`."""
@@ -87,7 +95,7 @@ class IdentityFiles:
 
     def erase(self) -> None:
         """Delete the identity files, starting with the private key."""
-        for name in (_KEY, _NEXT_KEY, "node.pem", "root.pem"):
+        for name in (_KEY, _NEXT_KEY, "node.pem", "root.pem", _PORTS):
             (self.folder / name).unlink(missing_ok=True)
         if self.folder.exists():
             sync_folder(self.folder)

@@ -97,7 +97,7 @@ class Authority:
         Raise InvalidArgument if the request is malformed, not for an ECDSA P-256 key, or not signed with that
         key.
         """
-        public = _public_key(csr_pem)
+        public = proven_key(csr_pem)
         lifetime_s = min(lifetime_s, (self._root.not_valid_after_utc - now).total_seconds())
         usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
         certificate = (
@@ -168,7 +168,8 @@ def subject_of(certificate: x509.Certificate) -> Subject:
         ) from error
 
 
-def _public_key(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
+def proven_key(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
+    """Return the key of a signing request. Raise InvalidArgument unless that key signed it."""
     hint = "Send a PEM certificate signing request for an ECDSA P-256 key, signed with that key."
     if len(csr_pem) > _MAX_CSR_BYTES:
         raise InvalidArgument("the certificate signing request is too long", hint=hint)

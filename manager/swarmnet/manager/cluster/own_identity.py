@@ -3,6 +3,8 @@
 The replicated state holds the root key, so a manager that can open its state can sign its own certificate. It
 certifies its previous private key, which the state lists. The other managers still decide whether the node is
 a member.
+
+A certificate that is expired or not yet valid stays on disk, because the clock may be wrong.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, Internal, SwarmnetError
-from swarmnet.core.secret import SecretBytes
+from swarmnet.core.identity.certificates import has_valid_root, validity_problem
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.ca.cluster_secrets import secrets_of
@@ -33,7 +35,7 @@ def own_identity(settings: Settings, files: ManagerFiles, now: datetime) -> Iden
 
     Raise SwarmLocked while locked. Raise FailedPrecondition, and change nothing, if the state is unusable.
     """
-    stored, why = _stored_identity(files)
+    stored, why = _load(files, now)
     if stored is not None and stored.is_valid(now):
         files.remember(stored.node_id)
         if files.spare_key() is None:  # releases 0.1.0 and 0.2.0 kept none
@@ -43,28 +45,49 @@ def own_identity(settings: Settings, files: ManagerFiles, now: datetime) -> Iden
     if not why and not directory.has_log(settings.raft_dir) and not files.node_id():
         return None
     try:
-        reissued = _reissue(settings, files, stored.key if stored is not None else None)
+        reissued = _reissue(settings, files, stored, now)
     except (SwarmnetError, OSError) as error:
         raise _unusable(settings, why, error) from error
-    if reissued is None:
-        return None
-    files.save(reissued)
-    log.warning(
-        "certificate reissued from the local state", node=reissued.node_id, reason=why or "it was lost"
-    )
+    if reissued is not None and stored is None:
+        files.save(reissued)
+        _log_reissue(reissued.node_id, why or "it was lost")
     return reissued
 
 
-def _stored_identity(files: ManagerFiles) -> tuple[Identity | None, str]:
+def temporary_identity(state: State, old: Identity, now: datetime) -> Identity:
+    """Certify the key of a certificate that is not valid now. Return `old` if no root is valid either."""
+    transaction = Transaction(state)
+    issuer = issuing(transaction.cluster(), secrets_of(transaction))
+    if not has_valid_root(issuer.authority.root_pem, now):
+        return old
+    _log_reissue(old.node_id, f"it {validity_problem(old.certificate_pem, now)}")
+    return own_credentials(issuer, old.node_id, transaction.cluster().meta.id, old.key)
+
+
+def stored_identity(files: ManagerFiles) -> Identity | None:
+    """Return the identity on disk, or None if it is lost or damaged."""
+    try:
+        return files.load()
+    except Internal:
+        return None
+
+
+def _log_reissue(node_id: str, reason: str) -> None:
+    log.warning("certificate reissued from the local state", node=node_id, reason=reason)
+
+
+def _load(files: ManagerFiles, now: datetime) -> tuple[Identity | None, str]:
     """Load the manager's identity, or None, with the reason to report if its certificate must be reissued."""
     try:
         stored = files.load()
     except Internal as error:
         return None, error.message
-    return stored, f"it expired at {stored.expires_at():%Y-%m-%d %H:%M} UTC" if stored is not None else ""
+    return stored, f"it {validity_problem(stored.certificate_pem, now)}" if stored is not None else ""
 
 
-def _reissue(settings: Settings, files: ManagerFiles, key: SecretBytes | None) -> Identity | None:
+def _reissue(
+    settings: Settings, files: ManagerFiles, stored: Identity | None, now: datetime
+) -> Identity | None:
     """Sign a new certificate for this manager with the root key in its local state.
 
     Return None if an interrupted init or join left no cluster.
@@ -74,11 +97,13 @@ def _reissue(settings: Settings, files: ManagerFiles, key: SecretBytes | None) -
     state = state_on_disk(settings, directory.find_kek(settings.raft_dir, files.lock.keks()))
     if state.cluster() is None:
         return None
+    if stored is not None:
+        return temporary_identity(state, stored, now)
     transaction = Transaction(state)
     cluster = transaction.cluster()
     node_id = files.node_id() or _node_id_by_address(state, settings.address)
     return own_credentials(
-        issuing(cluster, secrets_of(transaction)), node_id, cluster.meta.id, key or files.spare_key()
+        issuing(cluster, secrets_of(transaction)), node_id, cluster.meta.id, files.spare_key()
     )
 
 

@@ -20,8 +20,6 @@ Changes: TypeAlias = Callable[[], "Sequence[Event] | None"]
 
 _PROCESSING_RECHECK_S: Final = 0.5
 """The delay before rechecking a silent node whose last message is still being processed."""
-_MAX_REASON_CHARS: Final = 500
-"""The most characters of a refusal reason that are stored. The reason may contain text from the worker."""
 
 FIND_LEADER_S: Final = 15.0
 """The most time that a worker needs to find a new leader: 8 s to notice that its manager's host is silent, 3
@@ -61,8 +59,6 @@ class Liveness:
         self._reconnect_limit_s = 0.0
         self._unknown: set[str] = set()
         """Nodes whose stored state is unknown."""
-        self._refused: dict[str, str] = {}
-        """The reason why each refused node could not register."""
         self._processing: Counter[str] = Counter()
 
     def begin(self, changes: Changes | None = None) -> None:
@@ -74,19 +70,13 @@ class Liveness:
         self._never_seen.clear()
         self._stranded.clear()
         self._unknown.clear()
-        self._refused.clear()
 
     def record_contact(self, node_id: str, now: float) -> None:
         """Record that the node sent a message in its session."""
         self._timeout.record_contact(self._last_contact.pop(node_id, None), now)
         self._never_seen.pop(node_id, None)
         self._stranded.pop(node_id, None)
-        self._refused.pop(node_id, None)
         self._last_contact[node_id] = now
-
-    def refused(self, node_id: str, why: str) -> None:
-        """Record why the node's registration was refused, so that its status message can show the reason."""
-        self._refused[node_id] = why if len(why) <= _MAX_REASON_CHARS else f"{why[:_MAX_REASON_CHARS]} ..."
 
     @contextmanager
     def processing(self, node_id: str) -> Iterator[None]:
@@ -116,7 +106,6 @@ class Liveness:
         updates.all(
             [each for each in self._unknown if each in self._last_contact], types.NODE_STATE_READY, ""
         )
-        self._record_refusals(updates)
         return min((each for each in dues if each is not None), default=None)
 
     def _adopt_reconnect_limit(self, limit_s: float, now: float) -> None:
@@ -179,15 +168,6 @@ class Liveness:
         updates.all(unknown, types.NODE_STATE_UNKNOWN, why, stranded=stranded)
         return next_at
 
-    def _record_refusals(self, updates: _NodeUpdates) -> None:
-        """Set the status message of each refused node that is not ready to the reason for the refusal."""
-        for node_id, why in list(self._refused.items()):
-            node = updates.transaction.peek(types.Node, node_id)
-            if node is None or node.role != types.ROLE_WORKER:
-                del self._refused[node_id]
-            elif node.state != types.NODE_STATE_READY and node.message != why:
-                updates.set_message(node, why)
-
 
 def _end_stranding(transaction: Transaction, cluster: types.Cluster) -> None:
     """Clear Cluster.stranded, the flag that workers may know no current manager address.
@@ -225,13 +205,6 @@ class _NodeUpdates:
                 changed.state, changed.message, changed.stranded = state, message, stranded
                 self.transaction.put(changed)
                 self._batch.add(changed)
-
-    def set_message(self, node: types.Node, message: str) -> None:
-        if not self._batch.full:
-            changed = self.transaction.edit(node)
-            changed.message = message
-            self.transaction.put(changed)
-            self._batch.add(changed)
 
 
 def _due(

@@ -1,20 +1,11 @@
-"""Worker registration: the checks on a hello, and the update of the node object.
-
-A node identity belongs to one host, and a data path address to one node. If a machine is cloned, or a
-snapshot is started while the original runs, the host with the open session keeps the identity. The duplicate
-is refused, and an event alerts operators.
-"""
+"""Worker registration: the checks on a hello, and the update of the node object."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 from itertools import chain
-from typing import Final, NamedTuple
-
-import structlog
+from typing import Final
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -22,7 +13,6 @@ from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.compat.version import check_supported, supported_version
 from swarmnet.core.errors import (
     AlreadyExists,
-    FailedPrecondition,
     InvalidArgument,
     PermissionDenied,
     SwarmnetError,
@@ -31,177 +21,14 @@ from swarmnet.core.identity.listed_keys import Credential, awaits_report, confir
 from swarmnet.core.ids import check_name
 from swarmnet.core.network.gossip.wire_ids import Malformed, check_address
 from swarmnet.core.network.keys.pair_key import check_public, check_signing_key
-from swarmnet.core.store.events import DUPLICATE
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.cluster.cluster_version import guard_admission
 from swarmnet.manager.cluster.node_names import claim_name
 from swarmnet.manager.dispatcher.liveness import Changes
 from swarmnet.manager.network.derivations import keep_unpaired, list_if_unsigned
 
-log = structlog.get_logger()
-
 _LONGEST_HOSTNAME: Final = 253
 _LARGEST_HELLO_BYTES: Final = 64 * 1024
-
-RETURN_S: Final = 3.0
-"""The time that a node's current host has to answer once another host claims the node. A worker answers
-immediately, and reconnects within moments after a leader change.
-"""
-RETURN_BEATS: Final = 0.5
-"""The same as a fraction of the heartbeat period, if that is shorter. A worker that only changed its address
-is thus admitted long before it is marked down.
-"""
-_PROOF_S: Final = 1.0
-"""A message that arrives this long after a duplicate's refusal was not in flight, so its host is alive."""
-QUIET_S: Final = 60.0
-"""A duplicate that has not retried for this long is gone. A worker retries every few seconds."""
-
-
-class Location(NamedTuple):
-    """A worker's hostname and addresses, which distinguish a host from a clone with the same identity."""
-
-    hostname: str
-    gossip_address: str
-    data_path_address: str
-
-    def __str__(self) -> str:
-        return f"{self.hostname} at {self.data_path_address}"
-
-
-def claimed_location(hello: dispatcher.Hello) -> Location:
-    return Location(hello.hostname, hello.gossip_address, hello.data_path_address)
-
-
-def stored_location(node: types.Node) -> Location | None:
-    """Return the node's stored location. Return None, so that any host may claim it, if it is new or down."""
-    if node.state == types.NODE_STATE_DOWN or not node.data_path_address:
-        return None
-    return Location(node.hostname, node.address, node.data_path_address)
-
-
-@dataclass(slots=True)
-class _Duplicate:
-    """A host that was refused because another host is connected with the same node identity.
-
-    `proven` means that the connected host has answered since, so both hosts are running.
-    """
-
-    location: Location
-    first: float
-    last: float
-    answered_at: float = 0.0
-    """The time of the other host's last message since the refusal."""
-    proven: bool = False
-    reported: bool = False
-
-    @property
-    def message(self) -> str:
-        return (
-            f"another host has the identity of this node, too: {self.location}. "
-            "On the copy, run `swarmnet swarm leave --force` and join again."
-        )
-
-
-class DuplicateDetector:
-    """Detects two hosts that use one node identity. Times are seconds on a monotonic clock.
-
-    `ask` probes a node's session. `on_proof` is called when `plan` has a duplicate to report.
-    """
-
-    def __init__(self, ask: Callable[[str], None], on_proof: Callable[[], None]) -> None:
-        self._ask = ask
-        self._on_proof = on_proof
-        self._locations: dict[str, Location] = {}
-        """The location of each node's newest session."""
-        self._duplicates: dict[str, _Duplicate] = {}
-
-    def begin(self) -> None:
-        """Forget the known duplicate hosts. Called when this manager becomes the leader."""
-        self._duplicates.clear()
-
-    @contextmanager
-    def occupying(
-        self, node_id: str, location: Location, recorded: Location | None, now: float, period_s: float
-    ) -> Iterator[None]:
-        """Record the host of a node's session for the duration of the context.
-
-        Raise FailedPrecondition if another host is connected with the same node identity.
-        """
-        holder = self._locations.get(node_id, recorded)
-        if recorded is not None and holder is not None and holder != location:
-            self._contest(node_id, location, holder, now, min(RETURN_S, RETURN_BEATS * period_s))
-        self._locations[node_id] = location
-        try:
-            yield
-        finally:
-            if self._locations.get(node_id) is location:
-                del self._locations[node_id]
-
-    def record_contact(self, node_id: str, now: float) -> None:
-        """Record that the node sent a message in its session."""
-        if (other := self._duplicates.get(node_id)) is None:
-            return
-        other.answered_at = now
-        if not other.proven and now >= other.first + _PROOF_S:
-            other.proven = True
-            log.warning("two hosts have the identity of one node", node=node_id, other=str(other.location))
-            self._on_proof()
-
-    def plan(self, transaction: Transaction, now: float) -> float | None:
-        """Report each host that duplicates a node's identity. Return when to run again, or None.
-
-        It is reported once as an event, and in the node's status message for as long as it retries.
-        """
-        for node_id in list(self._duplicates):
-            if not self._report(transaction, node_id, self._duplicates[node_id], now):
-                del self._duplicates[node_id]
-        return min((each.last + QUIET_S for each in self._duplicates.values()), default=None)
-
-    def _contest(
-        self, node_id: str, location: Location, holder: Location, now: float, return_s: float
-    ) -> None:
-        """Raise FailedPrecondition for a node's new host, unless its old host was silent for `return_s`."""
-        other = self._duplicates.setdefault(node_id, _Duplicate(location, now, now))
-        other.last = now
-        if not other.proven and now >= max(other.first, other.answered_at) + return_s:
-            del self._duplicates[node_id]
-            return
-        self._ask(node_id)
-        raise FailedPrecondition(
-            f"node {node_id} is connected from another host: {holder}",
-            hint="If this host is a copy, run `swarmnet swarm leave --force` here and join again. "
-            "A host that only changed its name or address is admitted within seconds.",
-        )
-
-    def _report(self, transaction: Transaction, node_id: str, other: _Duplicate, now: float) -> bool:
-        """Update the node's duplicate warning. Return False once the duplicate is gone and the warning is
-        cleared.
-        """
-        node = transaction.peek(types.Node, node_id)
-        if node is None:
-            return False
-        over, shown = now >= other.last + QUIET_S, node.message == other.message
-        other.reported |= shown
-        if over and not shown:
-            return False
-        if node.state == types.NODE_STATE_READY and other.proven and over is shown:
-            changed = transaction.edit(node)
-            changed.message = "" if over else other.message
-            transaction.put(changed)
-            if not other.reported:
-                transaction.add_event(_event(node, other))
-        return True
-
-
-def _event(node: types.Node, other: _Duplicate) -> types.Event:
-    return types.Event(
-        type=types.EVENT_TYPE_NODE,
-        action=DUPLICATE,
-        subjects=[types.EventSubject(id=node.meta.id, name=node.hostname)],
-        nodes=[node.meta.id],
-        reason=other.message,
-        attributes={"hostname": other.location.hostname, "address": other.location.data_path_address},
-    )
 
 
 class DataPathAddresses:

@@ -10,7 +10,7 @@ import asyncio
 import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, aclosing, contextmanager
+from contextlib import AsyncExitStack, ExitStack, aclosing, contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -34,7 +34,7 @@ from swarmnet.core.orchestrator.task_table import find_task, put_task
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.dispatcher import liveness as dispatcher_liveness
-from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
+from swarmnet.manager.dispatcher.admission import Admission
 from swarmnet.manager.dispatcher.attachments import Attachments, Refused
 from swarmnet.manager.dispatcher.exec_sessions import ExecSessions
 from swarmnet.manager.dispatcher.group_commit import GroupCommit
@@ -45,18 +45,13 @@ from swarmnet.manager.dispatcher.notices import Notices
 from swarmnet.manager.dispatcher.pusher import Pusher
 from swarmnet.manager.dispatcher.registration import (
     DataPathAddresses,
-    DuplicateDetector,
     check_admission,
     check_hello,
     check_size,
-    claimed_location,
     gets_first_key,
     register,
-    stored_location,
 )
-from swarmnet.manager.dispatcher.restored_workers import RestoredWorkers
 from swarmnet.manager.dispatcher.session import WorkerSession, closing_message, copy_error
-from swarmnet.manager.dispatcher.takeover import Takeovers
 from swarmnet.manager.loops.loop import Batch, Loop
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.derivations import size_of_unpaired
@@ -103,10 +98,8 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._addresses = DataPathAddresses(store.state, unknown_changes)
         self._group_commit = GroupCommit(store)
         self._liveness = Liveness()
-        self._restored_workers = RestoredWorkers()
         self._watch = Loop("liveness", store, dispatcher_liveness.KINDS, self._plan_nodes, monotonic)
-        self._hosts = DuplicateDetector(self._probe, self._watch.wake)
-        self._takeovers = Takeovers(store.state, monotonic)
+        self.admission = Admission(store.state, monotonic, self._watch.wake)
         self._statuses = Statuses(store.state)
         self._pusher = Pusher(store, managers, self._sessions, self._forget)
         self._refusal: SwarmnetError | None = None
@@ -122,9 +115,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         ]
         self._addresses = DataPathAddresses(self._store.state, subscriptions[0].take)
         self._liveness.begin(subscriptions[1].take)
-        self._hosts.begin()
-        self._takeovers.begin()
-        self._restored_workers.begin()
+        self.admission.begin()
         self.acks.clear()
         self.hints.clear()
         self._statuses.begin()
@@ -146,14 +137,13 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     def _forget(self, node_id: str) -> None:
         """Drop the records of a node that is no longer a worker."""
         self.acks.forget(node_id)
-        self._takeovers.forget(node_id)
         if self._store.state.get(types.Node, node_id) is None:
-            self._restored_workers.forget(node_id)
+            self.admission.forget(node_id)
 
     def _plan_nodes(self, transaction: Transaction, now: float) -> float | None:
         """Update the nodes' states and status messages. Return when to run again, or None."""
         self._addresses.catch_up()
-        dues = (self._liveness.plan(transaction, now), self._hosts.plan(transaction, now))
+        dues = (self._liveness.plan(transaction, now), self.admission.plan(transaction, now))
         return min((each for each in dues if each is not None), default=None)
 
     # The workers' side
@@ -168,17 +158,16 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         incoming = aiter(request_iterator)
         with self._liveness.processing(node_id):
             hello = await _first_message(incoming)
+        async with AsyncExitStack() as admitted:
             with self._recording_refusal(node_id):
                 check_hello(hello)
                 check_admission(Transaction(self._store.state), node_id, hello)
-        check_confirmed(self._store.state.get(types.Node, node_id))
-        session = WorkerSession(node_id, hello.key_offer)
-        async with AsyncExitStack() as admitted:
-            admitted.enter_context(self._claim_node(node_id, hello))
-            await admitted.enter_async_context(self._takeovers.holding(session, hello))
-            session.put_back = self._restored_workers.check_counters(node_id, session.mark, hello)
-            self.acks.forget(node_id)
-            if not await self._register(node_id, hello, put_back=session.put_back > 0):
+                check_confirmed(self._store.state.get(types.Node, node_id))
+                session = WorkerSession(node_id, hello.key_offer)
+                await admitted.enter_async_context(self.admission.admit(session, hello))
+                self.acks.forget(node_id)
+                registered = await self._register(node_id, hello, put_back=session.put_back > 0)
+            if not registered:
                 removed = closing_message(self._store.state.get(types.Node, node_id))
                 yield dispatcher.ManagerMessage(removed=removed)
                 return
@@ -195,29 +184,14 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
                     self.hints.forget(node_id)
                 log.info("worker session ended", node=node_id)
 
-    def _claim_node(self, node_id: str, hello: dispatcher.Hello) -> AbstractContextManager[None]:
-        """Return a context that reserves the node id for a session; FailedPrecondition if another host uses
-        it.
-        """
-        state = self._store.state
-        node, period_s = state.get(types.Node, node_id), heartbeat_period_s(state.cluster())
-        recorded = stored_location(node) if node is not None else None
-        return self._hosts.occupying(node_id, claimed_location(hello), recorded, self._monotonic(), period_s)
-
     @contextmanager
     def _recording_refusal(self, node_id: str) -> Iterator[None]:
         """Record in the node's status message why the block refused its session, for operators to see."""
         try:
             yield
         except (AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied) as refusal:
-            self._liveness.refused(node_id, f"refused: {refusal.message}")
-            self._watch.wake()
+            self.admission.record_refusal(node_id, refusal)
             raise
-
-    def _probe(self, node_id: str) -> None:
-        """Check that a worker is alive by sending it an empty query, which every release answers."""
-        if (session := self._sessions.get(node_id)) is not None:
-            session.ask(dispatcher.Question())
 
     async def _register(self, node_id: str, hello: dispatcher.Hello, *, put_back: bool) -> bool:
         """Commit a worker's registration. Return False if the swarm has no such worker.
@@ -242,9 +216,9 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         if gets_first_key(state.get(types.Node, node_id), hello):
             size_bytes += size_of_unpaired(state, node_id)
         with self._liveness.processing(node_id):
-            with self._recording_refusal(node_id):
-                registered = await self._group_commit.transact(decide, size_bytes)
+            registered = await self._group_commit.transact(decide, size_bytes)
             if registered:
+                self.admission.clear_refusal(node_id)
                 self._liveness.record_contact(node_id, self._monotonic())
         return registered
 
@@ -290,8 +264,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
             async for message in incoming:
                 if self._sessions.get(session.node_id) is not session:
                     break  # messages in flight may come from an earlier process of this node
-                self._takeovers.record_contact(session)
-                self._restored_workers.record_contact(session.node_id, session.mark, message)
+                self.admission.record_contact(session, message)
                 if not await self._handle(session.node_id, message):
                     break
             session.close()
@@ -303,9 +276,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
 
     async def _handle(self, node_id: str, message: dispatcher.WorkerMessage) -> bool:
         """Handle one message, and report whether the session continues."""
-        now = self._monotonic()
-        self._liveness.record_contact(node_id, now)
-        self._hosts.record_contact(node_id, now)
+        self._liveness.record_contact(node_id, self._monotonic())
         kind = message.WhichOneof("message")
         if kind == "tasks":
             self.hints.update(node_id, message.tasks.statuses)

@@ -49,8 +49,6 @@ class WorkerSession:
         self.node_id = node_id
         self.put_back = 0
         """The value of Assignment.put_back."""
-        self.mark = object()
-        """A token that identifies this session. Keep it instead of the session, which holds keys."""
         self._offer = KeyOffer(secrets.token_bytes(32))
         try:
             self._chain = self._offer.managers_end(key_offer) if key_offer else None

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
@@ -20,8 +21,9 @@ from swarmnet.core.identity.certificates import (
 from swarmnet.core.identity.listed_keys import add_node_key, confirm_node_key, credential_in
 from swarmnet.core.identity.session_proof import is_renewal_signed_by
 from swarmnet.core.identity.tokens import JoinToken, parse_token
-from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
+from swarmnet.core.limits import BOOTSTRAP_PORT, CERTIFICATE_LIFETIME_S
 from swarmnet.core.store.state import Transaction
+from swarmnet.core.text import hostport
 from swarmnet.manager.ca.authority import Subject, subject_of
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.roots import issuing, trusted_roots
@@ -34,6 +36,7 @@ from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.server.client_certificates import ClientIssuer
 from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 from swarmnet.manager.server.key_check import check_key
+from swarmnet.manager.server.reissue import Refused, check_reissue
 from swarmnet.manager.store import Store
 
 _ROLES = {types.ROLE_MANAGER: CallerRole.MANAGER, types.ROLE_WORKER: CallerRole.WORKER}
@@ -77,7 +80,14 @@ class Issuer:
 class BootstrapService(ca_pb2_grpc.BootstrapServicer):
     """The Bootstrap service. Any manager serves the root certificate; only the leader issues certificates."""
 
-    def __init__(self, store: Store, issuer: Issuer, root_pem: Callable[[], bytes]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        issuer: Issuer,
+        root_pem: Callable[[], bytes],
+        refused: Refused = lambda node_id, error: None,
+    ) -> None:
+        self._refused = refused
         self._store = store
         self._issuer = issuer
         self._root_pem = root_pem
@@ -111,6 +121,14 @@ class BootstrapService(ca_pb2_grpc.BootstrapServicer):
             transaction.put(node)
 
         await self._store.transact(decide)
+        return answer
+
+    async def ReissueCertificate(
+        self, request: ca_pb2.ReissueCertificateRequest, context: object
+    ) -> ca_pb2.IssueCertificateResponse:
+        node_id = check_reissue(self._store.state, request, datetime.now(UTC), self._refused)
+        answer = self._issuer.answer(request.csr_pem, node_id, CallerRole.WORKER)
+        answer.role = types.ROLE_WORKER
         return answer
 
     def _role(
@@ -162,10 +180,13 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
     """The CertificateAuthority service. Admission has already refused callers that were removed or changed
     role.
 
-    `node_id` is this manager's id.
+    `node_id` is this manager's id, and `members` returns the ids of all managers.
     """
 
-    def __init__(self, store: Store, issuer: Issuer, node_id: str = "") -> None:
+    def __init__(
+        self, store: Store, issuer: Issuer, node_id: str = "", members: Callable[[], Iterable[str]] = tuple
+    ) -> None:
+        self._members = members
         self._store = store
         self._issuer = issuer
         self._clients = ClientIssuer(store, issuer.answer, node_id)
@@ -215,7 +236,18 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
                     transaction.put(changed)
             return ca_pb2.ReportCertificateResponse(root_certificate_pem=trusted_roots(cluster).decode())
 
-        return await self._store.transact(decide)
+        answer = await self._store.transact(decide)
+        if caller.role is CallerRole.WORKER and (ports := self._bootstrap_ports()) != {BOOTSTRAP_PORT}:
+            answer.bootstrap_ports.extend(sorted(ports))
+        return answer
+
+    def _bootstrap_ports(self) -> set[int]:
+        ports = set()
+        for node_id in self._members():
+            if (node := self._store.state.get(types.Node, node_id)) is not None:
+                with suppress(InvalidArgument):  # a joining manager may have sent none
+                    ports.add(hostport.split(node.bootstrap_address, BOOTSTRAP_PORT)[1])
+        return ports
 
     async def GetRole(self, request: ca_pb2.GetRoleRequest, context: object) -> ca_pb2.GetRoleResponse:
         return ca_pb2.GetRoleResponse(

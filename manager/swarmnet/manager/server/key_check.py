@@ -80,7 +80,7 @@ def _unlisted_node(node_id: str) -> UnlistedKey:
     return UnlistedKey(
         f"this swarm lists another certificate for node {node_id}",
         hint=f"If the node's key was copied, run `swarmnet node rm --force {node_id}` and join again. If "
-        "this host or the managers were restored from a snapshot, run `swarmnet node update "
+        "its host or the managers were restored from a snapshot, run `swarmnet node update "
         f"--accept-certificate {node_id}`.",
     )
 

@@ -139,6 +139,29 @@ class IssueCertificateResponse(_message.Message):
 Global___IssueCertificateResponse: _TypeAlias = IssueCertificateResponse  # noqa: Y015
 
 @_typing.final
+class ReissueCertificateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
+    CSR_PEM_FIELD_NUMBER: _builtins.int
+    certificate_pem: _builtins.str
+    csr_pem: _builtins.str
+    """signed with that certificate's key, as proof of possession"""
+    def __init__(
+        self,
+        *,
+        certificate_pem: _builtins.str = ...,
+        csr_pem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_pem", b"certificate_pem", "csr_pem", b"csr_pem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReissueCertificateRequest: _TypeAlias = ReissueCertificateRequest  # noqa: Y015
+
+@_typing.final
 class RenewCertificateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -217,16 +240,22 @@ class ReportCertificateResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ROOT_CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
+    BOOTSTRAP_PORTS_FIELD_NUMBER: _builtins.int
     root_certificate_pem: _builtins.str
     """the roots to trust, the issuing one first"""
+    @_builtins.property
+    def bootstrap_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """for workers: the managers' bootstrap ports, unless all use 2378"""
+
     def __init__(
         self,
         *,
         root_certificate_pem: _builtins.str = ...,
+        bootstrap_ports: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["root_certificate_pem", b"root_certificate_pem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bootstrap_ports", b"bootstrap_ports", "root_certificate_pem", b"root_certificate_pem"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,6 +47,11 @@ class BootstrapStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_ca__pb2.IssueCertificateRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_ca__pb2.IssueCertificateResponse.FromString,
                 _registered_method=True)
+        self.ReissueCertificate = channel.unary_unary(
+                '/swarmnet.api.v1.Bootstrap/ReissueCertificate',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_ca__pb2.ReissueCertificateRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_ca__pb2.IssueCertificateResponse.FromString,
+                _registered_method=True)
 
 
 class BootstrapServicer:
@@ -69,6 +74,15 @@ class BootstrapServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReissueCertificate(self, request, context):
+        """Certifies the key of a worker's expired or not yet valid certificate again, and changes no state. Fails with
+        UNAUTHENTICATED unless the state lists that key for the worker, and with FAILED_PRECONDITION if the
+        certificate is valid or the worker awaits confirmation after a restore.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BootstrapServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -80,6 +94,11 @@ def add_BootstrapServicer_to_server(servicer, server):
             'IssueCertificate': grpc.unary_unary_rpc_method_handler(
                     servicer.IssueCertificate,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_ca__pb2.IssueCertificateRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_ca__pb2.IssueCertificateResponse.SerializeToString,
+            ),
+            'ReissueCertificate': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReissueCertificate,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_ca__pb2.ReissueCertificateRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_ca__pb2.IssueCertificateResponse.SerializeToString,
             ),
     }
@@ -139,6 +158,33 @@ class Bootstrap:
             target,
             '/swarmnet.api.v1.Bootstrap/IssueCertificate',
             swarmnet_dot_api_dot_v1_dot_ca__pb2.IssueCertificateRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_ca__pb2.IssueCertificateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReissueCertificate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Bootstrap/ReissueCertificate',
+            swarmnet_dot_api_dot_v1_dot_ca__pb2.ReissueCertificateRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_ca__pb2.IssueCertificateResponse.FromString,
             options,
             channel_credentials,

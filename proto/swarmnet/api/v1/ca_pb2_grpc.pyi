@@ -41,6 +41,11 @@ class BootstrapStub:
     """Issues a joining node's certificate. Fails with UNAUTHENTICATED (reason BAD_TOKEN) unless the token is one of
     this cluster's current two, and with FAILED_PRECONDITION for a node below the cluster version.
     """
+    ReissueCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.ReissueCertificateRequest, _ca_pb2.IssueCertificateResponse]
+    """Certifies the key of a worker's expired or not yet valid certificate again, and changes no state. Fails with
+    UNAUTHENTICATED unless the state lists that key for the worker, and with FAILED_PRECONDITION if the
+    certificate is valid or the worker awaits confirmation after a restore.
+    """
 
 @_typing.type_check_only
 class BootstrapAsyncStub(BootstrapStub):
@@ -54,6 +59,11 @@ class BootstrapAsyncStub(BootstrapStub):
     IssueCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueCertificateRequest, _ca_pb2.IssueCertificateResponse]  # type: ignore[assignment]
     """Issues a joining node's certificate. Fails with UNAUTHENTICATED (reason BAD_TOKEN) unless the token is one of
     this cluster's current two, and with FAILED_PRECONDITION for a node below the cluster version.
+    """
+    ReissueCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.ReissueCertificateRequest, _ca_pb2.IssueCertificateResponse]  # type: ignore[assignment]
+    """Certifies the key of a worker's expired or not yet valid certificate again, and changes no state. Fails with
+    UNAUTHENTICATED unless the state lists that key for the worker, and with FAILED_PRECONDITION if the
+    certificate is valid or the worker awaits confirmation after a restore.
     """
 
 class BootstrapServicer(metaclass=_abc_1.ABCMeta):
@@ -77,6 +87,17 @@ class BootstrapServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_ca_pb2.IssueCertificateResponse, _abc.Awaitable[_ca_pb2.IssueCertificateResponse]]:
         """Issues a joining node's certificate. Fails with UNAUTHENTICATED (reason BAD_TOKEN) unless the token is one of
         this cluster's current two, and with FAILED_PRECONDITION for a node below the cluster version.
+        """
+
+    @_abc_1.abstractmethod
+    def ReissueCertificate(
+        self,
+        request: _ca_pb2.ReissueCertificateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.IssueCertificateResponse, _abc.Awaitable[_ca_pb2.IssueCertificateResponse]]:
+        """Certifies the key of a worker's expired or not yet valid certificate again, and changes no state. Fails with
+        UNAUTHENTICATED unless the state lists that key for the worker, and with FAILED_PRECONDITION if the
+        certificate is valid or the worker awaits confirmation after a restore.
         """
 
 def add_BootstrapServicer_to_server(servicer: BootstrapServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -66,8 +66,9 @@ def test_unlock_key_is_printed_with_instructions(host: Host) -> None:
         "`swarmnet node ls --format '{{.Hostname}} {{.Lock}}'` shows them as current.",
     ]
     fake.answers["UpdateCluster"] = [control.GetClusterResponse()]
-    rotated = host.swarmnet("swarm", "unlock-key", "--rotate").out
-    assert rotated == "Successfully rotated manager unlock key.\n\n" + printed
+    rotated = host.swarmnet("swarm", "unlock-key", "--rotate")
+    assert "An earlier backup restores" in rotated.err
+    assert rotated.out == "Successfully rotated manager unlock key.\n\n" + printed
     assert fake.requests["UpdateCluster"] == [control.UpdateClusterRequest(rotate_unlock_key=True)]
 
 

@@ -413,7 +413,8 @@ def test_ca_rotate_follows_every_node_and_prints_the_new_root(host: Host, tmp_pa
         (tmp_path / name).write_text(name.upper())
     line = f"swarm ca --rotate --ca-cert {tmp_path}/cert --ca-key {tmp_path}/key --cert-expiry 2h"
     result = host.swarmnet(*line.split())
-    assert (result.status, result.err) == (0, "")
+    assert result.status == 0
+    assert result.err.startswith("Run `swarmnet swarm backup` once the rotation is complete.")
     assert result.out.splitlines() == [
         "desired root digest: new",
         "  rotated TLS certificates: 0/1 nodes",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -36,7 +37,7 @@ async def manager() -> AsyncIterator[StandIn]:
 
 class Clock:
     def __init__(self) -> None:
-        self.now = START
+        self.now = datetime.now(UTC)
 
     def __call__(self) -> datetime:
         return self.now
@@ -189,6 +190,27 @@ async def test_certificate_that_becomes_due_during_a_report_is_renewed_immediate
         assert pauses == []
 
 
+async def test_unwritable_disk_keeps_the_identity_and_requests_one_key(
+    manager: StandIn,
+    renewal: Renewal,
+    files: IdentityFiles | ManagerFiles,
+    clock: Clock,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def read_only(*_: object) -> None:
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    before = renewal.identity
+    clock.now += timedelta(days=73)
+    with monkeypatch.context() as patch:
+        patch.setattr("swarmnet.host.node.identity_files.replace_file", read_only)
+        await pauses_of(renewal, patch)
+        assert renewal.valid_identity() == files.load() == before
+        assert len(manager.renewals) == 1
+    await renewal.reconcile()
+    assert files.load() == renewal.identity != before
+
+
 # Root rotation
 
 
@@ -265,8 +287,19 @@ async def test_expired_certificate_raises_an_error_with_advice(renewal: Renewal,
     clock.now += timedelta(days=91)
     with pytest.raises(Unauthenticated, match="this node's certificate expired at 20") as caught:
         renewal.valid_identity()
-    assert "`swarmnet swarm leave` here and join again" in caught.value.message
-    assert f"swarmnet node rm {renewal.identity.node_id}" in caught.value.hint
+    assert "Set this host's clock" in caught.value.hint
+    clock.now -= timedelta(days=91)
+    assert renewal.valid_identity() == renewal.identity
+
+
+@pytest.mark.parametrize(("days", "says"), [(-400, "is not valid until"), (400, "expired at")])
+async def test_wrong_clock_is_named_as_the_cause_of_a_failed_connection(
+    manager: StandIn, renewal: Renewal, clock: Clock, days: int, says: str
+) -> None:
+    clock.now += timedelta(days=days)
+    explained = await renewal.explain(manager.address, Unavailable("cannot reach it"))
+    assert says in explained.message
+    assert "Correct the clock" in explained.hint
 
 
 async def test_unknown_root_is_distinguished_from_an_unreachable_manager(

@@ -15,7 +15,7 @@ from tests.unit.obedient_worker import ObedientWorker
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
-from swarmnet.manager.dispatcher import registration
+from swarmnet.manager.dispatcher.admission import NEW_REASON_S, QUIET_S, RETURN_S
 from swarmnet.manager.dispatcher.registration import DataPathAddresses
 from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.store import Store
@@ -155,10 +155,12 @@ async def test_node_shows_its_refusal_reason_until_it_registers(bench: Bench) ->
     with pytest.raises(InvalidArgument, match="another IP version"):
         await bench.worker(2, data_path_address="fd00::2").ended()
     await bench.until(lambda: "fd00::2 is of another IP version" in bench.node(2).message)
+    bench.now += NEW_REASON_S
     await bench.edit(types.Node, "node-w2", lambda n: setattr(n, "state", DOWN))
     with pytest.raises(AlreadyExists, match="is already used by node"):
         await bench.worker(2, data_path_address="192.0.2.1").ended()
     await bench.until(lambda: "192.0.2.1 is already used by node w1" in bench.node(2).message)
+    bench.now += NEW_REASON_S
     with pytest.raises(InvalidArgument, match="bad addresses"):
         await bench.worker(2, data_path_address="here").ended()
     await bench.until(lambda: "bad addresses" in bench.node(2).message)
@@ -265,6 +267,16 @@ def clone(bench: Bench, number: int) -> ObedientWorker:
     return bench.worker(number, data_path_address="192.0.2.77", gossip_address="192.0.2.77:7946")
 
 
+async def refuse_clone(copy: ObedientWorker, original: ObedientWorker) -> None:
+    """Answer the probe that the copy causes, and check that it is refused."""
+    assert (await original.question()).WhichOneof("question") is None
+    original.say(heartbeat=dispatcher.Heartbeat())
+    with pytest.raises(FailedPrecondition, match="from another host: w1 at") as refused:
+        await copy.ended()
+    assert "swarm leave --force" in refused.value.hint
+    assert not copy.received
+
+
 async def events_of(bench: Bench, action: str) -> list[types.Event]:
     return [each for each in bench.store.state.all(types.Event) if each.action == action]
 
@@ -285,15 +297,15 @@ async def test_node_that_takes_another_nodes_hostname_is_flagged(bench: Bench) -
 async def test_duplicate_node_is_refused_while_the_original_answers(bench: Bench) -> None:
     original = bench.worker(1)
     await original.until(lambda a: True)
+    await refuse_clone(clone(bench, 1), original)
     for _ in range(3):
-        with pytest.raises(FailedPrecondition, match="from another host: w1 at") as refused:
-            await clone(bench, 1).ended()
-        assert "swarm leave --force" in refused.value.hint
         bench.now += 2
         heard = asyncio.Event()
         bench.service.acks.on_change = heard.set
         original.acknowledge()
         await heard.wait()
+        with pytest.raises(FailedPrecondition):  # a known duplicate gains nothing from the original's silence
+            await clone(bench, 1).ended()
     assert not original.session.done()
     await bench.until(lambda: "192.0.2.77" in bench.node(1).message)
     assert (bench.node(1).state, bench.node(1).data_path_address) == (READY, "192.0.2.1")
@@ -306,8 +318,7 @@ async def test_duplicate_node_is_refused_while_the_original_answers(bench: Bench
 async def test_duplicate_warning_is_cleared_when_the_duplicate_is_gone(bench: Bench) -> None:
     original = bench.worker(1)
     await original.until(lambda a: True)
-    with pytest.raises(FailedPrecondition):
-        await clone(bench, 1).ended()
+    await refuse_clone(clone(bench, 1), original)
     bench.now += 2
     original.acknowledge()
     await bench.until(lambda: bool(bench.node(1).message))
@@ -320,22 +331,15 @@ async def test_duplicate_warning_is_cleared_when_the_duplicate_is_gone(bench: Be
     assert len(await events_of(bench, "duplicate")) == 1
 
 
-async def test_original_is_probed_when_a_duplicate_connects(bench: Bench) -> None:
-    original = bench.worker(1)
-    await original.until(lambda a: True)
-    with pytest.raises(FailedPrecondition):
-        await clone(bench, 1).ended()
-    question = await original.question()
-    assert question.WhichOneof("question") is None
-
-
 async def test_duplicate_that_reaches_a_new_leader_first_is_refused(bench: Bench) -> None:
     await bench.worker(1).until(lambda a: True)
     bench.service.close_sessions(FailedPrecondition("another leads"))
     bench.service.begin()
-    with pytest.raises(FailedPrecondition, match="another host"):
-        await clone(bench, 1).ended()
-    await bench.worker(1).until(lambda a: True)
+    copy = clone(bench, 1)
+    await bench.worker(2).until(lambda a: True)  # the copy would have been let in by now
+    original = bench.worker(1)
+    await original.until(lambda a: True)
+    await refuse_clone(copy, original)
 
 
 @pytest.mark.parametrize("orderly", [True, False])
@@ -349,10 +353,11 @@ async def test_host_with_a_new_address_is_admitted_before_it_times_out(
     if orderly:
         first.hang_up()
         await first.ended()
-    with pytest.raises(FailedPrecondition):
-        await clone(bench, 1).ended()
-    bench.now += registration.RETURN_S
-    await clone(bench, 1).until(lambda a: True)
+    moved = clone(bench, 1)
+    await bench.worker(2).until(lambda a: True)
+    assert not moved.received
+    bench.now += RETURN_S
+    await moved.until(lambda a: True)
     assert (bench.node(1).state, bench.node(1).data_path_address) == (READY, "192.0.2.77")
     assert not await events_of(bench, "duplicate")
 
@@ -364,3 +369,35 @@ async def test_a_node_that_was_down_may_come_back_from_anywhere(bench: Bench) ->
     with pytest.raises(Unavailable, match="marked down"):
         await first.ended()
     await clone(bench, 1).until(lambda a: True)
+
+
+async def test_refusal_is_shown_with_its_remedy_unless_the_worker_is_ready(bench: Bench) -> None:
+    await bench.worker(1).until(lambda a: True)
+    before = bench.node(1)
+    for node_id in ("node-w1", "node-w2"):
+        bench.service.admission.record_refusal(node_id, InvalidArgument("why", hint="Do this."))
+    await bench.until(lambda: bench.node(2).message == "refused: why. Do this.")
+    assert bench.node(1) == before
+    await bench.worker(2).until(lambda a: True)
+    assert not bench.node(2).message
+
+
+async def test_changing_reasons_cost_one_write_per_interval(bench: Bench, raft: LateRaft) -> None:
+    for number in range(20):
+        with pytest.raises(InvalidArgument):
+            await bench.worker(1, data_path_address=f"bad{number}").ended()
+        await bench.until(lambda: "bad0" in bench.node(1).message)
+    assert raft.commands == 1
+    bench.now += NEW_REASON_S
+    bench.worker(1, data_path_address="worse")
+    await bench.until(lambda: "worse" in bench.node(1).message)
+
+
+async def test_refusal_of_a_manager_is_cleared_also_by_the_next_leader(bench: Bench) -> None:
+    await bench.edit(types.Node, "node-w1", lambda node: setattr(node, "role", types.ROLE_MANAGER))
+    bench.service.admission.record_refusal("node-w1", InvalidArgument("why"))
+    await bench.until(lambda: bench.node(1).message == "refused: why")
+    bench.service.begin()
+    bench.now += QUIET_S
+    bench.service._watch.wake()
+    await bench.until(lambda: not bench.node(1).message)

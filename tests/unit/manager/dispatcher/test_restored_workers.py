@@ -13,54 +13,56 @@ from tests.unit.dispatcher_bench import Bench, assigned, running
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.manager.dispatcher.restored_workers import RestoredWorkers
+from swarmnet.manager.dispatcher.admission import Admission, Counters
+from swarmnet.manager.dispatcher.session import WorkerSession
 
 
 def hello(life: bytes = b"one", spoken: int = 0, ledger: int = 0) -> dispatcher.Hello:
     return dispatcher.Hello(life=life, spoken=spoken, ledger=ledger)
 
 
-def report_ledgers(workers: RestoredWorkers, *ledgers: int) -> None:
+def report_ledgers(counters: Counters, *ledgers: int) -> None:
     for ledger in ledgers:
         keys = dispatcher.KeyReport(ledger=ledger)
-        workers.record_contact("w1", 1, dispatcher.WorkerMessage(keys=keys))
+        counters.count(dispatcher.WorkerMessage(keys=keys))
 
 
 def test_worker_with_advancing_counters_is_not_restored() -> None:
-    workers = RestoredWorkers()
-    assert not workers.check_counters("w1", 1, hello())
-    report_ledgers(workers, 3, 4)
-    assert not workers.check_counters("w1", 1, hello(spoken=2, ledger=4))
-    assert not workers.check_counters("w1", 1, hello(b"another process", ledger=4))
-    assert not workers.check_counters("w1", 1, dispatcher.Hello())
+    counters = Counters()
+    assert not counters.check(hello())
+    report_ledgers(counters, 3, 4)
+    assert not counters.check(hello(spoken=2, ledger=4))
+    assert not counters.check(hello(b"another process", ledger=4))
+    assert not counters.check(dispatcher.Hello())
 
 
-def test_messages_in_flight_at_a_new_session_are_not_counted_twice() -> None:
-    workers = RestoredWorkers()
-    workers.check_counters("w1", 1, hello())
-    assert not workers.check_counters("w1", 2, hello(spoken=3))
-    report_ledgers(workers, 0, 0, 0)
-    assert not workers.check_counters("w1", 3, hello(spoken=3))
+async def test_messages_in_flight_at_a_new_session_are_not_counted_twice(bench: Bench) -> None:
+    admission = bench.service.admission
+    first, second, third = (WorkerSession("node-w1") for _ in range(3))
+    async with admission.admit(first, hello()), admission.admit(second, hello(spoken=3)):
+        admission.record_contact(first, dispatcher.WorkerMessage())
+        async with admission.admit(third, hello(spoken=3)):
+            assert (second.put_back, third.put_back) == (0, 0)
 
 
 def test_lower_message_count_shows_a_memory_restore() -> None:
-    workers = RestoredWorkers()
-    workers.check_counters("w1", 1, hello(ledger=4))
-    report_ledgers(workers, 0, 0, 0)
-    assert workers.check_counters("w1", 1, hello(spoken=2, ledger=4)) > 4
-    number = workers.check_counters("w1", 1, hello(spoken=2, ledger=5))
+    counters = Counters()
+    counters.check(hello(ledger=4))
+    report_ledgers(counters, 0, 0, 0)
+    assert counters.check(hello(spoken=2, ledger=4)) > 4
+    number = counters.check(hello(spoken=2, ledger=5))
     assert number > 5, "the session before may have failed"
-    assert not workers.check_counters("w1", 1, hello(spoken=2, ledger=number))
+    assert not counters.check(hello(spoken=2, ledger=number))
 
 
 def test_lower_ledger_shows_a_disk_restore_until_the_worker_applies_it() -> None:
-    workers = RestoredWorkers()
-    workers.check_counters("w1", 1, hello())
-    report_ledgers(workers, 9)
-    assert workers.check_counters("w1", 1, hello(b"two", ledger=6)) > 9
-    number = workers.check_counters("w1", 1, hello(b"three", ledger=10))
+    counters = Counters()
+    counters.check(hello())
+    report_ledgers(counters, 9)
+    assert counters.check(hello(b"two", ledger=6)) > 9
+    number = counters.check(hello(b"three", ledger=10))
     assert number > 10, "changes made before it learned of the restore do not count"
-    assert not workers.check_counters("w1", 1, hello(b"three", ledger=number))
+    assert not counters.check(hello(b"three", ledger=number))
 
 
 @pytest.fixture
@@ -97,14 +99,14 @@ async def test_ended_session_is_freed_because_it_holds_keys(bench: Bench) -> Non
 async def test_counters_of_a_removed_node_are_dropped_without_a_session(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gone, forget = asyncio.Event(), RestoredWorkers.forget
-    monkeypatch.setattr(RestoredWorkers, "forget", lambda *which: (forget(*which), gone.set()))
+    gone, forget = asyncio.Event(), Admission.forget
+    monkeypatch.setattr(Admission, "forget", lambda *which: (forget(*which), gone.set()))
     worker = bench.worker(1, life=b"one", ledger=9)
     await worker.until(lambda a: bool(a.keys))
     worker.hang_up()
     await worker.ended()
-    assert "node-w1" in bench.service._restored_workers._latest
+    assert "node-w1" in bench.service.admission._workers
     await bench.change(lambda transaction: transaction.remove(bench.node(1)))
     async with asyncio.timeout(TIMEOUT_S):
         await gone.wait()
-    assert "node-w1" not in bench.service._restored_workers._latest
+    assert "node-w1" not in bench.service.admission._workers

@@ -20,7 +20,7 @@ from swarmnet.core.network.keys.key_chain import Opener
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.timestamps import duration
-from swarmnet.manager.dispatcher.takeover import NEW_LEADER_S
+from swarmnet.manager.dispatcher.admission import NEW_LEADER_S
 
 
 def boot() -> PairKey:

@@ -440,12 +440,12 @@ async def test_managers_refusal_takes_precedence_over_connection_errors(
 ) -> None:
     worker = Worker(tmp_path, manager)
     worker.managers.remember(["127.0.0.1:1", "127.0.0.1:2"])
-    refusal = FailedPrecondition("nobody has said yet that this worker is still in the swarm")
+    refusal = FailedPrecondition("nobody has said yet that this worker is still in the swarm", hint="Say so.")
     async with worker.running():
         (await manager.stream()).close(refusal)
         for _ in range(4):  # the others were tried in between
             stream = await manager.stream()
-            assert worker.session.last_error == refusal.message
+            assert worker.session.last_error == f"{refusal.message}. Say so."
             stream.close(refusal)
 
 

@@ -118,8 +118,10 @@ class Session:
         """The reason why no manager is connected, preferring a manager's own error to a network error."""
         all_ = self._failures.values()
         replied = next((each for each in all_ if type(each) is not Unavailable), None)  # such as NoLeader
-        if (shown := self.refusal or replied) is not None:
-            return shown.message
+        if (refusal := self.refusal) is not None:
+            return ". ".join(filter(None, (refusal.message, refusal.hint)))
+        if replied is not None:
+            return replied.message
         return next((f"{each.message}. {_MOVED_HINT}" for each in all_), "")
 
     @property
@@ -289,7 +291,7 @@ class Session:
     def _log_failure(self, address: str, error: SwarmnetError) -> None:
         before = self._failures.pop(address, None)
         if before is None or error.message != before.message:
-            log.warning("no session", manager=address, error=error.message)
+            log.warning("no session", manager=address, error=error.message, hint=error.hint)
         self._failures = {address: error, **self._failures}
         if isinstance(error, InvalidArgument):  # retrying cannot help until this node changes
             self.decided.set()

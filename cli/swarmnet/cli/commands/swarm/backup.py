@@ -119,6 +119,11 @@ def restore(session: Session, path: str, passphrase_file: str, *, keep_workers: 
         "worker does not reconnect within 'swarmnet swarm update --reconnect-limit' (default: one hour).\n\n"
         "The join tokens are new. To add managers to this swarm, run 'swarmnet swarm join-token manager'."
     )
+    echo(
+        "If the root certificate was rotated after this backup, workers do not trust this manager, and must "
+        "leave and join again.",
+        err=True,
+    )
 
 
 def print_removed_managers(managers: Sequence[str], last_entry: int = 0) -> None:

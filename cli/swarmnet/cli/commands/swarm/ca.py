@@ -55,7 +55,8 @@ def ca(
 
     During a rotation the old root cross-signs the new one. Once every node has a new certificate, the old
     root is no longer trusted and the join tokens change. The rotation waits for nodes that are down; remove
-    them with `swarmnet node rm` if they will not return.
+    them with `swarmnet node rm` if they will not return. Afterwards, make a new backup: workers do not trust
+    the root in an earlier one.
 
     \b
     Example:
@@ -72,6 +73,12 @@ def ca(
         certificate_lifetime=cert_expiry,
     )
     answer = session.manager.RotateRootCertificate(request)
+    if answer.cluster.HasField("root_rotation"):
+        echo(
+            "Run `swarmnet swarm backup` once the rotation is complete. Workers will not trust a swarm that "
+            "is restored from an earlier backup, and would have to leave and join again.",
+            err=True,
+        )
     if detach:
         return
     try:

@@ -23,6 +23,7 @@ from swarmnet.cli.commands.swarm.lock import (
     print_unlock_key,
     unlock,
     unlock_key,
+    warn_of_earlier_backups,
 )
 from swarmnet.cli.connection.daemons import Kind, find_daemon
 from swarmnet.cli.connection.session import Session
@@ -361,6 +362,8 @@ def update(
         )
     session.manager.UpdateCluster(request)
     echo("Swarm updated.")
+    if autolock is not None:
+        warn_of_earlier_backups()
     if autolock:
         echo()
         print_unlock_key(fetch_unlock_key(session))

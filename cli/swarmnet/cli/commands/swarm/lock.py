@@ -57,6 +57,7 @@ def unlock_key(session: Session, rotate: bool, quiet: bool) -> None:
     if rotate:
         request = control_pb2.UpdateClusterRequest(rotate_unlock_key=True)
         session.manager.UpdateCluster(request)
+        warn_of_earlier_backups()
     answer = fetch_unlock_key(session)
     if quiet:
         echo(answer.unlock_key)
@@ -64,6 +65,14 @@ def unlock_key(session: Session, rotate: bool, quiet: bool) -> None:
     if rotate:
         echo("Successfully rotated manager unlock key.\n")
     print_unlock_key(answer)
+
+
+def warn_of_earlier_backups() -> None:
+    echo(
+        "Run `swarmnet swarm backup` again. An earlier backup restores the autolock setting and the unlock "
+        "key of its time.",
+        err=True,
+    )
 
 
 def fetch_unlock_key(session: Session) -> control_pb2.GetUnlockKeyResponse:

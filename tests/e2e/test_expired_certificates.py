@@ -1,0 +1,126 @@
+"""Real managers, and nodes whose certificates are expired, not yet valid or replaced."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from tests.e2e.manager_process import Manager, eventually
+
+from swarmnet.api.v1 import ca_pb2
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import Unauthenticated
+from swarmnet.core.identity.tokens import parse_token
+from swarmnet.core.store.state import Transaction
+from swarmnet.host.node.channel import node_channel
+from swarmnet.host.node.enrol import enrol, prepare
+from swarmnet.host.node.identity import Identity, make_request
+from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.node.renewal import Renewal
+from swarmnet.manager.ca.authority import Subject
+from swarmnet.manager.ca.cluster_secrets import secrets_of
+from swarmnet.manager.ca.files import ManagerFiles
+from swarmnet.manager.ca.roots import issuing
+from swarmnet.manager.cluster.recovery import state_on_disk
+from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.settings import Settings
+from swarmnet.worker.session.reconnection import probe_managers
+
+
+@pytest.fixture
+async def manager(tmp_path: Path) -> AsyncIterator[Manager]:
+    made = Manager(tmp_path, forked=True)
+    await made.start()
+    await made.init()
+    yield made
+    await made.stop()
+
+
+def age(stopped: Manager, files: ManagerFiles | IdentityFiles, by: timedelta) -> Identity:
+    """Replace the certificate in `files` with one for the same key that was issued `by` ago."""
+    folder, old = stopped.folder / "state", files.load()
+    assert old is not None
+    settings = Settings(folder, folder, "", "", "", "")
+    state = Transaction(state_on_disk(settings, ManagerFiles(folder).lock.keks()[-1]))
+    subject = Subject(old.node_id, CallerRole(old.role), old.cluster_id)
+    root = issuing(state.cluster(), secrets_of(state)).authority
+    pem = root.issue(make_request(old.key).pem, subject, datetime.now(UTC) - by)
+    files.save(aged := replace(old, certificate_pem=pem))
+    return aged
+
+
+async def joined_worker(manager: Manager, files: IdentityFiles) -> Renewal:
+    token = parse_token((await eventually(manager.tokens)).worker)
+    request = ca_pb2.IssueCertificateRequest(hostname="w1", role=types.ROLE_WORKER)
+    files.save(identity := (await enrol(token, [manager.bootstrap], request, prepare())).identity)
+    renewal = Renewal(identity, files, lambda: [manager.address], random.Random(1))
+    await renewal.reconcile()
+    return renewal
+
+
+@pytest.mark.parametrize("days", [400, -400])
+async def test_manager_serves_and_keeps_a_certificate_that_is_not_valid(manager: Manager, days: int) -> None:
+    await manager.stop()
+    aged = age(manager, files := ManagerFiles(manager.folder / "state"), timedelta(days))
+    await manager.start()
+    await joined_worker(manager, IdentityFiles(manager.folder / "worker"))
+    assert files.load() == aged
+
+
+async def test_manager_without_a_leader_reissues_while_it_runs(manager: Manager, tmp_path: Path) -> None:
+    async def reissued() -> bool:
+        return "certificate reissued" in (manager.folder / "log").read_text()
+
+    (tmp_path / "other").mkdir()
+    other = Manager(tmp_path / "other", forked=True)
+    await other.start()
+    try:
+        await other.join((await manager.tokens()).manager, manager.bootstrap)
+        await other.stop()
+        await manager.stop()
+        age(manager, ManagerFiles(manager.folder / "state"), timedelta(days=90, seconds=-3))
+        await manager.start()
+        await eventually(reissued)
+        await other.start()
+        assert len(await eventually(other.nodes)) == 2
+    finally:
+        await other.stop()
+
+
+async def test_expired_worker_finds_its_manager_and_renews(manager: Manager, tmp_path: Path) -> None:
+    """The manager's bootstrap port is not the default one."""
+    await joined_worker(manager, files := IdentityFiles(tmp_path / "worker"))
+    await manager.stop()
+    aged = age(manager, files, timedelta(days=400))
+    assert aged.bootstrap_ports == (manager.bootstrap_port,)
+    await manager.start()
+    known: list[str] = []
+    renewal, copy = (Renewal(aged, files, lambda: known, random.Random(1)) for _ in range(2))
+    known += await probe_managers(
+        [manager.address], lambda address: node_channel(renewal.valid_identity(), address), renewal.explain
+    )
+    await renewal.reconcile()
+    assert files.load() == renewal.valid_identity()
+    with pytest.raises(Unauthenticated):
+        await copy.reconcile()
+    with pytest.raises(Unauthenticated, match="was not reissued: this swarm does not list the key"):
+        copy.valid_identity()
+
+
+async def test_node_shows_the_remedy_for_a_replaced_key(manager: Manager, tmp_path: Path) -> None:
+    async def refusal() -> str:
+        for view in await manager.nodes():
+            if view.node.message.startswith("refused: "):
+                return view.node.message
+        return ""
+
+    renewal = await joined_worker(manager, files := IdentityFiles(tmp_path / "worker"))
+    restored = Renewal(renewal.identity, files, lambda: [manager.address], random.Random(1))
+    await renewal.replace_key()
+    with pytest.raises(Unauthenticated):
+        await restored.reconcile()
+    assert f"--accept-certificate {renewal.identity.node_id}" in await eventually(refusal)
