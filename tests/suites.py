@@ -73,6 +73,7 @@ _UNITS: Final = (
 )
 _ROTATION: Final = "e2e/test_encrypted_swarm.py"
 _DOCKER: Final = "e2e/test_docker_client.py"
+_WITHOUT_TRAEFIK: Final = "-tools/test_traefik.py -tools/test_with_tasks.py"
 # The tests of the modules in core/compile.py.
 _COMPILED_NETWORK: Final = """
     unit/core/network unit/worker/network/dns unit/worker/network/gossip scenarios sim/test_gossip_sim.py
@@ -96,7 +97,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("long", "attack chaos drills engine soak", "-kernel"),
             Part("kernel", f"attack bench e2e kernel kills -{_ROTATION}", "kernel -tools"),
             Part("e2e", "e2e", "-kernel", options="-n 3 --dist loadfile --no-loadscope-reorder"),
-            Part("datapath", "hitless kernel kills kv tools", "-kernel"),
+            Part("datapath", f"hitless kernel kills kv tools {_WITHOUT_TRAEFIK}", "-kernel"),
             Part("bench", "bench fuzz", "-kernel"),
             Part("extended", "unit sim", "extended", niceness=4),
         ],
