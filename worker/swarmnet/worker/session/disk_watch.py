@@ -19,9 +19,10 @@ class DiskWatch:
 
     def __init__(self, folder: Path, changed: Callable[[], None]) -> None:
         self._folder = folder
-        self._changed = changed
+        self._changed: Callable[[], None] = lambda: None
         self.warning = ""
         self.check()
+        self._changed = changed  # only now, because it reads this object
 
     def check(self) -> None:
         room = disk.room(self._folder)
