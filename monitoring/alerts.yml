@@ -107,4 +107,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A rotation of {{ $labels.scope }} waits for {{ $value }} nodes"
-          fix: "Run `swarmnet key ls` to list them. Nodes that miss the deadline are fenced."
+          fix: "Run `swarmnet key ls` to list them. At its deadline, the rotation continues without them."

@@ -1,4 +1,4 @@
-"""Key rotation with unresponsive workers: they are reported, fenced at the deadline, and rejoin later."""
+"""Key rotation with unresponsive workers: they are reported, skipped at the deadline, and catch up later."""
 
 from __future__ import annotations
 
@@ -31,10 +31,6 @@ def task_nodes(swarm: Swarm, service: str) -> list[str]:
     return sorted(task["Node"] for task in swarm.running_tasks(service))
 
 
-def fenced_nodes(swarm: Swarm) -> set[str]:
-    return {row["Hostname"] for row in swarm.rows("node ls") if row["Fenced"] == "true"}
-
-
 def fence_events(swarm: Swarm, node: str) -> list[str]:
     """Return the fence events of `node` on the network `net`."""
     filters = f"--filter type=key --filter event=fence --filter network=net --filter node={node}"
@@ -42,31 +38,34 @@ def fence_events(swarm: Swarm, node: str) -> list[str]:
 
 
 @pytest.mark.timeout(300)
-def test_workers_that_block_rotation_are_fenced_and_rejoin_automatically(swarm: Swarm) -> None:
+def test_workers_that_block_rotation_keep_their_tasks_and_catch_up(swarm: Swarm) -> None:
     """One worker is stopped and resumes with old keys. The other is killed and restarted."""
     swarm.ask("swarm update --key-rotation-deadline 10s")
     Operator(swarm.lab).update(heartbeat_period=30)  # so that neither is marked down before the deadline
     swarm.ask("network create --driver overlay net")
     swarm.ask("service create -q --name web --mode global --network net host sleep infinity")
-    swarm.ask("service create -q --name db --replicas 3 --network net host sleep infinity")
+    swarm.ask("service create -q --name db --replicas 3 host sleep infinity")
     assert task_nodes(swarm, "db") == ["w1", "w2", "w3"]
+    before = sorted(swarm.ask("service ps -q web db").split())
     swarm.lab.kill_daemon("w2", signal.SIGSTOP)
     swarm.lab.kill_daemon("w3", signal.SIGKILL)
-    swarm.ask("key rotate --detach --network net")
+    swarm.ask("key rotate --detach")
     eventually(lambda: key(swarm, "net")["WaitingFor"] == "w2,w3", "the stragglers are named")
     assert (ready(swarm), fence_events(swarm, "w2")) == ({"w1", "w2", "w3"}, [])
-    eventually(lambda: fenced_nodes(swarm) == {"w2", "w3"}, "they are fenced")
-    eventually(lambda: int(key(swarm, "net")["Epoch"]) > 2, "there is a key that they never had")
+    for scope in ("net", "gossip"):
+        eventually(lambda: key(swarm, scope)["Epochs"] == "2", "the old key is retired")  # noqa: B023
+        assert key(swarm, scope)["Skipped"] == "w2,w3"
     for away in ("w2", "w3"):
-        assert "no acknowledgement of the key rotation of net within 10 s" in fence_events(swarm, away)[0]
-    eventually(lambda: task_nodes(swarm, "db") == ["w1", "w1", "w1"], "their tasks run elsewhere")
-    swarm.ask("key rotate --network net")  # both workers miss this rotation too
+        assert "no acknowledgement within 10 s" in fence_events(swarm, away)[0]
+    assert {row["Node"] for row in swarm.rows("service ps web") if "network net" in row["Hint"]} == {
+        "w2",
+        "w3",
+    }
     swarm.lab.kill_daemon("w2", signal.SIGCONT)
     swarm.lab.start_daemon(swarm.lab.host("w3"))
-    eventually(lambda: ready(swarm) == {"w1", "w2", "w3"}, "both are back")
-    eventually(lambda: task_nodes(swarm, "web") == ["w1", "w2", "w3"], "both have tasks again")
-    eventually(lambda: key(swarm, "net")["Nodes"] == "3", "both hold the key")
-    swarm.ask("key rotate")  # needs every worker to acknowledge
+    eventually(lambda: not any(row["Skipped"] for row in swarm.rows("key ls")), "both have caught up")
+    swarm.ask("key rotate")
+    assert sorted(swarm.ask("service ps -q web db").split()) == before
     tasks = {task["Node"]: task for task in swarm.running_tasks("web")}
     for away in ("w2", "w3"):
         eventually(lambda: swarm.reaches(tasks["w1"], tasks[away]), "its task is reached")  # noqa: B023

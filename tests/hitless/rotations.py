@@ -12,7 +12,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.keys import rotation
 
 TIMEOUT_S: Final = 420.0
-"""Longer than the deadline after which a slow node is fenced, so a rotation that exceeds it is stuck."""
+"""Longer than the deadline after which a slow node is skipped, so a longer rotation is stuck."""
 _PAUSE_S: Final = 0.25
 
 Scopes = Mapping[str, types.KeyScope]

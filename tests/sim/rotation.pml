@@ -3,7 +3,10 @@
  *
  * Workers 0 and 1 are honest and arbitrarily slow. Worker 2 is hostile: at each pass of the leader (`look`) it
  * reports anything. Workers crash and are marked down, the leader changes, and the managers' state is rolled back.
- * An epoch's number stands for its key. The final wait and the grace period last one tick, the deadline two.
+ * Until that rollback, installs fail too: either honest worker keeps what it had and reports an error, and worker 0
+ * may lack the network altogether. A worker that is not `up` loses all its tasks, also those of other scopes.
+ * An epoch's number stands for its secret; pair keys are not modelled.
+ * The final wait and the grace period last one tick, the deadline two.
  * The rate limit is not modelled: the hostile worker may cause every rotation.
  *
  * Each property is an assertion, and each switch restores a fault that violates one:
@@ -11,6 +14,7 @@
  *   receivable      no honest sender uses a key that an honest receiver lacks    -DSWITCH_EARLY
  *   never_returns   no worker installs a key that it has retired                 -DACCEPT_RETIRED  (as 0.2.0)
  *   ends_in_time    every rotation ends within a bounded number of ticks         -DRESTART_STEP    (as 0.2.0)
+ *   stays_local     no step stops a task, or harms a worker that acknowledged    -DFENCE           (as 0.3.0)
  *
  * rotation_model.py runs the searches. test_rotation_model.py replays the printed lines against the code.
  */
@@ -37,7 +41,7 @@ byte faults;
 #define RETIRED_ALL 3
 #define DOWN 4
 
-#define NOT_BEGUN 0     /* states of the final wait, after which silent workers are fenced */
+#define NOT_BEGUN 0     /* states of the final wait, after which silent workers are skipped */
 #define RUNNING 1
 #define OVER 2
 
@@ -52,6 +56,7 @@ byte faults;
 byte phase = STABLE, older = 1, newest = 1;
 bit rotation_aged, phase_aged;          /* a tick has passed since the rotation or phase began */
 byte up = 3;                            /* a set of workers */
+byte skipped;                           /* workers that missed the deadline of this rotation */
 #define BIT(n) (1 << (n))
 #define CURRENT (phase == PREPARE -> older : newest)
 #define LIVE (BIT(older) | BIT(newest))
@@ -67,9 +72,10 @@ int installed[2] = 2;
 byte sending[2] = 1, oldest[2] = 1;
 bit running[2] = 1;                     /* the process still has the keys of its last assignment */
 bit refusing[2];
+bit absent;                             /* worker 0 has its keys, but could not set up the network */
 
 /* Bookkeeping of the model. */
-byte steady = 3;                        /* workers that have caught up since they were down or rolled back */
+byte steady = 3;                        /* workers that have caught up since they were down, skipped or rolled back */
 byte rotations, skips, ticks;
 bit rolled_back;
 
@@ -77,11 +83,12 @@ bit rolled_back;
 #define HEARS(a, b) IN(installed[a], sending[b])
 #define AHEAD(w) (IN(reported, w) && refusing[w] && oldest[w] > newest)
 #define ACKED(w) (IN(reported, w) && (phase == PREPARE -> IN(installed[w], newest) : sending[w] == newest))
-#define LATE(w) (IN(up, w) && !ACKED(w) && !AHEAD(w))
+#define ABSENT(w) (w == 0 && absent && IN(reported, w))
+#define LATE(w) (IN(up, w) && !ACKED(w) && !AHEAD(w) && !ABSENT(w))
 
 /* Scratch variables: zero between two events. */
-byte lie, waiting, fenced;
-bit requested, receivable, never_returns, ends_in_time;
+byte lie, waiting, late, was_up, healthy;
+bit requested, receivable, never_returns, ends_in_time, stays_local;
 
 inline check(property, holds) { property = (holds); assert(property); property = 0 }
 
@@ -91,6 +98,7 @@ inline forget_timers() { final_wait = NOT_BEGUN; silent = 0; lagging = 0; draini
 
 inline enter(next) {
   phase = next; phase_aged = 0; forget_timers();
+  if :: phase == STABLE -> skipped = 0 :: else fi;
 #ifdef RESTART_STEP
   rotation_aged = 0;
 #endif
@@ -120,16 +128,21 @@ inline wait_or_step() {
   :: else -> silent = silent & waiting
   fi;
   if
-  :: final_wait == OVER -> fenced = silent; mark_down(fenced); take_step()
+  :: final_wait == OVER ->
+     late = silent; skipped = skipped | late; steady = steady & ~late;
+#ifdef FENCE
+     mark_down(late);
+#endif
+     take_step()
   :: final_wait != OVER && !waiting && !draining -> take_step()
   :: else -> settled = 1
   fi
 }
 
-#define LAGS ((waiting & reported) != 0 || lie == OLD_EPOCH)
+#define LAGS ((waiting & reported) != 0 || (IN(waiting, 2) && lie == OLD_EPOCH))
 
 inline advance() {
-  waiting = LATE(0) | LATE(1) << 1 | (lie == NO_REPORT || lie == OLD_EPOCH) << 2;
+  waiting = (LATE(0) | LATE(1) << 1 | (lie == NO_REPORT || lie == OLD_EPOCH) << 2) & ~skipped;
 #ifdef SWITCH_EARLY
   if :: phase == PREPARE -> waiting = 0 :: else fi;
 #endif
@@ -152,16 +165,18 @@ inline advance() {
  * This allows more runs in far fewer states. */
 inline abstract_time() {
 #ifdef UNTIMED
-  settled = 1; phase_aged = 1; lagging = 0; draining = 0; ticks = 0; silent = silent & 3
+  settled = 1; phase_aged = 1; lagging = 0; draining = 0; ticks = 0; silent = silent & 3; skipped = skipped & 3
 #else
   skip
 #endif
 }
 
 inline look() {
+  was_up = up; healthy = steady & (ACKED(0) | ACKED(1) << 1);
   if :: phase == STABLE -> start() :: else -> advance() fi;
-  printf("look %d %d %d %d %d %d\n", lie, requested, phase, older, newest, fenced);
-  lie = 0; requested = 0; waiting = 0; fenced = 0
+  printf("look %d %d %d %d %d %d\n", lie, requested, phase, older, newest, late);
+  check(stays_local, up == was_up && (steady & healthy) == healthy);
+  lie = 0; requested = 0; waiting = 0; late = 0; was_up = 0; healthy = 0
 }
 
 inline tick() {
@@ -173,6 +188,7 @@ inline tick() {
 
 /* Installs the latest assignment and reports the result. */
 inline apply(w) {
+  if :: w == 0 -> absent = 0 :: else fi;
 #ifndef ACCEPT_RETIRED
   refusing[w] = older < oldest[w];
 #endif
@@ -190,6 +206,11 @@ inline apply(w) {
   printf("apply %d %d %d\n", w, installed[w], sending[w]);
   check(receivable, steady != 3 || (HEARS(0, 1) && HEARS(1, 0)))
 }
+
+/* The kernel refuses the assignment and keeps its state, so traffic has to continue. */
+inline fail(w) { printf("fail %d\n", w); reported = reported | BIT(w); settled = 0 }
+
+inline lack_network() { apply(0); printf("absent 0\n"); absent = 1; steady = steady & ~1 }
 
 inline new_leader() { reported = 0; forget_timers(); ticks = 0 }
 
@@ -214,6 +235,7 @@ inline roll_back() {
 #define WORKER(w) \
   :: EVENT(IN(up, w) -> apply(w)) \
   :: EVENT(MAY_FAIL && IN(up, w) -> FAIL; crash(w)) \
+  :: EVENT(MAY_FAIL && IN(up, w) && !rolled_back -> FAIL; fail(w)) \
   :: EVENT(MAY_FAIL && IN(up, w) -> FAIL; printf("down %d\n", w); mark_down(BIT(w)); settled = 0) \
   :: EVENT(!IN(up, w) -> printf("register %d\n", w); up = up | BIT(w); settled = 0)
 
@@ -225,6 +247,9 @@ end:
   do
   WORKER(0)
   WORKER(1)
+#if defined(UNTIMED) || defined(FAULTS)  /* in the timed search, RETIRED_ALL stands for any report that ends a wait */
+  :: EVENT(MAY_FAIL && IN(up, 0) && !rolled_back -> FAIL; lack_network())
+#endif
   LOOK(NO_REPORT, 0)
   LOOK(OLD_EPOCH, 0)
   LOOK(ACKNOWLEDGE, 0)
@@ -233,6 +258,7 @@ end:
   LOOK(NO_REPORT, 1)
   :: EVENT(settled && phase != STABLE -> tick())
   :: EVENT(MAY_FAIL -> FAIL; printf("leader\n"); new_leader())
-  :: EVENT(!rolled_back && rotations < ROTATIONS && (oldest[0] > 1 || oldest[1] > 1 || phase == RETIRE) -> roll_back())
+  :: EVENT(!rolled_back && !absent && rotations < ROTATIONS &&
+           (oldest[0] > 1 || oldest[1] > 1 || phase == RETIRE) -> roll_back())
   od
 }

@@ -21,6 +21,7 @@ _SEARCHES: Final = {
     f"{_TIMED} -DRESTART_STEP": "ends_in_time",
     f"{_UNTIMED} -DACCEPT_RETIRED": "never_returns",
     f"{_UNTIMED} -DSWITCH_EARLY": "receivable",
+    f"{_UNTIMED} -DFENCE": "stays_local",
 }
 """The switches of each search, and the property that it has to find violated."""
 

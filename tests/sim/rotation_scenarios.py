@@ -76,7 +76,7 @@ def interruptions(names: Sequence[str]) -> Iterator[list[Event]]:
     yield [("rotate",)]
     yield [("rotate",), ("rotate",), ("plan",)]
     yield [("time", "301"), ("plan",)]
-    yield [("time", "301"), ("plan",), ("time", "60"), ("plan",)]  # workers that have not answered are fenced
+    yield [("time", "301"), ("plan",), ("time", "60"), ("plan",)]  # silent workers are skipped
     yield [("time", str(SHORT_RETIRE_GRACE_S))]
     for name in names:
         yield [("breaks", name)]

@@ -205,11 +205,10 @@ class World:
     def _commit(self, decide) -> float | None:  # type: ignore[no-untyped-def]
         before, published = self.current(), self._published()
         live = {each.number for each in self.scope().epochs}
+        skipped = self._skipped()
         result: float | None = local.commit(self.state, decide, self.now)
-        for name in self.workers:
-            node = self.state.get(types.Node, _id(name))
-            if node is not None and node.fenced:
-                self._went_away(name)
+        for _, name in self._skipped() - skipped:
+            self.catching_up[name] = max(self.catching_up.get(name, 0), self.state.index)
         for (number, name), key in self._published().items():
             if number in live and published.get((number, name)) != key:
                 self._changes_key(name)
@@ -217,6 +216,13 @@ class World:
         if before and self.current() != before:
             self._check_switch()
         return result
+
+    def _skipped(self) -> set[tuple[int, str]]:
+        """Return (epoch, worker) for each worker that the rotation to a live epoch continued without."""
+        epochs = self.scope().epochs
+        return {
+            (e.number, name) for e in epochs for name in self.workers if _id(name) in rotation.skipped([e])
+        }
 
     def _published(self) -> dict[tuple[int, str], bytes]:
         """Return the pair keys in the state, by epoch and worker."""
@@ -275,7 +281,7 @@ class World:
         node = self.state.get(types.Node, _id(name))
         if session is None or node is None:
             return
-        if node.fenced or node.state == types.NODE_STATE_DOWN:
+        if node.state == types.NODE_STATE_DOWN:
             self.breaks(name)
             return
         assignment = message_of(Assignments(self.state, ()).of(node)).assignment

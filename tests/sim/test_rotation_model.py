@@ -6,6 +6,7 @@ import subprocess
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,7 @@ class Replay:
         self._records = {name: RetiredEpochs() for name in self._up}
         self._held = {name: self._assignment() for name in self._up}
         self._skipped_to = [0]
+        self._absent = set[str]()
 
     def _number(self, in_model: int) -> int:
         return self._skipped_to[in_model // _SKIP] + in_model % _SKIP
@@ -66,26 +68,33 @@ class Replay:
         self._scope.ClearField("budget_full_at")
         timers = self._memory.of(self._scope)
         step = rotation.advance(self._scope, up, acks, self.now, _TERMS, timers=timers)
-        if fence := step.fence:  # as the key manager does
-            self._up -= fence
-            step = rotation.advance(self._scope, up - fence, acks, self.now, _TERMS, timers=timers)
+        if step.scope is not None and step.scope.phase == self._scope.phase:  # it only unlisted skipped nodes
+            self._scope = step.scope
+            step = rotation.advance(self._scope, up, acks, self.now, _TERMS)
         if step.scope is None:
             self._memory.note(self._scope, step.timers)
         else:
             self._scope = step.scope
         if step.create > numbers[-1] + 1:
             self._skipped_to.append(step.create)
-        self.seen["fence"] += bool(fence)
+        self.seen["late"] += bool(step.late)
+        self.seen["absent"] += any(not each.late for each in self._scope.epochs[-1].skipped)
+        self.seen["error"] += any(
+            acks[n].error for n in rotation.waiting_for(self._scope, up & acks.keys(), acks)
+        )
         self.seen["skip"] += step.create > numbers[-1] + 1 and lie != _RETIRED_ALL
         self.seen["laggard"] += step.timers.drained_at is not None
-        self.seen["passed over"] += bool(timers.final_wait and step.scope and not fence and lie <= _OLD_EPOCH)
-        phase, older, newest, fenced = expected
+        self.seen["passed over"] += bool(
+            timers.final_wait and step.scope and not step.late and lie <= _OLD_EPOCH
+        )
+        phase, older, newest, late = expected
         assert self._scope.phase == phase
         assert {each.number for each in self._scope.epochs} == {self._number(older), self._number(newest)}
-        assert fence == {str(each) for each in _members(fenced)}
+        assert step.late == {str(each) for each in _members(late)}
 
     async def apply(self, worker: int, installed: int, sending: int) -> None:
         name = str(worker)
+        self._absent.discard(name)
         self._held[name] = await self._records[name].admit(name, self._assignment(), self._held[name])
         self.seen["refusal"] += bool(self._records[name].refused)
         ack = self._acks[name] = self._ack(name)
@@ -94,6 +103,16 @@ class Replay:
             raise SpiCollision
         assert ack.installed == expected
         assert ack.sending == self._number(sending)
+
+    async def fail(self, worker: int) -> None:
+        name = str(worker)
+        self._acks[name] = replace(
+            Ack(absent=True) if name in self._absent else self._ack(name), error="failed"
+        )
+
+    async def absent(self, worker: int) -> None:
+        self._absent.add(str(worker))
+        await self.fail(worker)
 
     def _ack(self, name: str) -> Ack:
         held = self._held[name]["net"]
@@ -151,7 +170,15 @@ async def _replay(runs: list[list[str]]) -> Counter[str]:
 
 
 async def test_code_follows_the_model(runs: list[list[str]]) -> None:
-    assert (await _replay(runs)).keys() == {"fence", "skip", "laggard", "passed over", "refusal"}
+    assert (await _replay(runs)).keys() == {
+        "late",
+        "absent",
+        "error",
+        "skip",
+        "laggard",
+        "passed over",
+        "refusal",
+    }
 
 
 async def test_deviation_from_the_model_is_detected(

@@ -75,7 +75,7 @@ function ActiveRotation({ rotation, clock }: { rotation: Rotation; clock: number
         {waiting_for.length ? (
           <>
             Waiting for <b class="stragglers">{firstFew(waiting_for)}</b>
-            {fenced_at > 0 && <>, fenced in {span(fenced_at - clock)}</>}
+            {fenced_at > 0 && <>, skipped in {span(fenced_at - clock)}</>}
           </>
         ) : (
           MEANING[phase as (typeof STEPS)[number]]

@@ -17,6 +17,7 @@ from swarmnet.core.network import policy
 from swarmnet.core.network.entitlement import entitled, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.rotation import skipped
 from swarmnet.core.store.events import CollectedEvents, Facts, Subject
 from swarmnet.core.store.state import Event, State, Written
 
@@ -38,12 +39,15 @@ class Audit:
         """Return the audit events of the command's changes, after they were applied."""
         events = CollectedEvents()
         gained = self._add_entitlement_events(events, changes)
-        for change in {_id_of(each): each for each in changes if each.kind is types.KeyScope}.values():
+        scopes = {_id_of(each): each for each in changes if each.kind is types.KeyScope}.values()
+        for change in scopes:
             _add_scope_events(events, self._state, change, gained)
         for change in changes:
             _add_object_events(events, change)
             if change.kind is types.NetworkEndpoint and (change.old is None or change.new is None):
                 _add_endpoint_event(events, self._state, change)
+        for change in scopes:  # last, so that managers before 0.4.0 give the other events the same ids
+            _add_skip_events(events, self._state, change)
         return events.facts()
 
     def _add_entitlement_events(
@@ -102,7 +106,7 @@ def _why_lost(change: Event | None) -> tuple[str, str]:
     if change.new is None:
         return "withdraw", "node removed"
     node = cast("types.Node", change.new)
-    if node.fenced:
+    if node.fenced:  # by a leader before 0.4.0
         return "fence", node.message or "fenced"
     if node.role == types.ROLE_MANAGER:
         return "withdraw", "node promoted"
@@ -127,7 +131,9 @@ def _add_scope_events(
         if current != _current(old):
             events.add(_KEY, "switch", (scope_id, name, current), (), reason)
         if new.phase == types.ROTATION_PHASE_RETIRE != old.phase:
-            up = [n for n in entitled(state, scope_id) if _is_up(state, n)]
+            up = [
+                n for n in entitled(state, scope_id).difference(skipped(new.epochs[-1:])) if _is_up(state, n)
+            ]
             events.add(_KEY, "acknowledge", (scope_id, name, current), up, reason)
         if new.again and not old.again:
             events.add(
@@ -137,6 +143,19 @@ def _add_scope_events(
         reason = old.reason or reason
     for number in sorted(before - after):
         events.add(_KEY, "retire", (scope_id, name, number), (), reason)
+
+
+def _add_skip_events(events: CollectedEvents, state: State, change: Event) -> None:
+    """Add an event for the nodes that a key rotation has just continued without."""
+    old, new = cast("types.KeyScope | None", change.old), cast("types.KeyScope | None", change.new)
+    if old is None or new is None:
+        return
+    known = {(e.number, each.late, node) for e in old.epochs for each in e.skipped for node in each.nodes}
+    for epoch in new.epochs:
+        for each in epoch.skipped:
+            if nodes := [node for node in each.nodes if (epoch.number, each.late, node) not in known]:
+                subject = new.meta.id, _name_of(state, new.meta.id), epoch.number
+                events.add(_KEY, "fence" if each.late else "skip", subject, nodes, each.reason)
 
 
 def _reason(old: types.KeyScope | None, new: types.KeyScope | None) -> str:

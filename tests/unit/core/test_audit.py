@@ -137,8 +137,8 @@ def test_fence_event_names_the_keys_and_the_reason() -> None:
     for _ in range(2):  # the leader's own wait must expire too
         swarm.settle(after_s=300)
     (fence,) = (each for each in key_events(swarm.state) if each.startswith("fence "))
-    assert fence.startswith("fence gossip:1 net-net:")
-    assert " w1 (fenced: no acknowledgement of the key rotation of net within 300 s" in fence
+    assert fence == "fence net-net:2 w1 (no acknowledgement within 300 s: the node reported no error)"
+    assert "acknowledge net-net:2  (requested)" in key_events(swarm.state)
     assert not [each for each in key_events(swarm.state) if each.startswith("withdraw ")]
 
 

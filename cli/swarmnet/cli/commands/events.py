@@ -49,7 +49,8 @@ def events(
     """Get real-time events from the swarm.
 
     Events cover keys, nodes, networks, services, configs and secrets. They include every step in the life of
-    a key, every fenced node and every refused call. Without --since, only new events are shown.
+    a key, every node that misses a rotation, and every refused call. Without --since, only new events are
+    shown.
 
     \b
     Example:

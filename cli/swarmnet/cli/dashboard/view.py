@@ -87,7 +87,7 @@ class Rotation(TypedDict):
     started_at: float
     """Start time of the current phase."""
     fenced_at: float
-    """Time at which nodes that have not completed this phase are fenced, or 0 if none is awaited."""
+    """Time at which nodes that have not completed this phase are skipped, or 0 if none is awaited."""
     holders: int
     waiting_for: list[str]
     """Hostnames of the nodes that have not completed this phase."""

@@ -9,6 +9,7 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.network.key import describe_skipped
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.doctor import quorum
 from swarmnet.cli.doctor.findings import Finding, make_finding
@@ -185,7 +186,7 @@ def _workers(swarm: Swarm) -> Finding:
 def _workers_fix(swarm: Swarm, not_ready: Sequence[types.Node]) -> str:
     """Return the first applicable fix for workers that are not ready.
 
-    Removing a worker is suggested only if none is merely waiting for confirmation or a manager's address.
+    Removing a worker is suggested only if none is refused, or waits for confirmation or a manager's address.
     """
     if waiting := [each.hostname for each in not_ready if each.unconfirmed]:
         confirm = f"`swarmnet node update --availability active {shlex.quote(waiting[0])}`"
@@ -199,6 +200,8 @@ def _workers_fix(swarm: Swarm, not_ready: Sequence[types.Node]) -> str:
             "TIME` "
             "changes that."
         )
+    if refused := [each.hostname for each in not_ready if each.message.startswith("refused: ")]:
+        return f"Follow the advice in the refusal, or run `swarmnet info` on {first_few(refused)}."
     if not_ready:
         return (
             "Run `swarmnet info` on that host. If it is permanently lost, remove it with `swarmnet node rm`."
@@ -218,8 +221,7 @@ def _full_disks(swarm: Swarm) -> Iterator[Finding]:
 def _not_ready_reason(node: types.Node) -> str:
     if node.unconfirmed:
         return "awaiting confirmation after a restore"
-    why = node.message or node.capabilities.unreachable or "down"
-    return "fenced: missed a key rotation deadline" if node.fenced else why
+    return node.message or node.capabilities.unreachable or ("fenced" if node.fenced else "down")
 
 
 def _kernels(swarm: Swarm) -> Finding:
@@ -242,13 +244,18 @@ def _kernels(swarm: Swarm) -> Finding:
 
 
 def _keys(swarm: Swarm, now_s: float) -> Finding:
+    hostnames = {each.node.meta.id: each.node.hostname for each in swarm.nodes}
+    if skipped := list(describe_skipped(swarm.keys, hostnames)):
+        more = f"; `swarmnet key ls` shows {len(skipped) - 1} more" if skipped[1:] else ""
+        fix = "Correct the cause, or run `swarmnet doctor` on that host. It then gets the key automatically."
+        return Finding("keys", skipped[0] + more, "problem", fix)
     rotating = [each for each in swarm.keys if each.scope.phase != types.ROTATION_PHASE_STABLE]
     timed = [each.scope.due_at for each in swarm.keys if each.scope.due_at.seconds]
     if rotating:
         late = sorted({swarm.hostname(node) for each in rotating for node in each.waiting_for})
         message = f"{len(rotating)} of {len(swarm.keys)} are being rotated"
         wrong = f"{message}, waiting for {', '.join(late)}" if late else ""
-        fix = "Wait, or check `swarmnet key ls`. Nodes that miss the deadline are fenced."
+        fix = "Wait, or check `swarmnet key ls`. At its deadline, a rotation continues without them."
         return make_finding("keys", message, wrong, fix, "warning")
     first = min(timed, key=seconds, default=None)
     next_ = f", next rotation {until(first, now_s)}" if first is not None else ""

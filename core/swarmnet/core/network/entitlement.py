@@ -1,7 +1,8 @@
 """Key entitlement: which nodes hold the keys of which scope.
 
 Every worker holds the gossip keys, and the keys of each network on which it has an endpoint. A worker that is
-fenced or unconfirmed holds none; one that was drained by force holds only the gossip keys.
+unconfirmed, or that a leader before 0.4.0 fenced, holds none; one that was drained by force holds only the
+gossip keys.
 """
 
 from __future__ import annotations

@@ -9,7 +9,8 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.store.state import Transaction
+from swarmnet.core.network.keys.rotation import skipped
+from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.paging import list_page
@@ -55,3 +56,13 @@ def _selected_scopes(transaction: Transaction, ref: str) -> list[str]:
     if not ref:
         return transaction.ids(types.KeyScope)
     return [ref] if ref == GOSSIP_SCOPE else [lookup.network(transaction, ref).meta.id]
+
+
+def missed_key_hint(state: State, task: types.Task) -> str:
+    """Return a hint for a live task whose node was skipped by a key rotation of one of its networks."""
+    for network_id in task.spec.networks if task.state <= types.TASK_STATE_RUNNING else ():
+        scope = state.get(types.KeyScope, network_id)
+        reason = skipped(scope.epochs).get(task.node_id) if scope is not None else None
+        if reason and (network := state.get(types.Network, network_id)) is not None:
+            return f"the key of network {network.name} was rotated without this task's node: {reason}"
+    return ""

@@ -17,6 +17,7 @@ from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
+from swarmnet.manager.control.keys import missed_key_hint
 from swarmnet.manager.control.paging import list_page
 from swarmnet.manager.control.policy import check_rules
 from swarmnet.manager.control.specs.image_digests import Lookup, Resolver
@@ -188,7 +189,7 @@ class ServiceHandlers(HandlerGroup):
             task = find_task(state, id_)
             if task is None or (nodes and task.node_id not in nodes):
                 return None
-            hint = self._context.hint(task)
+            hint = missed_key_hint(state, task) or self._context.hint(task)
             return control.ListTasksResponse(tasks=[task], hints={id_: hint} if hint else {})
 
         ids = of_services if services else task_ids(state)

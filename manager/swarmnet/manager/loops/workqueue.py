@@ -109,11 +109,6 @@ class WorkQueue:
         if len(self._by_time) > 2 * len(self._due) + _STALE_ENTRIES:
             self._by_time = sorted((at, each) for each, at in self._due.items())
 
-    def hold(self, id_: str) -> None:
-        """Undo `settle`, so that the next pass examines the id again."""
-        self._held[id_] = None
-        self._due.pop(id_, None)
-
     def rest(self) -> float | None:
         """Return when the control loop must run next: AGAIN (now), a time, or None if nothing is due."""
         if self._queued:

@@ -23,7 +23,6 @@ T = TypeVar("T")
 _NONE: Final[Mapping[str, Ack]] = {}
 _NO_ACK: Final = Ack()
 _INVALID: Final = Ack(error=f"it reported more than {MAX_LIVE_EPOCHS} installed epochs")
-_MAX_ERROR_CHARS: Final = 300
 _MAX_SCOPES: Final = MAX_NETWORKS + 1
 _shared_ack: Final = lru_cache(maxsize=256)(Ack)
 """Most holders of most scopes report the same, so equal acks share one object."""
@@ -33,8 +32,10 @@ def _ack(report: dispatcher.ScopeReport) -> Ack:
     """Convert a worker's key report for one scope to an Ack of bounded size, whatever the worker sent."""
     if len(report.installed) > MAX_LIVE_EPOCHS:
         return _INVALID
-    error = report.error[:_MAX_ERROR_CHARS]
-    return _shared_ack(frozenset(report.installed), report.sending, report.exhausted, error, report.retired)
+    error = report.error[: rotation.MAX_ERROR_CHARS]
+    return _shared_ack(
+        frozenset(report.installed), report.sending, report.exhausted, error, report.retired, report.absent
+    )
 
 
 class PairKeyOffers:

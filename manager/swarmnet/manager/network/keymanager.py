@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from heapq import nsmallest
 from itertools import islice
 from typing import Final
@@ -22,10 +22,10 @@ from swarmnet.core.network.entitlement import holders, may_gossip, may_hold_netw
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys import rotation, rotation_budget
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.network.keys.rotation import Ack, ScopeTimers, Step, Terms
+from swarmnet.core.network.keys.rotation import ScopeTimers, Terms
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.manager.loops.loop import Batch
+from swarmnet.manager.loops.loop import BATCH_BYTES, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.acks import Acknowledgements, is_up, up
 from swarmnet.manager.network.derivations import set_derivation
@@ -41,8 +41,6 @@ _EXAMINED_PER_PASS: Final = 50
 """The most scopes that one pass examines, for the same reason."""
 _REQUESTS_PER_COMMAND: Final = 500
 """The most rotations that one command requests. If a node holds more scopes, all scopes rotate in batches."""
-_FENCES_PER_COMMAND: Final = 50
-"""The most nodes that one command fences, because node objects can be large."""
 
 
 def create_scope(transaction: Transaction, scope_id: str, now: float, period_s: float) -> None:
@@ -72,7 +70,7 @@ def request_rotation(transaction: Transaction, scope_ids: Iterable[str], reason:
         changed.again, changed.again_reason = True, reason
         if changed.phase == rotation.STABLE:
             changed.reason = reason
-        transaction.put(changed)
+        _put_request(transaction, changed)
     return tuple(asked)
 
 
@@ -85,19 +83,29 @@ def request_limited_rotation(
             changed = transaction.edit(scope)
             rotation_budget.request(changed, reason, now)
             if changed != scope:
-                transaction.put(changed)
+                _put_request(transaction, changed)
 
 
-def rekey_for_worker(transaction: Transaction, node_id: str, reason: str, now: float) -> bool:
+def _put_request(transaction: Transaction, scope: types.KeyScope) -> None:
+    """Write a scope whose rotation is requested, without its skipped nodes if the command is already large.
+
+    Workers' errors must not make a node's removal too large to commit. The rotation lists the nodes again.
+    """
+    listing = [epoch for epoch in scope.epochs if epoch.skipped]
+    if listing and sum(each.ByteSize() for each in transaction.put_objects(types.KeyScope)) > BATCH_BYTES:
+        for epoch in listing:
+            del epoch.skipped[:]
+    transaction.put(scope)
+
+
+def rekey_for_worker(transaction: Transaction, node_id: str, reason: str, now: float) -> None:
     """Request a rate-limited rotation of all keys that a worker holds.
 
-    Return False if the requests do not fit into one Raft command. Only the first key scopes, including
-    gossip, then rotate.
+    If the requests do not fit into one Raft command, only the first key scopes rotate, including gossip.
     """
     held = sorted(_held_by(transaction, node_id), key=lambda each: (each != GOSSIP_SCOPE, each))
     room = max(1, _REQUESTS_PER_COMMAND - len(transaction.put_objects(types.KeyScope)))
     request_limited_rotation(transaction, held[:room], reason, now)
-    return len(held) <= room
 
 
 def _held_by(transaction: Transaction, node_id: str) -> frozenset[str]:
@@ -189,37 +197,16 @@ class KeyManager:
 
     def _advance_batch(self, transaction: Transaction, now: float, terms: Terms) -> None:
         batch = Batch(_CHANGED_PER_PASS)
-        late, room = dict[str, str](), Batch(_FENCES_PER_COMMAND)
         for scope_id in islice(self._queue, _EXAMINED_PER_PASS):
-            waited_on = up(holders(transaction, scope_id))
-            step = self._advance(transaction, scope_id, waited_on, now, terms=terms, batch=batch)
-            if step is not None and step.fence:
-                late.update(
-                    dict.fromkeys(_within_batch(transaction, step.fence - late.keys(), room), scope_id)
-                )
-                if step.fence <= late.keys():  # take the step before they can register again
-                    waited_on -= step.fence
-                    self._advance(transaction, scope_id, waited_on, now, terms=terms, batch=batch)
-                self._queue.hold(scope_id)
+            self._advance(transaction, scope_id, now, terms, batch)
             if batch.full:
                 break
-        for node_id, scope_id in late.items():
-            self._fence(transaction, node_id, scope_id, now, terms)
 
     def _advance(
-        self,
-        transaction: Transaction,
-        scope_id: str,
-        waited_on: frozenset[str],
-        now: float,
-        *,
-        terms: Terms,
-        batch: Batch,
-    ) -> Step | None:
-        """Take every key rotation step that is possible now; several only if no node holds the scope's keys.
-
-        Return the final Step, which says what to wait for, or None if the scope was removed.
-        """
+        self, transaction: Transaction, scope_id: str, now: float, terms: Terms, batch: Batch
+    ) -> None:
+        """Take every step of the scope's key rotation that is possible now."""
+        waited_on = up(holders(transaction, scope_id))
         reports = self._acks.of(scope_id)
         before = transaction.peek(store.ScopeSecrets, scope_id)
         retry_at = self._publisher.publish(transaction, scope_id, waited_on, now)
@@ -234,7 +221,7 @@ class KeyManager:
                     batch.add(held or scope)
                 elif not taken:
                     self._queue.settle(scope_id, min(step.wake_at, retry_at))
-                return step
+                return
             if step.cause:
                 log.warning(
                     "worker caused a rotation", node=step.cause, scope=scope_id, reason=step.scope.reason
@@ -245,33 +232,6 @@ class KeyManager:
         self._timers.forget(scope_id)
         self._acks.expect(scope_id, None)
         self._queue.settle(scope_id)
-        return None
-
-    def _fence(self, transaction: Transaction, node_id: str, scope_id: str, now: float, terms: Terms) -> None:
-        node = transaction.get(types.Node, node_id)
-        if node is None:
-            return
-        if not rekey_for_worker(transaction, node_id, "node fenced", now):
-            _rekey_all(transaction, "node fenced", keep_gossip=False)
-        changed = transaction.edit(node)
-        changed.fenced, changed.state = True, types.NODE_STATE_DOWN
-        report = self._acks.of(scope_id).get(node_id, Ack())
-        error = report.error or "the node reported no error"
-        changed.message = (
-            f"fenced: no acknowledgement of the key rotation of {_name(transaction, scope_id)} "
-            f"within {terms.deadline_s:g} s: {error}"
-        )
-        transaction.put(changed)
-
-
-def _within_batch(transaction: Transaction, node_ids: Iterable[str], batch: Batch) -> Iterator[str]:
-    """Yield node ids in order, counting each node towards `batch`, until the batch is full."""
-    for node_id in sorted(node_ids):
-        if batch.full:
-            break
-        yield node_id
-        if (node := transaction.peek(types.Node, node_id)) is not None:
-            batch.add(node)
 
 
 def _concerned(change: Event, transaction: Transaction) -> Iterable[str] | None:
@@ -327,8 +287,3 @@ def _put_scope(
         if create and (table := first_table(transaction, scope.meta.id, spares or {}, former)):
             tables[create] = table
         transaction.put(store.ScopeSecrets(meta=held.meta, secrets=wanted, pair_keys=tables))
-
-
-def _name(transaction: Transaction, scope_id: str) -> str:
-    network = None if scope_id == GOSSIP_SCOPE else transaction.get(types.Network, scope_id)
-    return network.name if network is not None else scope_id

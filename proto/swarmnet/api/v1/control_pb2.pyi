@@ -2024,7 +2024,7 @@ class ListTasksResponse(_message.Message):
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Task]: ...
     @_builtins.property
     def hints(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """by task ID: the node's current diagnosis of why a running task may not respond"""
+        """by task ID: why a running task may not respond, or which key rotation skipped a task's node"""
 
     def __init__(
         self,

@@ -445,6 +445,7 @@ class ScopeReport(_message.Message):
     RETIRED_FIELD_NUMBER: _builtins.int
     SPARE_PAIR_KEY_FIELD_NUMBER: _builtins.int
     UNPUBLISHED_PAIR_KEYS_FIELD_NUMBER: _builtins.int
+    ABSENT_FIELD_NUMBER: _builtins.int
     scope: _builtins.str
     sending: _builtins.int
     """epoch used to send; 0 = none"""
@@ -456,6 +457,8 @@ class ScopeReport(_message.Message):
     """this node refuses every epoch up to this one; 0 = none"""
     spare_pair_key: _builtins.bytes
     """X25519 public key for the next epoch of an encrypted network"""
+    absent: _builtins.bool
+    """`error` keeps the network's devices from existing here, so a rotation has no traffic to wait for; since 0.4.0"""
     @_builtins.property
     def installed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """epochs that can be received"""
@@ -475,10 +478,11 @@ class ScopeReport(_message.Message):
         retired: _builtins.int = ...,
         spare_pair_key: _builtins.bytes = ...,
         unpublished_pair_keys: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
+        absent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "exhausted", b"exhausted", "installed", b"installed", "retired", b"retired", "scope", b"scope", "sending", b"sending", "spare_pair_key", b"spare_pair_key", "unpublished_pair_keys", b"unpublished_pair_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "error", b"error", "exhausted", b"exhausted", "installed", b"installed", "retired", b"retired", "scope", b"scope", "sending", b"sending", "spare_pair_key", b"spare_pair_key", "unpublished_pair_keys", b"unpublished_pair_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

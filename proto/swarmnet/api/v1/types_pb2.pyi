@@ -540,7 +540,7 @@ class Cluster(_message.Message):
 
     @_builtins.property
     def rotation_deadline(self) -> _duration_pb2.Duration:
-        """a node that has not acknowledged a rotation step by then is fenced; default 5 min"""
+        """a rotation continues without the nodes that have not acknowledged a step by then; default 5 min"""
 
     @_builtins.property
     def retire_grace(self) -> _duration_pb2.Duration:
@@ -1032,7 +1032,7 @@ class Node(_message.Message):
     data_path_address: _builtins.str
     """worker: source of its VXLAN and ESP packets"""
     fenced: _builtins.bool
-    """missed a rotation's deadline: no keys, no tasks until it registers again"""
+    """set only by leaders before 0.4.0, at a rotation's deadline: no keys, no tasks until it registers again"""
     bootstrap_address: _builtins.str
     """manager: host:port that serves the root certificate and accepts CSRs"""
     certificate_generation: _builtins.int
@@ -2852,6 +2852,7 @@ class Epoch(_message.Message):
     CREATED_AT_FIELD_NUMBER: _builtins.int
     DERIVATION_FIELD_NUMBER: _builtins.int
     UNPAIRED_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     role: Global___EpochRole.ValueType
     derivation: Global___KeyDerivation.ValueType
@@ -2864,6 +2865,10 @@ class Epoch(_message.Message):
         key, they use EPOCH keys in both directions. In the scope "gossip": all nodes without a signing key.
         """
 
+    @_builtins.property
+    def skipped(self) -> _containers.RepeatedCompositeFieldContainer[Global___SkippedNodes]:
+        """holders that the rotation to this epoch continued without; each is removed once it has caught up afterwards"""
+
     def __init__(
         self,
         *,
@@ -2872,14 +2877,47 @@ class Epoch(_message.Message):
         created_at: _timestamp_pb2.Timestamp | None = ...,
         derivation: Global___KeyDerivation.ValueType = ...,
         unpaired: _abc.Iterable[_builtins.str] | None = ...,
+        skipped: _abc.Iterable[Global___SkippedNodes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "derivation", b"derivation", "number", b"number", "role", b"role", "unpaired", b"unpaired"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "derivation", b"derivation", "number", b"number", "role", b"role", "skipped", b"skipped", "unpaired", b"unpaired"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Epoch: _TypeAlias = Epoch  # noqa: Y015
+
+@_typing.final
+class SkippedNodes(_message.Message):
+    """nodes that a key rotation did not wait for; their tasks keep running"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODES_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    LATE_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """includes the error that the nodes reported"""
+    late: _builtins.bool
+    """they missed the deadline; otherwise they cannot set up the network"""
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """node ids"""
+
+    def __init__(
+        self,
+        *,
+        nodes: _abc.Iterable[_builtins.str] | None = ...,
+        reason: _builtins.str = ...,
+        late: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["late", b"late", "nodes", b"nodes", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SkippedNodes: _TypeAlias = SkippedNodes  # noqa: Y015
 
 @_typing.final
 class KeyScope(_message.Message):
@@ -2950,10 +2988,11 @@ class Event(_message.Message):
       create       the leader created an epoch's secret
       issue        the managers send the epoch to these nodes from now on, and never before this event
       switch       the epoch is now used to send
-      acknowledge  these nodes, which are all its holders that are up, send with it
+      acknowledge  these nodes, which are all its holders that are up and were not skipped, send with it
       retire       the epoch is removed and its secret erased from the managers' state
       withdraw     a node is no longer entitled to it
-      fence        a node lost all its keys because it did not acknowledge a step in time
+      fence        these nodes missed the deadline, and the rotation continues without them
+      skip         these nodes cannot set up the network, so the rotation does not wait for them
       rotate       a new epoch was requested
       refuse       calls were refused, `count` of them since the last such event
 

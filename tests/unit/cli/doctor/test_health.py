@@ -53,6 +53,22 @@ def test_healthy_swarm_has_no_problems() -> None:
     assert problems_of(make_swarm()) == {}
 
 
+def test_node_that_a_rotation_skipped_is_reported_with_network_and_cause() -> None:
+    epoch = types.Epoch(skipped=[types.SkippedNodes(nodes=["id"], reason="MTU too large")])
+    swarm = make_swarm(keys=[control.KeyView(name="net", scope=types.KeyScope(epochs=[epoch]))])
+    swarm.workers[0].meta.id = "id"
+    assert problems_of(swarm) == {"keys": "the key of net was rotated without w1: MTU too large"}
+
+
+@pytest.mark.parametrize("fenced", [False, True])
+def test_refused_worker_is_shown_with_its_remedy_instead_of_removal(fenced: bool) -> None:
+    swarm, message = make_swarm(), "refused: its key is not listed. Accept its certificate."
+    swarm.workers[0].MergeFrom(types.Node(state=types.NODE_STATE_DOWN, message=message, fenced=fenced))
+    (finding,) = (each for each in findings(swarm, NOW_S) if each.subject == "workers")
+    assert message in finding.message
+    assert "node rm" not in finding.fix
+
+
 def test_only_managers_are_reported_without_a_leader() -> None:
     members = [
         control.RaftMemberStatus(hostname="m1", reachable=True),

@@ -10,13 +10,14 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.limits import WORKER_ROTATION_BURST, WORKER_ROTATION_INTERVAL_S
+from swarmnet.core.limits import MAX_COMMAND_BYTES, WORKER_ROTATION_BURST, WORKER_ROTATION_INTERVAL_S
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Applied, Rejected, Transaction
 from swarmnet.core.text.timestamps import duration, stamp
+from swarmnet.manager.control.keys import missed_key_hint
 from swarmnet.manager.loops.loop import AGAIN
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import (
@@ -172,22 +173,36 @@ def test_a_node_that_is_down_is_not_waited_for() -> None:
     assert (swarm.scope(NET).phase, list(swarm.secrets(NET))) == (rotation.STABLE, [2])
 
 
-def test_silent_node_is_fenced_and_all_its_scopes_are_rekeyed() -> None:
+def test_silent_node_is_only_reported_until_it_catches_up() -> None:
     swarm = Swarm()
+    before = list(swarm.state.all(types.Node)), swarm.scope(GOSSIP_SCOPE)
     swarm.ask(NET)
     assert swarm.settle() == local.NOW + 240
     assert swarm.settle(after_s=240) == local.NOW + 300
-    swarm.now += 60
-    local.commit(swarm.state, lambda t: swarm.keys.plan(t, swarm.now))
-    assert swarm.scope(NET).epochs[-1].role == types.EPOCH_ROLE_CURRENT  # it cannot come back in between
+    for after_s in (60, 10):
+        swarm.settle(after_s)
+    assert (list(swarm.state.all(types.Node)), swarm.scope(GOSSIP_SCOPE)) == before
+    assert list(swarm.secrets(NET)) == [2]
+    hint = missed_key_hint(swarm.state, task("task", "node-w1"))
+    assert "network net was rotated without this task's node: no acknowledgement within 300 s" in hint
+    swarm.acknowledge("node-w1")
     swarm.settle()
-    node = swarm.state.get(types.Node, "node-w1")
-    assert node is not None
-    assert (node.fenced, node.state) == (True, types.NODE_STATE_DOWN)
-    assert node.message.startswith("fenced: no acknowledgement of the key rotation of net within 300 s")
-    assert list(swarm.secrets(NET)) == [3]  # it knew 2, which was being prepared
-    assert swarm.scope(GOSSIP_SCOPE).reason == "node fenced"
-    assert swarm.acks.waiting_for(GOSSIP_SCOPE) == ("node-w2",)
+    assert not missed_key_hint(swarm.state, task("task", "node-w1"))
+
+
+def test_long_errors_on_many_networks_do_not_prevent_a_removal() -> None:
+    state = new_state()
+    networks = [local.network(f"n{n}", "10.0.0.0/24", n) for n in range(1, 450)]
+    ids, everywhere = [each.meta.id for each in networks], task("task", "node-w1")
+    everywhere.spec.networks[:] = ids
+    local.fill(state, local.node("w1", 1), *networks, everywhere)
+    acks = Acknowledgements(state)
+    reports = [dispatcher.ScopeReport(scope=id_, error="\U00010000" * 300, absent=True) for id_ in ids]
+    acks.put("node-w1", dispatcher.KeyReport(scopes=reports))
+    local.commit(state, lambda t: request_rotation(t, ids, "requested"))
+    local.settle(state, KeyManager(acks).plan, now=local.NOW)
+    assert sum(each.ByteSize() for each in state.all(types.KeyScope)) > MAX_COMMAND_BYTES
+    assert len(local.commit(state, lambda t: rekey_without(t, "node-w1", "node removed"))) == 450
 
 
 def test_a_shorter_deadline_counts_from_then_on() -> None:
@@ -199,11 +214,11 @@ def test_a_shorter_deadline_counts_from_then_on() -> None:
         swarm.state, types.Cluster, "cluster", lambda each: each.rotation_deadline.CopyFrom(duration(10))
     )
 
-    def fenced(after_s: float) -> bool:
+    def skipped(after_s: float) -> bool:
         swarm.settle(after_s)
-        return any(each.fenced for each in swarm.state.all(types.Node))
+        return bool(rotation.skipped(swarm.scope(NET).epochs))
 
-    assert [fenced(after_s) for after_s in (0, 9, 1)] == [False, False, True]
+    assert [skipped(after_s) for after_s in (0, 9, 1)] == [False, False, True]
 
 
 def test_any_number_of_scopes_can_fall_due_together() -> None:
@@ -269,18 +284,15 @@ def test_task_placed_during_a_removal_makes_it_retry_with_that_key() -> None:
     assert asked == (GOSSIP_SCOPE, NET)
 
 
-def test_any_number_of_silent_nodes_is_fenced_a_few_in_each_command() -> None:
+def test_any_number_of_silent_nodes_is_skipped_together() -> None:
     state = new_state()
-    images = [f"registry.example.com/a-name-of-usual-length/{number}" for number in range(100)]
-    described = types.NodeCapabilities(images=images)
     local.fill(state, local.network("net"))
     for n in range(1, 151):
-        local.put(state, local.node(f"w{n}", n, capabilities=described), task(f"task-{n}", f"node-w{n}"))
+        local.put(state, local.node(f"w{n}", n), task(f"task-{n}", f"node-w{n}"))
     keys = KeyManager(Acknowledgements(state))
     local.commit(state, lambda t: request_rotation(t, [NET], "requested"))
-    for after_s in (0, 240, 300):
+    for after_s in (0, 240, 300, 310):
         local.settle(state, keys.plan, now=local.NOW + after_s)
-    assert all(node.fenced for node in state.all(types.Node))
     scope = state.get(types.KeyScope, NET)
     assert scope is not None
     assert (scope.phase, len(scope.epochs)) == (rotation.STABLE, 1)
@@ -427,11 +439,11 @@ def test_a_worker_cannot_force_rotations_but_its_removal_does() -> None:
     assert rotates()
 
 
-def test_failed_fence_commit_does_not_restart_the_final_wait() -> None:
+def test_failed_commit_does_not_restart_the_final_wait() -> None:
     swarm = Swarm()
     swarm.ask(NET)
     swarm.settle()
     swarm.settle(after_s=240)
     swarm.keys.plan(Transaction(swarm.state), swarm.now + 60)
     swarm.settle(after_s=60)
-    assert entitled(swarm.state, NET) == frozenset()
+    assert swarm.scope(NET).phase == rotation.RETIRE

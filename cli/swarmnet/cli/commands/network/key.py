@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 import click
@@ -13,12 +13,13 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import until
-from swarmnet.cli.output.printing import Listing, Row, echo, list_options
+from swarmnet.cli.output.printing import Listing, Row, echo, first_few, list_options
 from swarmnet.cli.output.progress import follow, newer_of
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.filters import Filter, Matcher
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.ids import SHORT_ID_LENGTH
+from swarmnet.core.network.keys.rotation import skipped
 
 KEYS: Final = Listing(
     {
@@ -31,6 +32,7 @@ KEYS: Final = Listing(
         "DueAt": "NEXT ROTATION",
         "Epochs": "EPOCHS",
         "Reason": "REASON",
+        "Skipped": "SKIPPED",
     },
     shown=("ID", "Name", "Epoch", "Phase", "Nodes", "WaitingFor", "DueAt"),
 )
@@ -56,8 +58,9 @@ def key() -> None:
 def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
     """List key scopes: gossip, and each network.
 
-    WAITING FOR lists the nodes that have not completed the current rotation step. A node that misses `swarm
-    update --key-rotation-deadline` is fenced: its tasks move to other nodes, and its keys are replaced.
+    WAITING FOR lists the nodes that have not completed the current rotation step. A rotation continues
+    without a node that misses `swarm update --key-rotation-deadline` or cannot set up the network. A warning
+    then gives the cause until the node has the key. Its tasks keep running.
 
     \b
     Example:
@@ -65,8 +68,26 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
     """
     found = filter(Filter(filters, FILTERS), list_keys(session.manager).values())
     ordered = sorted(found, key=lambda view: (view.scope.meta.id != "gossip", view.name))
-    hostnames = _hostnames(session.manager) if any(view.waiting_for for view in ordered) else {}
+    names_nodes = any(view.waiting_for or skipped(view.scope.epochs) for view in ordered)
+    hostnames = _hostnames(session.manager) if names_nodes else {}
     KEYS.print([_row(view, hostnames, no_trunc=no_trunc) for view in ordered], format_=format_, quiet=quiet)
+    if not (quiet or format_):
+        _warn_of_skipped(ordered, hostnames)
+
+
+def _warn_of_skipped(views: Iterable[control_pb2.KeyView], hostnames: Mapping[str, str]) -> None:
+    for line in describe_skipped(views, hostnames):
+        echo(f"Warning: {line}", err=True)
+
+
+def describe_skipped(views: Iterable[control_pb2.KeyView], hostnames: Mapping[str, str]) -> Iterator[str]:
+    """Yield a line for each scope and cause, naming the nodes that its key was rotated without."""
+    for view in views:
+        by_reason: dict[str, list[str]] = {}
+        for id_, reason in skipped(view.scope.epochs).items():
+            by_reason.setdefault(reason, []).append(hostnames.get(id_, id_))
+        for reason, nodes in by_reason.items():
+            yield f"the key of {view.name} was rotated without {first_few(sorted(nodes))}: {reason}"
 
 
 def _hostnames(manager: Manager) -> dict[str, str]:
@@ -95,11 +116,14 @@ def rotate(session: Session, network: str, detach: bool) -> None:
         for scope in scopes:
             echo(scope)
         return
+    rotation = Rotation(scopes, before)
     try:
-        follow(session.manager, Rotation(scopes, before), sys.stdout)
+        follow(session.manager, rotation, sys.stdout)
     except KeyboardInterrupt:
         echo("Rotation continuing in background.\nUse `swarmnet key ls` to check progress.", err=True)
         raise
+    if incomplete := rotation.with_skipped_nodes():
+        _warn_of_skipped(incomplete, _hostnames(session.manager))
     echo("verify: Keys rotated")
 
 
@@ -115,6 +139,7 @@ def _row(view: control_pb2.KeyView, hostnames: Mapping[str, str], *, no_trunc: b
         "DueAt": until(scope.due_at),
         "Epochs": ",".join(str(each.number) for each in scope.epochs),
         "Reason": scope.reason,
+        "Skipped": ",".join(sorted(hostnames.get(id_, id_) for id_ in skipped(scope.epochs))),
     }
 
 
@@ -167,6 +192,14 @@ class Rotation:
 
     def done(self) -> bool:
         return all(map(self._rotated, self._before))
+
+    def with_skipped_nodes(self) -> list[control_pb2.KeyView]:
+        """Return the scopes that were rotated without some of their nodes."""
+        return [
+            control_pb2.KeyView(scope=scope, name=self._names.get(id_, id_))
+            for id_, scope in self._scopes.items()
+            if id_ in self._before and skipped(scope.epochs)
+        ]
 
     def lines(self, *, bars: bool) -> list[str]:
         del bars

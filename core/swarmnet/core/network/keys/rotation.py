@@ -15,14 +15,16 @@ A holder is a node that is entitled to the scope's keys. The state is a KeyScope
 latest reports, which are sent again when lost, so a new leader continues where the old one stopped.
 
 Phases only move forward, and a rotation has one deadline, counted from its start. A step that is still
-waiting near the deadline gets one final wait of fixed length. When that ends, holders that never acknowledged
-during it are fenced, and the step is taken whatever the others report.
+waiting near the deadline gets one final wait of fixed length. When that ends, the step is taken whatever the
+holders report. Those that never acknowledged during it are late, and the remaining steps do not wait for
+them. No step waits for a holder on which the network is absent. Both kinds are listed in the new epoch as
+skipped until they catch up. Nothing else happens to them, so a fault in one scope harms no other.
 
 The state has wall-clock times, and clocks can be stepped, so a leader uses a monotonic clock (moment.py).
 
 Invariants: there are at most three epochs, in ascending order, and exactly one is current. An epoch becomes
-current only when every holder that stayed up can receive it, and is removed only when every such holder sends
-with a newer one. tests/sim/rotation.pml is a model of this module.
+current only when every holder that stayed up and was not skipped can receive it, and is removed only when
+every such holder sends with a newer one. tests/sim/rotation.pml is a model of this module.
 """
 
 from __future__ import annotations
@@ -60,6 +62,10 @@ class Ack:
     error: str = ""
     retired: int = 0
     """The holder refuses every epoch up to this one."""
+    absent: bool = False
+    """The holder cannot set up the network, so it has no traffic to lose. An error with nothing `installed`
+    does not imply that: the SAs of only one peer may be missing.
+    """
 
 
 FINAL_WAIT_S: Final = 60.0
@@ -67,6 +73,10 @@ FINAL_WAIT_S: Final = 60.0
 ROLLED_BACK: Final = "state was rolled back"
 _MAX_CLOCK_ERROR_S: Final = 10 * 365 * 86400
 """Bounds the epoch number that a holder's report can lead to, so that none can use up the numbers."""
+MAX_ERROR_CHARS: Final = 300
+_MAX_CAUSES: Final = 10
+_MAX_SKIPPED: Final = 1000
+"""The most distinct errors of a step, and nodes of an epoch, to list: the scope must fit into a command."""
 _NO_ACK: Final = Ack()
 """The ack assumed for a holder that has not reported."""
 
@@ -81,7 +91,7 @@ class Terms:
 
 
 class FinalWait(NamedTuple):
-    """The last wait of a key rotation step, before nodes that have not acknowledged it are cut off (fenced).
+    """The last wait of a key rotation step, before it is taken without the nodes that are late.
 
     `silent` has the nodes that have not acknowledged since the wait began.
     """
@@ -105,13 +115,14 @@ class Timers:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The next action of a key rotation: store a new `scope`, cut off the nodes in `fence`, or else wait."""
+    """The next action of a key rotation: store a new `scope`, or else wait."""
 
     wake_at: float
     scope: types.KeyScope | None = None
     create: int = 0
     """The number of the epoch in `scope` that needs a new secret, or 0."""
-    fence: frozenset[str] = frozenset()
+    late: frozenset[str] = frozenset()
+    """The holders that missed the deadline of this step."""
     timers: Timers = field(default=Timers(), compare=False)
     """The timers to pass to the next `advance` in the same phase."""
     decisive: str | None = None
@@ -209,7 +220,8 @@ def kept_secrets(
 def waiting_for(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack]) -> frozenset[str]:
     """Return the nodes in `up` that have not acknowledged the key rotation step in progress.
 
-    A node that has already retired all of the scope's epochs cannot acknowledge any, and is not waited for.
+    Omit those that were late for an earlier step, that lack the network, or that have already retired all of
+    the scope's epochs and so cannot acknowledge any.
     """
     if scope.phase == STABLE:
         return frozenset()
@@ -218,7 +230,13 @@ def waiting_for(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack
         waiting = (n for n in up if newest not in acks.get(n, _NO_ACK).installed)
     else:
         waiting = (n for n in up if acks.get(n, _NO_ACK).sending != newest)
-    return frozenset(n for n in waiting if acks.get(n, _NO_ACK).retired < newest)
+    able = (n for n in waiting if (ack := acks.get(n, _NO_ACK)).retired < newest and not ack.absent)
+    return frozenset(able).difference(*(each.nodes for each in scope.epochs[-1].skipped if each.late))
+
+
+def skipped(epochs: Iterable[types.Epoch]) -> dict[str, str]:
+    """Return the nodes that the rotations to these epochs continued without, each with the latest reason."""
+    return {node: each.reason for epoch in epochs for each in epoch.skipped for node in each.nodes}
 
 
 def advance(
@@ -235,7 +253,7 @@ def advance(
     `timers` come from this leader's previous Step in the same phase (ScopeTimers).
     """
     if scope.phase == STABLE:
-        return _start(scope, up, acks, now, terms)
+        return _advance_stable(scope, up, acks, now, terms)
     timers = timers or Timers()
     rotation_began = _began(timers.rotation_began, seconds(scope.epochs[-1].created_at), now)
     phase_began = _began(timers.phase_began, seconds(scope.phase_started_at), now)
@@ -248,12 +266,48 @@ def advance(
         if up and (left_s := _grace_s(scope, up, acks, now, terms) - lasted_s) > 0:
             return Step(now + left_s, timers=timers)
     step = _wait(waiting, timers, now, rotation_began + terms.deadline_s, min(FINAL_WAIT_S, terms.deadline_s))
-    if step is not None:
+    if step is not None and not step.late:
         each_counts = step.timers.final_wait is not None or scope.phase == RETIRE
         return step if each_counts else replace(step, decisive=max(waiting))
-    if scope.phase == PREPARE:
-        return _switch(scope, now)
-    return Step(now, _in_phase(scope, RETIRE, now)) if scope.phase == SWITCH else _retire(scope, now)
+    changed, late = _next_phase(scope, now), frozenset[str]() if step is None else step.late
+    epoch = changed.epochs[-1]
+    absent = {node for node in up if acks.get(node, _NO_ACK).absent} - skipped([epoch]).keys()
+    _record(epoch, absent, acks, "cannot set up the network", late=False)
+    _record(epoch, late, acks, f"no acknowledgement within {terms.deadline_s:g} s", late=True)
+    return Step(now, changed, late=late)
+
+
+def _record(
+    epoch: types.Epoch, nodes: Iterable[str], acks: Mapping[str, Ack], what: str, *, late: bool
+) -> None:
+    """List `nodes` in `epoch` as skipped, grouped by the error that they reported."""
+    by_cause: dict[str, list[str]] = {}
+    for node in sorted(nodes)[: _MAX_SKIPPED - sum(len(each.nodes) for each in epoch.skipped)]:
+        cause = (
+            " ".join(acks.get(node, _NO_ACK).error[:MAX_ERROR_CHARS].split()) or "the node reported no error"
+        )
+        if cause not in by_cause and len(by_cause) >= _MAX_CAUSES:
+            cause = "see `swarmnet info` on the node"
+        by_cause.setdefault(cause, []).append(node)
+    for cause, group in by_cause.items():
+        epoch.skipped.add(nodes=group, reason=f"{what}: {cause}", late=late)
+
+
+def _advance_stable(
+    scope: types.KeyScope, up: frozenset[str], acks: Mapping[str, Ack], now: float, terms: Terms
+) -> Step:
+    """Unlist the skipped nodes that have caught up or left, or else start a rotation if one is due."""
+    listed, current = skipped(scope.epochs).keys(), _newest(scope)
+    behind = {node for node in listed if node in up and acks.get(node, _NO_ACK).sending != current}
+    if behind == listed:
+        step = _start(scope, up, acks, now, terms)
+        return replace(step, decisive=None) if behind else step
+    changed = _in_phase(scope, STABLE, now)
+    del changed.epochs[-1].skipped[:]
+    for each in scope.epochs[-1].skipped:
+        if nodes := sorted(behind.intersection(each.nodes)):
+            changed.epochs[-1].skipped.add(nodes=nodes, reason=each.reason, late=each.late)
+    return Step(now, changed)
 
 
 def _began(known: float | None, by_state: float, now: float) -> float:
@@ -273,7 +327,7 @@ def _note_lag(timers: Timers, now: float, *, lagging: bool) -> Timers:
 def _wait(
     waiting: frozenset[str], timers: Timers, now: float, deadline_at: float, final_wait_s: float
 ) -> Step | None:
-    """Return a Step that waits for nodes to acknowledge a key rotation, or fences them; None to proceed."""
+    """Return a Step that waits for acknowledgements, or names the nodes that are late; None to proceed."""
     clock, final_wait = steady(now), timers.final_wait
     if final_wait is None and waiting and clock >= deadline_at - final_wait_s:
         final_wait = FinalWait(clock + final_wait_s, waiting)
@@ -281,7 +335,7 @@ def _wait(
         final_wait = FinalWait(final_wait.ends_at, final_wait.silent & waiting)
     timers = replace(timers, final_wait=final_wait)
     if final_wait is not None and clock >= final_wait.ends_at:
-        return Step(now, fence=final_wait.silent, timers=timers) if final_wait.silent else None
+        return Step(now, late=final_wait.silent, timers=timers) if final_wait.silent else None
     if waiting:
         until = deadline_at - final_wait_s if final_wait is None else final_wait.ends_at
     elif timers.drained_at is not None and clock < timers.drained_at:
@@ -345,7 +399,13 @@ def _wait_until_due(scope: types.KeyScope, now: float, terms: Terms) -> Step:
     return Step(now, changed)
 
 
-def _switch(scope: types.KeyScope, now: float) -> Step:
+def _next_phase(scope: types.KeyScope, now: float) -> types.KeyScope:
+    if scope.phase == PREPARE:
+        return _switch(scope, now)
+    return _in_phase(scope, RETIRE, now) if scope.phase == SWITCH else _retire(scope, now)
+
+
+def _switch(scope: types.KeyScope, now: float) -> types.KeyScope:
     changed = _in_phase(scope, SWITCH, now)
     moved = {
         types.EPOCH_ROLE_NEXT: types.EPOCH_ROLE_CURRENT,
@@ -353,7 +413,7 @@ def _switch(scope: types.KeyScope, now: float) -> Step:
     }
     for epoch in changed.epochs:
         epoch.role = moved.get(epoch.role, epoch.role)
-    return Step(now, changed)
+    return changed
 
 
 def _grace_s(
@@ -365,13 +425,13 @@ def _grace_s(
     return min(terms.grace_s, SHORT_RETIRE_GRACE_S) if shortened else terms.grace_s
 
 
-def _retire(scope: types.KeyScope, now: float) -> Step:
+def _retire(scope: types.KeyScope, now: float) -> types.KeyScope:
     changed = _in_phase(scope, STABLE, now)
     kept = [epoch for epoch in scope.epochs if epoch.role != types.EPOCH_ROLE_PREVIOUS]
     del changed.epochs[:]
     changed.epochs.extend(kept)
     changed.reason = ""
-    return Step(now, changed)
+    return changed
 
 
 def _in_phase(scope: types.KeyScope, phase: types.RotationPhase.ValueType, now: float) -> types.KeyScope:

@@ -75,8 +75,6 @@ class World:
             self.scope = step.scope
         elif step.decisive is not None:
             self.check_only_decisive_ack_counts(step.decisive)
-        for name in step.fence:
-            self.holders[name].is_up = False
         return step
 
     def check(self, old: types.KeyScope, new: types.KeyScope) -> None:
@@ -85,7 +83,9 @@ class World:
         assert numbers == sorted(set(numbers))
         assert len(numbers) <= MAX_LIVE_EPOCHS
         assert [e.role for e in new.epochs].count(types.EPOCH_ROLE_CURRENT) == 1
-        up = [self.holders[name] for name in self.up() - self.excused]
+        up = [
+            self.holders[name] for name in self.up() - self.excused - rotation.skipped(new.epochs[-1:]).keys()
+        ]
         current = rotation.number_of(new, types.EPOCH_ROLE_CURRENT)
         if current != rotation.number_of(old, types.EPOCH_ROLE_CURRENT):
             assert all(current in holder.report.installed for holder in up)
@@ -102,7 +102,7 @@ class World:
             step = rotation.advance(
                 self.scope, self.up(), acks, self.now, TERMS, timers=self.memory.of(self.scope)
             )
-            assert (step.scope, step.fence) == (None, frozenset())
+            assert (step.scope, step.late) == (None, frozenset())
 
     def report(self, *names: str) -> None:
         for name in names or tuple(self.holders):
@@ -210,7 +210,7 @@ def test_request_during_a_rotation_queues_another() -> None:
 
 
 @pytest.mark.parametrize("phase", [PREPARE, SWITCH])
-def test_holder_silent_until_the_deadline_is_fenced(phase: int) -> None:
+def test_holder_silent_until_the_deadline_is_skipped(phase: int) -> None:
     w = world("a", "b")
     w.scope.again = True
     w.step()
@@ -221,24 +221,56 @@ def test_holder_silent_until_the_deadline_is_fenced(phase: int) -> None:
     w.now = w.step().wake_at
     assert w.step() == Step(START + DEADLINE_S)
     w.now = START + DEADLINE_S
-    assert w.step().fence == {"b"}
-    assert w.step().scope is not None
+    assert w.step().late == {"b"}
+    while w.scope.phase != STABLE:
+        w.report("a")
+        w.now = w.step().wake_at
+    assert w.now == START + DEADLINE_S + RETIRE_GRACE_S
+    assert w.step().scope is None
+    assert rotation.skipped(w.scope.epochs) == {
+        "b": "no acknowledgement within 300 s: the node reported no error"
+    }
+    w.scope.again = True
+    w.step()
+    assert "b" in rotation.waiting_for(w.scope, w.up(), w.acks_by_node)
 
 
-def test_new_leader_gives_a_final_wait_before_fencing() -> None:
+@pytest.mark.parametrize(
+    "ack",
+    [Ack(), Ack(error="one peer's SA failed"), Ack(frozenset({1}), 1, error="busy"), Ack(exhausted=True)],
+)
+def test_holder_that_may_have_traffic_is_waited_for(ack: Ack) -> None:
+    w = world("a")
+    w.scope.again, w.acks_by_node["a"] = True, ack
+    w.step()
+    assert w.step() == Step(START + DEADLINE_S - FINAL_WAIT_S, decisive="a")
+
+
+def test_holder_is_not_waited_for_while_it_lacks_the_network() -> None:
+    w = world("a")
+    w.scope.again, w.acks_by_node["a"] = True, Ack(error="MTU\ntoo large", absent=True)
+    w.step()
+    assert not w.step().late
+    assert w.scope.phase == SWITCH
+    assert rotation.skipped(w.scope.epochs) == {"a": "cannot set up the network: MTU too large"}
+    w.acks_by_node["a"] = Ack(frozenset({1, 2}), 1)
+    assert w.step().scope is None
+
+
+def test_new_leader_gives_a_final_wait_before_skipping() -> None:
     w = world("a", "b")
     w.scope.again = True
     w.step()
     w.now += 3 * DEADLINE_S  # all managers were down
-    assert w.step().fence == frozenset()
+    assert w.step().late == frozenset()
     w.report("a")
     w.now += FINAL_WAIT_S - 1
-    assert w.step().fence == frozenset()
+    assert w.step().late == frozenset()
     w.now += 1
-    assert w.step().fence == {"b"}
+    assert w.step().late == {"b"}
 
 
-def test_holder_that_restarts_just_before_the_deadline_is_not_fenced() -> None:
+def test_holder_that_restarts_just_before_the_deadline_is_not_skipped() -> None:
     w = world("a", "b")
     w.scope.again = True
     w.step()
@@ -247,8 +279,8 @@ def test_holder_that_restarts_just_before_the_deadline_is_not_fenced() -> None:
     w.step()
     del w.acks_by_node["a"]  # its session broke, and another straggler keeps the step waiting
     w.now = START + DEADLINE_S + FINAL_WAIT_S - 1
-    assert w.step().fence == {"b"}
-    assert w.step().scope is not None  # `a` has acknowledged once, and is neither fenced nor waited for
+    assert w.step().late == {"b"}
+    assert w.scope.phase == SWITCH  # `a` has acknowledged once, and is neither late nor waited for
 
 
 def test_retirement_waits_for_a_returning_holder_that_sends_with_the_old_epoch() -> None:
@@ -286,7 +318,7 @@ def test_new_leader_without_reports_retires_no_epoch() -> None:
     assert w.scope.phase == STABLE
 
 
-def test_holder_silent_during_retirement_is_fenced() -> None:
+def test_holder_silent_during_retirement_is_skipped() -> None:
     """The holder's session is alive but its agent is stuck, which would block the next rotation."""
     w = world("a", "b")
     w.scope.again = True
@@ -295,10 +327,10 @@ def test_holder_silent_during_retirement_is_fenced() -> None:
         w.report()
     assert w.scope.phase == RETIRE
     del w.acks_by_node["b"]
-    while not (step := w.step()).fence:
+    while not (step := w.step()).late:
         assert w.now < step.wake_at <= START + DEADLINE_S
         w.now = step.wake_at
-    assert (set(step.fence), w.now) == ({"b"}, START + DEADLINE_S)
+    assert (set(step.late), w.now) == ({"b"}, START + DEADLINE_S)
     w.step()
     assert w.scope.phase == STABLE
 
@@ -306,7 +338,7 @@ def test_holder_silent_during_retirement_is_fenced() -> None:
 @pytest.mark.parametrize("phase", [PREPARE, SWITCH, RETIRE])
 @pytest.mark.parametrize("set_by_s", [-3600.0, 0.0, 3600.0])
 def test_stepping_the_clock_does_not_move_the_deadline(phase: int, set_by_s: float) -> None:
-    """While `b` is silent, a forward step fences no node early and a backward step delays nothing."""
+    """While `b` is silent, a forward step skips no node early and a backward step delays nothing."""
     w = world("a", "b")
     w.scope.again = True
     while w.scope.phase != phase:
@@ -316,10 +348,10 @@ def test_stepping_the_clock_does_not_move_the_deadline(phase: int, set_by_s: flo
     if phase == RETIRE:
         del w.acks_by_node["b"]
     memory, passed_s = w.step(), 1.0
-    while not memory.fence:
+    while not memory.late:
         now = Moment(START + set_by_s + passed_s, START + passed_s)
         memory = rotation.advance(w.scope, w.up(), w.acks_by_node, now, TERMS, timers=memory.timers)
-        passed_s += 0 if memory.fence else memory.wake_at - now
+        passed_s += 0 if memory.late else memory.wake_at - now
     assert passed_s == pytest.approx(DEADLINE_S)
 
 
@@ -351,18 +383,21 @@ def test_only_the_decisive_holders_ack_wakes_the_leader() -> None:
 
 def _lie(w: World, liar: str, lie: str) -> None:
     numbers = frozenset(each.number for each in w.scope.epochs)
-    w.holders[liar].is_up = lie != "down"  # a fenced worker registers again
+    w.holders[liar].is_up = lie != "down"
     w.acks_by_node[liar] = {
         "acknowledge": Ack(numbers, max(numbers)),
         "old epoch": Ack(numbers, min(numbers)),
         "exhausted": Ack(numbers, max(numbers), exhausted=True),
+        "absent": Ack(absent=True),
         "retired": Ack(retired=(1 << 64) - 1),
     }.get(lie, Ack())
     if lie == "omit":
         del w.acks_by_node[liar]
 
 
-_LIES = st.sampled_from(["acknowledge", "old epoch", "nothing", "omit", "exhausted", "retired", "down"])
+_LIES = st.sampled_from(
+    ["acknowledge", "old epoch", "nothing", "omit", "exhausted", "retired", "absent", "down"]
+)
 
 
 @given(st.lists(st.tuples(_LIES, _LIES), min_size=1, max_size=4))
@@ -376,13 +411,11 @@ def test_a_rotation_ends_in_time_whatever_two_workers_report(lies: list[tuple[st
         w.report("honest")
         _lie(w, "x", x)
         _lie(w, "y", y)
-        if w.step().fence:
-            w.step()
+        assert "honest" not in w.step().late
         if w.scope.phase == STABLE:
             break
         w.now += 5
         assert w.now <= START + DEADLINE_S + 2 * FINAL_WAIT_S + RETIRE_GRACE_S + 15
-    assert w.holders["honest"].is_up
 
 
 def test_deadline_covers_the_whole_rotation() -> None:
@@ -394,7 +427,7 @@ def test_deadline_covers_the_whole_rotation() -> None:
     w.report()
     w.step()
     assert w.scope.phase == SWITCH
-    while not (step := w.step()).fence:
+    while not (step := w.step()).late:
         w.now = step.wake_at
     assert w.now == START + DEADLINE_S
 

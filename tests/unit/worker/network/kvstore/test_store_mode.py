@@ -34,6 +34,7 @@ from swarmnet.core.network.keys.rotation import Terms
 from swarmnet.core.network.kvstore import cache
 from swarmnet.core.network.kvstore.cache import HOSTS, KEYS, NETWORKS, ROOT
 from swarmnet.core.network.kvstore.claims import ENDPOINTS, NAMES
+from swarmnet.core.network.kvstore.sealing import read_scope
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.kvstore import keyring, local_endpoints, presence, reaper, registry
 from swarmnet.worker.network.kvstore.assignment import network_assignment
@@ -463,6 +464,24 @@ async def test_restored_store_does_not_roll_back_keys(
     assert live(host, network_id) == secret
     other = await hosts(2, SecretBytes(bytes(32)))
     assert live(other, network_id) == secret
+
+
+@pytest.mark.parametrize("absent", [False, True])
+async def test_host_that_cannot_install_a_key_is_skipped_until_it_catches_up(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch, absent: bool
+) -> None:
+    monkeypatch.setattr(keyring, "_TERMS", Terms(3600, deadline_s=3600 if absent else 0.05, grace_s=0.01))
+    host = await hosts(1, SecretBytes(bytes(32)))
+    network_id = await create(host, "secret", "encrypted")
+    await host.run("secret")
+    host.presence.report([dispatcher.ScopeReport(scope=network_id, error="no memory", absent=absent)])
+    await host.until(lambda: bool(host.keyring.holders(network_id)[1]))
+    await host.service.rotate_keys(control.RotateKeysRequest(ref="secret"))
+    await host.until(lambda: list(live(host, network_id)) == [2])
+    (view,) = (await host.service.list_keys(control.ListKeysRequest())).keys
+    assert view.scope.epochs[0].skipped[0].reason.endswith(": no memory")
+    acknowledge(host, network_id)
+    await host.until(lambda: not read_scope(host.registry.cache.keys[network_id]).epochs[0].skipped)
 
 
 async def test_wall_clock_jump_does_not_expire_the_rotation_deadline(

@@ -1,9 +1,7 @@
 """The keys of encrypted networks in the cluster store: stored encrypted, and rotated by one host at a time.
 
 Rotation follows core/network/keys/rotation.py as in swarm mode, and hosts acknowledge its steps in their
-presence entries. The host that holds the `keeper` key under its lease drives it. Every host with
---cluster-store-keys can read all keys, so fencing would achieve nothing: a host that misses the deadline is
-skipped and catches up on its own.
+presence entries. The host that holds the `keeper` key under its lease drives it.
 """
 
 from __future__ import annotations
@@ -155,19 +153,14 @@ class Keyring:
 
     async def _advance(self, network_id: str) -> float:
         """Take all rotation steps of one network that are due, and return the seconds until the next."""
-        left_behind: frozenset[str] = frozenset()
         while (stored := self._registry.cache.keys.get(network_id)) is not None:
             scope, now = read_scope(stored), Moment(time.time(), time.monotonic())
             up, reports = self.holders(network_id)
-            step = rotation.advance(
-                scope, up - left_behind, reports, now, _TERMS, timers=self._last_steps.of(scope)
-            )
-            if step.fence:
+            step = rotation.advance(scope, up, reports, now, _TERMS, timers=self._last_steps.of(scope))
+            if step.late:
                 log.warning(
-                    "hosts left behind in a key rotation", network=network_id, hosts=sorted(step.fence)
+                    "hosts left behind in a key rotation", network=network_id, hosts=sorted(step.late)
                 )
-                left_behind |= step.fence
-                continue
             if step.scope is None:
                 self._last_steps.note(scope, step.timers)
                 return max(step.wake_at - now, 0.05)
@@ -187,7 +180,12 @@ class Keyring:
             for report in host.scopes:
                 if report.scope == network_id:
                     reports[host.host_id] = Ack(
-                        frozenset(report.installed), report.sending, report.exhausted, retired=report.retired
+                        frozenset(report.installed),
+                        report.sending,
+                        report.exhausted,
+                        report.error,
+                        report.retired,
+                        report.absent,
                     )
         return frozenset(each.host_id for each in cache.present.values() if each.host_id in on), reports
 
