@@ -29,10 +29,11 @@ def test_worker_raises_only_limits_that_are_too_low(
     monkeypatch.setattr(
         datapath, "raise_neighbour_limits", lambda: neighbours.raise_neighbour_limits(tmp_path / "sysctl")
     )
+    monkeypatch.setattr(datapath, "limit_settings", lambda: neighbours.limit_settings(tmp_path / "sysctl"))
     host = lab.host("w1")
     assert [int(each.read_text()) for each in old] == [8192, 49152, 65536]
     old[2].write_text("1024\n")  # as `sysctl --system` does
-    host.run(host.datapath.reconcile())
+    assert host.run(host.datapath.reconcile()).repairs == {"": "neighbour table limit restored: 1"}
     assert [int(each.read_text()) for each in old] == [8192, 49152, 65536]
     assert [int(each.read_text()) for each in large] == [8192, 100_000, 200_000]
 

@@ -76,6 +76,15 @@ class PolicyTable:
         self._leftovers = set()
         return commands
 
+    def copy_commands(self) -> Iterator[str]:
+        """Yield the nft commands that create the table's present contents from nothing."""
+        yield from ruleset.reset()
+        yield from ruleset.change_keys(frozenset(), self.rules.keys)
+        yield from ruleset.chains(self._policy.mode, ruleset.used_lookups(self.rules.keys))
+        for sandbox in {each.sandbox for each in self._members.values()} - {""}:
+            yield from ruleset.add_sandbox(sandbox)
+        yield from ruleset.change_members({}, self._members)
+
     def _update_policy(self, policy: NetworkPolicy) -> Iterator[str]:
         before, self._policy = self._policy, policy
         if policy is before:

@@ -9,14 +9,16 @@ from tests.unit.datapath_cases import desired, network, task
 from swarmnet.core.network.datapath.desired import network_name
 from swarmnet.core.network.datapath.layout import Layout, layout
 from swarmnet.core.network.datapath.plan import plan
-from swarmnet.core.network.datapath.repairs import repairs
+from swarmnet.core.network.datapath.repairs import Repairs
 
 ONE, TWO = network(1), network(2, encrypted=False)
 DESIRED = desired(ONE, TWO, sandboxes=(task(1, ONE),))
 
 
 def summarise(kernel: Layout) -> dict[str, str]:
-    return repairs(plan(layout(DESIRED, 1500), kernel), DESIRED.networks)
+    repairs, steps = Repairs(), plan(layout(DESIRED, 1500), kernel)
+    repairs.add_steps(steps, steps, {each.port: network_name(each.id) for each in DESIRED.networks}, ())
+    return repairs.take(DESIRED.networks)
 
 
 def test_no_summary_without_drift() -> None:

@@ -3,12 +3,15 @@
 One thread (`Datapath._writer`) talks to the kernel, enters namespaces and caches their state. The kernel is
 read at the first `apply`, after any failure and on `reconcile`; otherwise a change costs only its difference.
 Nothing is undone when the worker exits, and the next worker adopts what it finds.
+
+Repair is the same pass on a fresh reading: the plan recreates the objects whose content differs, and their
+settings are then restored in place (settings.py). `reconcile` reports what any pass has repaired.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -32,10 +35,12 @@ from swarmnet.core.network.datapath.desired import (
 from swarmnet.core.network.datapath.egress import EGRESS, EgressPool
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.datapath.layout import Layout, LayoutCache, fit_mtu
-from swarmnet.core.network.datapath.plan import BuildSandbox, Step, plan
-from swarmnet.core.network.datapath.repairs import repairs
+from swarmnet.core.network.datapath.plan import BuildSandbox, PutPolicy, Step, plan
+from swarmnet.core.network.datapath.repairs import Repairs, leave_alone
+from swarmnet.core.network.datapath.xfrm import guards
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC
 from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.worker.network.datapath import settings, stop_record
 from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
 from swarmnet.worker.network.datapath.report import Report, all_failed, report
 from swarmnet.worker.network.firewall import firewall
@@ -51,12 +56,16 @@ from swarmnet.worker.network.nat.egress import stop_forwarding
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway, read_host
 from swarmnet.worker.network.nat.host_ports import HostPorts
 from swarmnet.worker.network.netlink import rtnetlink
-from swarmnet.worker.network.netlink.conntrack import extend_half_closed_timeout, restore_half_closed_timeout
+from swarmnet.worker.network.netlink.conntrack import (
+    extend_half_closed_timeout,
+    half_closed_setting,
+    restore_half_closed_timeout,
+)
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay import classifiers
 from swarmnet.worker.network.overlay.links import Links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
-from swarmnet.worker.network.overlay.neighbours import raise_neighbour_limits
+from swarmnet.worker.network.overlay.neighbours import limit_settings, raise_neighbour_limits
 from swarmnet.worker.network.policy.enforcer import Enforcer, can_enforce
 
 log = structlog.get_logger()
@@ -88,7 +97,10 @@ class Datapath:
 
     def __init__(self, run_dir: Path, state_dir: Path, egress_subnets: Sequence[str] = ()) -> None:
         self._namespaces = Namespaces(run_dir / "netns")
-        self._enforcer = Enforcer(self._namespaces)
+        self._repairs = Repairs()
+        self._enforcer = Enforcer(
+            self._namespaces, partial(self._repairs.add, what="network policy reinstalled")
+        )
         self._balancers = Balancers(self._namespaces)
         self._open_ledger = partial(Ledger, run_dir, state_dir)
         self._encapsulation = Encapsulation(run_dir / "esp-in-udp")
@@ -109,6 +121,14 @@ class Datapath:
         self.on_flush: Callable[[], None] = lambda: None
         self.on_applied: Callable[[Desired], None] = lambda _: None
         self._actual: Layout | None = None
+        self._is_fresh = False
+        """True from a reading of the kernel until it is compared with `_programmed`."""
+        self._programmed: Layout | None = None
+        self._failures: dict[str, str] = {}
+        """The networks and sandboxes that did not reach `_programmed`, the layout of the last pass."""
+        self._stop_record = run_dir / "stopped.json"
+        self._follows_stop = self._is_prepared = False
+        self._last_mtu: dict[str, int] = {}
         self._desired: Desired | None = None
         self._layouts = LayoutCache(release_gil)
         self._egress_of: dict[str, tuple[Interface, ...]] = {}
@@ -127,7 +147,9 @@ class Datapath:
             self._started = True
         if not self._capability.esp:
             before = self._capability
-            refusal = await self._run(self._probe) or await self._install_guard() or self._listen()
+            refusal = await self._run(self._probe)
+            await self._run(self._compare_with_stop_record)
+            refusal = refusal or await self._install_guard() or self._listen()
             self._capability = Capability(esp=not refusal, reason=refusal and f"{refusal} {_RETRIES}")
             if self._capability != before:
                 log.info("data path started", esp=self._capability.esp, reason=refusal)
@@ -137,6 +159,7 @@ class Datapath:
         """Set up the egress rules, netlink encoders and port filter, so the first sandbox need not wait."""
         await self._gateway.open(beside=self._guard)
         await self._run(extend_half_closed_timeout, self._half_closed)
+        self._is_prepared = True
         await self._run(rtnetlink.warm_up)
         await self._run(classifiers.warm_up)
 
@@ -176,7 +199,7 @@ class Datapath:
 
     async def reconcile(self) -> Report:
         """Reread the kernel and repair any drift since the last `apply`. Before any, repair only the
-        firewall.
+        host's firewall and sysctls.
 
         The report also mentions conflicts over published ports.
         """
@@ -367,14 +390,26 @@ class Datapath:
     def _handle_rollback(self, number: int) -> bool:
         if number <= self._ledger.number:
             return False  # managers repeat the notice for the whole session
-        self._actual = None
+        self._actual = self._programmed = None
         return self._ipsec.handle_rollback(number)
 
     def _run_in_sandbox(self, name: str, work: Callable[[], T]) -> T:
         with self._namespaces.entered(name):
             return work()
 
+    def _compare_with_stop_record(self) -> None:
+        with suppress(OSError, ValueError):  # only the event depends on the record
+            if self._stop_record.exists():
+                for name in stop_record.take_changed(
+                    self._stop_record, self._kernel.read(), self._namespaces
+                ):
+                    self._repairs.add(name, "state restored that changed while the worker was stopped")
+                self._follows_stop = True
+
     def _close(self) -> None:
+        if self._started and self._programmed is not None:
+            with suppress(OSError):
+                stop_record.save(self._stop_record, self._kernel.read(), self._namespaces)
         self._enforcer.close()
         self._balancers.close()
         self._namespaces.close()
@@ -385,33 +420,92 @@ class Datapath:
             self._ipsec.close()
 
     def _reconcile(self) -> Report:
-        raise_neighbour_limits()  # `sysctl --system` may have lowered them
         if (desired := self._desired) is None:
-            return Report()
-        was_settled, self._actual = self._actual is not None, None
-        planned: list[Step] = []
-        drifted = self._enforcer.check()
-        found = self._apply(desired, planned)
-        return replace(found, repairs=repairs(planned, desired.networks, drifted)) if was_settled else found
+            self._restore_settings(repairs := Repairs())
+            return Report(repairs=repairs.take(()))
+        self._actual = None
+        found = self._apply(desired, [], restoring=True)
+        self._enforcer.trim_flows()
+        return replace(found, repairs=self._repairs.take(desired.networks, self._failures))
 
-    def _apply(self, desired: Desired, planned: list[Step]) -> Report:
-        """Program the kernel, and add the first plan's steps to `planned`. They hold keys: drop them."""
+    def _restore_settings(self, repairs: Repairs) -> bool:
+        """Restore the settings that differ, and report whether any did. A failure disconnects nothing."""
+        changed = False
+        for owner, read in self._settings() if self._started else ():
+            restored, errors = settings.restore(read)
+            changed |= bool(restored)
+            for kind in restored:
+                repairs.add(owner, f"{kind} restored")
+            for error in errors:
+                log.warning("data path step failed", where=owner, reason=error)
+                repairs.add(owner, f"setting NOT restored ({error})")
+        return changed
+
+    def _settings(self) -> Iterator[tuple[str, Callable[[], Iterator[settings.Setting]]]]:
+        """Yield the readers of the settings of all that is built, by the name of its network or sandbox."""
+        yield "", limit_settings
+        yield "", self._ports.settings
+        if self._is_prepared:
+            yield "", lambda: iter([half_closed_setting(self._half_closed)])
+        if (wanted := self._programmed) is None or self._desired is None:
+            return
+        actual = self._cached_layout()
+        built = {name: each for name, each in wanted.sandboxes.items() if actual.sandboxes.get(name) == each}
+        wanted = replace(wanted, sandboxes=built)
+        for name, links in wanted.networks.items():
+            if actual.networks.get(name) == links:
+                yield name, partial(self._links.network_settings, name, wanted)
+        yield EGRESS, partial(self._links.egress_settings, wanted, self._desired.address)
+        for name, interfaces in built.items():
+            yield name, partial(self._links.sandbox_settings, name, interfaces)
+            yield name, partial(self._balancers.settings, name)
+
+    def _apply(self, desired: Desired, planned: list[Step], *, restoring: bool = False) -> Report:
+        """Program the kernel, and add the first plan's steps to `planned`. They hold keys: drop them.
+
+        Settings are compared in the first pass, and if `restoring`.
+        """
         self._desired = desired = without_stale_peers(desired)
         self._ledger.follow(each.epochs for each in desired.networks if each.encrypted)
         self._namespaces.foreign = {sandbox_name(e.id): e.foreign for e in desired.sandboxes if e.foreign}
         mtu = self._links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0
+        offline: dict[str, str] = {}
         if mtu is None:
-            return all_failed(desired, f"no interface has the data-path address {desired.address}")
+            reason = f"no interface has the data-path address {desired.address}"
+            if not (mtu := self._last_mtu.get(desired.address)):
+                self._restore_guards(desired)
+                return all_failed(desired, reason)
+            offline = {network_name(each.id): reason for each in desired.networks}
+            offline |= {sandbox_name(each.id): reason for each in desired.sandboxes if each.endpoints}
+        self._last_mtu = {desired.address: mtu}
         fitting, too_large = fit_mtu(desired, mtu, self._cached_layout().networks)
         allowed, refused = self._allowed(fitting, too_large)
         assigned = {name: each[0] for name, each in self._egress().items()}
         pool = EgressPool(self._gateway.subnets, assigned, gated=self._gateway.isolation is not None)
+        held: dict[str, str] = {}
         try:
             wanted, allowed, no_address = self._layouts.fit_egress(allowed, mtu, pool)
-        except (FailedPrecondition, ResourceExhausted) as error:
-            return all_failed(desired, str(error))
-        failures = refused | no_address | self._converge(wanted, allowed, planned)
-        return self._report(desired, wanted, failures)
+        except (FailedPrecondition, ResourceExhausted) as error:  # running sandboxes do not fit the pool
+            names = (sandbox_name(each.id) for each in allowed.sandboxes if each.egress)
+            held = no_address = dict.fromkeys((EGRESS, *names), str(error))
+            internal = tuple(replace(each, egress=False) for each in allowed.sandboxes)
+            wanted = self._layouts.of(replace(allowed, sandboxes=internal), mtu)
+        is_first = self._programmed is None
+        failures = self._converge(wanted, allowed, planned, held)
+        # Without a stop record, a first difference may be the work of a killed worker or a previous release.
+        repairs = Repairs() if is_first and not self._follows_stop else self._repairs
+        if (is_first or restoring) and self._restore_settings(repairs) and failures:
+            failures = self._converge(wanted, allowed, [], held)  # a wrong setting can make steps fail
+        return self._report(desired, wanted, refused | no_address | failures | offline)
+
+    def _restore_guards(self, desired: Desired) -> None:
+        """Restore only the policies that block the existing networks' plaintext. They need no layout."""
+        actual = self._cached_layout()
+        networks = [e for e in desired.networks if e.encrypted and network_name(e.id) in actual.networks]
+        owners = {each.port: network_name(each.id) for each in networks}
+        wanted = (policy for each in networks for policy in guards(desired, each))
+        steps = [PutPolicy(each) for each in wanted if actual.policies.get(each.id) != each]
+        self._repairs.add_steps(steps, steps, owners, self._kernel.execute(steps, actual, owners))
 
     def _allowed(self, desired: Desired, refused: dict[str, str]) -> tuple[Desired, dict[str, str]]:
         """Return `desired` without the networks and sandboxes that cannot be set up, and why, by name."""
@@ -441,23 +535,35 @@ class Datapath:
             return {network_name(each.id): f"cannot set up ESP in UDP: {error}" for each in needing}
         return {}
 
-    def _converge(self, wanted: Layout, desired: Desired, planned: list[Step]) -> dict[str, str]:
+    def _converge(
+        self, wanted: Layout, desired: Desired, planned: list[Step], held: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Program all of `wanted` except what is `held` or cannot be read. Return the errors by name."""
         owners = {each.port: network_name(each.id) for each in desired.networks if each.encrypted}
         failures: dict[str, str] = {}
         for attempt in range(_ATTEMPTS):
             actual = self._cached_layout()
             release_gil()
-            steps = plan(wanted, actual)
+            steps, omitted = leave_alone(plan(wanted, actual), wanted, {**held, **self._kernel.unreadable})
+            previous = self._programmed if steps and self._is_fresh else None
+            drift = plan(previous, actual) if previous is not None else []
+            self._is_fresh, self._programmed = False, None
             if attempt == 0:
                 planned.extend(steps)
             self._actual = None  # stays unknown if this is interrupted
             enforce = partial(self._enforcer.update, desired, wanted, actual)
-            failures = self._kernel.execute(steps, actual, owners, enforce)
+            retried, failures = failures, self._kernel.execute(steps, actual, owners, enforce) | omitted
+            if drift:  # a step that fails until the kernel is reread has met drift too
+                self._repairs.add_steps(
+                    drift, steps, owners, self._failures.keys() | (retried.keys() & failures)
+                )
+            self._programmed = wanted
             self._actual = actual if not failures else None
             if steps:
                 log.info("data path programmed", steps=len(steps), failed=len(failures))
             if not failures:
                 break
+        self._failures = dict(failures)
         for name, reason in failures.items():
             log.warning("data path step failed", where=name, reason=reason)
         return failures
@@ -477,7 +583,7 @@ class Datapath:
 
     def _cached_layout(self) -> Layout:
         if self._actual is None:
-            self._actual = self._kernel.read()
+            self._actual, self._is_fresh = self._kernel.read(), True
         return self._actual
 
     def _report(self, desired: Desired, wanted: Layout, failures: dict[str, str]) -> Report:
@@ -501,7 +607,8 @@ class Datapath:
         return network_tunnels(self._desired, self._cached_layout(), self._ipsec.sas())
 
     def _remove_all(self) -> dict[str, str]:
-        self._desired = None
+        self._desired = self._programmed = None
+        self._is_prepared = False
         self._enforcer.close()
         self._layouts = LayoutCache(release_gil)
         self._actual = None

@@ -31,7 +31,7 @@ from swarmnet.core.network.datapath.plan import (
 from swarmnet.worker.network.datapath.outcome import Outcome
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
 from swarmnet.worker.network.nat.balancers import Balancers
-from swarmnet.worker.network.overlay.links import NETWORK_PREFIX, SANDBOX_PREFIX, Links
+from swarmnet.worker.network.overlay.links import NETWORK_PREFIX, SANDBOX_PREFIX, Links, NetworkState
 
 _FORWARDING: Final = (PutForward, DropForward)
 _CONNECTING: Final = (PutForward, BuildSandbox)
@@ -55,19 +55,31 @@ class Kernel:
         self._links = links
         self._balancers = balancers
         self._ipsec = ipsec
+        self.unreadable: dict[str, str] = {}
+        """The error of each network or sandbox that the last `read` could not read, and lists as broken."""
 
     def read(self) -> Layout:
         """Return all of swarmnet's kernel objects, recognised by their names, ports, SPIs and reqids."""
-        seen = {name: self._links.read_network(name) for name in self._links.names(NETWORK_PREFIX)}
-        gateway, ports = self._links.read_egress()
-        everywhere = seen | {EGRESS: ports}
-        sandboxes = self._links.names(SANDBOX_PREFIX)
+        reading, unknown = Outcome(Layout(), {}), "cannot read its kernel state"
+        seen = {name: NetworkState(None, {}, {}) for name in self._links.names(NETWORK_PREFIX)}
+        for name in seen:
+            with reading.recording_errors(name, unknown):
+                seen[name] = self._links.read_network(name)
+        gateway, everywhere = None, dict(seen)
+        with reading.recording_errors(EGRESS, unknown):
+            gateway, everywhere[EGRESS] = self._links.read_egress()
+        sandboxes = reading.actual.sandboxes
+        for name in self._links.names(SANDBOX_PREFIX):
+            sandboxes[name] = ()
+            with reading.recording_errors(name, unknown):
+                sandboxes[name] = self._links.read_sandbox(name, everywhere)
+        self.unreadable = reading.failures
         return Layout(
             sas={sa.id: sa for sa, _ in self._ipsec.sas()},
             policies={policy.id: policy for policy in self._ipsec.policies()},
             networks={name: each.links or _BROKEN for name, each in seen.items()},
             forwards={name: each.forwards for name, each in seen.items()},
-            sandboxes={name: self._links.read_sandbox(name, everywhere) for name in sandboxes},
+            sandboxes=sandboxes,
             egress=gateway,
             balancers=self._balancers.read(sandboxes),
             filters={name: each.filters for name, each in seen.items() if each.filters},

@@ -89,6 +89,9 @@ class Nftables(Firewall):
         except CommandFailed:  # a kept table may have chains of the same name but another type or priority
             await _run("nft", "-f", "-", stdin=nftables.transaction(self.rules, recreate=True))
         self._installed = await self._list()
+        if "policy drop" in self._installed:  # another program's chain in a kept table
+            await _run("nft", "-f", "-", stdin=nftables.transaction(self.rules, recreate=True))
+            self._installed = await self._list()
 
     async def repair(self) -> bool:
         with suppress(CommandFailed):  # the table is gone

@@ -24,8 +24,7 @@ def firewall_state() -> str:
     for family in (xtables.IPV4, xtables.IPV6):
         for name in family.used_tables():
             digest.update(name.encode())
-            for entry in family.entries(name):
-                digest.update(entry[: family.volatile.start] + entry[family.volatile.stop :])
+            digest.update(b"".join(family.content(name)))
     return digest.hexdigest()
 
 

@@ -98,6 +98,11 @@ class Family(NamedTuple):
             yield content[at : at + length]
             at += length
 
+    def content(self, table: str) -> list[bytes]:
+        """Return the entries of a table as they were written, without what packets change."""
+        start, stop = self.volatile.start, self.volatile.stop
+        return [each[:start] + bytes(stop - start) + each[stop:] for each in self.entries(table)]
+
     def _get(self, option: int, request: bytes) -> bytes:
         """Call getsockopt(2) with input in its buffer, which Python's wrapper cannot pass."""
         buffer, length = ctypes.create_string_buffer(request, len(request)), ctypes.c_uint32(len(request))
@@ -121,18 +126,20 @@ class XtablesNat:
 
     def __init__(self, entered: Callable[[], AbstractContextManager[None]]) -> None:
         self._entered = entered
+        self._written: dict[str, list[bytes]] = {}
 
     def install(self, balancer: Balancer, everything: Change) -> None:
         with self._entered():
-            replace("nat", _encode_balancer(balancer), MARKER)
+            self._written = {"nat": replace("nat", _encode_balancer(balancer), MARKER)}
             if balancer.has_return_path:
-                replace("mangle", encode(RETURN_MARKS.rules))
+                self._written["mangle"] = replace("mangle", encode(RETURN_MARKS.rules))
 
     def update(self, before: Balancer, after: Balancer, change: Change) -> None:
         self.install(after, change)  # a table can only be replaced as a whole
 
-    def is_intact(self) -> bool:
-        return MARKER in self.names()
+    def matches(self, balancer: Balancer) -> bool:
+        with self._entered():
+            return all(IPV4.content(table) == entries for table, entries in self._written.items())
 
     def names(self) -> list[str]:
         """Return the names of the user-defined chains in the nat table."""
@@ -155,8 +162,11 @@ def _encode_balancer(balancer: Balancer) -> dict[int, list[bytes]]:
     return encode(list_rules(balancer))
 
 
-def replace(name: str, rules: Mapping[int, Sequence[bytes]], chain: str = "") -> None:
-    """Atomically replace an IPv4 table with `rules`, given by hook, and an empty chain named `chain`."""
+def replace(name: str, rules: Mapping[int, Sequence[bytes]], chain: str = "") -> list[bytes]:
+    """Atomically replace an IPv4 table with `rules`, given by hook, and an empty chain named `chain`.
+
+    Return its entries.
+    """
     entries: list[bytes] = []
     first, last = [0] * 5, [0] * 5
     for hook in _HOOKS[name]:
@@ -175,6 +185,7 @@ def replace(name: str, rules: Mapping[int, Sequence[bytes]], chain: str = "") ->
     head = _PUT.pack(name.encode(), *sizes, *first, *last, old_count, ctypes.addressof(counters))
     with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
         raw.setsockopt(socket.IPPROTO_IP, _REPLACE, head + content)
+    return entries
 
 
 def encode(rules: Iterable[Rule]) -> dict[int, list[bytes]]:

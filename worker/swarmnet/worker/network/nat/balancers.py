@@ -8,6 +8,7 @@ tracking. A sandbox that has used NAT keeps it, so that its connections survive.
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -20,10 +21,12 @@ import structlog
 from swarmnet.core.network.datapath.balancing import Balancer, Change, ChangeCache, stale_flow_test
 from swarmnet.core.network.firewall.balancer import MARKER_PREFIX
 from swarmnet.worker.compat import legacy_ipvs
+from swarmnet.worker.network.datapath.settings import Setting, sysctls
+from swarmnet.worker.network.firewall.tables import close_later
 from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import dns_redirect, return_path
-from swarmnet.worker.network.nat.nftables_nat import NftablesNat, close_later
-from swarmnet.worker.network.netlink.conntrack import delete_udp_flows, set_timeouts
+from swarmnet.worker.network.nat.nftables_nat import NftablesNat
+from swarmnet.worker.network.netlink.conntrack import delete_udp_flows, set_timeouts, timeout_settings
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
@@ -44,8 +47,8 @@ class Translation(Protocol):
     def update(self, before: Balancer, after: Balancer, change: Change) -> None:
         """Turn the installed balancer `before` into `after`."""
 
-    def is_intact(self) -> bool:
-        """Report whether the installed rules still exist, and with nftables also their maps' elements."""
+    def matches(self, balancer: Balancer) -> bool:
+        """Report whether the kernel has the rules and backends of `balancer`, the last one written."""
 
     def names(self) -> list[str]:
         """Return the names of the sandbox's chains."""
@@ -129,10 +132,33 @@ class Balancers:
         for sandbox in list(self._installed):
             self.forget(sandbox)
 
+    def settings(self, sandbox: str) -> Iterator[Setting]:
+        """Yield the routing and sysctls that a sandbox's balancer needs.
+
+        Conntrack timeouts count only in the mesh sandbox, because a task may set its own with --sysctl.
+        """
+        balancer = self._installed[sandbox].balancer if sandbox in self._installed else _EMPTY
+        if balancer.ports:
+            with self._namespaces.entered(sandbox):
+                links = ("all", *(name for _, name in socket.if_nameindex()))
+                yield from sysctls({f"ipv4/conf/{each}/forwarding": 1 for each in links})
+                if any(each.of_version(6) for each in balancer.ports):
+                    yield from sysctls({"ipv6/conf/all/forwarding": 1})
+                yield from timeout_settings()
+                yield from return_path.mesh_settings(balancer)
+        if balancer.return_path is not None:
+            yield from return_path.settings(self._namespaces, sandbox, balancer.return_path)
+
     def _is_complete(self, sandbox: str) -> bool:
+        try:
+            return self._matches(sandbox)
+        except OSError:  # reinstalling is harmless, and reports a lasting error for this sandbox alone
+            return False
+
+    def _matches(self, sandbox: str) -> bool:
         installed = self._installed.get(sandbox)
         if installed is not None and installed.nat is not None:
-            return installed.nat.is_intact()
+            return installed.nat.matches(installed.balancer)
         if not self._namespaces.cached(sandbox, dns_redirect.is_installed):
             return False
         if installed is None and not self._has_nat(sandbox):
@@ -153,7 +179,7 @@ class Balancers:
         if not (balancer.virtuals or balancer.ports or balancer.has_return_path or had_nat):
             try:
                 with self._namespaces.entered(sandbox):
-                    dns_redirect.install()
+                    dns_redirect.install(adopted=self._namespaces.is_adopted(sandbox))
             except OSError as error:
                 errors.append(f"eBPF: {error.strerror or error}")
             else:

@@ -31,7 +31,7 @@ from swarmnet.core.network.datapath.ebpf import (
 )
 from swarmnet.host.system import bpf
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, string, text, u32
-from swarmnet.worker.network.overlay.classifiers import FD, NAME, Direction, attach, filters
+from swarmnet.worker.network.overlay.classifiers import FD, NAME, Direction, attach, filters, programs
 
 _NAME: Final = "mark-e3b0c44298fc1c14"
 """The name that the program has had in every release."""
@@ -73,19 +73,23 @@ _PROGRAM: Final = assemble(
 )
 
 
-def install() -> None:
+def install(*, adopted: bool) -> None:
     """Attach the DNS redirect's BPF program to loopback in the calling thread's namespace.
 
-    Do nothing if it is already there. Raise OSError if the kernel rejects the program.
+    It replaces the program there, unless that belongs to the creator of an `adopted` namespace.
+    Raise OSError if the kernel rejects the program.
     """
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
         if not is_installed(netlink):
-            attach(netlink, _LOOPBACK, Direction.IN, u32(FD, _loaded()) + text(NAME, _NAME))
+            place = netlink, _LOOPBACK, Direction.IN
+            is_foreign = adopted and any(string(each, NAME) != _NAME for each in filters(*place))
+            replaced = 0 if is_foreign else min(programs(*place), default=0)
+            attach(netlink, _LOOPBACK, Direction.IN, u32(FD, _loaded()) + text(NAME, _NAME), replaced)
 
 
 def is_installed(netlink: Netlink) -> bool:
     """Report whether the namespace of a routing socket has the DNS redirect's BPF program."""
-    return any(string(options, NAME) == _NAME for options in filters(netlink, _LOOPBACK, Direction.IN))
+    return any(each == bpf.tag(_PROGRAM) for each in programs(netlink, _LOOPBACK, Direction.IN).values())
 
 
 @cache

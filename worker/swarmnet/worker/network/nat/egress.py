@@ -5,12 +5,16 @@ Traffic is filtered by the firewall, the bridge's gate (core/network/datapath/ga
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from swarmnet.core.network.datapath import gate
 from swarmnet.core.network.datapath.egress import EGRESS, Gateway, egress_mac
+from swarmnet.core.text.cidr import subnet_of
+from swarmnet.worker.network.datapath.settings import Setting, sysctls
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink
 from swarmnet.worker.network.overlay.classifiers import Direction, put_filter, read_filter
@@ -21,6 +25,8 @@ _FORWARD: Final = {4: _SYSCTL / "ipv4/ip_forward", 6: _SYSCTL / "ipv6/conf/all/f
 HAS_IPV6: Final = _SYSCTL / "ipv6"
 _LINK_LOCAL: Final = "fe80::1/64"
 """Without a link-local address, the kernel resolves no neighbours for forwarded packets."""
+_OUTSIDE: Final = "198.51.100.1"
+"""An address that only a default route matches (RFC 5737). Nothing is sent to it."""
 _GATE: Final = {Direction.OUT: gate.TO_SANDBOXES, Direction.IN: gate.FROM_SANDBOXES}
 
 
@@ -92,6 +98,25 @@ def read_gateway(underlay: Netlink) -> Gateway | None:
         works = False
     gated = all(read_filter(underlay, bridge.index, direction) == code for direction, code in _GATE.items())
     return Gateway(addresses, bridge.mtu, gated) if works else None
+
+
+def settings(underlay: Netlink, wanted: Gateway, data_link: rt.Link | None) -> Iterator[Setting]:
+    """Yield the egress bridge's routes, and forwarding on the links that its traffic uses.
+
+    The host's other links are left alone: an operator may have turned forwarding off there.
+    """
+    index, routes = rt.index_of(underlay, EGRESS), rt.list_prefix_routes(underlay)
+
+    def add_route(address: str) -> None:
+        underlay.execute(rt.new_prefix_route(index, address))
+
+    for each in wanted.addresses:
+        yield Setting("egress route", True, (index, subnet_of(each)) in routes, partial(add_route, each))
+    if len(wanted.addresses) > 1:
+        found = rt.Address(index, _LINK_LOCAL) in rt.list_addresses(underlay, link_local=True)
+        yield Setting("egress address", True, found, partial(build, underlay, wanted))
+    uplinks = (each.name for each in (data_link, rt.link_towards(underlay, _OUTSIDE)) if each is not None)
+    yield from sysctls({f"ipv4/conf/{name}/forwarding": 1 for name in (EGRESS, *uplinks)})
 
 
 def _addresses(underlay: Netlink, index: int) -> set[str]:

@@ -27,6 +27,7 @@ from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.ports import is_published_on, reserved_port_use
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
 from swarmnet.host.system.files import replace_file
+from swarmnet.worker.network.datapath.settings import Setting, sysctls
 from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, update
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.nat.port_owners import forwarded_ports, is_taken
@@ -99,6 +100,11 @@ class HostPorts:
         self._foreign_nat = None
         notices, self._notices = self._notices, []
         return notices
+
+    def settings(self) -> Iterator[Setting]:
+        """Yield the sysctl that published ports need. Without any, it must be off: no rule restricts it."""
+        if self._done is not None:
+            yield from sysctls({f"ipv4/conf/{EGRESS}/route_localnet": int(self.firewall is not None)})
 
     async def close(self) -> None:
         """Close the IPv6 relays and their connections. The firewall rules stay."""
@@ -183,9 +189,9 @@ class HostPorts:
             else:
                 self._memory.unlink()
             log.info("published ports", ports=[f"{each.number}/{each.protocol}" for each in forwards])
+            if forwards:
+                _set_route_localnet(True)  # the rule that blocks it for sandboxes is now installed
         self._known, self._done = forwards, (forwards, gateway.subnets)
-        if forwards:
-            _set_route_localnet(True)  # the rule that blocks it for sandboxes is now installed
 
     async def _program(self, forwards: tuple[PortForward, ...], gateway: EgressGateway) -> None:
         rules = port_rules(forwards, gateway.subnets, before=self._known)

@@ -13,12 +13,14 @@ import socket
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from swarmnet.core.network.datapath.balancing import Flow
 from swarmnet.core.network.firewall.quotas import UDP_IDLE_H
 from swarmnet.host.system.files import replace_file
+from swarmnet.worker.network.datapath.settings import Setting, sysctls
 from swarmnet.worker.network.netlink.netlink import (
     AF_INET,
     AF_INET6,
@@ -86,6 +88,18 @@ def set_timeouts() -> None:
     for name, value in _TIMEOUTS.items():
         with suppress(FileNotFoundError):  # conntrack is not loaded
             (_SETTINGS / name).write_text(str(value))
+
+
+def timeout_settings() -> Iterator[Setting]:
+    """Return what `set_timeouts` sets."""
+    return sysctls({f"netfilter/{name}": value for name, value in _TIMEOUTS.items()})
+
+
+def half_closed_setting(memory: Path) -> Setting:
+    """Return what `extend_half_closed_timeout` sets."""
+    least, found = (read_sysctl(f"netfilter/{each}", 0) for each in (_ESTABLISHED, _HALF_CLOSED))
+    extend = partial(extend_half_closed_timeout, memory)
+    return Setting(f"net.netfilter.{_HALF_CLOSED}", max(least, found), found, extend)
 
 
 def extend_half_closed_timeout(memory: Path) -> None:

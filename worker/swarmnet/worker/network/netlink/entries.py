@@ -26,7 +26,7 @@ _IP, _MAC, _MASTER = 1, 2, 9
 _SELF, _TO_MASTER = 0x02, 0x04
 _PERMANENT, _STATIC = 0x80, 0x42
 """_STATIC is NOARP | REACHABLE. To a bridge, PERMANENT would mean one of its own addresses."""
-_LASTING: Final = frozenset({_PERMANENT, _STATIC, 0x40})
+_LASTING: Final = frozenset({_PERMANENT, _STATIC, 0x40, _PERMANENT | 0x40})
 """The states of entries that were configured, not learned. 0x40 is NOARP."""
 _HEADER: Final = struct.Struct("=B3xiHBB")
 _IP_HEADS: Final = {
@@ -79,6 +79,12 @@ def new_remote_mac(index: int, mac: str, vtep: str) -> Message:
 
 def delete_remote_mac(index: int, mac: str) -> Message:
     return Message(_DELETE, _head(_AF_BRIDGE, index, 0, _SELF | _TO_MASTER) + _mac_of(mac))
+
+
+def delete_mac(entry: Neighbour) -> Message:
+    """Return the message that deletes a forwarding entry that `list_macs` returned."""
+    flags = _TO_MASTER if entry.master else _SELF
+    return Message(_DELETE, _head(_AF_BRIDGE, entry.link, 0, flags) + _mac_of(entry.mac))
 
 
 def new_local_mac(index: int, mac: str) -> Message:

@@ -50,10 +50,10 @@ class NftSet(NamedTuple):
     def flush(self) -> Message:
         return Message(_DELETE, self._header())
 
-    def size(self, netlink: Netlink) -> int:
-        """Return the number of elements in the kernel. Raise OSError."""
+    def elements(self, netlink: Netlink) -> list[bytes]:
+        """Return the encoded elements in the kernel, sorted. Raise OSError."""
         parts = (attributes(each[4:])[_ELEMENTS] for each in netlink.dump(_GET, self._header()))
-        return sum(1 for part in parts for _ in walk(part))
+        return sorted({bytes(part[start:end]) for part in parts for _, start, end in walk(part)})
 
     def _header(self) -> bytes:
         return struct.pack("=B3x", self.family) + text(_TABLE, self.table) + text(_SET, self.name)

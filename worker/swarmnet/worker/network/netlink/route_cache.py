@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 
-_GROUPS: Final = 0x1 | 0x8 | 0x10 | 0x40 | 0x100 | 0x400
-"""RTMGRP_LINK and TC, and IFADDR and ROUTE of both IP versions (linux/rtnetlink.h)."""
+_GROUPS: Final = 0x1 | 0x8 | 0x10 | 0x40 | 0x80 | 0x100 | 0x400 | 0x40000
+"""RTMGRP_LINK and TC, and IFADDR, ROUTE and RULE of both IP versions (linux/rtnetlink.h)."""
 _NEIGHBOURS: Final = 0x4
 """RTMGRP_NEIGH. It is optional, because any traffic changes a sandbox's neighbour table."""
 

@@ -15,6 +15,7 @@ from ipaddress import IPv6Network, ip_interface, ip_network
 from typing import Any, Final
 
 from swarmnet.host.runtime.imports import lazy_module
+from swarmnet.worker.network.netlink import netlink as nl
 from swarmnet.worker.network.netlink.netlink import (
     AF_INET,
     AF_INET6,
@@ -25,7 +26,9 @@ from swarmnet.worker.network.netlink.netlink import (
     Netlink,
     NetlinkError,
     address_text,
+    attribute,
     family_of,
+    packed,
     text,
     u32,
 )
@@ -77,6 +80,8 @@ _NO_ROUTE: Final = 0x200
 """Address flags. Duplicate address detection would take a second, and managers assign unique ones."""
 _SCOPE_LINK: Final = 253
 _TABLE_MAIN, _BY_KERNEL, _BY_BOOT, _UNICAST = 254, 2, 3, 1
+_ROUTE_TO, _ROUTE_LINK = 1, 4
+_PREFIX_METRIC: Final = 256
 _ON_LINK: Final = 4
 """The route flag for a gateway that is a neighbour although it is outside the link's subnets."""
 
@@ -85,10 +90,11 @@ _READ_LINK: Final = Reader(struct.Struct("=4xiI4x"), 1, 3, 4, 5, 10, 18)
 """The index and flags, then IFLA_ADDRESS, IFNAME, MTU, LINK, MASTER and LINKINFO (linux/if_link.h)."""
 _READ_INFO: Final = Reader(_NO_HEADER, 1, 2, 4, 5)
 """IFLA_INFO_KIND, DATA, SLAVE_KIND and SLAVE_DATA."""
-_READ_PORT: Final = Reader(_NO_HEADER, 33, 39)
-"""IFLA_BRPORT_ISOLATED and LOCKED."""
-_READ_VXLAN: Final = Reader(_NO_HEADER, 1, 4, 7, 15, 17, 18, 19)
-"""IFLA_VXLAN_ID, LOCAL, LEARNING, PORT, LOCAL6, UDP_CSUM and UDP_ZERO_CSUM6_TX."""
+_READ_PORT: Final = Reader(_NO_HEADER, 8, 9, 33, 39)
+"""IFLA_BRPORT_LEARNING, UNICAST_FLOOD, ISOLATED and LOCKED."""
+_SNOOPING: Final = 23
+_READ_VXLAN: Final = Reader(_NO_HEADER, 1, 4, 7, 11, 15, 17, 18, 19)
+"""IFLA_VXLAN_ID, LOCAL, LEARNING, PROXY, PORT, LOCAL6, UDP_CSUM and UDP_ZERO_CSUM6_TX."""
 _READ_ADDRESS: Final = Reader(struct.Struct("=BBxBi"), 1, 2)
 """The family, prefix length, scope and link index, then IFA_ADDRESS and LOCAL."""
 _ROUTE_HEADER: Final = struct.Struct("=BB2xBBxB4x")
@@ -118,6 +124,9 @@ class Link:
     learning: bool = False
     locked: bool = False
     isolated: bool = False
+    learns_or_floods: bool = False
+    proxy: bool = False
+    snooping: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +182,11 @@ def new_bridge(name: str, mtu: int, mac: str = "") -> Message:
     if mac:
         bridge["attrs"] += _attributes("IFLA_", ADDRESS=mac)
     return _message(NEW_LINK, bridge, CREATE | EXCL)
+
+
+def stop_snooping(index: int) -> Message:
+    info = _info("bridge", _nested("IFLA_BR_", MCAST_SNOOPING=0))
+    return _message(NEW_LINK, _link_message(index, LINKINFO=info))
 
 
 def new_vxlan(
@@ -304,6 +318,15 @@ def new_default_route(index: int, gateway: str) -> Message:
     return _route(family_of(gateway), flags=_ON_LINK, attrs={"GATEWAY": gateway, "OIF": index})
 
 
+def new_prefix_route(index: int, address: str) -> Message:
+    """Return the message that restores the route to an address's subnet, as the kernel creates it."""
+    own = ip_interface(address)
+    attrs: dict[str, Any] = {"DST": str(own.network.network_address), "OIF": index}
+    attrs |= {"PREFSRC": str(own.ip)} if own.version == 4 else {"PRIORITY": _PREFIX_METRIC}
+    length = own.network.prefixlen
+    return _route(family_of(address), dst_len=length, proto=_BY_KERNEL, scope=_SCOPE_LINK, attrs=attrs)
+
+
 def _route(family: int, attrs: dict[str, Any], **fields: int) -> Message:
     message = rtmsg()
     message.update(
@@ -393,7 +416,7 @@ def _link(body: bytes) -> Link:
     """Decode a link. Cached, because without statistics its description rarely changes."""
     index, flags, mac, name, mtu, peer, master, info = _READ_LINK(memoryview(body))
     kind, data, master_kind, port = _READ_INFO(info)
-    isolated, locked = _READ_PORT(port) if _text(master_kind) == "bridge" else (b"", b"")
+    learns, floods, isolated, locked = _READ_PORT(port) if _text(master_kind) == "bridge" else (b"",) * 4
     return Link(
         index=index,
         name=_text(name),
@@ -405,29 +428,32 @@ def _link(body: bytes) -> Link:
         peer=_number(peer),
         locked=any(locked),
         isolated=any(isolated),
+        learns_or_floods=any(learns + floods),
+        snooping=_text(kind) == "bridge" and any(nl.attributes(memoryview(data)).get(_SNOOPING, b"")),
         **_vxlan(data) if _text(kind) == "vxlan" else {},
     )
 
 
 def _vxlan(data: bytes) -> dict[str, Any]:
     """Return the VXLAN fields of a `Link`. IPv4 and IPv6 have separate checksum options."""
-    vni, local, learning, port, local_v6, checksum, no_checksum_v6 = _READ_VXLAN(memoryview(data))
+    vni, local, learning, proxy, port, local_v6, checksum, no_checksum_v6 = _READ_VXLAN(memoryview(data))
     return {
         "vni": _number(vni),
         "local": _ip(local_v6 or local),
         "port": int.from_bytes(port, "big"),
         "checksum": not any(no_checksum_v6) if local_v6 else any(checksum),
         "learning": any(learning),
+        "proxy": any(proxy),
     }
 
 
-def list_addresses(netlink: Netlink, only_family: int = 0) -> list[Address]:
-    """Return the addresses of one IP version, or of both, as CIDRs, except link-local ones."""
+def list_addresses(netlink: Netlink, only_family: int = 0, *, link_local: bool = False) -> list[Address]:
+    """Return the addresses of one IP version, or of both, as CIDRs: the `link_local` ones, or the others."""
     found = map(_READ_ADDRESS, netlink.dump(GET_ADDRESS, bytes([only_family]) + bytes(7)))
     return [
         Address(index, f"{_ip(local or address)}/{length}")
         for family, length, scope, index, address, local in found
-        if family in (AF_INET, AF_INET6) and (local or address) and scope != _SCOPE_LINK
+        if family in (AF_INET, AF_INET6) and (local or address) and (scope == _SCOPE_LINK) == link_local
     ]
 
 
@@ -440,3 +466,24 @@ def list_routes(netlink: Netlink) -> list[Route]:
         for _, length, table, protocol, kind, to, link, gateway in found
         if (table, protocol, kind) == (_TABLE_MAIN, _BY_BOOT, _UNICAST) and bool(to) != bool(gateway)
     ]
+
+
+def list_prefix_routes(netlink: Netlink) -> set[tuple[int, str]]:
+    """Return the link and subnet of each route that comes with an address, or of `new_neighbours_route`."""
+    requests = (_ROUTE_HEADER.pack(family, 0, 0, _BY_KERNEL, _UNICAST) for family in (AF_INET, AF_INET6))
+    found = (_READ_ROUTE(body) for request in requests for body in netlink.dump(GET_ROUTE, request))
+    return {
+        (_number(link), f"{_ip(to)}/{length}")
+        for _, length, table, _, _, to, link, gateway in found
+        if table == _TABLE_MAIN and not gateway
+    }
+
+
+def link_towards(netlink: Netlink, address: str) -> Link | None:
+    """Return the link that the route to an IPv4 address uses, or None if there is no route."""
+    request = _ROUTE_HEADER.pack(AF_INET, 32, 0, 0, 0) + attribute(_ROUTE_TO, packed(address))
+    try:
+        (answer,) = netlink.ask(GET_ROUTE, request)
+    except NetlinkError:
+        return None
+    return link_at(netlink, nl.number(nl.attributes(answer[_ROUTE_HEADER.size :]), _ROUTE_LINK))

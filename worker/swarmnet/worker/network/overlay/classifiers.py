@@ -13,11 +13,12 @@ import struct
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import IntEnum
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import Final, NamedTuple
 
 from swarmnet.core.network.datapath import ebpf, frames
 from swarmnet.host.system import bpf
+from swarmnet.worker.network.datapath.settings import Setting
 from swarmnet.worker.network.netlink.netlink import (
     CREATE,
     EXCL,
@@ -120,18 +121,30 @@ def port_is_guarded(netlink: Netlink, index: int, direction: Direction, guard: G
 
     A previous release's filter is replaced in place, so that an upgrade does not disconnect containers.
     """
-    for handle, options in _programs_with_handles(netlink, index, direction):
-        installed = bytes(options[_OPS] if _OPS in options else options.get(_TAG, b""))
+    for handle, installed in programs(netlink, index, direction).items():
         if installed and _is_current(installed, guard):
             return True
         legacy = {frames.program(legacy=True), bpf.tag(ebpf.legacy_program())}
-        is_managed = _OPS in options or bytes(options.get(NAME, b"")) == b"swarmnet\0"
-        if installed and (
-            installed in legacy or (guard.host and is_managed)
-        ):  # egress filters differ by sandbox
+        if installed and installed in legacy:
             guard_port(netlink, index, direction, guard, replaced=handle)
             return True
     return False
+
+
+def guard_setting(netlink: Netlink, index: int, guard: Guard) -> Setting:
+    """Return the port filter for the frames that a link receives from its sandbox."""
+    found = programs(netlink, index, Direction.IN)
+    is_right = any(each and _is_current(each, guard) for each in found.values())
+    put = partial(guard_port, netlink, index, Direction.IN, guard, min(found, default=0))
+    return Setting("port filter", True, is_right, put)
+
+
+def programs(netlink: Netlink, index: int, direction: Direction) -> dict[int, bytes]:
+    """Return the classic bytecode or the eBPF tag of a link's guard and first program, by handle."""
+    return {
+        handle: bytes(options[_OPS] if _OPS in options else options.get(_TAG, b""))
+        for handle, options in _programs_with_handles(netlink, index, direction)
+    }
 
 
 def _is_current(installed: bytes, guard: Guard) -> bool:
@@ -186,9 +199,9 @@ def put_first(netlink: Netlink, index: int, direction: Direction, program: bytes
     _attach(netlink, index, place, options, CREATE | REPLACE)
 
 
-def has_first(netlink: Netlink, index: int, direction: Direction) -> bool:
-    """Report whether `put_first` has installed a program on a link."""
-    return any(handle == _FIRST_HANDLE for handle, _ in _programs_with_handles(netlink, index, direction))
+def read_first(netlink: Netlink, index: int, direction: Direction) -> bytes:
+    """Return the bytecode or tag of the program that `put_first` installed on a link, or b""."""
+    return programs(netlink, index, direction).get(_FIRST_HANDLE, b"")
 
 
 def read_filter(netlink: Netlink, index: int, direction: Direction) -> bytes:

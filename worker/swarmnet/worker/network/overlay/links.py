@@ -15,9 +15,10 @@ from __future__ import annotations
 import errno
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
 from itertools import chain
 from typing import Final
 
@@ -25,7 +26,9 @@ import structlog
 
 from swarmnet.core.network.datapath.egress import EGRESS, Gateway, blocked_subnets
 from swarmnet.core.network.datapath.interface import Interface, neighbour_subnets, on_link
-from swarmnet.core.network.datapath.layout import VXLAN, Forward, NetworkLinks
+from swarmnet.core.network.datapath.layout import VXLAN, Forward, Layout, NetworkLinks
+from swarmnet.core.text.cidr import subnet_of
+from swarmnet.worker.network.datapath.settings import Setting, sysctls
 from swarmnet.worker.network.nat import egress
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
@@ -35,18 +38,25 @@ from swarmnet.worker.network.overlay.classifiers import (
     Direction,
     Guard,
     guard_port,
+    guard_setting,
     port_is_guarded,
     put_filter,
     read_filter,
 )
 from swarmnet.worker.network.overlay.namespaces import Namespaces
-from swarmnet.worker.network.overlay.neighbours import limit_neighbours
+from swarmnet.worker.network.overlay.neighbours import limit_neighbours, quota_settings
 
 log = structlog.get_logger()
 
 NETWORK_PREFIX: Final = "sn-"
 SANDBOX_PREFIX: Final = "t-"
 BRIDGE: Final = "br0"
+_NETWORK_SYSCTLS: Final = {
+    **{f"bridge/bridge-nf-call-{family}tables": 0 for family in ("ip", "ip6", "arp")},
+    f"ipv6/conf/{VXLAN}/accept_ra": 0,
+    f"ipv6/conf/{VXLAN}/addr_gen_mode": 1,
+    f"ipv6/conf/{VXLAN}/disable_ipv6": 0,
+}
 _NO_LOCKED_PORTS: Final = "this kernel cannot lock a bridge's ports to addresses; Linux 5.18 and later can"
 
 
@@ -65,13 +75,16 @@ class Port:
 class NetworkState:
     """A network as read from the kernel. `links` is None unless its bridge and VXLAN device work.
 
-    `ports` holds the correctly configured ports, by sandbox name.
+    `ports` holds the correctly configured ports, by sandbox name. `present` holds all links, and `macs` their
+    static forwarding entries, except those of `forwards`.
     """
 
     links: NetworkLinks | None
     forwards: dict[str, Forward]
     ports: dict[str, Port]
     filters: dict[str, bytes] = field(default_factory=dict)
+    present: Mapping[str, rt.Link] = field(default_factory=dict)
+    macs: Sequence[entries.Neighbour] = ()
 
 
 class Links:
@@ -237,8 +250,7 @@ class Links:
             ipv6 = [link for link, each in named.items() if any(":" in a for a in each.addresses)]
             self._namespaces.enable_ipv6(name, ipv6)
             narrow = not self._namespaces.is_adopted(name)
-            subnets = (on_link(each.addresses, each.routes, narrow=narrow) for each in interfaces)
-            limit_neighbours(self._namespaces, name, chain.from_iterable(subnets))
+            limit_neighbours(self._namespaces, name, _on_link(tuple(interfaces), narrow=narrow))
             self._address(netlink, named, narrow=narrow)
             wait_for_carriers(name, self._links_of(name, named, ipv6))
         finally:
@@ -338,7 +350,6 @@ class Links:
         return [name for name in self._namespaces.names() if name.startswith(prefix)]
 
     def read_network(self, name: str) -> NetworkState:
-        self._namespaces.bypass_netfilter(name)  # br_netfilter may have been loaded since
         state = self._namespaces.cached(name, _read_network, neighbours=True)
         # Copied, because the data path updates these as it programs the kernel.
         return replace(state, forwards=dict(state.forwards), filters=dict(state.filters))
@@ -346,6 +357,7 @@ class Links:
     def read_ahead(self, sandbox: str) -> None:
         """Cache a sandbox's links, addresses and routes for `read_sandbox`."""
         self._namespaces.cached(sandbox, _read_namespace)
+        self._namespaces.cached(sandbox, rt.list_prefix_routes)
 
     def read_sandbox(self, name: str, networks: dict[str, NetworkState]) -> tuple[Interface, ...]:
         """Return a sandbox's interfaces in order, up to the first one that is incomplete."""
@@ -356,10 +368,6 @@ class Links:
             network = next((key for key, state in networks.items() if _joined(state, name, link)), None)
             if network is None or link.index not in addresses:
                 break
-            if network == EGRESS and not self._has_egress_filter(
-                networks[EGRESS].ports[name], interfaces, link.mac
-            ):
-                break
             own_routes = [each for each in routes if each.index == link.index]
             subnets = tuple(sorted(each.to for each in own_routes if each.to))
             gateways = tuple(each.gateway for each in own_routes if each.gateway)
@@ -368,31 +376,122 @@ class Links:
             )
         return tuple(interfaces)
 
-    def _has_egress_filter(self, port: Port, others: Sequence[Interface], mac: str) -> bool:
-        guard = Guard(blocked_subnets(others), mac, port.bridge)
-        return port_is_guarded(self._underlay, port.index, Direction.IN, guard)
+    # Settings
+
+    def network_settings(self, name: str, layout: Layout) -> Iterator[Setting]:
+        """Yield the options of a network's bridge and ports, its stray MACs, and its sysctls."""
+        state = self._namespaces.cached(name, _read_network, neighbours=True)
+        if state.links is None:
+            return
+        netlink, mtu, vxlan = self._at(name), layout.networks[name].mtu, state.present[VXLAN]
+        yield from _port_settings(netlink, vxlan, mtu, isolated=False)
+        yield Setting("port lock", True, vxlan.locked, _sender(netlink, rt.set_port, vxlan.index))
+        owners = {vxlan.index: {vxlan.mac}}
+        for port, interface in _attached(name, layout, state.present):
+            isolated = port.name in layout.filters.get(name, ())
+            owners[port.index] = {port.mac, interface.mac}  # the bridge adds the port's own MAC
+            guard = Guard(owner=interface.mac)
+            is_bound = port.locked or port_is_guarded(netlink, port.index, Direction.IN, guard)
+            yield Setting("port lock", True, is_bound, partial(_bind, netlink, port, guard))
+            yield from _port_settings(netlink, port, mtu, isolated=isolated)
+        strays = {e._replace(ip="") for e in state.macs if e.link in owners and e.mac not in owners[e.link]}
+        yield Setting(
+            "forwarding table", set(), strays, lambda: netlink.execute(*map(entries.delete_mac, strays))
+        )
+        yield from _bridge_settings(netlink, state.present[BRIDGE], mtu)
+        with self._namespaces.entered(name):
+            yield from sysctls(_NETWORK_SYSCTLS)
+
+    def egress_settings(self, layout: Layout, address: str) -> Iterator[Setting]:
+        """Yield the options, filters and routes of the egress bridge. `address` is the data-path address."""
+        netlink = self._underlay
+        if layout.egress is None or EGRESS not in (present := rt.list_links(netlink)):
+            return
+        for port, interface in _attached(EGRESS, layout, present):
+            others = layout.sandboxes[port.name][:-1]
+            yield guard_setting(
+                netlink, port.index, Guard(blocked_subnets(others), interface.mac, port.master)
+            )
+            yield from _port_settings(netlink, port, interface.mtu, isolated=True)
+        yield from _bridge_settings(netlink, present[EGRESS], layout.egress.mtu)
+        yield from egress.settings(netlink, layout.egress, self._with_address(address))
+
+    def sandbox_settings(self, name: str, interfaces: tuple[Interface, ...]) -> Iterator[Setting]:
+        """Yield a sandbox's loopback link, the routes to its own subnets, and its neighbour quota."""
+        present, _, _ = self._namespaces.cached(name, _read_namespace)
+        routes = self._namespaces.cached(name, rt.list_prefix_routes)
+        narrow = not self._namespaces.is_adopted(name)
+
+        def send(encode: Callable[..., Message], *arguments: object) -> None:
+            self._namespaces.netlink(name).execute(encode(*arguments))
+            self._namespaces.release(name)
+
+        if (loopback := present.get("lo")) is not None:
+            yield Setting("loopback link", True, loopback.up, partial(send, rt.set_up, loopback.index))
+        for link, interface in self._named(name, interfaces).items():
+            for address in interface.addresses if link in present else ():
+                index, subnet = present[link].index, subnet_of(address)
+                if subnet == address or (index, subnet) in routes:  # a single address has no route
+                    continue
+                parts = neighbour_subnets(address, interface.addresses, interface.routes) if narrow else ()
+                for part in parts:
+                    add = partial(send, rt.new_neighbours_route, index, part)
+                    yield Setting("route", True, (index, part) in routes, add)
+                if not parts:
+                    yield Setting("route", True, False, partial(send, rt.new_prefix_route, index, address))
+        yield from quota_settings(self._namespaces, name, _on_link(interfaces, narrow=narrow))
+
+
+@lru_cache(4096)
+def _on_link(interfaces: tuple[Interface, ...], *, narrow: bool) -> tuple[str, ...]:
+    return tuple(chain.from_iterable(on_link(e.addresses, e.routes, narrow=narrow) for e in interfaces))
+
+
+def _attached(
+    network: str, layout: Layout, present: Mapping[str, rt.Link]
+) -> Iterator[tuple[rt.Link, Interface]]:
+    """Yield the bridge port and the interface of each sandbox on a network."""
+    for name, port in present.items():
+        yield from ((port, each) for each in layout.sandboxes.get(name, ()) if each.network == network)
+
+
+def _sender(netlink: Netlink, encode: Callable[..., Message], *arguments: object) -> Callable[[], None]:
+    return lambda: netlink.execute(encode(*arguments))
+
+
+def _bridge_settings(netlink: Netlink, bridge: rt.Link, mtu: int) -> Iterator[Setting]:
+    yield Setting("bridge MTU", mtu, bridge.mtu, _sender(netlink, rt.set_mtu, bridge.index, mtu))
+    yield Setting("bridge options", False, bridge.snooping, _sender(netlink, rt.stop_snooping, bridge.index))
+
+
+def _port_settings(netlink: Netlink, port: rt.Link, mtu: int, *, isolated: bool) -> Iterator[Setting]:
+    yield Setting(
+        "port options",
+        (mtu, isolated, False),
+        (port.mtu, port.isolated, port.learns_or_floods),
+        lambda: netlink.execute(rt.set_mtu(port.index, mtu), rt.set_port(port.index, isolated=isolated)),
+    )
 
 
 def _read_network(netlink: Netlink) -> NetworkState:
-    """Return the state of a network's namespace, after locking any port that accepts all MACs."""
     present = rt.list_links(netlink)
     bridge, vxlan = present.get(BRIDGE), present.get(VXLAN)
     macs = entries.list_macs(netlink)
-    whole = bridge and vxlan and bridge.up and vxlan.up and vxlan.master == bridge.index
+    whole = bridge and vxlan and bridge.up and vxlan.up and vxlan.proxy and vxlan.master == bridge.index
     if not (bridge and vxlan and whole):
         return NetworkState(None, {}, {})
     links = NetworkLinks(vxlan.vni, vxlan.port, vxlan.local, vxlan.mtu, vxlan.checksum, vxlan.learning)
-    if not vxlan.locked:  # another program unlocked it, or the kernel cannot lock ports
-        netlink.execute(rt.set_port(vxlan.index))
     at_ports = _macs_at_ports(macs)
     ports = {
         sandbox: port
         for sandbox, port in _ports(present, bridge, at_ports).items()
-        if _is_guarded(netlink, port, vxlan) and _is_bound(netlink, port, present[sandbox])
+        if _is_guarded(netlink, port, vxlan)
     }
     vteps = {each.mac: each.ip for each in macs if each.link == vxlan.index and not each.master and each.ip}
     forwards = _forwards(entries.list_arp(netlink), vteps, at_ports[vxlan.index], vxlan.index)
-    return NetworkState(links, forwards, ports, _read_ingress_filters(netlink, present))
+    remote = {(vxlan.index, each.mac) for each in forwards.values()}
+    others = [e for e in macs if e.static and (e.master or e.ip) and (e.link, e.mac) not in remote]
+    return NetworkState(links, forwards, ports, _read_ingress_filters(netlink, present), present, others)
 
 
 def _read_namespace(netlink: Netlink) -> tuple[dict[str, rt.Link], dict[int, list[str]], list[rt.Route]]:
@@ -427,18 +526,12 @@ def _is_guarded(netlink: Netlink, port: Port, vxlan: rt.Link) -> bool:
     )
 
 
-def _is_bound(netlink: Netlink, port: Port, link: rt.Link) -> bool:
-    """Report whether a bridge port accepts only its sandbox's MAC, after trying to repair it if not."""
-    owners = port.macs - {link.mac}  # the bridge adds the port's own MAC
-    if link.locked or len(owners) != 1:
-        return link.locked
-    guard = Guard(owner=min(owners))
-    if not port_is_guarded(netlink, port.index, Direction.IN, guard):
-        netlink.execute(rt.set_port(port.index))
-        if not _link(netlink, link.name).locked:
-            guard_port(netlink, port.index, Direction.IN, guard)
-        log.warning("restricted a container's port that accepted any MAC", task=link.name)
-    return True
+def _bind(netlink: Netlink, port: rt.Link, guard: Guard) -> None:
+    """Make a bridge port accept only its sandbox's MAC: by locking it, or else with the filter `guard`."""
+    netlink.execute(rt.set_port(port.index, isolated=port.isolated))
+    if not _link(netlink, port.name).locked:
+        guard_port(netlink, port.index, Direction.IN, guard)
+    log.warning("restricted a container's port that accepted any MAC", task=port.name)
 
 
 def _ports(present: Mapping[str, rt.Link], bridge: rt.Link, macs: Mapping[int, set[str]]) -> dict[str, Port]:

@@ -6,8 +6,8 @@ and no other container could then reach a new neighbour.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from functools import cache
+from collections.abc import Iterator
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +15,8 @@ import structlog
 
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.core.network.firewall.quotas import neighbour_quota
-from swarmnet.worker.network.firewall import libnftables
+from swarmnet.worker.network.datapath.settings import Setting
+from swarmnet.worker.network.firewall import libnftables, tables
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 log = structlog.get_logger()
@@ -32,14 +33,47 @@ def table_size(version: int) -> int:
     return int(path.read_text()) if path.exists() else _MINIMUMS[0][1]
 
 
-def limit_neighbours(namespaces: Namespaces, sandbox: str, subnets: Iterable[str]) -> None:
+def limit_neighbours(namespaces: Namespaces, sandbox: str, subnets: tuple[str, ...]) -> None:
     """Install a neighbour quota in a sandbox if its on-link `subnets` are large enough to need one."""
-    if rules := neighbour_quota(list(subnets), {each: table_size(each) for each in (4, 6)}):
+    if commands := _quota(subnets, table_size(4), table_size(6)):
         try:
             with namespaces.entered(sandbox):
-                libnftables.run(transaction(rules))
+                libnftables.run(commands)
         except OSError as error:
             _warn_no_quota(str(error))
+
+
+def quota_settings(namespaces: Namespaces, sandbox: str, subnets: tuple[str, ...]) -> Iterator[Setting]:
+    """Yield what `limit_neighbours` installs."""
+    commands = _quota(subnets, table_size(4), table_size(6))
+    if commands and (wanted := _expected(commands)):
+        with namespaces.entered(sandbox):
+            differing = tables.differences(wanted, tables.read_here(min(wanted).table.encode()))
+            yield Setting("neighbour quota", [], differing, partial(libnftables.run, commands))
+
+
+@lru_cache(4096)
+def _quota(subnets: tuple[str, ...], size_v4: int, size_v6: int) -> str:
+    rules = neighbour_quota(subnets, {4: size_v4, 6: size_v6})
+    return transaction(rules) if rules else ""
+
+
+@lru_cache(256)
+def _expected(commands: str) -> tables.Content:
+    try:
+        return tables.expected(lambda _: libnftables.run(commands))
+    except OSError as error:
+        _warn_no_quota(str(error))
+        return {}
+
+
+def limit_settings(sysctl: Path = SYSCTL) -> Iterator[Setting]:
+    """Yield what `raise_neighbour_limits` sets."""
+    for version in ("ipv4", "ipv6"):
+        for name, minimum in _MINIMUMS:
+            if (path := sysctl / version / "neigh/default" / name).exists():
+                found, raise_all = int(path.read_text()), partial(raise_neighbour_limits, sysctl)
+                yield Setting("neighbour table limit", max(found, minimum), found, raise_all)
 
 
 @cache

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cache
@@ -20,8 +20,8 @@ from swarmnet.core.network.enforcement import ruleset
 from swarmnet.core.network.enforcement.table import PolicyTable
 from swarmnet.core.network.policy import NODE_NEEDS, Mode
 from swarmnet.worker.network.firewall import libnftables
+from swarmnet.worker.network.firewall.tables import Tables
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
-from swarmnet.worker.network.netlink.nft_sets import generation
 from swarmnet.worker.network.overlay.namespaces import Namespaces, in_temporary_namespace
 from swarmnet.worker.network.policy import flows
 
@@ -45,19 +45,23 @@ def can_enforce() -> bool:
 
 @dataclass(slots=True)
 class _Installed:
-    """A network's table, with a socket in its namespace and the generation after this worker's last write."""
+    """A network's table, with a socket in its namespace."""
 
     table: PolicyTable
     netlink: Netlink
     inode: int
-    generation: bytes = b""
+    in_kernel: Tables
     skipped: int = 0
 
 
 class Enforcer:
-    """The only writer of policy tables. A network without a policy has none."""
+    """The only writer of policy tables. A network without a policy has none.
 
-    def __init__(self, namespaces: Namespaces) -> None:
+    `on_drift` is called with the name of a network whose table another program has changed.
+    """
+
+    def __init__(self, namespaces: Namespaces, on_drift: Callable[[str], None]) -> None:
+        self._on_drift = on_drift
         self._namespaces = namespaces
         self._installed: dict[str, _Installed] = {}
         self._without_table: set[str] = set()
@@ -82,23 +86,20 @@ class Enforcer:
             except OSError as error:
                 self._forget(network.id)
                 self._failures[network_name(network.id)] = f"network policy: {error.strerror or error}"
+            except BaseException:
+                self._forget(network.id)  # the table's contents are unknown
+                raise
         return self._failures
 
-    def check(self) -> list[str]:
-        """Trim full flow sets, and return the IDs of networks whose table another program may have changed.
-
-        The next `update` reinstalls those.
-        """
-        drifted = [id_ for id_ in self._installed if not self._is_intact(id_)]
-        for id_ in drifted:
-            self._forget(id_)
-        for each in self._installed.values():
-            if (skipped := flows.read_counters(each.netlink)[ruleset.SKIPPED]) != each.skipped:
-                with suppress(OSError):  # a flow expired meanwhile; the next check tries again
+    def trim_flows(self) -> None:
+        """Make room in the flow sets that are full."""
+        for id_, each in self._installed.items():
+            with suppress(OSError):  # a flow expired meanwhile; the next call tries again
+                skipped = flows.read_counters(each.netlink).get(ruleset.SKIPPED, 0)
+                if skipped != each.skipped and self._matches(id_):
                     flows.make_room(each.netlink)
                     each.skipped = skipped
-                each.generation = generation(each.netlink)
-        return drifted
+                    each.in_kernel.mark_correct()
 
     def flows(self, network_id: str) -> NodeFlows:
         """Return a network's recorded flows. Raise FailedPrecondition if its table could not be installed."""
@@ -119,10 +120,12 @@ class Enforcer:
 
     def _enforce(self, network: DesiredNetwork, desired: Desired, wanted: Layout, actual: Layout) -> None:
         name, state = network_name(network.id), (network, desired.sandboxes, wanted, actual)
-        if network.id not in self._installed or not self._is_intact(network.id):
+        if network.id in self._installed and not self._matches(network.id):
+            self._on_drift(name)
+            self._forget(network.id)
+        if is_new := network.id not in self._installed:
             self._open(network.id)
         installed = self._installed[network.id]
-        expected, installed.generation = installed.generation, b""  # stays unknown if this is interrupted
         if commands := installed.table.update(*state):
             with self._namespaces.entered(name):
                 try:
@@ -133,20 +136,24 @@ class Enforcer:
                     )
                     installed.table = PolicyTable()
                     _run((*ruleset.REMOVE, *installed.table.update(*state)))
-        installed.generation = generation(installed.netlink) if commands else expected
+            if is_new:
+                installed.in_kernel.remove_stray_chains()
+            installed.in_kernel.mark_correct()
 
     def _open(self, network_id: str) -> None:
         self._forget(network_id)
         self._namespaces.create(name := network_name(network_id))
         with self._namespaces.entered(name):
             table, inode = PolicyTable(_set_names()), self._namespaces.path(name).stat().st_ino
-            self._installed[network_id] = _Installed(table, Netlink(NETLINK_NETFILTER), inode)
+            netlink = Netlink(NETLINK_NETFILTER)
+            self._installed[network_id] = _Installed(table, netlink, inode, Tables(netlink))
 
-    def _is_intact(self, network_id: str) -> bool:
+    def _matches(self, network_id: str) -> bool:
         installed = self._installed[network_id]
-        with suppress(FileNotFoundError):
+        with suppress(OSError):  # reinstalling reports a lasting error
             inode = self._namespaces.path(network_name(network_id)).stat().st_ino
-            return (inode, generation(installed.netlink)) == (installed.inode, installed.generation)
+            copy = installed.table.copy_commands
+            return inode == installed.inode and installed.in_kernel.match(lambda _: _run(copy()))
         return False
 
     def _remove(self, network_id: str) -> None:

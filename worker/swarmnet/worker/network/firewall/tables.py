@@ -1,0 +1,168 @@
+"""Comparison of nftables tables by content (linux/netfilter/nf_tables.h).
+
+Only nft and the kernel know how a rule is encoded. So the expected content is found by installing the rules
+in an empty namespace, and reading both copies in the same way.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final, NamedTuple
+
+from swarmnet.worker.network.netlink import nft_sets
+from swarmnet.worker.network.netlink.netlink import (
+    NETLINK_NETFILTER,
+    Message,
+    Netlink,
+    attributes,
+    string,
+    text,
+    walk,
+)
+from swarmnet.worker.network.overlay.namespaces import in_temporary_namespace
+
+OWN: Final = b"swarmnet"
+"""The text in the name of every swarmnet table and in the comment of every swarmnet iptables rule."""
+_TABLES, _CHAINS, _DELETE_CHAIN, _RULES, _SETS, _OBJECTS = (10 << 8 | each for each in (1, 4, 5, 7, 10, 19))
+_TABLE, _NAME, _TABLE_FLAGS = 1, 2, 2
+_CHAIN_NAME, _HOOK, _POLICY, _CHAIN_TYPE = 3, 4, 5, 7
+_RULE_CHAIN, _EXPRESSIONS, _EXPRESSION_NAME, _EXPRESSION_DATA, _LOOKUP_SET = 2, 4, 1, 2, 1
+_SET_FLAGS, _ANONYMOUS, _DYNAMIC = 3, 0x1, 0x20
+_SET_DEFINITION: Final = (_SET_FLAGS, 4, 5, 6, 7, 11)
+"""The flags, the types and lengths of keys and values, and the timeout."""
+_OBJECT_TYPE, _OBJECT_DATA = 3, 4
+_COUNTER, _DROP = (1).to_bytes(4, "big"), bytes(4)
+_closing: Final = ThreadPoolExecutor(1, thread_name_prefix="netfilter-closing")
+"""Closing a socket blocks until the kernel has freed all deleted rules and elements."""
+
+
+class Key(NamedTuple):
+    """The identity of an nftables object. `kind` is the request that lists it."""
+
+    family: int
+    table: str
+    kind: int
+    name: str = ""
+
+
+Content = dict[Key, list[object]]
+
+
+class Tables:
+    """The tables that one writer has installed in the namespace of a netfilter socket."""
+
+    def __init__(self, netlink: Netlink) -> None:
+        self._netlink = netlink
+        self._generation = -1
+        """The nftables generation at which the tables are known to be right."""
+
+    def match(self, install: Callable[[Netlink], None]) -> bool:
+        """Report whether the tables are what `install` creates. Read nothing unless another program wrote."""
+        generation = self._current()
+        if generation != self._generation and differences(expected(install), read(self._netlink)):
+            return False
+        self._generation = generation
+        return True
+
+    def count_write(self) -> None:
+        """Note one transaction of the writer. Another program's earlier change is still found."""
+        self._generation += 1
+
+    def mark_correct(self) -> None:
+        self._generation = self._current()
+
+    def remove_stray_chains(self) -> None:
+        """Delete the empty chains that drop all packets, which reinstalling the rules leaves in place."""
+        for family, table, found in _list(self._netlink, _CHAINS):
+            if _DROP in _values(found, _POLICY) and table.startswith(OWN.decode()):
+                place, name = struct.pack("=B3x", family) + text(_TABLE, table), string(found, _CHAIN_NAME)
+                if not self._netlink.dump(_RULES, place + text(_RULE_CHAIN, name)):
+                    nft_sets.commit(self._netlink, [Message(_DELETE_CHAIN, place + text(_CHAIN_NAME, name))])
+
+    def _current(self) -> int:
+        return int.from_bytes(nft_sets.generation(self._netlink), "big")
+
+
+def expected(install: Callable[[Netlink], None]) -> Content:
+    """Return what `install` creates in an empty namespace. It is called there, with a netfilter socket."""
+    with in_temporary_namespace():
+        netlink = Netlink(NETLINK_NETFILTER)
+        try:
+            install(netlink)
+            return read(netlink)
+        finally:
+            close_later(netlink)
+
+
+def differences(wanted: Content, found: Content) -> list[Key]:
+    """Return the wanted objects that differ, and further objects in their tables that affect packets."""
+    tables = {key[:2] for key in wanted}
+    further = (key for key in found if key not in wanted and key[:2] in tables)
+    return [
+        *(key for key, value in wanted.items() if found.get(key) != value),
+        *(key for key in further if key.kind == _RULES or (key.kind == _CHAINS and _DROP in found[key])),
+    ]
+
+
+def read(netlink: Netlink, only: bytes = OWN) -> Content:
+    """Return the objects whose description contains `only`, without handles and what packets change."""
+    content: Content = {}
+    anonymous: Content = {}
+    for family, table, found in _list(netlink, _TABLES, only):
+        content[Key(family, table, _TABLES)] = _values(found, _TABLE_FLAGS)
+    for family, table, found in _list(netlink, _CHAINS, only):
+        key = Key(family, table, _CHAINS, string(found, _CHAIN_NAME))
+        content[key] = _values(found, _HOOK, _POLICY, _CHAIN_TYPE)
+    for family, table, found in _list(netlink, _OBJECTS, only):
+        key = Key(family, table, _OBJECTS, string(found, _NAME))
+        content[key] = [] if found[_OBJECT_TYPE] == _COUNTER else _values(found, _OBJECT_DATA)
+    for family, table, found in _list(netlink, _SETS, only):
+        key = Key(family, table, _SETS, string(found, _NAME))
+        flags = int.from_bytes(found.get(_SET_FLAGS, b""), "big")
+        elements = [] if flags & _DYNAMIC else nft_sets.NftSet(family, table, key.name).elements(netlink)
+        (anonymous if flags & _ANONYMOUS else content)[key] = [*_values(found, *_SET_DEFINITION), elements]
+    for family, table, found in _list(netlink, _RULES, only):
+        key = Key(family, table, _RULES, string(found, _RULE_CHAIN))
+        content.setdefault(key, []).append(list(_expressions(key, found[_EXPRESSIONS], anonymous)))
+    return content
+
+
+def read_here(only: bytes = OWN) -> Content:
+    """Call `read` in the calling thread's namespace."""
+    netlink = Netlink(NETLINK_NETFILTER)
+    try:
+        return read(netlink, only)
+    finally:
+        close_later(netlink)
+
+
+def close_later(netlink: Netlink) -> None:
+    """Close a netfilter socket without waiting for it."""
+    _closing.submit(netlink.close)
+
+
+def _expressions(chain: Key, encoded: memoryview, anonymous: Content) -> Iterator[object]:
+    """Yield a rule's expressions. An anonymous set's content replaces its name, which the kernel chose."""
+    for _, start, end in walk(encoded):
+        found = attributes(encoded[start:end])
+        yield (name := string(found, _EXPRESSION_NAME))
+        if name == "lookup":
+            fields = attributes(found[_EXPRESSION_DATA])
+            key = chain._replace(kind=_SETS, name=string(fields, _LOOKUP_SET))
+            yield anonymous.get(key, key.name), _values(fields, *sorted(fields.keys() - {_LOOKUP_SET}))
+        elif name != "counter":
+            yield _values(found, _EXPRESSION_DATA)
+
+
+def _list(netlink: Netlink, kind: int, only: bytes = OWN) -> Iterator[tuple[int, str, dict[int, memoryview]]]:
+    """Yield the family, table and attributes of each object of a kind."""
+    for body in netlink.dump(kind, bytes(4)):
+        if only in bytes(body):
+            found = attributes(body[4:])
+            yield body[0], string(found, _TABLE), found
+
+
+def _values(found: Mapping[int, memoryview], *kinds: int) -> list[object]:
+    return [bytes(found.get(kind, b"")) for kind in kinds]
