@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import shutil
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -124,3 +126,27 @@ async def test_node_shows_the_remedy_for_a_replaced_key(manager: Manager, tmp_pa
     with pytest.raises(Unauthenticated):
         await restored.reconcile()
     assert f"--accept-certificate {renewal.identity.node_id}" in await eventually(refusal)
+
+
+async def test_manager_with_an_unlisted_key_is_shown_the_remedy(manager: Manager, tmp_path: Path) -> None:
+    async def is_shown() -> bool:
+        messages = " ".join(view.node.message for view in await manager.nodes())
+        return all("--accept-certificate" in each for each in (messages, (await lost.info()).error))
+
+    async def are_listed() -> bool:
+        has_state = (await lost.info()).cluster_version > 0
+        return has_state and all(view.node.listed_keys for view in await manager.nodes())
+
+    _, lost = others = [Manager(tmp_path / name, forked=True) for name in ("second", "third")]
+    async with AsyncExitStack() as running:
+        for each in others:
+            each.folder.mkdir()
+            await each.start()
+            running.push_async_callback(each.stop)
+            await each.join((await manager.tokens()).manager, manager.bootstrap)
+        await eventually(are_listed)
+        await lost.stop()
+        shutil.rmtree(lost.folder / "state" / "certificates")
+        (lost.folder / "state" / "node-key").unlink()
+        await lost.start()
+        await eventually(is_shown)

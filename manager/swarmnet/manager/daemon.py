@@ -234,7 +234,8 @@ class Daemon:
         if self._active is not None:
             info.node_id, info.cluster_id = self._active.node_id, self._active.cluster_id
             info.manager_id = self._active.peers.leader_id()
-            info.error = self._active.blocked_reason() or _clock_error(self._active.credentials)
+            refusal = "" if info.manager_id else self._error
+            info.error = self._active.blocked_reason() or _clock_error(self._active.credentials) or refusal
             info.managers.extend(each.address for each in self._active.peers.members().values())
             info.refused.update(self._active.refused)
             state = self._active.store.state
@@ -460,7 +461,7 @@ class Daemon:
     async def _step_down(self, active: ActiveManager) -> None:
         """Wait until this node is demoted, then stop the manager and hand its identity to
         the host's worker."""
-        managers = await wait_for_demotion(active, self._settings.worker_socket)
+        managers = await wait_for_demotion(active, self._settings.worker_socket, self._set_error)
         async with self._changing:
             if self._active is not active:
                 return

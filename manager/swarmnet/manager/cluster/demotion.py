@@ -39,23 +39,28 @@ _NO_WORKER: Final = (
 )
 
 
-async def wait_for_demotion(active: ActiveManager, worker: Path) -> tuple[str, ...]:
+async def wait_for_demotion(
+    active: ActiveManager, worker: Path, report_error: Callable[[str], None]
+) -> tuple[str, ...]:
     """Wait until the leader reports that this node is a worker, and return the managers' addresses.
 
-    `worker` is the unix socket of the worker on this host.
+    `worker` is the unix socket of the worker on this host. `report_error` gets the other managers' refusal
+    of this one, or an empty string.
     """
     pause_s = _POLL_S
     while True:
         await asyncio.sleep(pause_s - _POLL_S + until_tick_s(_POLL_S))
         pause_s = _POLL_S
         if not _may_be_demoted(active):
+            report_error("")
             continue
         others = [each.address for id_, each in active.peers.members().items() if id_ != active.node_id]
         try:
             answer = await _get_role(active.credentials, others)
-        except Unauthenticated:  # the node was removed, or its worker has already registered
+        except Unauthenticated as error:  # removed, not listed, or its worker has already registered
             if await _is_taken_over(worker, active.node_id):
                 return tuple(others)
+            report_error(f"{error.message}. {error.hint}")
             pause_s = _REMOVED_S
         except SwarmnetError as error:
             log.debug("failed to get this node's role", error=error.message)
