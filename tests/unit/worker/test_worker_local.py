@@ -217,7 +217,7 @@ async def test_permanent_refusal_is_returned_by_join(host: Host, manager: StandI
         async with refused(InvalidArgument, reason):
             await call
         state = await info(stub)
-        assert (state.state, state.error) == ("pending", reason)
+        assert (state.state, state.error) == ("pending", f"{reason}. Use --data-path-addr.")
 
     async def accept() -> None:
         while True:  # the first streams may be the previous worker's retries
