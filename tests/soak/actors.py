@@ -16,6 +16,7 @@ from tests.soak.judge import Outages, settled
 from tests.soak.state_cache import StateCache
 
 from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.lab.instance import Host, Lab
 from swarmnet.client.blocking import BlockingClient
 from swarmnet.client.control import BlockingCall
@@ -23,6 +24,7 @@ from swarmnet.core.errors import DeadlineExceeded, InUse, NotFound, OutcomeUnkno
 
 TIMEOUT_S: Final = 60.0
 _RETRY_S: Final = 0.25
+_PAUSED: Final = (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_PAUSED)
 _TRANSIENT_ERRORS: Final = (Unavailable, OutcomeUnknown, DeadlineExceeded)
 
 RequestT = TypeVar("RequestT", bound=Message)
@@ -47,6 +49,8 @@ class Context:
     stopping: threading.Event = field(default_factory=threading.Event)
     disruption_lock: threading.Lock = field(default_factory=threading.Lock)
     """Held while a worker is killed or a host is disconnected, and while requests must not fail."""
+    extra_rotations: int = 0
+    """The number of rotations of all keys that faults have requested."""
 
     @property
     def managers(self) -> tuple[Host, ...]:
@@ -117,6 +121,8 @@ class Actor:
             now = self.cache.service(name)
             if now is None or now.meta.version < current.meta.version:
                 return False
+            if now.update_status.state in _PAUSED and (now.meta.id, now.spec_version) in self.cache.rejected:
+                return True  # a full disk paused the update, as it should
             return settled(now, self.cache.tasks, self.cache.nodes)
 
         took_s = self.wait(done, f"{name} has all its tasks {when}".strip(), name)

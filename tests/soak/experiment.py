@@ -22,22 +22,26 @@ from tests.soak.clock import Clocks
 from tests.soak.faults import Faults
 from tests.soak.footprint import DESCRIPTORS, MEMORY, PROCESSES, STATE, SURPLUS, Footprint
 from tests.soak.journal import Check, Journal
-from tests.soak.judge import FAILS, Outages
+from tests.soak.judge import BYSTANDER, FAILS, Outages
 from tests.soak.objects import Clients, Keys, Objects
 from tests.soak.services import SHARED, Services, make_spec
 from tests.soak.state_cache import StateCache
 from tests.soak.web import CALLERS, INGRESS, WEB, Web
 
 from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.lab.instance import Lab
+from swarmnet.core.text.timestamps import duration
 
 FIGURES: Final = "figures.jsonl"
 BROKEN: Final = "broken"
+UNSTARTABLE: Final = "unstartable"
+"""An encrypted network whose MTU leaves no room for ESP, and the global service on it."""
+_RETIRE_GRACE_S: Final = 2
 LONG_S: Final = 1200.0
 """The shortest run in which a leak can be distinguished from bounded tables filling up."""
 _BRIEF_S: Final = 60.0
 """Runs of at most this length inject faults in quick succession."""
-_BRIEF_PAUSE_S: Final = (1.0, 4.0)
 _WARM_UP_FRACTION: Final = 0.25
 """The fraction of the run that precedes the baseline measurement."""
 _AFTER_FILLING_S: Final = 360.0
@@ -77,9 +81,13 @@ class Experiment:
     def run(self, seconds: float) -> None:
         self._long = seconds >= LONG_S
         if seconds <= _BRIEF_S:
-            self._faults.pause_s = _BRIEF_PAUSE_S
+            self._faults.shorten()
         self._cache.begin()
         try:
+            self._web.client.UpdateCluster(
+                control.UpdateClusterRequest(retire_grace=duration(_RETIRE_GRACE_S))
+            )
+            self._faults.prepare()
             self._churn(
                 seconds * _WARM_UP_FRACTION, history.begin(self._context.sockets()) if self._long else None
             )
@@ -130,19 +138,30 @@ class Experiment:
         return ", ".join(f"{n} {check}" for check, n in self._journal.faults.items()) or "none"
 
     def _build(self) -> None:
-        """Create the objects that last through the churn: a network, a web service and a failing service."""
+        """Create the networks and services that last through the churn."""
         client = self._web.client
         client.CreateNetwork(control.CreateNetworkRequest(name=SHARED, driver="overlay"))
+        options = {"encrypted": "true", "com.docker.network.driver.mtu": "1450"}
+        client.CreateNetwork(
+            control.CreateNetworkRequest(name=UNSTARTABLE, driver="overlay", options=options)
+        )
+        for name, networks in ((BYSTANDER, []), (UNSTARTABLE, [UNSTARTABLE])):
+            spec = make_spec(name, replicas=0)
+            spec.mode, spec.networks[:] = types.SERVICE_MODE_GLOBAL, networks
+            client.CreateService(control.CreateServiceRequest(spec=spec))
         self._web.build()
+        self._web.settle(BYSTANDER)
+        if not any(node.capabilities.esp for node in list(self._cache.nodes.values())):
+            self._journal.announce(f"without ESP, {UNSTARTABLE} reaches no worker; use --kernel auto")
         broken = make_spec(BROKEN, "sh", "-c", "echo so it goes; exit 3", replicas=2)
         broken.labels[FAILS] = "always"
         client.CreateService(control.CreateServiceRequest(spec=broken))
 
     def _tear_down(self) -> None:
-        for name in (BROKEN, CALLERS, WEB, INGRESS):
+        for name in (BROKEN, BYSTANDER, UNSTARTABLE, CALLERS, WEB, INGRESS):
             self._web.remove(self._web.client.RemoveService, name)
         self._web.wait(lambda: not self._cache.tasks, "all tasks are gone")
-        for name in (SHARED, INGRESS):
+        for name in (SHARED, UNSTARTABLE, INGRESS):
             self._web.remove(self._web.client.RemoveNetwork, name)
 
     def _measure_when_settled(self, before: Footprint) -> Footprint:

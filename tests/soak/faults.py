@@ -1,4 +1,4 @@
-"""Fault injection: killed daemons, leadership transfers, disconnections, and address and clock changes.
+"""Fault injection: killed daemons, leader changes, disconnections, full disks, address and clock changes.
 
 Faults are injected one at a time, so that a failure can be attributed. The last manager and the last worker
 are never killed, so that they show any growth over the whole run.
@@ -6,14 +6,18 @@ are never killed, so that they show any growth over the whole run.
 
 from __future__ import annotations
 
+import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import grpc
+from tests.soak import disks
 from tests.soak.actors import TIMEOUT_S, Actor, Context, WaitTimeout
 from tests.soak.clock import Clocks
 from tests.soak.journal import Check
+from tests.soak.objects import have_retired
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2
@@ -22,6 +26,9 @@ from swarmnet.api.v1.local_pb2_grpc import LocalStub
 from swarmnet.cli.lab import cables
 from swarmnet.cli.lab.instance import Host
 
+DISKS_FILLED: Final = "disks filled"
+WITHOUT_MANAGERS: Final = "workers restarted without managers"
+_BRIEF_PAUSE_S: Final = (1.0, 3.0)
 _DEAD_S: Final = (0.1, 3.0)
 _SHORT_S: Final = (0.5, 5.0)
 """Shorter than two heartbeats, so the node must not be marked down."""
@@ -51,12 +58,33 @@ class Faults(Actor):
             self._disconnect_worker: 2,
             self._disconnect_manager: 2,
             self._change_address: 1,
+            self._fill_disk: 2,
+            self._restart_without_managers: 2,
         }
         if clocks is not None:
             self._kinds[self._step_clock] = 3
+        self._first = [self._fill_disk, self._restart_without_managers]
+        """The faults that precede the random ones."""
+
+    def shorten(self) -> None:
+        """Inject only brief faults, in a fixed order and in quick succession."""
+        self.pause_s = _BRIEF_PAUSE_S
+        self._first += [self._move_leader, self._kill_leader, self._disconnect_briefly]
+        self._first += [self._step_clock] if self._clocks is not None else []
+        self._kinds = {self._kill_worker: 1}
+
+    def prepare(self) -> None:
+        """Give the first worker a disk that can be filled. Call this before any task exists."""
+        host = self.context.workers[0]
+        with self._killed(host):
+            disks.move_to_own_disk(self.context.lab, host)
+        self._await_swarm(host)
 
     def act(self) -> None:
-        self.rng.choices(list(self._kinds), weights=list(self._kinds.values()))[0]()
+        if self._first:
+            self._first.pop(0)()
+        else:
+            self.rng.choices(list(self._kinds), weights=list(self._kinds.values()))[0]()
 
     # Daemons
 
@@ -74,17 +102,48 @@ class Faults(Actor):
 
     def _kill(self, host: Host, what: str) -> None:
         dead_s = self.rng.uniform(*_DEAD_S)
-        outage = self.context.outages.begin(host.name, self.journal.now_s())
         self.journal.record_action(
             what, f"the daemon of {host.name} is killed, for {dead_s:.1f} s", *_subjects(host)
         )
-        self.context.lab.kill_daemon(host.name)
-        self.context.lab.socket(host).unlink(missing_ok=True)
-        time.sleep(dead_s)
-        self.context.lab.start_daemon(host)
-        self._await(host, lambda info: info.state == "active", "responds again")
+        outage = self.context.outages.begin(host.name, self.journal.now_s())
+        with self._killed(host):
+            time.sleep(dead_s)
+        self._await(host, lambda info: info.state == "active", "is active again")
         outage.end_s = self.journal.now_s()
         self._await_swarm(host)
+
+    @contextmanager
+    def _killed(self, *hosts: Host) -> Iterator[None]:
+        """Kill the hosts' daemons, and afterwards start them and wait until they respond."""
+        for host in hosts:
+            self.context.lab.kill_daemon(host.name)
+            self.context.lab.socket(host).unlink(missing_ok=True)
+        try:
+            yield
+        finally:
+            for host in hosts:
+                self.context.lab.start_daemon(host)
+        for host in hosts:
+            self._await(host, lambda info: info.state in ("active", "pending"), "responds again")
+
+    def _restart_without_managers(self) -> None:
+        """Restart a worker while no manager runs. The last manager is suspended, since it is never killed."""
+        host, (*others, last) = self.rng.choice(self.context.workers[:-1]), self.context.managers
+        with self.context.disruption_lock:
+            self.journal.record_action(WITHOUT_MANAGERS, f"all managers stop, and {host.name} is restarted")
+            outages = [self.context.outages.begin(e.name, self.journal.now_s()) for e in (host, *others)]
+            with self._killed(*others):
+                self.context.lab.kill_daemon(last.name, signal.SIGSTOP)
+                try:
+                    with self._killed(host):
+                        time.sleep(_DEAD_S[0])
+                    time.sleep(self.rng.uniform(*_DEAD_S))
+                finally:
+                    self.context.lab.kill_daemon(last.name, signal.SIGCONT)
+            for each in (*self.context.managers, *self.context.workers):
+                self._await_swarm(each)
+            for outage in outages:
+                outage.end_s = self.journal.now_s()
 
     def _move_leader(self) -> None:
         self.journal.record_action("leaders moved", "leadership is transferred")
@@ -96,6 +155,25 @@ class Faults(Actor):
         view = self.retry_call(self.client.ListNodes, control.ListNodesRequest(), "nodes are listed")
         leads = {each.node.hostname for each in view.nodes if each.manager_status == "Leader"}
         return next((host for host in self.context.managers if host.name in leads), None)
+
+    # Disks
+
+    def _fill_disk(self) -> None:
+        """Keep a worker's state disk full for a whole rotation of all keys."""
+        host = self.context.workers[0]
+        with self.context.disruption_lock:
+            self.journal.record_action(DISKS_FILLED, f"the disk of {host.name} is full", host.name)
+            period = self.cache.full_disks.begin(host.name, self.journal.now_s())
+            try:
+                with disks.filled(self.context.lab, host):
+                    old = {id_: each.epochs[-1].number for id_, each in list(self.cache.scopes.items())}
+                    self.context.extra_rotations += 1
+                    self.retry_call(
+                        self.client.RotateKeys, control.RotateKeysRequest(), "all keys are rotated"
+                    )
+                    self.wait(lambda: have_retired(self.cache.scopes, old), "keys rotate despite a full disk")
+            finally:
+                period.end_s = self.journal.note(f"the disk of {host.name} has space", host.name).at_s
 
     # Links and addresses
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from swarmnet.cli.lab.instance import HOSTS, Host, Lab
+from swarmnet.cli.lab.instance import STATE_DIR, Host, Lab
 from swarmnet.core.limits import MANAGER_PORT
 
 Footprint: TypeAlias = Mapping[tuple[str, str], int]
@@ -57,7 +57,7 @@ def _of_host(lab: Lab, host: Host) -> Iterator[tuple[str, int]]:
     yield "firewall rules", _lines(lab, host, _RULES)
     yield "links, routes and neighbours", _lines(lab, host, _LINKS)
     yield "mounts", len(Path("/proc", str(host.pid), "mountinfo").read_text().splitlines())
-    files = list(_files(HOSTS / host.name))
+    files = [*_files(lab.run_dir(host.name)), *_files(Path(f"/proc/{host.pid}/root{STATE_DIR}"))]
     yield "files and folders", len(files)
     if host.kind == "manager":
         yield STATE, sum(_size(each) for each in files) // _MIB

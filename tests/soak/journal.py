@@ -28,6 +28,7 @@ class Check(StrEnum):
 
     DOWN = "nodes marked down that answered"
     REPLACED = "tasks replaced without a cause"
+    BYSTANDER = "bystander tasks replaced"
     COMMAND = "commands that failed"
     REQUEST = "requests through a service that failed in a start-first update"
     WAIT = "waits of more than a minute"

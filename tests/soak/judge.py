@@ -14,6 +14,8 @@ from swarmnet.core.limits import HEARTBEAT_PERIOD_S, HEARTBEATS_MISSED_DOWN
 
 FAILS: Final = "soak.fails"
 """The label of services whose tasks are expected to exit."""
+BYSTANDER: Final = "bystander"
+"""A global service on no network, which the run never changes. Only an outage of its node may stop a task."""
 SILENCE_S: Final = HEARTBEATS_MISSED_DOWN * HEARTBEAT_PERIOD_S
 _EARLY_S: Final = HEARTBEAT_PERIOD_S + 1.0
 """The time by which a node's last heartbeat may precede the start of its outage."""

@@ -49,11 +49,11 @@ class Keys(Actor):
     """
 
     name = "keys"
-    pause_s = (10.0, 40.0)
+    pause_s = (3.0, 12.0)
 
     def act(self) -> None:
         before = {id_: _epoch(scope) for id_, scope in list(self.cache.scopes.items())}
-        losses = self.cache.losses
+        causes = self._causes()
         self.journal.record_action("rotations of all keys", "rotation of all keys is requested")
         self.retry_call(self.client.RotateKeys, control.RotateKeysRequest(), "all keys are rotated")
         old, what = before, "all keys have rotated"
@@ -63,9 +63,12 @@ class Keys(Actor):
             old, what = in_rotation(self.cache.scopes, before), "the rotations that followed have ended"
             if not old:
                 return
-            if ended > 1 + self.cache.losses - losses:  # 1: a rotation may have been under way
+            if ended > 1 + self._causes() - causes:  # 1: a rotation may have been under way
                 self.journal.fault(Check.WAIT, "keys keep rotating without a cause")
                 return
+
+    def _causes(self) -> int:
+        return self.cache.losses + self.context.extra_rotations
 
 
 def have_retired(scopes: Mapping[str, types.KeyScope], old: Mapping[str, int]) -> bool:

@@ -54,7 +54,8 @@ class Services(Actor):
         try:
             self._make(spec)
             for _ in range(self.rng.randint(2, 5)):
-                self.rng.choice(changes)(spec)
+                if not self.context.stopping.is_set():
+                    self.rng.choice(changes)(spec)
         finally:
             self._remove(spec.name)
 

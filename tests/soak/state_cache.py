@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from tests.soak.journal import Check, Journal
-from tests.soak.judge import Outages, cause, was_stopped
+from tests.soak.judge import BYSTANDER, Outages, cause, was_stopped
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -43,6 +43,11 @@ class StateCache:
         self._tables: dict[str, dict[str, Any]] = {name: {} for name in _KINDS}
         self._seen = 0
         self._lost_at: dict[str, float] = defaultdict(lambda: _NEVER)
+        self._wrongly_lost: set[str] = set()
+        """The nodes that were last marked down without an outage."""
+        self.full_disks = Outages()
+        self.rejected: set[tuple[str, int]] = set()
+        """The (service ID, spec version) of the tasks that could not start on a full disk."""
         self.losses = 0
         """The number of times a node was marked down."""
         self.checking = True
@@ -148,7 +153,9 @@ class StateCache:
             return
         self._lost_at[node.meta.id] = now_s
         self.losses += 1
+        self._wrongly_lost.discard(node.meta.id)
         if self.checking and not self._outages.explain(node.hostname, now_s):
+            self._wrongly_lost.add(node.meta.id)
             self._journal.fault(Check.DOWN, f"{node.hostname}: {node.message}", node.hostname)
 
     def _check_task(self, old: types.Task | None, new: types.Task) -> None:
@@ -161,9 +168,18 @@ class StateCache:
         if old is None or not was_stopped(old, new) or not self.checking:
             return
         now_s = self._journal.now_s()
-        if cause(new, service, node, now_s - self._lost_at[new.node_id]):
+        why = cause(new, service, node, now_s - self._lost_at[new.node_id])
+        is_bystander = (
+            service is not None and new.spec.name == BYSTANDER and old.state == types.TASK_STATE_RUNNING
+        )
+        if is_bystander and (not why or new.node_id in self._wrongly_lost):
+            self._journal.fault(Check.BYSTANDER, f"{title}: {_states(new)} {new.message}", *subjects)
+        if why:
             return
-        if old.state < types.TASK_STATE_RUNNING and self._outages.recently_affected(host, now_s):
+        if old.state < types.TASK_STATE_RUNNING and self.full_disks.recently_affected(host, now_s):
+            self.rejected.add((new.service_id, new.spec_version))
+            self._journal.record_action("tasks that could not start on a full disk", title, *subjects)
+        elif old.state < types.TASK_STATE_RUNNING and self._outages.recently_affected(host, now_s):
             self._journal.record_action(
                 "tasks lost whose worker was killed while it started them", title, *subjects
             )
