@@ -38,6 +38,19 @@ def swarm(tmp_path_factory):
         yield made
 
 
+def test_service_that_cannot_start_neither_delays_a_rotation_nor_stops_other_tasks(swarm):
+    before = swarm.ask("service ps -q web")
+    swarm.ask("network create --opt encrypted --opt com.docker.network.driver.mtu=1450 wide")
+    swarm.ask("service create -d --name new --mode global --network wide host sleep infinity")
+    eventually(lambda: swarm.ask("service ps --no-trunc new").count("MTU of 1450") == 2, "both tasks fail")
+    swarm.ask("key rotate -d --network wide")
+    eventually(lambda: swarm.rows("key ls -f name=wide")[0]["Epochs"] == "2", "the rotation has ended")
+    assert "MTU of 1450" in swarm.ask("events --since 1h --until 0s --filter event=skip")
+    assert swarm.ask("service ps -q web") == before
+    swarm.ask("service rm new")
+    eventually(lambda: not any(row["Skipped"] for row in swarm.rows("key ls")), "the report clears")
+
+
 def test_full_and_read_only_disk_stop_neither_new_peers_nor_rotations(swarm):
     swarm.ask("node update --availability drain w2")
     eventually(lambda: not swarm.attached("w2", "net"), "w2 has left the network")

@@ -88,6 +88,7 @@ def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
     yield from quorum.duplicate_managers(swarm.raft)
     yield from quorum.disks(swarm.raft)
     if swarm.raft.leader_id:
+        yield from _refused_managers(swarm)
         yield _workers(swarm)
         yield from _taken_names(swarm)
         yield from _full_disks(swarm)
@@ -156,6 +157,13 @@ def _taken_names(swarm: Swarm) -> Iterator[Finding]:
         message = f"several workers are named {names}; tasks constrained to that name run only on the first"
         fix = f"To allow the others too, run `swarmnet node update --accept-name {taken[0].meta.id}`."
         yield Finding("workers' names", message, "warning", fix)
+
+
+def _refused_managers(swarm: Swarm) -> Iterator[Finding]:
+    for node in (view.node for view in swarm.nodes):
+        if node.role == types.ROLE_MANAGER and node.message.startswith("refused: "):
+            fix = "Follow the advice in the refusal."
+            yield Finding("refused manager", f"{node.hostname} {node.message}", "problem", fix)
 
 
 def _workers(swarm: Swarm) -> Finding:

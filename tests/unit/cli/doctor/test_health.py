@@ -69,6 +69,12 @@ def test_refused_worker_is_shown_with_its_remedy_instead_of_removal(fenced: bool
     assert "node rm" not in finding.fix
 
 
+def test_refused_manager_is_shown_with_its_remedy() -> None:
+    swarm = make_swarm()
+    swarm.workers[0].MergeFrom(types.Node(role=types.ROLE_MANAGER, message="refused: unlisted. Accept it."))
+    assert problems_of(swarm)["refused manager"] == "w1 refused: unlisted. Accept it."
+
+
 def test_only_managers_are_reported_without_a_leader() -> None:
     members = [
         control.RaftMemberStatus(hostname="m1", reachable=True),

@@ -55,7 +55,7 @@ def _time(flag: str, what: str, default: str) -> tuple[Callable[[_F], _F], Calla
 
 _rotation_period = _time("--key-rotation-period", "Interval between key rotations: 1m to 30d.", "12h")
 _rotation_deadline = _time(
-    "--key-rotation-deadline", "Fence nodes that delay a rotation by this long: 10s to 1h.", "5m"
+    "--key-rotation-deadline", "Skip nodes that delay a rotation by this long: 10s to 1h.", "5m"
 )
 _cert_expiry = _time("--cert-expiry", "Validity period of node certificates: 1h to 3650d.", "2160h")
 _encrypt_by_default = click.option("--encrypt-by-default/--no-encrypt-by-default", default=None,

@@ -22,13 +22,15 @@ class NetworkReport:
     """The state of one network on this node. `error` is empty if it is set up as desired.
 
     `installed` lists the epochs whose SAs are all present. `sending` is the epoch that all policies use, or
-    0. `exhausted` means that the current key should be rotated.
+    0. `exhausted` means that the current key should be rotated. `absent` means that `error` keeps the
+    network's devices from existing, so that it has no traffic here.
     """
 
     installed: tuple[int, ...] = ()
     sending: int = 0
     error: str = ""
     exhausted: bool = False
+    absent: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +112,7 @@ def report(
             sending(desired, network, actual, received),
             failures.get(network_name(network.id), ""),
             network.id in exhausted,
+            network_name(network.id) in failures and network_name(network.id) not in actual.networks,
         )
     return reports
 

@@ -66,6 +66,7 @@ def key_report(
             sending=sending,
             error=key_errors.get(scope) or (network.error if network is not None else ""),
             exhausted=network is not None and network.exhausted,
+            absent=scope in encrypted and network is not None and network.absent,
             retired=retired.get(scope, 0),
         )
     return report
