@@ -9,6 +9,8 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
+from hashlib import sha256
 from typing import Final, NamedTuple
 
 from swarmnet.worker.network.netlink import nft_sets
@@ -125,7 +127,10 @@ def read(netlink: Netlink, only: bytes = OWN) -> Content:
         (anonymous if flags & _ANONYMOUS else content)[key] = [*_values(found, *_SET_DEFINITION), elements]
     for family, table, found in _list(netlink, _RULES, only):
         key = Key(family, table, _RULES, string(found, _RULE_CHAIN))
-        content.setdefault(key, []).append(list(_expressions(key, found[_EXPRESSIONS], anonymous)))
+        digest, sets = _decode_rule(bytes(found[_EXPRESSIONS]))
+        # An anonymous set's content replaces its name, which the kernel chose.
+        used = [anonymous.get(Key(family, table, _SETS, name), name) for name in sets]
+        content.setdefault(key, []).append((digest, used))
     return content
 
 
@@ -143,17 +148,20 @@ def close_later(netlink: Netlink) -> None:
     _closing.submit(netlink.close)
 
 
-def _expressions(chain: Key, encoded: memoryview, anonymous: Content) -> Iterator[object]:
-    """Yield a rule's expressions. An anonymous set's content replaces its name, which the kernel chose."""
-    for _, start, end in walk(encoded):
-        found = attributes(encoded[start:end])
-        yield (name := string(found, _EXPRESSION_NAME))
+@lru_cache(1024)
+def _decode_rule(encoded: bytes) -> tuple[str, tuple[str, ...]]:
+    """Return a digest of a rule, without counts and set names, and the names of the sets that it uses."""
+    parts, sets, view = list[object](), [], memoryview(encoded)
+    for _, start, end in walk(view):
+        found = attributes(view[start:end])
+        parts.append(name := string(found, _EXPRESSION_NAME))
         if name == "lookup":
             fields = attributes(found[_EXPRESSION_DATA])
-            key = chain._replace(kind=_SETS, name=string(fields, _LOOKUP_SET))
-            yield anonymous.get(key, key.name), _values(fields, *sorted(fields.keys() - {_LOOKUP_SET}))
+            sets.append(string(fields, _LOOKUP_SET))
+            parts += _values(fields, *sorted(fields.keys() - {_LOOKUP_SET}))
         elif name != "counter":
-            yield _values(found, _EXPRESSION_DATA)
+            parts += _values(found, _EXPRESSION_DATA)
+    return sha256(repr(parts).encode()).hexdigest(), tuple(sets)
 
 
 def _list(netlink: Netlink, kind: int, only: bytes = OWN) -> Iterator[tuple[int, str, dict[int, memoryview]]]:
