@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import Enum, auto, unique
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3, cluster_version, nodes_below
+from swarmnet.core.compat.version import V0_2, V0_3, V0_4, cluster_version, nodes_below
 from swarmnet.core.store.state import State, Transaction
 
 
@@ -42,6 +42,7 @@ class Feature(Enum):
     )
     IMAGE_PULLS = V0_3, Needs.ALL_NODES, "workers pull an image by the digest that the managers record"
     STATE_FORMAT_2 = V0_3, Needs.ALL_NODES, "0.1.0 and 0.2.0 refuse managers' directories and backups"
+    STATE_FORMAT_3 = V0_4, Needs.ALL_NODES, "0.3.0 refuses managers' directories and backups"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
         self.since = since
@@ -65,7 +66,9 @@ def managers_without(view: State | Transaction, feature: Feature) -> list[types.
 def state_format(version: int) -> int:
     """Return the format number of a manager's state directory and of a backup at this cluster version.
 
-    Format 2 adds tables to format 1. The number stops older releases, which do not know these tables and
-    would ignore the guarantees that depend on the cluster version.
+    Format 2 adds tables to format 1, and format 3 adds fields. The number stops older releases, which would
+    ignore these and the guarantees that depend on the cluster version.
     """
+    if version >= Feature.STATE_FORMAT_3.since:
+        return 3
     return 2 if version >= Feature.STATE_FORMAT_2.since else 1

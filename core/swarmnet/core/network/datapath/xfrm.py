@@ -73,7 +73,7 @@ class Sa:
     epoch: int = field(default=0, compare=False)
     outbound: bool = field(default=False, compare=False)
     key: SecretBytes | None = field(default=None, compare=False, repr=False)
-    key_source: KeySource = field(default=KeySource.SHARED, compare=False)
+    key_source: KeySource = field(default=KeySource.SHARED, compare=False, repr=False)
 
     @property
     def id(self) -> SaId:
