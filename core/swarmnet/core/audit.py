@@ -17,7 +17,7 @@ from swarmnet.core.network import policy
 from swarmnet.core.network.entitlement import entitled, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.network.keys.rotation import skipped
+from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.store.events import CollectedEvents, Facts, Subject
 from swarmnet.core.store.state import Event, State, Written
 

@@ -9,7 +9,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.network.keys.rotation import skipped
+from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup

@@ -19,7 +19,7 @@ from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.filters import Filter, Matcher
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.ids import SHORT_ID_LENGTH
-from swarmnet.core.network.keys.rotation import skipped
+from swarmnet.core.network.keys.skipped_nodes import skipped
 
 KEYS: Final = Listing(
     {

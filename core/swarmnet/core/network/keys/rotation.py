@@ -44,6 +44,7 @@ from swarmnet.core.limits import (
 )
 from swarmnet.core.moment import steady
 from swarmnet.core.network.keys import rotation_budget
+from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.text.timestamps import seconds, stamp
 
 STABLE: Final = types.ROTATION_PHASE_STABLE
@@ -232,11 +233,6 @@ def waiting_for(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack
         waiting = (n for n in up if acks.get(n, _NO_ACK).sending != newest)
     able = (n for n in waiting if (ack := acks.get(n, _NO_ACK)).retired < newest and not ack.absent)
     return frozenset(able).difference(*(each.nodes for each in scope.epochs[-1].skipped if each.late))
-
-
-def skipped(epochs: Iterable[types.Epoch]) -> dict[str, str]:
-    """Return the nodes that the rotations to these epochs continued without, each with the latest reason."""
-    return {node: each.reason for epoch in epochs for each in epoch.skipped for node in each.nodes}
 
 
 def advance(
