@@ -894,3 +894,13 @@ async def test_firewall_is_repaired_without_any_assignment(tmp_path: Path) -> No
     bench.agent.repair()
     await bench.agent.reconcile(1)
     assert (bench.kernel.repair_count, bench.kernel.desired) == (1, [])
+
+
+async def test_error_names_each_failing_network(tmp_path: Path) -> None:
+    bench = Bench(tmp_path / "endpoints.json")
+    bench.kernel.failures = {"a": "too wide\nLower it.", "b": "no room"}
+    assigned = dispatcher.Assignment(node_id=WORKER)
+    for id_ in "abc":
+        assigned.networks.add(network=types.Network(meta=types.Meta(id=id_), name=f"net-{id_}"))
+    bench.agent.assign(assigned)
+    assert await bench.agent.reconcile(1) == "network net-a: too wide. Lower it; network net-b: no room"

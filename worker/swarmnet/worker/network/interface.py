@@ -129,7 +129,7 @@ class NetworkStatus:
     sandboxes: Mapping[str, SandboxStatus]
     keys: dispatcher.KeyReport
     error: str
-    """The first error of the reconciliation; empty if the node matches its assignment."""
+    """The first errors of the reconciliation; empty if the node matches its assignment."""
 
 
 class SandboxRunner(Protocol):

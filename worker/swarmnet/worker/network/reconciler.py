@@ -47,6 +47,7 @@ log = structlog.get_logger()
 
 REPAIR_PERIOD_S: Final = 30.0
 """The interval at which the whole kernel state is listed and repaired, in case another program changed it."""
+_MAX_ERRORS: Final = 3
 
 
 class Kernel(SandboxRunner, Protocol):
@@ -363,24 +364,31 @@ class NetworkReconciler:
             retired=self._retired.refused,
         )
         self._epoch_pair_keys.add_to(keys)
-        errors = (
-            error,
-            _lost_keys_error(assignment, report),
-            *assignment.key_errors.values(),
-            *(each.error for each in report.networks.values()),
-            *report.sandboxes.values(),
-            *report.unpublished.values(),
-            self._retired.error,
-        )
         statuses = {each.id: self._sandbox_status(each, report) for each in sandboxes}
         self._namespaces.keep_only(statuses)
-        return NetworkStatus(statuses, keys, next(filter(None, errors), ""))
+        return NetworkStatus(statuses, keys, error or _summarize(assignment, report, self._retired.error))
 
     def _sandbox_status(self, sandbox: Sandbox, report: Report) -> SandboxStatus:
         error, unpublished = _sandbox_error(sandbox, report), self._epoch_pair_keys.unpublished
         ready = not error and not any(each.network_id in unpublished for each in sandbox.endpoints)
         namespace = self._namespaces.of(sandbox.id, sandbox.id)
         return SandboxStatus(namespace, error, ready, sandbox.id in self._with_clients_to_move)
+
+
+def _summarize(assignment: NetworkAssignment, report: Report, disk_error: str) -> str:
+    """Return a pass's first few distinct errors on one line, each with its network's name if it has one."""
+    failed = {report.networks.get(id_, NetworkReport()).error: e for id_, e in assignment.networks.items()}
+    errors = (
+        _lost_keys_error(assignment, report),
+        *assignment.key_errors.values(),
+        *failed,
+        *report.sandboxes.values(),
+        *report.unpublished.values(),
+        disk_error,
+    )
+    distinct = [each for each in dict.fromkeys(errors) if each][:_MAX_ERRORS]
+    named = (f"network {failed[each].network.name}: {each}" if each in failed else each for each in distinct)
+    return "; ".join(". ".join(line.rstrip(".") for line in each.splitlines()) for each in named)
 
 
 def _lost_keys_error(assignment: NetworkAssignment, report: Report) -> str:

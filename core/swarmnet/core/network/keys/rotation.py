@@ -354,7 +354,7 @@ def _start(
     elif (available_at := rotation_budget.available_at(scope, now)) > now:
         return Step(min(available_at, seconds(scope.due_at)), decisive="")
     else:
-        reason = ROLLED_BACK if acks[cause].retired >= current else "soft limit reached"
+        reason = ROLLED_BACK if acks[cause].retired >= current else "soft limit reached, or SAs lost"
     retired = max((acks[node].retired for node in up & acks.keys()), default=0)
     next_epoch = current + 1 if retired < current else _epoch_past(retired, current, now)
     changed = _in_phase(scope, PREPARE, now)

@@ -359,7 +359,7 @@ def test_soft_expired_sa_starts_one_rotation() -> None:
     w = world("a")
     w.acks_by_node["a"] = replace(w.holders["a"].report, exhausted=True)
     assert w.step().create == 2
-    assert w.scope.reason == "soft limit reached"
+    assert w.scope.reason == "soft limit reached, or SAs lost"
     while w.scope.phase != STABLE:
         w.report()
         w.acks_by_node["a"] = replace(w.acks_by_node["a"], exhausted=True)
