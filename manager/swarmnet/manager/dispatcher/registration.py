@@ -24,8 +24,8 @@ from swarmnet.core.network.keys.pair_key import check_public, check_signing_key
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.cluster.cluster_version import guard_admission
 from swarmnet.manager.cluster.node_names import claim_name
+from swarmnet.manager.compat.derivations import keep_unpaired, list_if_unsigned
 from swarmnet.manager.dispatcher.liveness import Changes
-from swarmnet.manager.network.derivations import keep_unpaired, list_if_unsigned
 
 _LONGEST_HOSTNAME: Final = 253
 _LARGEST_HELLO_BYTES: Final = 64 * 1024

@@ -33,6 +33,7 @@ from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.orchestrator.task_table import find_task, put_task
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
+from swarmnet.manager.compat.derivations import size_of_unpaired
 from swarmnet.manager.dispatcher import liveness as dispatcher_liveness
 from swarmnet.manager.dispatcher.admission import Admission
 from swarmnet.manager.dispatcher.attachments import Attachments, Refused
@@ -54,7 +55,6 @@ from swarmnet.manager.dispatcher.registration import (
 from swarmnet.manager.dispatcher.session import WorkerSession, closing_message, copy_error
 from swarmnet.manager.loops.loop import Batch, Loop
 from swarmnet.manager.network.acks import Acknowledgements
-from swarmnet.manager.network.derivations import size_of_unpaired
 from swarmnet.manager.network.keymanager import rekey_for_worker, request_limited_rotation
 from swarmnet.manager.orchestrator.tasks import is_ended
 from swarmnet.manager.server.identity import current_caller

@@ -25,10 +25,10 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.rotation import ScopeTimers, Terms
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds
+from swarmnet.manager.compat.derivations import set_derivation
 from swarmnet.manager.loops.loop import BATCH_BYTES, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.acks import Acknowledgements, is_up, up
-from swarmnet.manager.network.derivations import set_derivation
 from swarmnet.manager.network.epoch_pair_keys import Publisher, first_table
 
 log = structlog.get_logger()

@@ -10,8 +10,8 @@ from swarmnet.core.compat.version import V0_2
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State, Transaction
+from swarmnet.manager.compat.derivations import list_if_unsigned
 from swarmnet.manager.network.acks import Acknowledgements
-from swarmnet.manager.network.derivations import list_if_unsigned
 from swarmnet.manager.network.keymanager import KeyManager, create_scope, replace_keys, request_rotation
 
 EPOCH, PAIRS = types.KEY_DERIVATION_EPOCH, types.KEY_DERIVATION_PAIRS
