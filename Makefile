@@ -4,11 +4,13 @@ SHELL := /bin/bash
 .ONESHELL:
 
 BIN := .venv/bin
+# Most Debian hosts have the package busybox, which conflicts with busybox-static. A lab can use either.
+BUSYBOX := $(shell command -v busybox >/dev/null || echo busybox-static)
 # Packages for a lab with encrypted networks. `make demo` and `make test` install only these.
-LAB_PACKAGES := busybox-static ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables procps python3 python3-venv user-mode-linux zstd
+LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables procps python3 python3-venv user-mode-linux zstd
 # On a processor with AMX the lab compiles a small library for user-mode-linux.
 AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
-TEST_PACKAGES := chromium-headless-shell containernetworking-plugins dnsmasq-base docker-registry docker.io etcd-server fish gcc golang-go python3-dev spin strongswan-charon tcpdump xz-utils zookeeper zsh
+TEST_PACKAGES := busybox-static chromium-headless-shell containernetworking-plugins dnsmasq-base docker-registry docker.io etcd-server fish gcc golang-go python3-dev spin strongswan-charon tcpdump xz-utils zookeeper zsh
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 SUITE = $(BIN)/python -m tests.suites $@ $(ARGS)
 UML := .venv/uml
@@ -123,7 +125,7 @@ bytecode: .venv/.synced
 	touch $@
 
 .venv/.lab-packages: Makefile
-	@$(INSTALL) $(LAB_PACKAGES) $(AMX_PACKAGES)
+	@$(INSTALL) $(BUSYBOX) $(LAB_PACKAGES) $(AMX_PACKAGES)
 	mkdir -p $(@D)
 	touch $@
 
@@ -367,7 +369,7 @@ soak: setup
 
 fresh:
 	@$(INSTALL) debootstrap
-	PACKAGES='$(LAB_PACKAGES) $(AMX_PACKAGES)' packaging/fresh $(or $(RELEASE),bookworm) $(or $(RUN_AS),root) $(TARGETS)
+	PACKAGES='busybox $(LAB_PACKAGES) $(AMX_PACKAGES)' packaging/fresh $(or $(RELEASE),bookworm) $(or $(RUN_AS),root) $(TARGETS)
 
 package: setup
 	@command -v systemd-analyze >/dev/null || $(INSTALL) systemd

@@ -93,3 +93,9 @@ def test_user_other_than_root_is_told_what_to_install(host: Path, capfd: pytest.
     with pytest.raises(subprocess.CalledProcessError):
         _apt_arguments(host, "iproute2", "kmod")
     assert capfd.readouterr().err.endswith("sudo apt-get install kmod\n")
+
+
+def test_demo_and_tests_keep_an_installed_busybox(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    _program(host / "busybox", "exit 1")
+    monkeypatch.setenv("PATH", str(host), prepend=":")
+    assert "busybox-static" in _packages_of("setup") - _packages_of("demo") - _packages_of("test")

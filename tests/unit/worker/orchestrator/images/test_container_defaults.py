@@ -16,7 +16,7 @@ from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, be
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import volumes
 
-pytestmark = pytest.mark.root
+pytestmark = pytest.mark.extended  # needs a static busybox
 
 __all__ = ["bench", "namespace", "tmp_path"]
 
