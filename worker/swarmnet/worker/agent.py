@@ -60,7 +60,7 @@ class Agent:
         self._retry_s = 0.0
         self._resumed: TaskAssignment | None = None
         self.last_error = ""
-        """The first error of the last pass; empty if the node matches its assignment."""
+        """A summary of the errors of the last pass; empty if the node matches its assignment."""
 
     def assign(self, assignment: dispatcher.Assignment | Parts) -> None:
         """Replace this node's whole assignment: the managers' message, or a (network, tasks) pair."""
@@ -112,7 +112,7 @@ class Agent:
             deadline = max(min(due), clock() + _SHORTEST_WAIT_S) if due else None
 
     async def reconcile(self, now: float) -> str:
-        """Run one pass that begins at `now`. Return the first error, or an empty string."""
+        """Run one pass that begins at `now`. Return a summary of its errors, or an empty string."""
         if (pending := self._pending) is not None:
             self._assignment = (
                 pending if isinstance(pending, tuple) else split_assignment(pending, self._groups)

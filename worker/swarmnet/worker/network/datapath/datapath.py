@@ -139,8 +139,8 @@ class Datapath:
         """Open the netlink sockets, test ESP support and install the firewall guard, without disturbing
         traffic.
 
-        A later call retries what failed. Raise Internal if the ledger is damaged, and OSError without the
-        privilege for netlink.
+        A later call retries what failed. Raise Internal if an earlier release's ledger is damaged, and
+        OSError without the privilege for netlink.
         """
         if not self._started:
             await self._run(self._open)
