@@ -1,6 +1,6 @@
 """The soak run inside its lab: apply churn and faults, remove everything, and measure the resource usage.
 
-    python -m tests.soak.experiment FOLDER SECONDS SEED      (run.py creates the lab)
+    python -m tests.soak.experiment FOLDER SECONDS SEED [--light]      (run.py creates the lab)
 
 The cycle runs twice. The first, shorter one sets the baseline: one-time allocations have happened and bounded
 tables are full. Logs to standard error, and writes the figures and failure reports to FOLDER.
@@ -42,6 +42,7 @@ LONG_S: Final = 1200.0
 """The shortest run in which a leak can be distinguished from bounded tables filling up."""
 _BRIEF_S: Final = 60.0
 """Runs of at most this length inject faults in quick succession."""
+_LIGHT_PAUSE_S: Final = (5.0, 20.0)
 _WARM_UP_FRACTION: Final = 0.25
 """The fraction of the run that precedes the baseline measurement."""
 _AFTER_FILLING_S: Final = 360.0
@@ -78,8 +79,12 @@ class Experiment:
         with (self._folder / FIGURES).open("a") as file:
             file.write(f"{record}\n")
 
-    def run(self, seconds: float) -> None:
-        self._long = seconds >= LONG_S
+    def run(self, seconds: float, *, light: bool) -> None:
+        self._long = seconds >= LONG_S and not light
+        if light:
+            for actor in self._actors:
+                if isinstance(actor, Services | Objects | Clients):
+                    actor.pause_s = _LIGHT_PAUSE_S
         if seconds <= _BRIEF_S:
             self._faults.shorten()
         self._cache.begin()
@@ -209,7 +214,7 @@ def main() -> int:
     folder, seconds, seed = Path(sys.argv[1]), float(sys.argv[2]), int(sys.argv[3])
     _raise_priority()
     experiment = Experiment(Lab.load(), folder, seed)
-    experiment.run(seconds)
+    experiment.run(seconds, light="--light" in sys.argv)
     return 0 if experiment.ok else 1
 
 

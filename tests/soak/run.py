@@ -7,6 +7,9 @@ parallel. Logs to standard error, and prints one JSON object per figure. The exi
 fails; faults.txt in the log directory then shows the events that led to each failure.
 
 A long run takes more than MINUTES, because the baseline is measured once the managers' histories are full.
+
+`--kernel auto` adds encrypted networks on a kernel without ESP. User-mode-linux has one slow CPU, so such a
+run has less churn, does not fill the histories, and does not judge memory. Faults and rotations are the same.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ def begin(
     lab = [_SWARMNET, "lab", "run", "--kernel", kernel, "--managers", str(managers)]
     lab += ["--workers", str(workers), "--logs", str(logs), "--"]
     command = [sys.executable, "-m", "tests.soak.experiment", str(logs), str(seconds), str(seed)]
+    command += [] if kernel == "host" else ["--light"]
     return subprocess.Popen(
         [*lab, *command],
         cwd=_ROOT,
