@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.network import policy
 from swarmnet.core.network.entitlement import entitled, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
@@ -131,10 +132,11 @@ def _add_scope_events(
         if current != _current(old):
             events.add(_KEY, "switch", (scope_id, name, current), (), reason)
         if new.phase == types.ROTATION_PHASE_RETIRE != old.phase:
-            up = [
-                n for n in entitled(state, scope_id).difference(skipped(new.epochs[-1:])) if _is_up(state, n)
-            ]
-            events.add(_KEY, "acknowledge", (scope_id, name, current), up, reason)
+            left_out = skipped(new.epochs[-1:])
+            up = [n for n in entitled(state, scope_id).difference(left_out) if _is_up(state, n)]
+            # Managers before 0.4.0 always record it, and all managers must give events the same ids.
+            if up or not left_out or not is_enabled(state, Feature.OMITTED_ACKNOWLEDGE):
+                events.add(_KEY, "acknowledge", (scope_id, name, current), up, reason)
         if new.again and not old.again:
             events.add(
                 _KEY, "rotate", (scope_id, name, current), (), new.again_reason or reason or _DEFAULT_REASON

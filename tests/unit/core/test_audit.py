@@ -11,6 +11,7 @@ from tests.unit.manager.network.test_keymanager import NET, Swarm, task
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.core.limits import KEPT_EVENT_BYTES
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
@@ -130,6 +131,25 @@ def test_an_epoch_made_together_with_a_new_holder_is_issued_to_it_once() -> None
     ]
 
 
+@pytest.mark.parametrize(
+    ("version", "second_holder", "expected"), [(V0_4, False, []), (V0_4, True, ["w2"]), (V0_3, False, [""])]
+)
+def test_acknowledge_event_is_omitted_if_all_holders_were_skipped(
+    version: int, second_holder: bool, expected: list[str]
+) -> None:
+    swarm = Swarm()
+    local.set_version(swarm.state, version)
+    if second_holder:
+        local.put(swarm.state, task("other", "node-w2"))
+    swarm.ask(NET)
+    for _ in range(6):
+        swarm.settle(after_s=300)
+        swarm.acknowledge("node-w2")
+    logged = key_events(swarm.state)
+    assert "retire net-net:1  (requested)" in logged
+    assert [each.split(" ")[2] for each in logged if each.startswith("acknowledge net-net:2")] == expected
+
+
 def test_fence_event_names_the_keys_and_the_reason() -> None:
     swarm = Swarm()
     swarm.ask(NET)
@@ -138,7 +158,6 @@ def test_fence_event_names_the_keys_and_the_reason() -> None:
         swarm.settle(after_s=300)
     (fence,) = (each for each in key_events(swarm.state) if each.startswith("fence "))
     assert fence == "fence net-net:2 w1 (no acknowledgement within 300 s: the node reported no error)"
-    assert "acknowledge net-net:2  (requested)" in key_events(swarm.state)
     assert not [each for each in key_events(swarm.state) if each.startswith("withdraw ")]
 
 

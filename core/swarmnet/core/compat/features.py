@@ -43,6 +43,7 @@ class Feature(Enum):
     IMAGE_PULLS = V0_3, Needs.ALL_NODES, "workers pull an image by the digest that the managers record"
     STATE_FORMAT_2 = V0_3, Needs.ALL_NODES, "0.1.0 and 0.2.0 refuse managers' directories and backups"
     STATE_FORMAT_3 = V0_4, Needs.ALL_NODES, "0.3.0 refuses managers' directories and backups"
+    OMITTED_ACKNOWLEDGE = V0_4, Needs.ALL_NODES, "no acknowledge event if a rotation skipped every holder"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
         self.since = since
