@@ -67,7 +67,7 @@ def neighbour(place: str, entry: str) -> Kind:
 
 
 def port(place: str, link: str, *options: str) -> Kind:
-    show = f"bridge -d link show dev {link} | grep -oE ' (mtu|learning|flood|isolated) [a-z0-9]+'"
+    show = f"bridge -d link show dev {link} | grep -oE ' (mtu|learning|flood|isolated|locked) [a-z0-9]+'"
     damages = (f"bridge link set dev {link} {each}" for each in options)
     return kind(place, show, f"ip link del {link}", f"ip link set {link} mtu 1300", *damages)
 
@@ -101,7 +101,9 @@ LINKS = (
     port("ingress", "vx0", "learning on"),
     port("ingress", "$shop", "flood on", "isolated off"),
     port("ingress", "$mesh", "isolated on"),
-    port("host", "$shop", "isolated off"),
+    port("host", "$shop", "isolated off", "locked off"),
+    kind("ingress", "ip -d link show vx0 | grep 'vxlan id'", "ip link set vx0 type vxlan ageing 300"),
+    kind("host", "ip link show sn-egress | grep ether", "ip link set sn-egress address 02:00:00:00:00:09"),
     kind("shop", "ip link show eth0", "ip link del eth0", "ip link set eth0 address 02:00:00:00:00:09"),
     kind("shop", "ip link show lo", "ip link set lo down"),
     kind("shop", "ip -br address show eth0", "ip address flush eth0", "ip address add 10.9.9.9/24 dev eth0"),
@@ -296,6 +298,14 @@ def test_deleted_and_altered_objects_are_restored_and_reported(
                 faults.append(f"{place}: {damage}: reported again {again}")
     assert not faults, "\n".join(faults)
     assert sources_seen(scene.swarm, scene.host.address) == {scene.swarm.client.address}
+
+
+def test_tasks_are_told_the_restored_mac_of_the_egress_bridge(lab: Lab) -> None:
+    scene, gateway, wrong = Scene(lab), "172.18.0.1", "02:00:00:00:00:09"
+    scene.run("host", f"ip link set sn-egress address {wrong}")
+    scene.run("shop", f"ip neigh replace {gateway} dev eth1 lladdr {wrong} nud reachable")
+    assert scene.check() == {"": "bridge MAC restored: 1"}
+    assert mac_of(gateway) in scene.run("shop", f"ip neigh show {gateway}")
 
 
 def test_traffic_restarts_changes_and_foreign_tables_are_no_repairs(lab: Lab) -> None:

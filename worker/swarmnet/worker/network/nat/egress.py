@@ -48,6 +48,8 @@ def build(underlay: Netlink, wanted: Gateway) -> None:
         rt.set_mtu(index, wanted.mtu),
         rt.set_up(index),
     )
+    if bridge.mac != (mac := egress_mac(wanted.addresses)):
+        _set_mac(underlay, index, mac)
     _forward(4)
     if len(wanted.addresses) > 1:
         underlay.execute(rt.new_address(index, _LINK_LOCAL))
@@ -100,12 +102,16 @@ def read_gateway(underlay: Netlink) -> Gateway | None:
     return Gateway(addresses, bridge.mtu, gated) if works else None
 
 
-def settings(underlay: Netlink, wanted: Gateway, data_link: rt.Link | None) -> Iterator[Setting]:
-    """Yield the egress bridge's routes, and forwarding on the links that its traffic uses.
+def settings(
+    underlay: Netlink, bridge: rt.Link, wanted: Gateway, data_link: rt.Link | None
+) -> Iterator[Setting]:
+    """Yield the egress bridge's MAC and routes, and forwarding on the links that its traffic uses.
 
     The host's other links are left alone: an operator may have turned forwarding off there.
     """
-    index, routes = rt.index_of(underlay, EGRESS), rt.list_prefix_routes(underlay)
+    index, routes = bridge.index, rt.list_prefix_routes(underlay)
+    mac = egress_mac(wanted.addresses)
+    yield Setting("bridge MAC", mac, bridge.mac, partial(_set_mac, underlay, index, mac))
 
     def add_route(address: str) -> None:
         underlay.execute(rt.new_prefix_route(index, address))
@@ -117,6 +123,13 @@ def settings(underlay: Netlink, wanted: Gateway, data_link: rt.Link | None) -> I
         yield Setting("egress address", True, found, partial(build, underlay, wanted))
     uplinks = (each.name for each in (data_link, rt.link_towards(underlay, _OUTSIDE)) if each is not None)
     yield from sysctls({f"ipv4/conf/{name}/forwarding": 1 for name in (EGRESS, *uplinks)})
+
+
+def _set_mac(underlay: Netlink, index: int, mac: str) -> None:
+    """Change the egress bridge's MAC and announce it, since sandboxes may have cached the previous one."""
+    for each in sysctls({f"ipv4/conf/{EGRESS}/arp_notify": 1, f"ipv6/conf/{EGRESS}/ndisc_notify": 1}):
+        each.restore()
+    underlay.execute(rt.set_mac(index, mac))
 
 
 def _addresses(underlay: Netlink, index: int) -> set[str]:

@@ -67,12 +67,14 @@ _LOCKED: Final = "IFLA_BRPORT_LOCKED"
 """Linux ignores this attribute before 5.18."""
 _IFINFOMSG: Final = struct.Struct("=4xiII")
 """The index, the flags, and the mask of flags to change."""
-_IFNAME, _MTU, _MASTER = 3, 4, 10
+_MAC, _IFNAME, _MTU, _MASTER = 1, 3, 4, 10
 _NO_STATISTICS: Final = u32(29, 8)
 """IFLA_EXT_MASK with RTEXT_FILTER_SKIP_STATS."""
 _CACHED_LINKS: Final = 8192
 _ENTRIES_MAX: Final = 1 << 17
 """The limit on static and learned forwarding entries: twice the addresses of a /16."""
+AGEING_S: Final = 1
+"""The lifetime of the forwarding entries that a VXLAN device learns."""
 SOURCE_PORTS: Final = (49152, 49407)
 """The range of VXLAN source ports. It is wide enough for underlays that hash flows over links."""
 _NO_DAD: Final = 0x02
@@ -93,8 +95,8 @@ _READ_INFO: Final = Reader(_NO_HEADER, 1, 2, 4, 5)
 _READ_PORT: Final = Reader(_NO_HEADER, 8, 9, 33, 39)
 """IFLA_BRPORT_LEARNING, UNICAST_FLOOD, ISOLATED and LOCKED."""
 _SNOOPING: Final = 23
-_READ_VXLAN: Final = Reader(_NO_HEADER, 1, 4, 7, 11, 15, 17, 18, 19)
-"""IFLA_VXLAN_ID, LOCAL, LEARNING, PROXY, PORT, LOCAL6, UDP_CSUM and UDP_ZERO_CSUM6_TX."""
+_READ_VXLAN: Final = Reader(_NO_HEADER, 1, 4, 7, 8, 11, 15, 17, 18, 19)
+"""IFLA_VXLAN_ID, LOCAL, LEARNING, AGEING, PROXY, PORT, LOCAL6, UDP_CSUM and UDP_ZERO_CSUM6_TX."""
 _READ_ADDRESS: Final = Reader(struct.Struct("=BBxBi"), 1, 2)
 """The family, prefix length, scope and link index, then IFA_ADDRESS and LOCAL."""
 _ROUTE_HEADER: Final = struct.Struct("=BB2xBBxB4x")
@@ -127,6 +129,7 @@ class Link:
     learns_or_floods: bool = False
     proxy: bool = False
     snooping: bool = False
+    ageing_s: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,7 +210,7 @@ def new_vxlan(
         ID=vni,
         **{"LOCAL" if family_of(local) == AF_INET else "LOCAL6": local},
         LEARNING=int(bound),
-        AGEING=1,
+        AGEING=AGEING_S,
         LIMIT=_ENTRIES_MAX if bound else 0,
         PROXY=1,
         PORT=port,
@@ -221,6 +224,12 @@ def new_vxlan(
         _link_message(IFNAME=name, MTU=mtu, NET_NS_FD=namespace, LINKINFO=_info("vxlan", data)),
         CREATE | EXCL,
     )
+
+
+def reset_ageing(index: int) -> Message:
+    """Return the message that restores a VXLAN device's ageing. Its limit and source ports cannot change."""
+    info = _info("vxlan", _nested("IFLA_VXLAN_", AGEING=AGEING_S))
+    return _message(NEW_LINK, _link_message(index, LINKINFO=info))
 
 
 def new_veth(port: str, peer: str, *, bridge: int, mtu: int, mac: str, namespace: int) -> Message:
@@ -241,6 +250,11 @@ def set_up(index: int) -> Message:
 
 def set_mtu(index: int, mtu: int) -> Message:
     return Message(SET_LINK, _IFINFOMSG.pack(index, 0, 0) + u32(_MTU, mtu))
+
+
+def set_mac(index: int, mac: str) -> Message:
+    address = attribute(_MAC, bytes.fromhex(mac.replace(":", "")))
+    return Message(SET_LINK, _IFINFOMSG.pack(index, 0, 0) + address)
 
 
 def set_master(index: int, bridge: int) -> Message:
@@ -436,13 +450,16 @@ def _link(body: bytes) -> Link:
 
 def _vxlan(data: bytes) -> dict[str, Any]:
     """Return the VXLAN fields of a `Link`. IPv4 and IPv6 have separate checksum options."""
-    vni, local, learning, proxy, port, local_v6, checksum, no_checksum_v6 = _READ_VXLAN(memoryview(data))
+    vni, local, learning, ageing, proxy, port, local_v6, checksum, no_checksum_v6 = _READ_VXLAN(
+        memoryview(data)
+    )
     return {
         "vni": _number(vni),
         "local": _ip(local_v6 or local),
         "port": int.from_bytes(port, "big"),
         "checksum": not any(no_checksum_v6) if local_v6 else any(checksum),
         "learning": any(learning),
+        "ageing_s": _number(ageing),
         "proxy": any(proxy),
     }
 

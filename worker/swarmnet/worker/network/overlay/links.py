@@ -386,6 +386,8 @@ class Links:
         netlink, mtu, vxlan = self._at(name), layout.networks[name].mtu, state.present[VXLAN]
         yield from _port_settings(netlink, vxlan, mtu, isolated=False)
         yield Setting("port lock", True, vxlan.locked, _sender(netlink, rt.set_port, vxlan.index))
+        reset_ageing = _sender(netlink, rt.reset_ageing, vxlan.index)
+        yield Setting("VXLAN ageing", rt.AGEING_S, vxlan.ageing_s, reset_ageing)
         owners = {vxlan.index: {vxlan.mac}}
         for port, interface in _attached(name, layout, state.present):
             isolated = port.name in layout.filters.get(name, ())
@@ -413,8 +415,10 @@ class Links:
                 netlink, port.index, Guard(blocked_subnets(others), interface.mac, port.master)
             )
             yield from _port_settings(netlink, port, interface.mtu, isolated=True)
+            lock = _sender(netlink, partial(rt.set_port, isolated=True), port.index)
+            yield Setting("port lock", True, port.locked, lock)
         yield from _bridge_settings(netlink, present[EGRESS], layout.egress.mtu)
-        yield from egress.settings(netlink, layout.egress, self._with_address(address))
+        yield from egress.settings(netlink, present[EGRESS], layout.egress, self._with_address(address))
 
     def sandbox_settings(self, name: str, interfaces: tuple[Interface, ...]) -> Iterator[Setting]:
         """Yield a sandbox's loopback link, the routes to its own subnets, and its neighbour quota."""
