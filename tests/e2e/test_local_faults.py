@@ -45,7 +45,11 @@ def test_service_that_cannot_start_neither_delays_a_rotation_nor_stops_other_tas
     eventually(lambda: swarm.ask("service ps --no-trunc new").count("MTU of 1450") == 2, "both tasks fail")
     swarm.ask("key rotate -d --network wide")
     eventually(lambda: swarm.rows("key ls -f name=wide")[0]["Epochs"] == "2", "the rotation has ended")
-    assert "MTU of 1450" in swarm.ask("events --since 1h --until 0s --filter event=skip")
+    events = swarm.ask("events --since 1h --until 0s --filter network=wide")
+    assert " skip " in events
+    assert "leaves 1416 for containers. Raise the MTU" in events
+    assert " acknowledge " not in events
+    assert "network wide: the network's MTU of 1450" in swarm.ask("service ps --no-trunc new")
     assert swarm.ask("service ps -q web") == before
     swarm.ask("service rm new")
     eventually(lambda: not any(row["Skipped"] for row in swarm.rows("key ls")), "the report clears")
@@ -86,3 +90,5 @@ def test_worker_restarted_without_managers_repairs_and_reports_lost_sas(swarm):
     swarm.lab.start_daemon(swarm.lab.host("m1"))
     eventually(lambda: swarm.reaches(*tasks), "a rotation restores the traffic")
     eventually(lambda: "were lost" not in info(swarm), "the report clears")
+    repairs = "events --since 1h --until 0s --filter event=repair --filter name=net"
+    eventually(lambda: "repaired-at=" in swarm.ask(repairs), "late repairs have a network name and a time")

@@ -200,6 +200,12 @@ class Internal(SwarmnetError):
     reason = "INTERNAL"
 
 
+def one_line(error: str) -> str:
+    """Join the lines of an error, such as its message and hint, as sentences on one line."""
+    lines = [each.strip() for each in error.splitlines() if each.strip()]
+    return " ".join([each if each[-1] in ".,:;?!" else f"{each}." for each in lines[:-1]] + lines[-1:])
+
+
 def _with_subclasses(root: type[SwarmnetError]) -> list[type[SwarmnetError]]:
     return [root, *(leaf for child in root.__subclasses__() for leaf in _with_subclasses(child))]
 

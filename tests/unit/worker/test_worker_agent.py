@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import WORKER
 
@@ -255,7 +256,9 @@ def assigned(*tasks: dispatcher.AssignedTask, encrypted: bool = True) -> dispatc
         keys=[keys("gossip", current)],
     )
     if any(each.task.attachments for each in tasks):
-        network = types.Network(meta=types.Meta(id=NET), index=1, vni=4096, port=20000, encrypted=encrypted)
+        network = types.Network(
+            name="front", meta=types.Meta(id=NET), index=1, vni=4096, port=20000, encrypted=encrypted
+        )
         network.subnets.add(cidr="10.0.1.0/24")
         peer = dispatcher.NetworkPeer(node_id=PEER, node_index=8, data_path_address="192.0.2.2")
         made.networks.add(network=network, peers=[peer])
@@ -444,35 +447,35 @@ async def test_restarted_agent_uses_the_saved_endpoints(bench: Bench, tmp_path: 
     assert restarted.kernel.desired[-1].networks[0].endpoints == (ENDPOINT,)
 
 
-@pytest.mark.parametrize("where", [NET, TASK])
+@pytest.mark.parametrize(("where", "prefix"), [(NET, "network front: "), (TASK, "")])
 async def test_task_waits_for_its_network_and_reports_the_error(
-    bench: Bench, where: str, monkeypatch: pytest.MonkeyPatch
+    bench: Bench, where: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_module, "_FIRST_RETRY_S", 0.01)
-    bench.kernel.failures = {where: "no room in the kernel"}
+    bench.kernel.failures = {where: "no room in the kernel\nFree some."}
     statuses, report = await bench.after(assigned(task(NET)))
     assert (statuses[TASK].state, statuses[TASK].message) == (
         types.TASK_STATE_PREPARING,
-        "no room in the kernel",
+        f"{prefix}no room in the kernel. Free some.",
     )
     assert bench.tasks.specs == {}
     if where == NET:
-        assert {each.scope: each.error for each in report.scopes}[NET] == "no room in the kernel"
+        assert {each.scope: each.error for each in report.scopes}[NET] == "no room in the kernel. Free some."
     bench.kernel.failures = {}
     while TASK not in bench.tasks.specs:
         await bench.next_report()
 
 
-@pytest.mark.parametrize("where", [NET, TASK])
+@pytest.mark.parametrize(("where", "prefix"), [(NET, "network front: "), (TASK, "")])
 async def test_running_task_has_a_hint_while_its_network_fails(
-    bench: Bench, where: str, monkeypatch: pytest.MonkeyPatch
+    bench: Bench, where: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_module, "_FIRST_RETRY_S", 0.01)
     await bench.after(assigned(task(NET)))
     bench.kernel.failures = {where: "no room in the kernel"}
     statuses, _ = await bench.after(assigned(task(NET)))
     assert statuses[TASK].state == types.TASK_STATE_RUNNING
-    assert statuses[TASK].hint == "network setup is incomplete: no room in the kernel"
+    assert statuses[TASK].hint == f"network setup is incomplete: {prefix}no room in the kernel"
     bench.kernel.failures = {}
     while (await bench.next_report())[0][TASK].hint:
         pass
@@ -737,10 +740,14 @@ async def test_kernel_is_repaired_periodically(bench: Bench, monkeypatch: pytest
         await bench.next_report()
     assert bench.notices == []
     bench.kernel.repairs = {NET: "SA put back: 1"}
-    while not bench.notices:
-        await bench.next_report()
-    expected = dispatcher.NodeNotice(action="repair", network_id=NET, reason="SA put back: 1")
-    assert bench.notices[0] == expected
+    began = int(time.time())
+    with capture_logs() as logs:
+        while not bench.notices:
+            await bench.next_report()
+    notice = bench.notices[0]
+    assert (notice.action, notice.network_id, notice.reason) == ("repair", NET, "SA put back: 1")
+    assert began <= notice.repaired_at.seconds <= time.time()
+    assert ("front", "SA put back: 1") in [(each.get("network"), each.get("repairs")) for each in logs]
 
 
 async def test_operators_are_warned_once_of_a_subnet_that_the_host_has_a_route_to(bench: Bench) -> None:

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
-from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.errors import SwarmnetError, one_line
 from swarmnet.worker.assignment import GroupCache, split_assignment
 from swarmnet.worker.network.interface import NetworkAssignment, NetworkStatus, Sandbox
 from swarmnet.worker.network.reconciler import NetworkReconciler
@@ -152,7 +152,7 @@ class Agent:
     def _report_failure(self, exception: Exception) -> str:
         """Log and report an exception that aborted a pass, and return its one-line description."""
         if isinstance(exception, SwarmnetError | OSError):
-            error = " ".join(str(exception).splitlines())
+            error = one_line(str(exception))
         else:  # its text could contain a secret
             error = f"swarmnet-worker cannot apply its assignment ({type(exception).__name__}): see its log"
         if error != self.last_error:

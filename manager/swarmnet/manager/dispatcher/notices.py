@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -11,6 +12,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.store.events import NOTICES
 from swarmnet.core.store.state import State
+from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.event_window import WINDOW_S, Deliver, EventWindow
 
 MAX_DISTINCT_NOTICES: Final = 16
@@ -56,4 +58,13 @@ class Notices:
             else [],
             nodes=[node_id, *([peer.meta.id] if peer is not None else [])],
             reason=notice.reason[:_LONGEST_REASON],
+            attributes=_attributes(notice),
         )
+
+
+def _attributes(notice: dispatcher.NodeNotice) -> dict[str, str]:
+    """Return the time of a repair as an event attribute. Workers before 0.4.0 send none."""
+    if notice.repaired_at.seconds:
+        with suppress(ValueError, OverflowError):  # an invalid time must not cost the event
+            return {"repaired-at": stamp(notice.repaired_at.seconds).ToJsonString()}
+    return {}

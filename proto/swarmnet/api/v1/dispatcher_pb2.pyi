@@ -211,6 +211,7 @@ class NodeNotice(_message.Message):
     NETWORK_ID_FIELD_NUMBER: _builtins.int
     PEER_NODE_ID_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    REPAIRED_AT_FIELD_NUMBER: _builtins.int
     action: _builtins.str
     """repair | path"""
     network_id: _builtins.str
@@ -218,6 +219,10 @@ class NodeNotice(_message.Message):
     peer_node_id: _builtins.str
     """the affected peer, if any"""
     reason: _builtins.str
+    @_builtins.property
+    def repaired_at(self) -> _timestamp_pb2.Timestamp:
+        """by the worker's clock; a notice may wait long for a manager"""
+
     def __init__(
         self,
         *,
@@ -225,10 +230,11 @@ class NodeNotice(_message.Message):
         network_id: _builtins.str = ...,
         peer_node_id: _builtins.str = ...,
         reason: _builtins.str = ...,
+        repaired_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["repaired_at", b"repaired_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "network_id", b"network_id", "peer_node_id", b"peer_node_id", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "network_id", b"network_id", "peer_node_id", b"peer_node_id", "reason", b"reason", "repaired_at", b"repaired_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

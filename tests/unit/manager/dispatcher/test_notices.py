@@ -88,3 +88,16 @@ async def test_long_notices_are_truncated_before_they_are_queued(collector: Coll
         tracemalloc.stop()
     assert kept_bytes < 500_000
     assert len(await collector.next()) == MAX_DISTINCT_NOTICES
+
+
+@pytest.mark.parametrize(
+    ("seconds", "shown"), [(86400, "1970-01-02T00:00:00Z"), (0, None), (2**62, None), (-(2**62), None)]
+)
+async def test_late_repair_has_its_network_name_and_any_valid_time(
+    collector: Collector, seconds: int, shown: str | None
+) -> None:
+    late = notice("route restored: 1", network_id="net-net")
+    late.repaired_at.seconds = seconds
+    collector.notices.note("node-w1", [late])
+    (event,) = await collector.next()
+    assert (event.subjects[0].name, event.attributes.get("repaired-at")) == ("net", shown)

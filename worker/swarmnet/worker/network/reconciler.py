@@ -6,6 +6,7 @@ It is the only writer of all three. A kernel error is reported in the status and
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -14,7 +15,7 @@ from typing import Final, Protocol
 import structlog
 
 from swarmnet.api.v1.dispatcher_pb2 import NodeNotice
-from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.errors import SwarmnetError, one_line
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.dns_names import View, Zone
@@ -24,6 +25,7 @@ from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import ip_of
+from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.datapath.report import NetworkReport, Report
@@ -364,12 +366,15 @@ class NetworkReconciler:
             retired=self._retired.refused,
         )
         self._epoch_pair_keys.add_to(keys)
-        statuses = {each.id: self._sandbox_status(each, report) for each in sandboxes}
+        statuses = {each.id: self._sandbox_status(assignment, each, report, error) for each in sandboxes}
         self._namespaces.keep_only(statuses)
         return NetworkStatus(statuses, keys, error or _summarize(assignment, report, self._retired.error))
 
-    def _sandbox_status(self, sandbox: Sandbox, report: Report) -> SandboxStatus:
-        error, unpublished = _sandbox_error(sandbox, report), self._epoch_pair_keys.unpublished
+    def _sandbox_status(
+        self, assignment: NetworkAssignment, sandbox: Sandbox, report: Report, pass_error: str
+    ) -> SandboxStatus:
+        error = _sandbox_error(assignment, sandbox, report, pass_error)
+        unpublished = self._epoch_pair_keys.unpublished
         ready = not error and not any(each.network_id in unpublished for each in sandbox.endpoints)
         namespace = self._namespaces.of(sandbox.id, sandbox.id)
         return SandboxStatus(namespace, error, ready, sandbox.id in self._with_clients_to_move)
@@ -388,7 +393,7 @@ def _summarize(assignment: NetworkAssignment, report: Report, disk_error: str) -
     )
     distinct = [each for each in dict.fromkeys(errors) if each][:_MAX_ERRORS]
     named = (f"network {failed[each].network.name}: {each}" if each in failed else each for each in distinct)
-    return "; ".join(". ".join(line.rstrip(".") for line in each.splitlines()) for each in named)
+    return "; ".join(one_line(each).rstrip(".") for each in named)
 
 
 def _lost_keys_error(assignment: NetworkAssignment, report: Report) -> str:
@@ -401,15 +406,23 @@ def _lost_keys_error(assignment: NetworkAssignment, report: Report) -> str:
     )
 
 
-def _sandbox_error(sandbox: Sandbox, report: Report) -> str:
+def _network_name(assignment: NetworkAssignment | None, network_id: str) -> str:
+    assigned = assignment.networks.get(network_id) if assignment is not None else None
+    return network_id if assigned is None else assigned.network.name
+
+
+def _sandbox_error(assignment: NetworkAssignment, sandbox: Sandbox, report: Report, pass_error: str) -> str:
     """Return the first error among a sandbox's networks, interfaces and published ports."""
     for endpoint in sandbox.endpoints:
         network = report.networks.get(endpoint.network_id)
         if network is None:
             return f"network {endpoint.network_id} is not on this node"
+        if pass_error:  # the whole pass failed, which is no fault of this network
+            return pass_error
         if network.error:
-            return network.error
-    return report.sandboxes.get(sandbox.id) or report.unpublished.get(sandbox.id, "")
+            return f"network {_network_name(assignment, endpoint.network_id)}: {one_line(network.error)}"
+    error = report.sandboxes.get(sandbox.id) or report.unpublished.get(sandbox.id)
+    return one_line(error) if error else ""
 
 
 class _Programmer:
@@ -432,9 +445,9 @@ class _Programmer:
         try:
             report = await self._kernel.apply(desired)
             self._warn_of_overlaps(assignment, report.shadowed)
-            report = await self.repair_if_due(now) or report
+            report = await self.repair_if_due(now, assignment) or report
         except (SwarmnetError, OSError) as error:
-            reason = " ".join(str(error).splitlines())
+            reason = one_line(str(error))
             if reason != self._last_error:
                 log.warning("failed to program the data path", error=reason)
             self._last_error = reason
@@ -444,7 +457,7 @@ class _Programmer:
         errors = {id_: replace(report.networks[id_], error=assignment.key_errors[id_]) for id_ in invalid}
         return replace(report, networks=report.networks | errors), ""
 
-    async def repair_if_due(self, now: float) -> Report | None:
+    async def repair_if_due(self, now: float, assignment: NetworkAssignment | None = None) -> Report | None:
         """Compare the kernel's state with the desired one, if that was requested or its period has ended."""
         if now < self.repair_at and not self.repair_requested:
             return None
@@ -452,8 +465,12 @@ class _Programmer:
         if self.repair_requested or self.repair_at:  # the first call only starts the period
             self.repair_requested, self.repair_at = False, now  # stays due if it fails
             report = await self._kernel.reconcile()
-            repairs = report.repairs.items()
-            self._notify([NodeNotice(action="repair", network_id=n, reason=r) for n, r in repairs])
+            at = stamp(time.time())
+            for id_, repairs in report.repairs.items():
+                log.warning(
+                    "kernel state was altered", network=_network_name(assignment, id_), repairs=repairs
+                )
+                self._notify([NodeNotice(action="repair", network_id=id_, reason=repairs, repaired_at=at)])
         self.repair_at = asyncio.get_running_loop().time() + REPAIR_PERIOD_S
         return report
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import one_line
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, Derivation, EpochSecret
 from swarmnet.core.network.keys.epoch_pair_keys import decode
 from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role, epochs
@@ -64,7 +65,7 @@ def key_report(
             scope=scope,
             installed=installed,
             sending=sending,
-            error=key_errors.get(scope) or (network.error if network is not None else ""),
+            error=key_errors.get(scope) or (one_line(network.error) if network is not None else ""),
             exhausted=network is not None and network.exhausted,
             absent=scope in encrypted and network is not None and network.absent,
             retired=retired.get(scope, 0),
