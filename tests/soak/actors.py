@@ -122,7 +122,7 @@ class Actor:
             if now is None or now.meta.version < current.meta.version:
                 return False
             if now.update_status.state in _PAUSED and (now.meta.id, now.spec_version) in self.cache.rejected:
-                return True  # a full disk paused the update, as it should
+                return True  # a failed start paused the update, as it should
             return settled(now, self.cache.tasks, self.cache.nodes)
 
         took_s = self.wait(done, f"{name} has all its tasks {when}".strip(), name)

@@ -47,7 +47,7 @@ class StateCache:
         """The nodes that were last marked down without an outage."""
         self.full_disks = Outages()
         self.rejected: set[tuple[str, int]] = set()
-        """The (service ID, spec version) of the tasks that could not start on a full disk."""
+        """The (service ID, spec version) of the tasks that a full disk or a killed worker failed to start."""
         self.losses = 0
         """The number of times a node was marked down."""
         self.checking = True
@@ -180,6 +180,7 @@ class StateCache:
             self.rejected.add((new.service_id, new.spec_version))
             self._journal.record_action("tasks that could not start on a full disk", title, *subjects)
         elif old.state < types.TASK_STATE_RUNNING and self._outages.recently_affected(host, now_s):
+            self.rejected.add((new.service_id, new.spec_version))
             self._journal.record_action(
                 "tasks lost whose worker was killed while it started them", title, *subjects
             )
