@@ -59,7 +59,7 @@ Test:
   test-wheel              Test the compiled wheel (part of test-extended)
   test-host               Run tests on this kernel [ARGS="FILE -k NAME"]
   test-kernel             Run tests that need ESP [ARGS="FILE -k NAME"]
-  test-vm                 Test the Debian package on two VMs [FROM_DEB=FILE to upgrade from it]
+  test-vm                 Test the Debian package on two VMs [RELEASE=trixie DEB=FILE FROM_DEB=OLDER_FILE]
   test-applications       Run nginx, PostgreSQL and etcd from a local registry on an encrypted network
   test-runtimes           Attach containers of Podman and Nomad (needs micromamba)
   test-compose            Test compose.yaml with Compose 1.29 and v2
@@ -265,14 +265,19 @@ test-host: setup
 test-kernel: setup
 	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m "kernel and not tools and not applications and not runtimes" --durations=10 $(or $(ARGS),$$(grep -rl --include='*.py' 'mark\.kernel' tests))
 
-out/vm/image/root.img: tests/vm/build-image
-	@$(INSTALL) debootstrap e2fsprogs
-	tests/vm/build-image $(@D)
+out/vm/root.tar: tests/vm/build-root
+	@$(INSTALL) debootstrap
+	tests/vm/build-root $(@D)
 
-test-vm: setup out/vm/image/root.img
+out/vm/%/image/root.img: out/vm/root.tar tests/vm/build-image tests/vm/fetch-kernel
+	@$(INSTALL) e2fsprogs kmod
+	tests/vm/build-image $< $* $(@D)
+
+# Each release has its own log, so that both can run at once.
+test-vm: setup out/vm/$(or $(RELEASE),bookworm)/image/root.img
 	@$(INSTALL) qemu-system-x86
-	packaging/build --no-trials
-	$(SUITE)
+	[ -n "$(DEB)" ] || packaging/build --no-trials
+	$(PYTEST) -v -s -x --durations=0 -m vm tests/vm $(ARGS) 2>&1 | tee out/test-vm$(RELEASE:%=-%).txt
 
 out/applications/built: tests/applications/build-images
 	@tests/applications/build-images $(@D)

@@ -16,25 +16,37 @@ from tests.vm.swarm import MIRROR, Swarm
 from tests.vm.wire import Wire
 
 ROOT = Path(__file__).parents[2]
-IMAGE, RUN = ROOT / "out/vm/image", ROOT / "out/vm/run"
+OUT = ROOT / "out/vm" / (os.environ.get("RELEASE") or "bookworm")
+IMAGE, RUN = OUT / "image", OUT / "run"
+GUEST_PYTHON = "python3.11"
 
 
-def prepare_packages(folder: Path) -> None:
+def repack(package: Path, folder: Path, *, version_suffix: str = "", slim: bool) -> None:
+    """Copy a package into a new folder. `slim` omits the libraries for the Pythons that the VMs lack."""
+    folder.mkdir(parents=True)
+    copy, tree = folder / "swarmnet_test.deb", folder / "tree"
+    if not (slim or version_suffix):
+        shutil.copy(package, copy)
+        return
+    subprocess.run(["dpkg-deb", "-R", package, tree], check=True)
+    subprocess.run(["sed", "-i", f"/^Version:/s/$/{version_suffix}/", tree / "DEBIAN/control"], check=True)
+    for each in tree.glob("opt/swarmnet/lib/python3.*"):
+        if slim and each.name != GUEST_PYTHON:
+            shutil.rmtree(each)
+    subprocess.run(["dpkg-deb", "-Zzstd", "-z3", "-b", tree, copy], check=True)
+    shutil.rmtree(tree)
+
+
+def prepare_packages(folder: Path, *, slim: bool) -> None:
     """Put the package to install in dist/, and the one to upgrade to in next/.
 
     These are FROM_DEB and this checkout's package, or else this checkout's and a copy with a later version.
+    DEB replaces this checkout's package.
     """
-    (built,) = (ROOT / "dist").glob("swarmnet_*.deb")
-    for name in ("dist", "next"):
-        (folder / name).mkdir(parents=True)
-    if previous := os.environ.get("FROM_DEB"):
-        shutil.copy(previous, folder / "dist/swarmnet_previous.deb")
-        shutil.copy(built, folder / "next")
-        return
-    shutil.copy(built, folder / "dist")
-    repack = """dpkg-deb -R "$0" tree; sed -i '/^Version:/s/$/+1/' tree/DEBIAN/control
-        dpkg-deb -Zzstd -z1 -b tree .; rm -r tree"""
-    subprocess.run(["sh", "-ec", repack, built], cwd=folder / "next", check=True)
+    (built,) = [Path(deb)] if (deb := os.environ.get("DEB")) else (ROOT / "dist").glob("swarmnet_*.deb")
+    previous = os.environ.get("FROM_DEB")
+    repack(Path(previous or built), folder / "dist", slim=slim)
+    repack(built, folder / "next", version_suffix="" if previous else "+1", slim=slim)
 
 
 def prepare_registry(folder: Path) -> None:
@@ -54,11 +66,11 @@ def shut_down(vm: Machine) -> None:
 
 @pytest.fixture(scope="session")
 def swarm() -> Iterator[Swarm]:
-    """Yield the swarm after the README's quick start. Console logs and journals stay in out/vm/run."""
+    """Yield the swarm after the README's quick start. Console logs and journals stay in RUN."""
     shutil.rmtree(RUN, ignore_errors=True)
-    prepare_packages(RUN / "packages")
-    prepare_registry(RUN / "packages/registry")
     accelerator = choose_accelerator(IMAGE)
+    prepare_packages(RUN / "packages", slim=accelerator != KVM)
+    prepare_registry(RUN / "packages/registry")
     print("\nqemu uses", "KVM" if accelerator == KVM else "software emulation")
     with ExitStack() as stack:
         stack.callback(shutil.rmtree, RUN / "packages")
@@ -72,6 +84,7 @@ def swarm() -> Iterator[Swarm]:
             stack.callback(shut_down, vm)
         cluster = Swarm(*vms, wire)
         cluster.on_both(Machine.wait_for_boot)
+        cluster.vm1.run("uname -rv")
         cluster.start_mirrors()
         cluster.install()
         cluster.run_quick_start()

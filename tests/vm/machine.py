@@ -60,6 +60,7 @@ class Machine:
         kernel_options = "root=/dev/vda rw console=ttyS0 quiet fsck.mode=skip"
         if accelerator == EMULATION:  # random addresses would make qemu translate each process's code again
             kernel_options += " norandmaps mitigations=off init_on_alloc=0 tsc=reliable"
+            kernel_options += " preempt=none nowatchdog cryptomgr.notests no_timer_check"
             kernel_options += f" systemd.default_timeout_start_sec={TIMEOUT_S}"
         kernel_options += f" systemd.hostname={self.name} systemd.default_device_timeout_sec={TIMEOUT_S}"
         self._command = [
@@ -133,7 +134,7 @@ class Machine:
     def until(self, script: str) -> str:
         """Repeat a script until it succeeds, and return the output of that run."""
         once = f"bash -e -o pipefail -c {shlex.quote(script)}"
-        return self.run(f'until out=$({once} 2>&1); do sleep 1; done; echo "$out"')
+        return self.run(f'until out=$({once} 2>&1); do sleep $((++n < 5 ? n : 5)); done; echo "$out"')
 
     def write(self, path: str, text: str) -> None:
         result = self._execute(f"umask 022; cat >{path}", timeout_s=TIMEOUT_S, stdin=text)
@@ -154,7 +155,7 @@ class Machine:
         pause_s = 0.05
         while not (ended := self._call("guest-exec-status", process, timeout_s))["exited"]:
             time.sleep(pause_s)  # the agent has no way to announce the end
-            pause_s = min(2 * pause_s, 0.5)
+            pause_s = min(1.3 * pause_s, 2)
         output = b"".join(base64.b64decode(ended.get(each, "")) for each in ("out-data", "err-data"))
         return Result(ended.get("exitcode", -1), output.decode(errors="replace").strip())
 

@@ -74,7 +74,9 @@ class Swarm:
         build, install, start_manager, start_worker = readme_commands("Install")
         assert build == "make package", "`make test-vm` has run this command's script"
         self.vm1.run("dpkg --remove iptables")
-        self.on_both(lambda vm: vm.run(install))
+        # One sync at the end is much cheaper than dpkg's for each file.
+        self.on_both(lambda vm: vm.write("/etc/dpkg/dpkg.cfg.d/no-sync", "force-unsafe-io\n"))
+        self.on_both(lambda vm: vm.run(f"{install}; sync"))
         self.vm1.run(start_manager)
         self.on_both(lambda vm: vm.run(start_worker))
 

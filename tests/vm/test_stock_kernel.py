@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 from collections.abc import Iterator
@@ -58,7 +59,7 @@ def test_a_package_upgrade_loses_nothing(swarm: Swarm) -> None:
     state = "dpkg-query -W swarmnet; systemctl show -P MainPID swarmnet-worker"
     before = [vm.run(state).splitlines() for vm in swarm.vms]
     with lossless(swarm):
-        swarm.on_both(lambda vm: vm.run("apt-get install ./next/swarmnet_*.deb"))
+        swarm.on_both(lambda vm: vm.run("apt-get install ./next/swarmnet_*.deb; sync"))
     for vm, old in zip(swarm.vms, before, strict=True):
         assert set(old).isdisjoint(vm.run(state).splitlines())
 
@@ -67,10 +68,17 @@ def test_traffic_between_tasks_is_esp(swarm: Swarm) -> None:
     first, second = swarm.probes()
     for vm in swarm.vms:
         assert "rt ipsec missing" in vm.run("nft list table inet swarmnet")
+    bulk = MARKER * (1 << 19)
+    second.vm.run(f"python3 -c \"print(end='{MARKER.decode()}' * {bulk.count(MARKER)})\" >/srv/probe/bulk")
+    second.vm.run("chmod a+r /srv/probe/bulk")
     with swarm.wire.capture() as frames:
         for size in (56, 8000):
             assert " 5 received" in first.vm.run(first.ping(second, f"-q -c 5 -i 0.2 -W 20 -s {size}"))
-    assert sum(map(is_esp, frames)) >= 20
+        assert sum(map(is_esp, frames)) >= 20
+        # Bulk TCP takes the kernel's segmentation offload path, which pings do not.
+        digest = first.vm.run(first.inside(f"curl -fsS http://{second.address}:8000/bulk") + " | md5sum")
+    assert digest.split()[0] == hashlib.md5(bulk, usedforsecurity=False).hexdigest()
+    assert sum(len(each) for each in frames if is_esp(each)) > len(bulk)
     assert not [each for each in frames if is_plaintext(each) or MARKER in each]
 
 
@@ -175,6 +183,20 @@ def count_accepted(swarm: Swarm, receiver: Probe, frames: list[bytes]) -> int:
     sender = swarm.vms[2 - receiver.vm.number]
     sender.run(f"ping -q -c 1 -W 60 {receiver.vm.address}")  # queued behind the frames
     return receiver.echo_requests() - before
+
+
+def test_replayed_esp_frames_are_not_delivered(swarm: Swarm) -> None:
+    first, second = swarm.probes()
+    replays = "grep -Po 'XfrmInStateSeqError\\s+\\K[0-9]+' /proc/net/xfrm_stat"
+    for sender, receiver in ((first, second), (second, first)):
+        before = receiver.echo_requests()
+        frames = send_pings(swarm, sender, receiver)
+        assert receiver.echo_requests() - before == 3
+        recorded = [each for each in frames if is_esp(each) and each[5] == receiver.vm.number]
+        dropped = int(receiver.vm.run(replays))
+        assert count_accepted(swarm, receiver, recorded) == 0
+        # The control: the frames arrived, and it was the replay window that dropped them.
+        assert int(receiver.vm.run(replays)) - dropped >= len(recorded) >= 3
 
 
 def wait_for_guards(swarm: Swarm) -> None:
