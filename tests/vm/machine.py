@@ -60,7 +60,6 @@ class Machine:
         kernel_options = "root=/dev/vda rw console=ttyS0 quiet fsck.mode=skip"
         if accelerator == EMULATION:  # random addresses would make qemu translate each process's code again
             kernel_options += " norandmaps mitigations=off init_on_alloc=0 tsc=reliable"
-            kernel_options += " preempt=none nowatchdog cryptomgr.notests no_timer_check"
             kernel_options += f" systemd.default_timeout_start_sec={TIMEOUT_S}"
         kernel_options += f" systemd.hostname={self.name} systemd.default_device_timeout_sec={TIMEOUT_S}"
         self._command = [
