@@ -90,10 +90,11 @@ groups:
         expr: sum by (instance, network) (increase(swarmnet_tunnel_unauthentic_packets[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} received forged or damaged packets on network {{ $labels.network }}"
+          summary: "{{ $labels.instance }} received forged, damaged or very late packets on network {{ $labels.network }}"
           fix: >-
             Run `swarmnet encryption status` to find the peer. A few such packets are normal just after either host
-            boots, because its keys change.
+            boots, because its keys change. Reordering is another cause: a packet that over 4,096 others have overtaken,
+            as in a congested queue, fails authentication too.
       - alert: SwarmnetKeyRotationOverdue
         expr: time() - min by (scope) (swarmnet_key_rotation_due_timestamp_seconds > 0) > 900
         for: 1m

@@ -23,6 +23,7 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 NETWORK_NAME: Final = "back"
 _SUBNET_V6: Final = IPv6Network("fd00:5::/64")
+_SERVICES: Final = 50
 Rules = Mapping[str, Sequence[str]]
 """The rules of every service on the network, by its name."""
 
@@ -67,6 +68,17 @@ class Task:
             opened = socket.socket(family, kind, protocol)
         opened.settimeout(TIMEOUT_S)
         return opened
+
+
+def make_rules(count: int) -> Rules:
+    """Return rules among 50 services. A tenth have port ranges, and a tenth apply to any source."""
+    rules: dict[str, list[str]] = {f"s{each}": [] for each in range(_SERVICES)}
+    rules["s1"] += ("s0:7001", "s0:7002")
+    for number in range(count - 2):
+        source, port = f"s{number * 7 // _SERVICES % _SERVICES}", 10_000 + number
+        special = {0: f"*:{port}", 1: f"{source}:{port}-{port + 99}"}
+        rules[f"s{number % _SERVICES}"].append(special.get(number % 10, f"{source}:{port}"))
+    return rules
 
 
 def make_policy(tasks: Iterable[Task], rules: Rules, mode: str = "enforce") -> NetworkPolicy | None:

@@ -130,8 +130,9 @@ def test_upgrade_replaces_the_untagged_rules_of_0_1_0(host: Host) -> None:
     ours = rules(host)
     for command in ("iptables", "ip6tables"):
         untagged = re.sub(" -m comment --comment swarmnet-(egress|ports)", "", run(host, f"{command}-save"))
-        run(host, f"{command}-restore", stdin=untagged)
-    assert len(rules(host)) == len(ours)
+        in_builtin_chains = untagged.replace("-A swarmnet-egress.input", "-A INPUT")
+        run(host, f"{command}-restore", stdin=re.sub(".*swarmnet-egress.input.*\n", "", in_builtin_chains))
+    assert len(rules(host)) == len(ours) - 2
     assert rules(host) != ours
     transit = "-A FORWARD -i eth0 -o eth0 -m comment --comment sn-egress -j DROP"
     run(host, "iptables", *transit.split())

@@ -19,8 +19,10 @@ EPOCH_SECRET_BYTES: Final = 32
 ESP_KEY_BYTES: Final = 32
 ESP_SALT_BYTES: Final = 4
 ESP_ICV_BITS: Final = 128
-ESP_REPLAY_WINDOW_PACKETS: Final = 1024
-ESP_SOFT_LIMIT_PACKETS: Final = 1 << 32
+ESP_REPLAY_WINDOW_PACKETS: Final = 4096
+"""The kernel's maximum. Queues such as fq_codel reorder packets after they are numbered."""
+ESP_SOFT_LIMIT_PACKETS: Final = 1 << 31
+"""Half of the sequence numbers before the 32-bit wrap, at which a packet is lost."""
 ESP_SOFT_LIMIT_BYTES: Final = 1 << 40
 
 # Ports.

@@ -68,6 +68,7 @@ class QuietKernel(Kernel):
         pass
 
     firewall = "none"
+    offload = ""
     ledger_number = 0
 
     async def can_enforce_policy(self) -> bool:

@@ -95,6 +95,11 @@ def parser() -> argparse.ArgumentParser:
         help="udp: send ESP in UDP port 4500, if IP protocol 50 is blocked",
     )
     parser.add_argument(
+        "--no-esp-offload",
+        action="store_true",
+        help="do not load the kernel module esp4_offload, which speeds up and affects all IPsec on this host",
+    )
+    parser.add_argument(
         "--egress-subnet",
         action="append",
         default=[],
@@ -212,6 +217,7 @@ def config_of(arguments: argparse.Namespace) -> Config:
         generic_resources=tuple(arguments.generic_resource),
         labels=tuple(_labels(arguments.label)),
         network_only=arguments.network_only,
+        esp_offload=not arguments.no_esp_offload,
         cluster_store=store,
         cluster_store_keys=_store_keys(arguments.cluster_store_keys, store),
         detected=_detected_fields(arguments) if not named else frozenset(),
@@ -330,7 +336,7 @@ def _make_worker(config: Config) -> Worker | StoreModeWorker:
     from swarmnet.worker.network.datapath.datapath import Datapath
 
     def make_datapath(config: Config) -> Datapath:
-        return Datapath(config.run_dir, config.state_dir, config.egress_subnets)
+        return Datapath(config.run_dir, config.state_dir, config.egress_subnets, offload=config.esp_offload)
 
     if config.cluster_store is not None:
         from swarmnet.worker.store_mode import StoreModeWorker

@@ -49,6 +49,7 @@ class Config:
     automatically rather than set by the operator.
     """
     network_only: bool = False
+    esp_offload: bool = True
 
     def at(self, address: str) -> Config:
         """Return a copy with `address` in place of the automatically detected addresses."""

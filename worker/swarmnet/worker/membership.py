@@ -154,6 +154,10 @@ class Membership:
         self._disk = DiskWatch(config.state_dir, self._describe)
         self.ended: asyncio.Future[dispatcher.Removed] = asyncio.get_running_loop().create_future()
 
+    @property
+    def esp_offload(self) -> str:
+        return self._datapath.offload
+
     def refused(self) -> dict[str, int]:
         """Return the number of rejected gossip messages by cause."""
         return {name: n for name, n in self._gossip.counters().items() if name.startswith(_REJECTED_PREFIXES)}

@@ -135,6 +135,7 @@ class StoreModeMember:
             version=version("swarmnet"),
             running_tasks=len(self.endpoints.by_id),
             cluster_store=str(self._address),
+            esp_offload=self._datapath.offload,
         )
 
     def check(self, network: types.Network) -> None:

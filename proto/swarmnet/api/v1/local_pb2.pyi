@@ -74,6 +74,7 @@ class LocalInfo(_message.Message):
     CLUSTER_STORE_FIELD_NUMBER: _builtins.int
     ADVERTISED_FIELD_NUMBER: _builtins.int
     DATA_PATH_FIELD_NUMBER: _builtins.int
+    ESP_OFFLOAD_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     VERSION_HELD_BY_FIELD_NUMBER: _builtins.int
     role: _types_pb2.Role.ValueType
@@ -96,6 +97,10 @@ class LocalInfo(_message.Message):
     """the IP address at which other nodes reach this one"""
     data_path: _builtins.str
     """worker: the local IP address of its tunnels"""
+    esp_offload: _builtins.str
+    """worker: "active", or why not: "off" (--no-esp-offload), "ipv6", "no-module", "no-firewall" or "faulty-kernel".
+    Empty without ESP, and until the worker has joined.
+    """
     cluster_version: _builtins.int
     """as in Cluster; 0 while this daemon does not know it"""
     @_builtins.property
@@ -128,12 +133,13 @@ class LocalInfo(_message.Message):
         cluster_store: _builtins.str = ...,
         advertised: _builtins.str = ...,
         data_path: _builtins.str = ...,
+        esp_offload: _builtins.str = ...,
         cluster_version: _builtins.int = ...,
         version_held_by: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "data_path", b"data_path", "error", b"error", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "data_path", b"data_path", "error", b"error", "esp_offload", b"esp_offload", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

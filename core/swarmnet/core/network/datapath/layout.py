@@ -46,7 +46,7 @@ from swarmnet.core.network.datapath.egress import (
 )
 from swarmnet.core.network.datapath.ingress import port_filter, tunnel_filter
 from swarmnet.core.network.datapath.interface import Interface
-from swarmnet.core.network.datapath.xfrm import Policy, PolicyId, Sa, SaCache, SaId, policies
+from swarmnet.core.network.datapath.xfrm import Policy, PolicyId, Sa, SaCache, SaId, policies, shortcuts
 from swarmnet.core.network.endpoints import Endpoint, paired_ipv6
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import subnet_of
@@ -217,7 +217,7 @@ class LayoutCache:
             return self.of(desired, underlay_mtu, pool), desired, dict.fromkeys(waiting, str(error))
 
     def _make(self, desired: Desired, underlay_mtu: int, pool: EgressPool | None) -> Layout:
-        wanted = Layout()
+        wanted = Layout(policies={each.id: each for each in shortcuts(desired)})
         for network in desired.networks:
             name = network_name(network.id)
             mtu = network_mtu(desired, network, underlay_mtu)

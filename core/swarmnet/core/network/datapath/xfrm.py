@@ -31,6 +31,11 @@ PEER_PRIORITY: Final = 1000
 GUARD_OUT_PRIORITY: Final = 2000
 GUARD_IN_PRIORITY: Final = 1000
 """The kernel applies the matching policy with the lowest number."""
+DECRYPTED_MARK: Final = 0x1074
+"""The packet mark that inbound SAs set. It avoids the bits that Kubernetes, Calico and Tailscale act on."""
+MARKED_PORTS: Final = 0x4000
+"""As a policy's port: packets with DECRYPTED_MARK to the 8,192 ports from here, which include all of ours."""
+_CHEAP_GUARDS: Final = 4
 _LABEL: Final = b"swarmnet/1 fingerprint"
 _PAIRS_BETWEEN_PAUSES: Final = 16
 ANY: Final = "0.0.0.0"  # noqa: S104 (a selector, not a bind address)
@@ -124,6 +129,17 @@ class Policy:
     @property
     def guard(self) -> bool:
         return self.destination in (ANY, ANY_V6)
+
+
+def shortcuts(desired: Desired) -> list[Policy]:
+    """Return the inbound policy that spares decrypted packets the kernel's linear search of many guards.
+
+    It matches DECRYPTED_MARK and requires ESP. The selector of the SA that set the mark has checked the port.
+    """
+    if sum(each.encrypted for each in desired.networks) <= _CHEAP_GUARDS:
+        return []
+    any_ = ANY if ip_address(desired.address).version == 4 else ANY_V6
+    return [Policy(Direction.IN, any_, any_, MARKED_PORTS, Action.ESP, GUARD_IN_PRIORITY - 1)]
 
 
 def fingerprint(key: bytes) -> str:

@@ -18,6 +18,9 @@ from swarmnet.core.network.firewall.model import MANGLE, Chain, Rule, RuleSet
 _PORTS: Final = range(ENCRYPTED_PORT_FIRST, ENCRYPTED_PORT_LAST + 1)
 _OUT: Final = Rule(Chain("output", priority=MANGLE), "drop", protocol="udp", port=_PORTS)
 _IN: Final = _OUT._replace(chain=Chain("input", priority=MANGLE))
+_WRAP: Final = Rule(_OUT.chain, "drop", protocol="esp", esp_sequence=0xFFFF_FFFF)
+"""With offload, a packet of this number within a batch takes the nonce of the packet 2^32 later. Dropping
+those that are not within a batch leaves each nonce one user (docs/wire-formats.md, "Offload")."""
 
 PORT_GUARD: Final = RuleSet(
     "swarmnet", tuple(each._replace(ipsec="none", only="iptables") for each in (_IN, _OUT))
@@ -30,6 +33,7 @@ GUARD: Final = RuleSet(
     (
         _OUT._replace(vxlan=True, ipsec="none"),
         _OUT._replace(vxlan=True, non_root=True),
+        _WRAP,
         _IN._replace(vxlan=True, ipsec="none"),
     ),
     keep_table=True,

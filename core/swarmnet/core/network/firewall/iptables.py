@@ -1,4 +1,4 @@
-"""The iptables renderer: rules for the built-in chains, spelled exactly as iptables-save prints them.
+"""The iptables renderer: rules spelled exactly as iptables-save prints them.
 
 The worker compares the two texts to find out whether its rules are still installed.
 """
@@ -13,16 +13,7 @@ from typing import Any, Final, NamedTuple
 from swarmnet.core.network.firewall import model
 from swarmnet.core.network.firewall.model import Dnat, Not, Rule, SetMark, Unsupported, Values, values_of
 
-_IS_VXLAN: Final = (
-    (0x20, 0, 0, 0xFFFFF034),  # A = offset of the payload (SKF_AD_OFF + SKF_AD_PAY_OFFSET of linux/filter.h)
-    (0x07, 0, 0, 0),  # X = A
-    (0x40, 0, 0, 0),  # A = the word at X
-    (0x15, 0, 1, model.VXLAN_FLAGS),
-    (0x06, 0, 0, 1),
-    (0x06, 0, 0, 0),
-)
-"""A classic BPF program (linux/bpf_common.h) that matches a VXLAN header."""
-_BYTECODE: Final = ",".join([str(len(_IS_VXLAN)), *(" ".join(map(str, each)) for each in _IS_VXLAN)])
+_MAX_CHAIN_NAME: Final = 28
 _STATES: Final = ("new", "related", "established", "dnat")
 """In the order that iptables-save prints."""
 
@@ -47,6 +38,21 @@ def render(rules: Iterable[Rule], version: int, comment: str = "") -> Iterator[L
             ]
             for words in product([rule.chain.hook.upper()], *parts, [tag], [_target(rule, version)]):
                 yield Line(rule.chain.table, " ".join(filter(None, words)), rule.last)
+
+
+def render_set(rule_set: model.RuleSet, version: int) -> Iterator[Line]:
+    """Yield a rule set's tagged rules. Those for one link go in a chain that other links' packets skip."""
+    chains: dict[tuple[str, str], list[Rule]] = {}
+    for rule in rule_set.rules_for("iptables"):
+        chains.setdefault((rule.chain.table, rule.chain.hook), []).append(rule)
+    for (table, hook), rules in chains.items():
+        lines = list(render(rules, version, rule_set.name))
+        if lines and (shared := model.shared_link(rules)):
+            field, link = shared
+            own, (match,) = f"{rule_set.name}.{hook}"[:_MAX_CHAIN_NAME], _MATCHES[field](rules[0], link)
+            yield Line(table, f"{hook.upper()} {match} -m comment --comment {rule_set.name} -j {own}", False)
+            lines = [each._replace(text=own + each.text[len(hook) :]) for each in lines]
+        yield from lines
 
 
 def _target(rule: Rule, version: int) -> str:
@@ -97,6 +103,20 @@ def _over_flows(rule: Rule, limit: int) -> list[str]:
     ]
 
 
+def _payload_word(offset: int, value: int) -> list[str]:
+    """Match 32 bits of a UDP payload or an ESP header, with a classic BPF program (linux/bpf_common.h)."""
+    steps = (
+        (0x20, 0, 0, 0xFFFFF034),  # A = the payload's offset (SKF_AD_PAY_OFFSET of linux/filter.h)
+        (0x07, 0, 0, 0),  # X = A
+        (0x40, 0, 0, offset),  # A = the word at X + offset
+        (0x15, 0, 1, value),
+        (0x06, 0, 0, 1),
+        (0x06, 0, 0, 0),
+    )
+    code = ",".join([str(len(steps)), *(" ".join(map(str, each)) for each in steps)])
+    return [f'-m bpf --bytecode "{code}"']
+
+
 _MATCHES: Final[Mapping[str, Callable[[Rule, Any], list[str]]]] = {
     "source": lambda _, subnets: _option("-s", subnets, ip_network),
     "destination": lambda _, subnets: _option("-d", subnets, ip_network),
@@ -110,6 +130,7 @@ _MATCHES: Final[Mapping[str, Callable[[Rule, Any], list[str]]]] = {
     "port": _port,
     "ipsec": _ipsec,
     "non_root": lambda *_: ["-m owner --uid-owner 1-4294967294"],
-    "vxlan": lambda *_: [f'-m bpf --bytecode "{_BYTECODE}"'],  # the slowest: encrypted packets never reach it
+    "vxlan": lambda *_: _payload_word(0, model.VXLAN_FLAGS),  # the slowest: encrypted packets never reach it
+    "esp_sequence": lambda _, number: _payload_word(4, number),
     "over_flows": _over_flows,
 }

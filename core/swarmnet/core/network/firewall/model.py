@@ -7,7 +7,7 @@ ends need different rules, each such rule names its back end in `only`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
@@ -17,7 +17,7 @@ Values: TypeAlias = str | tuple[str, ...]
 
 MANGLE, DSTNAT, FILTER, SRCNAT = -150, -100, 0, 100
 """The standard netfilter hook priorities."""
-PROTOCOL_NUMBERS: Final = {"icmp": 1, "tcp": 6, "udp": 17, "icmpv6": 58}
+PROTOCOL_NUMBERS: Final = {"icmp": 1, "tcp": 6, "udp": 17, "esp": 50, "icmpv6": 58}
 VXLAN_FLAGS: Final = 0x08000000
 """The first word of a VXLAN header (RFC 7348, section 5)."""
 SAMPLE_RATE: Final = 64
@@ -102,6 +102,8 @@ class Rule(NamedTuple):
     """The sending socket belongs to a user other than root."""
     vxlan: Literal[True] | None = None
     """The UDP payload starts like a VXLAN header."""
+    esp_sequence: int | None = None
+    """The sequence number in the ESP header. It needs `protocol`."""
     over_flows: int | None = None
     """The source address has about this many flows or more. It then keeps matching for one second."""
     mark: int | None = None
@@ -142,6 +144,19 @@ class RuleSet:
         if rules := [rule for rule in self.rules if rule.only in (None, backend)]:
             return rules
         raise Unsupported(f"firewall rule set {self.name} has no rules for {backend}")
+
+
+def shared_link(rules: Sequence[Rule]) -> tuple[str, str] | None:
+    """Return the field and the link that all of a chain's rules match, if testing it first saves work.
+
+    Tunnel packets are not forwarded, and a NAT chain sees only the first packet of a flow.
+    """
+    if len(rules) > 1 and rules[0].chain.hook not in ("", "forward") and rules[0].chain.table != "nat":
+        for field in ("in_link", "out_link"):
+            link, *others = {getattr(each, field) for each in rules}
+            if isinstance(link, str) and not others:
+                return field, link
+    return None
 
 
 def values_of(match: Values | Not) -> tuple[str, ...]:

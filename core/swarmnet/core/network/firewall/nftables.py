@@ -43,8 +43,11 @@ def table(rule_set: model.RuleSet) -> str:
 
 
 def dynamic_set(name: str, key_type: str, *, timeout: bool = True) -> str:
-    """Return the declaration of an nftables set to which rules add elements as packets match."""
-    return f"set {name} {{ type {key_type}; size 65535; flags dynamic{',timeout' * timeout}; }}"
+    """Return the declaration of an nftables set to which rules add elements as packets match.
+
+    The kernel limits it to 65,535 elements. Stating that size would allocate a table that it keeps scanning.
+    """
+    return f"set {name} {{ type {key_type}; flags dynamic{',timeout' * timeout}; }}"
 
 
 def counting_sets(version: int, key_type: str) -> tuple[str, str]:
@@ -66,6 +69,9 @@ def _chain(chain: model.Chain, rules: Sequence[Rule]) -> Iterator[str]:
     if chain.hook:
         kind = "nat" if chain.table == "nat" else "route" if chain[:2] == ("output", "mangle") else "filter"
         yield f"type {kind} hook {chain.hook} priority {chain.priority}; policy accept;"
+    if shared := model.shared_link(rules):
+        field, link = shared
+        yield f"{_MATCHES[field](rules[0], Not(link))[0]} accept"
     for position, rule in enumerate(rules, 1):
         if isinstance(rule.state, Not) and "dnat" in (states := values_of(rule.state)):
             # DNAT is a status here, and a negated status match would miss packets without a conntrack entry.
@@ -136,14 +142,16 @@ _MATCHES: Final[Mapping[str, Callable[[Rule, Any], list[str]]]] = {
     "source": lambda rule, subnets: [f"{FAMILY[rule.ip_version()]} saddr {_any_of(subnets)}"],
     "destination": lambda rule, subnets: [f"{FAMILY[rule.ip_version()]} daddr {_any_of(subnets)}"],
     "to_local": lambda *_: ["fib daddr type local"],
+    # Before the protocol and ports, so that tunnel packets leave each rule of the guard early.
+    "vxlan": lambda *_: [f"@th,64,32 {model.VXLAN_FLAGS:#x}"],
+    "esp_sequence": lambda _, number: [f"@th,32,32 {number:#x}"],
+    "ipsec": _ipsec,
+    "non_root": lambda *_: ["meta skuid != 0"],
     "protocol": _protocol,
     "source_port": lambda rule, ports: [f"{rule.protocol} sport {_ports(ports)}"],
     "port": lambda rule, ports: [f"{rule.protocol} dport {_ports(ports)}"],
-    "vxlan": lambda *_: [f"@th,64,32 {model.VXLAN_FLAGS:#x}"],
     "state": lambda _, states: [f"ct state {_any_of(states)}"],
     "direction": lambda _, direction: [f"ct direction {direction}"],
-    "ipsec": _ipsec,
-    "non_root": lambda *_: ["meta skuid != 0"],
     "over_flows": lambda rule, limit: over_flows(
         rule.ip_version(), f"{FAMILY[rule.ip_version()]} saddr", limit
     ),

@@ -48,7 +48,8 @@ def nat_port_quota(ports: int = 65536 - 1024, privileged_ports: int = 1024 - 600
     The conntrack table is often larger than the number of `ports`, so its quota is not enough. Flows from
     ports below 1024, as NFS uses, are translated to the few `privileged_ports` and counted without sampling.
     """
-    rules = [Rule(_PREROUTING, "accept", in_link=Not(EGRESS)), Rule(_PREROUTING, "accept", state=Not("new"))]
+    chain = Chain("prerouting", "nat", MANGLE)  # only a flow's first packet enters a NAT chain
+    rules = [Rule(chain, "accept", in_link=Not(EGRESS))]
     sets: list[str] = []
     for version, ip in FAMILY.items():
         key_type = f"ipv{version}_addr . ipv{version}_addr . inet_proto . inet_service"
@@ -62,7 +63,7 @@ def nat_port_quota(ports: int = 65536 - 1024, privileged_ports: int = 1024 - 600
         for protocols, service in (("6, 17", "dport"), ("1, 58", "sport")):  # ICMP has its type at sport
             over = over_flows(version, f"{flow} {service}", ports // SHARES)
             matches += (f"meta l4proto {{ {protocols} }} {each}" for each in over)
-        rules += (Rule(_PREROUTING, "drop", nft=each) for each in matches)
+        rules += (Rule(chain, "drop", nft=each) for each in matches)
     return RuleSet("swarmnet-port-shares", tuple(rules), tuple(sets))
 
 

@@ -69,7 +69,7 @@ def iptables_text(rule_set: RuleSet) -> str:
         f"IPv{version} {line.table} {'last' if line.last else 'first'}: {line.text}\n"
         for version in (4, 6)
         for line in sorted(
-            iptables.render(rule_set.rules_for("iptables"), version, rule_set.name),
+            iptables.render_set(rule_set, version),
             key=lambda line: (line.table, line.text.split()[0], line.last),
         )
     )
@@ -167,7 +167,10 @@ def test_binary_encoder_refuses_what_it_cannot_express(change) -> None:
 def test_rules_reject_cloud_metadata_addresses(address: str) -> None:
     """Checks the rendered text only; no packet is sent."""
     lines = RENDERED["egress.iptables"].splitlines()
-    chains = ["\n".join(each for each in lines if f": {chain} " in each) for chain in ("INPUT", "FORWARD")]
+    chains = [
+        "\n".join(each for each in lines if f": {chain} " in each)
+        for chain in ("swarmnet-egress.input", "FORWARD")
+    ]
     for text in (RENDERED["isolation.nft"], *chains):
         rejected = re.findall(r"daddr (\S+) (?:meta \S+ != \d+ )?reject|-d (\S+) .*-j REJECT", text)
         assert any(ip_address(address) in ip_network(one or other) for one, other in rejected), text

@@ -32,11 +32,12 @@ GOLDEN_SA = (
     SELECTOR
     + "0a850002" + "00" * 12 + "00100011" + "32" + "000000"  # id: daddr, SPI, ESP
     + "0a850001" + "00" * 12  # saddr
-    + "0000000000010000" + NO_LIMIT + "0000000001000000" + NO_LIMIT + "00" * 32  # soft limits
+    + "0000000000010000" + NO_LIMIT + "0000008000000000" + NO_LIMIT + "00" * 32  # soft limits
     + "00" * 32  # current lifetime
     + "00" * 12 + "00000000" + "01000000" + "0200" + "00" + "00" + "80" + "00" * 7  # stats, reqid 1, ESN
     + "7000" + "1200" + b"rfc4106(gcm(aes))".hex() + "00" * 47 + "20010000" + "80000000" + KEY.hex()
-    + "9c00" + "1700" + "20000000" + "00" * 16 + "00040000" + "00" * 128  # window of 1024 in 32 words
+    + "1c02" + "1700" + "80000000" + "00" * 16 + "00100000" + "00" * 512  # window of 4096 in 128 words
+    + "0800" + "1d00" + "74100000"  # the mark of decrypted packets
 )  # fmt: skip
 GOLDEN_POLICY = (
     SELECTOR
@@ -96,6 +97,13 @@ def test_sa_with_another_udp_port_has_no_fingerprint() -> None:
     assert decoded[0].fingerprint == ""
 
 
+@pytest.mark.parametrize(("window", "is_kept"), [(4096, True), (1024, True), (32, False)])
+def test_an_sa_with_the_replay_window_of_an_earlier_release_is_kept(window: int, is_kept: bool) -> None:
+    body = bytearray(xfrm.new_sa(SA).body)
+    body[360:364] = window.to_bytes(4, "little")
+    assert (xfrm.read_sa(memoryview(bytes(body)))[0] == SA) is is_kept
+
+
 def test_ipv6_policy_round_trips() -> None:
     policy = replace(POLICY, source="fd00::1", destination="fd00::2")
     assert xfrm.read_policy(memoryview(xfrm.put_policy(policy).body)) == policy
@@ -141,9 +149,9 @@ def test_message_repr_contains_no_key() -> None:
 
 
 def test_sa_is_exhausted_at_the_soft_limits() -> None:
-    assert xfrm.SaUse(1 << 32, 0, 0, 0, 0).exhausted
+    assert xfrm.SaUse(1 << 31, 0, 0, 0, 0).exhausted
     assert xfrm.SaUse(0, 1 << 40, 0, 0, 0).exhausted
-    assert not xfrm.SaUse((1 << 32) - 1, (1 << 40) - 1, 9, 9, 9).exhausted
+    assert not xfrm.SaUse((1 << 31) - 1, (1 << 40) - 1, 9, 9, 9).exhausted
 
 
 def test_attributes_round_trip_and_truncation_is_rejected() -> None:

@@ -38,7 +38,8 @@ from swarmnet.core.network.datapath.layout import Layout, LayoutCache, fit_mtu
 from swarmnet.core.network.datapath.plan import BuildSandbox, PutPolicy, Step, plan
 from swarmnet.core.network.datapath.repairs import Repairs, leave_alone
 from swarmnet.core.network.datapath.xfrm import guards
-from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC
+from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD
+from swarmnet.core.network.firewall.model import version_of
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.network.datapath import settings, stop_record
 from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
@@ -49,6 +50,7 @@ from swarmnet.worker.network.ipsec.encapsulation import Encapsulation
 from swarmnet.worker.network.ipsec.expiry import Expiries
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
 from swarmnet.worker.network.ipsec.ledger import Ledger
+from swarmnet.worker.network.ipsec.offload import Offload
 from swarmnet.worker.network.ipsec.probes import PeerProbes, exchange, peer_probes
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, counters, network_tunnels
 from swarmnet.worker.network.nat.balancers import Balancers
@@ -95,7 +97,10 @@ class Datapath:
     another program flushes SAs or policies, and `on_applied` after each `apply`.
     """
 
-    def __init__(self, run_dir: Path, state_dir: Path, egress_subnets: Sequence[str] = ()) -> None:
+    def __init__(
+        self, run_dir: Path, state_dir: Path, egress_subnets: Sequence[str] = (), *, offload: bool = True
+    ) -> None:
+        self._offload = Offload(wanted=offload)
         self._namespaces = Namespaces(run_dir / "netns")
         self._repairs = Repairs()
         self._enforcer = Enforcer(
@@ -103,7 +108,7 @@ class Datapath:
         )
         self._balancers = Balancers(self._namespaces)
         self._open_ledger = partial(Ledger, run_dir, state_dir)
-        self._encapsulation = Encapsulation(run_dir / "esp-in-udp")
+        self._encapsulation = Encapsulation(run_dir / "esp-in-udp", offload=offload)
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="datapath")
         self._capability = Capability(esp=False, reason="the data path is not started")
         self._started = False
@@ -246,6 +251,11 @@ class Datapath:
         """The name of the firewall back end whose rules block unencrypted VXLAN, or "" if none does."""
         return self._guard.name if self._guard is not None else ""
 
+    @property
+    def offload(self) -> str:
+        """The state of ESP offload as in LocalInfo; empty without ESP, or before the first `apply`."""
+        return self._offload.state
+
     def _encrypted(self, network_id: str) -> tuple[Desired, DesiredNetwork]:
         for network in self._desired.networks if self._desired is not None else ():
             if network.id == network_id and network.encrypted:
@@ -350,6 +360,7 @@ class Datapath:
             return str(error)
         with suppress(NotSupportedHere):  # without iptables, these rules are not needed
             self._accept_ipsec = await firewall.install_beside(self._guard, ACCEPT_IPSEC)
+        await self._run(self._offload.load, is_guarded=self._guard.rules is GUARD)
         log.info("firewall guard installed", firewall=self._guard.name)
         return ""
 
@@ -466,6 +477,10 @@ class Datapath:
         Settings are compared in the first pass, and if `restoring`.
         """
         self._desired = desired = without_stale_peers(desired)
+        if self._capability.esp:
+            self._offload.update(version_of(desired.address))
+            encrypted = (network_name(each.id) for each in desired.networks if each.encrypted)
+            self._links.split_batches(encrypted, split=self._offload.splits_batches)  # before any new SA
         self._ledger.follow(each.epochs for each in desired.networks if each.encrypted)
         self._namespaces.foreign = {sandbox_name(e.id): e.foreign for e in desired.sandboxes if e.foreign}
         mtu = self._links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0

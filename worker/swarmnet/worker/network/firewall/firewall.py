@@ -113,7 +113,7 @@ class Nftables(Firewall):
 
 @dataclass
 class Iptables(Firewall):
-    """A rule set in the built-in iptables chains. `name` is the command, such as iptables-legacy.
+    """A rule set in iptables. `name` is the command, such as iptables-legacy.
 
     Whole tables are listed and written at once, because each call of the command costs a fork.
     """
@@ -122,8 +122,7 @@ class Iptables(Firewall):
         await self.repair()
 
     async def repair(self) -> bool:
-        rules = self.rules.rules_for("iptables")
-        wanted = {each: list(iptables.render(rules, each, self.rules.name)) for each in _ip_versions()}
+        wanted = {each: list(iptables.render_set(self.rules, each)) for each in _ip_versions()}
         changed = [await self._replace(version, lines) for version, lines in wanted.items()]
         return any(changed)
 
@@ -141,11 +140,15 @@ class Iptables(Firewall):
             last = [each.text for each in wanted if each.table == table and each.last]
             present = listed.get(table, [])
             legacy = untagged_rules(self.rules, version, present)
-            own = [each for each in present if f" --comment {self.rules.name} " in each or each in legacy]
+            tag, prefix = f" --comment {self.rules.name} ", f"{self.rules.name}."
+            own = [each for each in present if tag in each or each.startswith(prefix) or each in legacy]
             complete = sorted(own, key=_chain) == sorted([*first, *last], key=_chain)
             if not (complete and all(_is_last(each, present) for each in last)):
                 others = [each for each in present if each not in own]
-                script += [f"*{table}", *_commands(own, others, first, last), "COMMIT"]
+                old, new = ({_chain(e) for e in rules if e.startswith(prefix)} for rules in (own, first))
+                script += [f"*{table}", *(f":{each} - [0:0]" for each in old | new)]  # creates or empties
+                script += _commands((e for e in own if not e.startswith(prefix)), others, first, last)
+                script += [*(f"-X {each}" for each in old - new), "COMMIT"]
         if script:  # an unchanged table is left out: the kernel may lack it
             await _run(f"{command}-restore", "-w", "--noflush", stdin="\n".join([*script, ""]))
         return bool(script)

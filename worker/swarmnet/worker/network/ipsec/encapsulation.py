@@ -8,6 +8,7 @@ FIFO for writing shows whether it is alive.
 from __future__ import annotations
 
 import os
+import re
 import select
 import signal
 import socket
@@ -21,8 +22,11 @@ from swarmnet.host.system import libc
 from swarmnet.worker.network.netlink.netlink import family_of
 
 _UDP_ENCAP: Final = 100
+_UDP_GRO: Final = 104
 _ESP_IN_UDP: Final = 2
 """Constants of linux/udp.h."""
+_GRO_SINCE: Final = [6, 12]
+"""The first long-term kernel that decrypts ESP in UDP in batches. Before 6.7, UDP_GRO corrupts packets."""
 _MIN_BUFFER: Final = 0
 """The receive buffer size, which the kernel rounds up. Keepalives and other non-ESP data are never read."""
 _HOLD: Final = "import os; os.chdir('/'); os.read(0, 1); os.close(1)"
@@ -33,7 +37,8 @@ _END_MS: Final = 2_000
 class Encapsulation:
     """The node's single ESP-in-UDP socket. `folder` holds the FIFO of the process that keeps it open."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, offload: bool = False) -> None:
+        self._gro = offload and [int(n) for n in re.findall(r"\d+", os.uname().release)] >= _GRO_SINCE
         self._folder = folder
         self._child = 0
 
@@ -47,6 +52,8 @@ class Encapsulation:
             return
         self.close()
         with _encapsulating(address) as receiver:
+            if self._gro:
+                receiver.setsockopt(socket.IPPROTO_UDP, _UDP_GRO, 1)
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             os.mkfifo(pipe, 0o600)
             self._child = _spawn_holder(pipe, receiver, address)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, TypeVar
 
@@ -55,7 +56,13 @@ class Ipsec:
         """Return swarmnet's SAs with their usage counters."""
         sas = xfrm.list_sas(self._netlink) if self._netlink else []
         self._exhausted = frozenset(sa.id for sa, use in sas if use.exhausted)
-        return sas
+        return [(sa, self._unbatched(sa, use)) for sa, use in sas]
+
+    def _unbatched(self, sa: Sa, use: xfrm.SaUse) -> xfrm.SaUse:
+        """Count an SA's sent packets by sequence numbers. With offload, the kernel counts a batch as one."""
+        if use.count.sent > use.packets and (began := self._ledger.began(sa)) is not None:
+            return replace(use, packets=max(use.packets, use.count.sent - began))
+        return use
 
     def exhausted_sas(self) -> frozenset[SaId]:
         """Return the SAs that had reached a soft limit when they were last listed."""

@@ -108,7 +108,8 @@ class Ledger:
             if sa.key_source is KeySource.SHARED:
                 self._mark()
             use = before.get(sa.fingerprint) or _Use(sa.scope, sa.epoch, 0, not self._is_covered(sa))
-            begin = _FAR + secrets.randbelow(_FAR) if use.is_open else use.begin
+            wrapped = sa.outbound and use.begin >= _FOLLOWED  # offload may have used a later nonce
+            begin = _FAR + secrets.randbelow(_FAR) if use.is_open or wrapped else use.begin
             opened[sa.fingerprint] = _Use(sa.scope, sa.epoch, begin, True)
         if opened:
             self._content.uses = before | opened
@@ -128,6 +129,11 @@ class Ledger:
     def knows(self, sas: Iterable[Sa]) -> bool:
         """Report whether the ledger has a record of any of these SAs."""
         return any(sa.fingerprint in self._content.uses for sa in sas)
+
+    def began(self, sa: Sa) -> int | None:
+        """Return the number after which an installed SA started, or None if the ledger does not know."""
+        use = self._content.uses.get(sa.fingerprint)
+        return use.begin if use is not None and use.is_open else None
 
     def lost(self, sa: Sa) -> bool:
         """Report whether this SA's key must be rotated, because peers cannot follow its sequence numbers."""

@@ -24,7 +24,17 @@ from swarmnet.core.limits import (
     ESP_SOFT_LIMIT_PACKETS,
     MAX_NETWORKS,
 )
-from swarmnet.core.network.datapath.xfrm import ANY, ANY_V6, Action, Direction, Policy, Sa, fingerprint
+from swarmnet.core.network.datapath.xfrm import (
+    ANY,
+    ANY_V6,
+    DECRYPTED_MARK,
+    MARKED_PORTS,
+    Action,
+    Direction,
+    Policy,
+    Sa,
+    fingerprint,
+)
 from swarmnet.core.network.keys.derivation import split_spi
 from swarmnet.worker.network.ipsec.ledger import Count
 from swarmnet.worker.network.netlink.netlink import (
@@ -53,7 +63,9 @@ UPDATE_POLICY: Final = 0x19
 _ENCAP: Final = 4
 _TEMPLATE: Final = 5
 _AEAD: Final = 18
+_MARK: Final = 21
 _REPLAY_ESN: Final = 23
+_SET_MARK: Final = 29
 _ALGORITHMS: Final = frozenset({1, 2, _AEAD, 20})
 """The attributes that carry an SA's algorithm. A complete ESP SA has at least one."""
 
@@ -66,6 +78,11 @@ _BLOCK: Final = 1
 _NO_LIMIT: Final = (1 << 64) - 1
 _ALL_ALGORITHMS: Final = (1 << 32) - 1
 _CIPHER: Final = b"rfc4106(gcm(aes))"
+_WINDOWS: Final = (ESP_REPLAY_WINDOW_PACKETS, 1024)
+"""SAs of releases before 0.4.0 keep their smaller replay window until the next rotation."""
+_PORT_MASKS: Final = {0: 0, MARKED_PORTS: socket.htons(0xE000)}
+_WHOLE_MARK: Final = struct.pack("=II", DECRYPTED_MARK, 0xFFFF_FFFF)
+_SETS_MARK: Final = attribute(_SET_MARK, _WHOLE_MARK[:4])
 _CACHED_PEERS: Final = 1 << 13
 """The size of the caches of encoded addresses and selectors, which are the same in every epoch."""
 
@@ -101,7 +118,7 @@ _SA_INFO: Final = struct.Struct(
 _POLICY_INFO: Final = struct.Struct(f"{_SELECTOR.format}96x{_POLICY_TAIL.format.lstrip('=')}")
 SA_INFO_BYTES: Final = _SA_INFO.size
 _SA_OF: Final = Reader(_SA_INFO, _AEAD, _REPLAY_ESN, _ENCAP)
-_POLICY_OF: Final = Reader(_POLICY_INFO, _TEMPLATE)
+_POLICY_OF: Final = Reader(_POLICY_INFO, _TEMPLATE, _MARK)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +136,8 @@ class SaUse:
 
     @property
     def exhausted(self) -> bool:
-        return self.packets >= ESP_SOFT_LIMIT_PACKETS or self.octets >= ESP_SOFT_LIMIT_BYTES
+        packets = max(self.packets, self.count.sent)
+        return packets >= ESP_SOFT_LIMIT_PACKETS or self.octets >= ESP_SOFT_LIMIT_BYTES
 
 
 @lru_cache(_CACHED_PEERS)
@@ -142,17 +160,18 @@ def _prefix(address: str) -> int:
 
 @lru_cache(_CACHED_PEERS)
 def _selector(source: str, destination: str, port: int) -> bytes:
+    """Encode a selector for UDP packets to `port`, or for all packets if that is 0."""
     return _SELECTOR.pack(
         _raw(destination),
         _raw(source),
         _swap_port(port),
-        0xFFFF,
+        _PORT_MASKS.get(port, 0xFFFF),
         0,
         0,
         family_of(destination),
         _prefix(destination),
         _prefix(source),
-        _UDP,
+        _UDP if port else 0,
         0,
         0,
     )
@@ -173,6 +192,7 @@ def new_sa(sa: Sa, begin: int = 0) -> Message:
     if sa.key is None:
         raise ValueError(f"no key for SA {sa.spi:#010x}")
     until_spi, until_limits, until_key = _common_parts(sa.source, sa.destination, sa.port, sa.reqid)
+    sends = sa.outbound or sa.source == sa.destination
     parts = (
         until_spi,
         sa.spi.to_bytes(4, "big"),
@@ -180,7 +200,8 @@ def new_sa(sa: Sa, begin: int = 0) -> Message:
         _lifetime(ESP_SOFT_LIMIT_PACKETS, ESP_SOFT_LIMIT_BYTES),
         until_key,
         sa.key.reveal(),
-        _replay_state(begin, outbound=sa.outbound),
+        _replay_state(begin if sends else 0, 0 if sa.outbound else begin),
+        b"" if sends else _SETS_MARK,
         _ESP_IN_UDP_ATTRIBUTE if sa.encap else b"",
     )
     return Message(NEW_SA, b"".join(parts), CREATE | EXCL)
@@ -198,12 +219,11 @@ def _common_parts(source: str, destination: str, port: int, reqid: int) -> tuple
 
 
 @lru_cache(_CACHED_PEERS)
-def _replay_state(after: int, *, outbound: bool) -> bytes:
-    """Encode the replay state of an SA that starts after the sequence number `after`."""
+def _replay_state(sent: int, received: int) -> bytes:
+    """Encode the replay state of an SA that starts after these sequence numbers."""
     words = ESP_REPLAY_WINDOW_PACKETS // 32
-    high, low = divmod(after, 1 << 32)
-    numbers = (low, 0, high, 0) if outbound else (0, low, 0, high)
-    seen = (b"\xff" if after and not outbound else b"\0") * (4 * words)
+    numbers = sent % (1 << 32), received % (1 << 32), sent >> 32, received >> 32
+    seen = (b"\xff" if received else b"\0") * (4 * words)
     return attribute(_REPLAY_ESN, _ESN_HEAD.pack(words, *numbers, ESP_REPLAY_WINDOW_PACKETS) + seen)
 
 
@@ -232,6 +252,7 @@ def put_policy(policy: Policy) -> Message:
         _selector(policy.source, policy.destination, policy.port)
         + _lifetime()
         + _POLICY_TAIL.pack(policy.priority, 0, policy.direction.value, action, 0, 0)
+        + _mark_of(policy)
     )
     if policy.action is Action.BLOCK:
         return Message(UPDATE_POLICY, info, CREATE)
@@ -253,7 +274,13 @@ def _template_around_spi(source: str, destination: str, reqid: int) -> tuple[byt
 
 def delete_policy(policy: Policy) -> Message:
     selector = _selector(policy.source, policy.destination, policy.port)
-    return Message(DELETE_POLICY, selector + struct.pack("=IB3x", 0, policy.direction.value))
+    return Message(
+        DELETE_POLICY, selector + struct.pack("=IB3x", 0, policy.direction.value) + _mark_of(policy)
+    )
+
+
+def _mark_of(policy: Policy) -> bytes:
+    return attribute(_MARK, _WHOLE_MARK) if policy.port == MARKED_PORTS else b""
 
 
 def list_sas(netlink: Netlink) -> list[tuple[Sa, SaUse]]:
@@ -262,19 +289,34 @@ def list_sas(netlink: Netlink) -> list[tuple[Sa, SaUse]]:
     return [each for each in found if each is not None]
 
 
+def read_use(netlink: Netlink, sa: Sa) -> SaUse:
+    """Return the counters of one SA. Raise NetlinkError if it does not exist."""
+    (body,) = netlink.ask(GET_SA, _id(sa))
+    return _use(_SA_OF(body))
+
+
+def _use(fields: Sequence[Any]) -> SaUse:
+    octets, packets, added_at, _, window, replayed, failed = fields[16:23]
+    return SaUse(packets, octets, window, replayed, failed, added_at, _numbers(fields[-2])[0])
+
+
 def list_policies(netlink: Netlink) -> list[Policy]:
     """Return swarmnet's policies in the socket's namespace."""
     found = (read_policy(body) for body in netlink.dump(GET_POLICY, bytes(64)))
     return [each for each in found if each is not None]
 
 
-def _read_selector(fields: Sequence[Any]) -> tuple[str, str, int] | None:
+def _read_selector(fields: Sequence[Any], mark: bytes = b"") -> tuple[str, str, int] | None:
     """Return (source, destination, port) of an unpacked selector, or None if it is not swarmnet's."""
     to, from_, dport, dmask, _, smask, family, bits_to, bits_from, proto, ifindex, _ = fields
     port = _swap_port(dport)
-    if not ENCRYPTED_PORT_FIRST <= port <= ENCRYPTED_PORT_LAST or family not in (AF_INET, AF_INET6):
+    is_ours = ENCRYPTED_PORT_FIRST <= port <= ENCRYPTED_PORT_LAST or (port, mark) == (
+        MARKED_PORTS,
+        _WHOLE_MARK,
+    )
+    if not is_ours or family not in (AF_INET, AF_INET6):
         return None
-    if (proto, dmask, smask, ifindex) != (_UDP, 0xFFFF, 0, 0):
+    if (proto, dmask, smask, ifindex) != (_UDP, _PORT_MASKS.get(port, 0xFFFF), 0, 0):
         return None
     source, destination = _text(from_, family), _text(to, family)
     if (bits_to, bits_from) != (_prefix(destination), _prefix(source)):
@@ -284,20 +326,17 @@ def _read_selector(fields: Sequence[Any]) -> tuple[str, str, int] | None:
 
 def read_sa(body: memoryview) -> tuple[Sa, SaUse] | None:
     """Decode an SA from a dump, keeping only its key's fingerprint. Return None if it is not swarmnet's."""
-    *selected, destination, raw_spi, proto, source, octets, packets, added_at, _ = (fields := _SA_OF(body))[
-        :20
-    ]
-    window, replayed, failed, _, reqid, family, mode, _, flags, aead, esn, encap = fields[20:]
+    *selected, destination, raw_spi, proto, source = (fields := _SA_OF(body))[:16]
+    reqid, family, mode, _, flags, aead, esn, encap = fields[24:]
     number = int.from_bytes(raw_spi, "big")
     if proto != _ESP or not _own(reqid, number) or (selector := _read_selector(selected)) is None:
         return None
     to = _text(destination, family)
-    count, esn_window = _numbers(esn)
-    regular = (mode, flags, esn_window) == (_TRANSPORT, _FLAG_ESN, ESP_REPLAY_WINDOW_PACKETS)
+    regular = (mode, flags) == (_TRANSPORT, _FLAG_ESN) and _numbers(esn)[1] in _WINDOWS
     known = selector[1] == to and (not encap or encap[:6] == _ESP_IN_UDP[:6])
     key_fingerprint = _fingerprint(aead) if regular and known else ""
     sa = Sa(_text(source, family), to, number, reqid, selector[2], key_fingerprint, encap=bool(encap))
-    return sa, SaUse(packets, octets, window, replayed, failed, added_at, count)
+    return sa, _use(fields)
 
 
 def is_own(body: memoryview) -> int:
@@ -331,8 +370,8 @@ def _fingerprint(aead: bytes) -> str:
 
 def read_policy(body: memoryview) -> Policy | None:
     """Decode a policy from a dump. Return None if it is not swarmnet's."""
-    *selected, priority, _, direction, action, _, _, template = _POLICY_OF(body)
-    selector = _read_selector(selected)
+    *selected, priority, _, direction, action, _, _, template, mark = _POLICY_OF(body)
+    selector = _read_selector(selected, mark)
     if selector is None or direction not in (Direction.IN.value, Direction.OUT.value):
         return None
     head = (Direction(direction), *selector)

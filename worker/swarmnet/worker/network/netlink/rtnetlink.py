@@ -67,7 +67,7 @@ _LOCKED: Final = "IFLA_BRPORT_LOCKED"
 """Linux ignores this attribute before 5.18."""
 _IFINFOMSG: Final = struct.Struct("=4xiII")
 """The index, the flags, and the mask of flags to change."""
-_MAC, _IFNAME, _MTU, _MASTER = 1, 3, 4, 10
+_MAC, _IFNAME, _MTU, _MASTER, _GSO_MAX_SEGS = 1, 3, 4, 10, 40
 _NO_STATISTICS: Final = u32(29, 8)
 """IFLA_EXT_MASK with RTEXT_FILTER_SKIP_STATS."""
 _CACHED_LINKS: Final = 8192
@@ -88,7 +88,7 @@ _ON_LINK: Final = 4
 """The route flag for a gateway that is a neighbour although it is outside the link's subnets."""
 
 _NO_HEADER: Final = struct.Struct("=")
-_READ_LINK: Final = Reader(struct.Struct("=4xiI4x"), 1, 3, 4, 5, 10, 18)
+_READ_LINK: Final = Reader(struct.Struct("=4xiI4x"), 1, 3, 4, 5, 10, 18, _GSO_MAX_SEGS)
 """The index and flags, then IFLA_ADDRESS, IFNAME, MTU, LINK, MASTER and LINKINFO (linux/if_link.h)."""
 _READ_INFO: Final = Reader(_NO_HEADER, 1, 2, 4, 5)
 """IFLA_INFO_KIND, DATA, SLAVE_KIND and SLAVE_DATA."""
@@ -130,6 +130,7 @@ class Link:
     proxy: bool = False
     snooping: bool = False
     ageing_s: int = 0
+    splits_batches: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,6 +251,11 @@ def set_up(index: int) -> Message:
 
 def set_mtu(index: int, mtu: int) -> Message:
     return Message(SET_LINK, _IFINFOMSG.pack(index, 0, 0) + u32(_MTU, mtu))
+
+
+def split_batches(index: int, *, split: bool) -> Message:
+    """Return the message that makes a link send single packets, or again whole batches (GSO)."""
+    return Message(SET_LINK, _IFINFOMSG.pack(index, 0, 0) + u32(_GSO_MAX_SEGS, 1 if split else 0xFFFF))
 
 
 def set_mac(index: int, mac: str) -> Message:
@@ -428,7 +434,7 @@ def _ask(netlink: Netlink, request: Message) -> bytes:
 @lru_cache(_CACHED_LINKS)
 def _link(body: bytes) -> Link:
     """Decode a link. Cached, because without statistics its description rarely changes."""
-    index, flags, mac, name, mtu, peer, master, info = _READ_LINK(memoryview(body))
+    index, flags, mac, name, mtu, peer, master, info, segments = _READ_LINK(memoryview(body))
     kind, data, master_kind, port = _READ_INFO(info)
     learns, floods, isolated, locked = _READ_PORT(port) if _text(master_kind) == "bridge" else (b"",) * 4
     return Link(
@@ -440,6 +446,7 @@ def _link(body: bytes) -> Link:
         mtu=_number(mtu),
         master=_number(master),
         peer=_number(peer),
+        splits_batches=_number(segments) == 1,
         locked=any(locked),
         isolated=any(isolated),
         learns_or_floods=any(learns + floods),

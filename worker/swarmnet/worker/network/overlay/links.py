@@ -94,6 +94,8 @@ class Links:
         self._namespaces = namespaces
         self._underlay = underlay
         self._binds = False
+        self._splits_batches = False
+        """True if encrypted networks must not hand batches to ESP (ipsec/offload.py)."""
 
     def underlay_mtu(self, address: str) -> int | None:
         """Return the MTU of the link that has `address`, or None if there is none."""
@@ -128,6 +130,8 @@ class Links:
         with suppress(FileNotFoundError):  # a kernel without IPv6, or an MTU too small for it
             self._namespaces.enable_ipv6(name, [VXLAN])  # to answer neighbour discovery
         port, bridge = _index(netlink, VXLAN), _index(netlink, BRIDGE)
+        if wanted.bound and self._splits_batches:
+            netlink.execute(rt.split_batches(port, split=True))
         try:
             netlink.execute(
                 rt.set_master(port, bridge), rt.set_port(port), rt.set_up(port), rt.set_up(bridge)
@@ -163,6 +167,13 @@ class Links:
             )
         finally:
             os.close(descriptor)
+
+    def split_batches(self, encrypted: Iterable[str], *, split: bool) -> None:
+        """Set whether the `encrypted` networks, and later ones, send single packets. Raise OSError."""
+        for name in filter(self._namespaces.exists, encrypted) if split != self._splits_batches else ():
+            if index := rt.index_of(self._at(name), VXLAN):
+                self._at(name).execute(rt.split_batches(index, split=split))
+        self._splits_batches = split
 
     def resize_network(self, name: str, mtu: int) -> None:
         indices = [self._index(name, link) for link in (VXLAN, BRIDGE)]
@@ -388,6 +399,9 @@ class Links:
         yield Setting("port lock", True, vxlan.locked, _sender(netlink, rt.set_port, vxlan.index))
         reset_ageing = _sender(netlink, rt.reset_ageing, vxlan.index)
         yield Setting("VXLAN ageing", rt.AGEING_S, vxlan.ageing_s, reset_ageing)
+        split = self._splits_batches and layout.networks[name].bound
+        resize = _sender(netlink, partial(rt.split_batches, split=split), vxlan.index)
+        yield Setting("VXLAN batch size", split, vxlan.splits_batches, resize)
         owners = {vxlan.index: {vxlan.mac}}
         for port, interface in _attached(name, layout, state.present):
             isolated = port.name in layout.filters.get(name, ())
