@@ -10,7 +10,7 @@ BUSYBOX := $(shell command -v busybox >/dev/null || echo busybox-static)
 LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables procps python3 python3-venv user-mode-linux zstd
 # On a processor with AMX the lab compiles a small library for user-mode-linux.
 AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
-TEST_PACKAGES := busybox-static chromium-headless-shell containernetworking-plugins dnsmasq-base docker-registry docker.io etcd-server fish gcc golang-go python3-dev spin strongswan-charon tcpdump xz-utils zookeeper zsh
+TEST_PACKAGES := busybox-static chromium-headless-shell containernetworking-plugins cpio dnsmasq-base docker-registry docker.io etcd-server ethtool fish gcc golang-go python3-dev qemu-system-x86 spin strongswan-charon tcpdump wireguard-tools xz-utils zookeeper zsh
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 SUITE = $(BIN)/python -m tests.suites $@ $(ARGS)
 UML := .venv/uml
@@ -91,7 +91,7 @@ Benchmark (prints JSON lines):
   bench-cli               Command latency
   bench-cluster           A small cluster, then bench-scale [ARGS="--beside COMMIT" to compare]
   bench-cni               Attaching a container, compared with scaling a service and with the bridge plugin
-  bench-datapath          The data path, compared with hand-configured tunnels [ARGS=--quick]
+  bench-datapath          Programming the data path, compared with `ip` [ARGS=--quick]
   bench-dns               CPU time of a DNS answer, compared with dnsmasq
   bench-docker-api        Load on a manager from a waiting Docker client
   bench-gossip            Gossip, compared with memberlist [ARGS=--quick or "--only update --nodes 50"]
@@ -101,6 +101,7 @@ Benchmark (prints JSON lines):
   bench-kvstore           Store mode on etcd, ZooKeeper and a Consul test double
   bench-logs              Cost of a 10 GB task log to a worker
   bench-loops             Cost of one change to the control loops, at two swarm sizes
+  bench-overlays          Cost per byte and round trip, compared with Docker and WireGuard [ARGS=--profile]
   bench-policy            Cost of 1,000 policy rules
   bench-raft              Raft, compared with etcd [ARGS=--quick]
   bench-scale             10,000 tasks on 500 simulated workers, and a drained node

@@ -1,6 +1,6 @@
-"""Benchmark of the data path. Needs a kernel with ESP; see docs/performance.md.
+"""Benchmark of programming the data path. Needs a kernel with ESP; see docs/performance.md.
 
-    make bench-datapath     ARGS=--quick, or "--only traffic"
+    make bench-datapath     ARGS=--quick, or "--only node"
 
 The parts run one after the other, each in separate processes.
 """
@@ -12,22 +12,15 @@ import subprocess
 import sys
 from collections import defaultdict
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from bench.report import Report, Target, new_parser, reporting
 
 ROOT: Final = Path(__file__).parents[1]
 _TIMEOUT_S: Final = 600
-_MIN_RATIO_TO_MANUAL: Final = {"encrypted": 0.95, "plain": 0.97}
-_TURNS: Final = 40
 _BATCH_PEERS: Final = 500
 _NODE_SIZE: Final = (199, 2_000)
 """The number of peers and of endpoints."""
-_TRAFFIC: Final = {
-    "tcp": ("TCP, one stream", "Mbit/s"),
-    "udp": ("UDP, the largest datagrams", "Mbit/s"),
-    "round trips": ("round trips of small datagrams", "1/s"),
-}
 
 
 def run(module: str, *arguments: object) -> dict[str, list[float]]:
@@ -36,41 +29,6 @@ def run(module: str, *arguments: object) -> dict[str, list[float]]:
     done = subprocess.run(command, stdout=subprocess.PIPE, cwd=ROOT, check=True, timeout=_TIMEOUT_S)
     samples: dict[str, list[float]] = json.loads(done.stdout)
     return samples
-
-
-def measure_traffic(report: Report, rounds: int) -> None:
-    """Compare throughput with manually configured tunnels, which are recreated in each round.
-
-    The target applies to the bridged tunnel, which supports several tasks per host as swarmnet does. The
-    direct tunnel, whose VXLAN device is the only task's interface, is reported for information.
-    """
-    turns = 1 if report.smoke else _TURNS
-    for kind, min_ratio in _MIN_RATIO_TO_MANUAL.items():
-        samples: list[Any] = [run("datapath_traffic", turns, kind) for _ in range(rounds)]
-        for measure, (label, unit) in _TRAFFIC.items():
-            ours, bridged, direct = (
-                [value for each in samples for value in each[measure][name]]
-                for name in ("swarmnet", "bridged", "direct")
-            )
-            target = Target(min_ratio, of="ratio", at_least=True)
-            report.figure(
-                f"{kind}: {label}",
-                unit,
-                ours,
-                target,
-                peer=bridged,
-                peer_name="made by hand",
-                in_turns=True,
-            )
-            report.figure(
-                f"{kind}: {label}, a host's only task",
-                unit,
-                ours,
-                None,
-                peer=direct,
-                peer_name="VXLAN device in the task",
-                in_turns=True,
-            )
 
 
 def measure_programming(report: Report, rounds: int) -> None:
@@ -111,18 +69,19 @@ def measure_node(report: Report, rounds: int) -> None:
 PARTS: Final = {
     "programming": (measure_programming, 15, 2),
     "node": (measure_node, 5, 1),
-    "traffic": (measure_traffic, 4, 1),
 }
 """Each part's function, its number of rounds, and its number of rounds with --quick."""
 
 
 def main() -> None:
     parser = new_parser(__doc__)
-    parser.add_argument("--only", choices=PARTS, action="append")
+    parser.add_argument("--only", choices=[*PARTS, "traffic"], action="append")
     parser.add_argument(
         "--quick", action="store_true", help="run fewer rounds; the figures are less reliable"
     )
     arguments = parser.parse_args()
+    if "traffic" in (arguments.only or ()):
+        parser.error("the cost of traffic is measured by `make bench-overlays`")
     with reporting("datapath", smoke=arguments.smoke) as report:
         for name in arguments.only or PARTS:
             part, rounds, quick = PARTS[name]

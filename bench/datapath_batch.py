@@ -21,9 +21,13 @@ from pathlib import Path
 from typing import Final
 
 import structlog
-from bench.datapath_manual import state_line
 
-from swarmnet.core.limits import ESP_SOFT_LIMIT_BYTES, ESP_SOFT_LIMIT_PACKETS
+from swarmnet.core.limits import (
+    ESP_ICV_BITS,
+    ESP_REPLAY_WINDOW_PACKETS,
+    ESP_SOFT_LIMIT_BYTES,
+    ESP_SOFT_LIMIT_PACKETS,
+)
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
 from swarmnet.core.network.datapath.layout import Layout, layout
 from swarmnet.core.network.datapath.plan import plan
@@ -42,6 +46,15 @@ from swarmnet.worker.network.overlay.links import Links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _NETWORK: Final = "n" * 25
+
+
+def state_line(source: str, destination: str, spi: int, key: bytes, reqid: int, selector: str = "") -> str:
+    """Return the `ip` command that adds an SA with swarmnet's parameters."""
+    return (
+        f"xfrm state add src {source} dst {destination} proto esp spi {spi:#x} reqid {reqid} mode transport "
+        f"replay-window {ESP_REPLAY_WINDOW_PACKETS} flag esn "
+        f"aead rfc4106(gcm(aes)) 0x{key.hex()} {ESP_ICV_BITS} {selector}"
+    )
 
 
 def desired_layout(peer_count: int) -> Layout:

@@ -1,34 +1,22 @@
-"""Throughput between tasks on two hosts, through swarmnet's tunnel and manually configured ones.
+"""Traffic between two tasks, for benchmarks that compare setups which exist at the same time.
 
-    python -m bench.datapath_traffic ROUNDS plain|encrypted     one JSON line: {measure: {tunnel: [values]}}
-
-All tunnels exist at the same time, each between its own hosts. They take turns of 40 ms, never two in a row,
-because a machine's speed varies within a second. A single thread sends and receives, so the throughput is
-limited only by the packet processing of both hosts on one CPU.
+The setups take turns of 40 ms, because a machine's speed varies within a second. A single thread sends and
+receives, so the throughput is limited only by the packet processing of both hosts on one CPU.
 """
 
 from __future__ import annotations
 
-import json
-import logging
 import socket
-import sys
-import tempfile
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from typing import Final
 
-import structlog
-from bench.datapath_manual import make_tunnel
-from tests.kernel.hosts import Host, Lab, desired, task_id, task_ip
+from tests.kernel.hosts import Host, task_id, task_ip
 
-from swarmnet.core.network.datapath.layout import endpoint_mtu
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
-OURS: Final = "swarmnet"
 TURN_S: Final = 0.04
 _WARM_S: Final = 0.05
 _PORT: Final = 7001
@@ -52,21 +40,6 @@ Location = tuple[Namespaces, str, str]
 def location(host: Host, slot: int = 1) -> Location:
     path = host.datapath.sandbox_namespace(task_id(host, slot))
     return Namespaces(path.parent), path.name, task_ip(host, slot)
-
-
-@contextmanager
-def tunnels(lab: Lab, *, encrypted: bool) -> Iterator[dict[str, tuple[Location, Location]]]:
-    """Create all tunnels, and yield the two tasks of each by tunnel name."""
-    one, two = lab.host("w1"), lab.host("w2")
-    for host, other in ((one, two), (two, one)):
-        report = host.apply(desired(host, other, encrypted=encrypted))
-        assert not report.sandboxes, report
-    locations = {OURS: tuple(map(location, (one, two)))}
-    for shape in ("bridged", "direct"):
-        hosts = (lab.bare(f"{shape[0]}1"), lab.bare(f"{shape[0]}2"))
-        ends = make_tunnel(lab, hosts, shape, encrypted=encrypted)
-        locations[shape] = tuple((lab.namespaces, end.namespace, end.ip) for end in ends)
-    yield {name: (a, b) for name, (a, b) in locations.items()}
 
 
 def _socket(location: Location, kind: socket.SocketKind) -> socket.socket:
@@ -135,18 +108,6 @@ def datagrams(ends: tuple[Location, Location], stack: ExitStack, size: int) -> t
     return throughput, round_trips
 
 
-def measure(rounds: int, *, encrypted: bool) -> dict[str, dict[str, list[float]]]:
-    size = endpoint_mtu(1500, encrypted=encrypted) - 28
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        lab = Lab(Path(folder))
-        stack.callback(lab.close)
-        flows: dict[str, dict[str, Flow]] = {"tcp": {}, "udp": {}, "round trips": {}}
-        for name, ends in stack.enter_context(tunnels(lab, encrypted=encrypted)).items():
-            flows["tcp"][name] = stream(ends, stack)
-            flows["udp"][name], flows["round trips"][name] = datagrams(ends, stack, size)
-        return {what: take_turns(of, rounds) for what, of in flows.items()}
-
-
 def take_turns(flows: dict[str, Flow], rounds: int) -> dict[str, list[float]]:
     rates: dict[str, list[float]] = {name: [] for name in flows}
     for flow in flows.values():
@@ -157,15 +118,3 @@ def take_turns(flows: dict[str, Flow], rounds: int) -> dict[str, list[float]]:
             rates[name].append(flows[name](TURN_S))
         order.rotate(-1)
     return rates
-
-
-def main() -> None:
-    structlog.configure(
-        wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
-    )
-    print(json.dumps(measure(int(sys.argv[1]), encrypted=sys.argv[2] == "encrypted")))
-
-
-if __name__ == "__main__":
-    main()

@@ -26,7 +26,7 @@ from bench.datapath_traffic import Flow, stream, take_turns
 from bench.report import Report, Target, new_parser, parse, reporting
 from tests.e2e.labs import Swarm, address, run_dir, running, sandbox_namespace
 from tests.kernel.hosts import Lab
-from tests.kernel.policies import Rules, Task, deploy, make_policy, state_of
+from tests.kernel.policies import Task, deploy, make_policy, make_rules, state_of
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, types_pb2
@@ -35,19 +35,7 @@ from swarmnet.core.network.datapath.desired import sandbox_name
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _PORT: Final = 7002
-_SERVICES: Final = 50
 _POLL_S: Final = 0.002
-
-
-def make_rules(count: int) -> Rules:
-    """Return rules among 50 services. A tenth have port ranges, and a tenth apply to any source."""
-    rules: dict[str, list[str]] = {f"s{each}": [] for each in range(_SERVICES)}
-    rules["s1"] += ("s0:7001", f"s0:{_PORT}")
-    for number in range(count - 2):
-        source, port = f"s{number * 7 // _SERVICES % _SERVICES}", 10_000 + number
-        special = {0: f"*:{port}", 1: f"{source}:{port}-{port + 99}"}
-        rules[f"s{number % _SERVICES}"].append(special.get(number % 10, f"{source}:{port}"))
-    return rules
 
 
 def connections(client: Task, server: Task, stack: ExitStack) -> Flow:

@@ -1,0 +1,106 @@
+"""Benchmark of the cost of traffic in guest instructions: swarmnet, VXLAN, Docker's setup and WireGuard.
+
+    make bench-overlays     ARGS="--only swarmnet --only wireguard --profile"
+
+It boots Debian's kernel in `qemu -icount`, where the clock counts instructions, so other load on this machine
+does not affect the result. docs/performance.md has the method and its limits.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from bench.report import Report, Target, new_parser, parse, reporting
+
+ROOT: Final = Path(__file__).parents[1]
+_TIMEOUT_S: Final = 3600
+_CASES: Final = {
+    "vxlan": "plain VXLAN",
+    "wireguard": "WireGuard",
+    "docker": "Docker as it ships",
+    "docker-offload": "Docker with offload",
+    "swarmnet": "swarmnet",
+    "floor": "swarmnet without the hosts' firewall and connection tracking",
+    "udp": "swarmnet, ESP in UDP",
+    "policy": "swarmnet, 1,000 policy rules",
+    "networks": "swarmnet, the newest of 100 networks",
+}
+_UNITS: Final = {"bulk": "instructions per TCP byte", "trips": "instructions per 64-byte round trip"}
+_COMPARISONS: Final = (
+    ("swarmnet", "wireguard", {"bulk": 0.6, "trips": 0.85}),
+    ("swarmnet", "docker", {"bulk": 0.75}),
+    ("swarmnet", "docker-offload", {}),
+    ("swarmnet", "vxlan", {}),
+    ("floor", "wireguard", {}),
+    ("udp", "wireguard", {"bulk": 0.7}),
+    ("networks", "swarmnet", {"bulk": 1.05, "trips": 1.05}),
+    ("policy", "swarmnet", {"bulk": 1.05}),
+)
+"""A case, its peer, and the highest allowed ratios."""
+_QEMU: Final = (
+    f"timeout --foreground {_TIMEOUT_S} qemu-system-x86_64 -M q35 -m 2048 -nodefaults -display none",
+    "-no-reboot -serial stdio -icount shift=0,sleep=off",
+    "-cpu max,-erms,-fsrm,-la57,-smap",  # with ERMS, qemu would count each copied byte as an instruction
+    *(f"-netdev hubport,id={each},hubid=0 -device e1000e,netdev={each},romfile=" for each in "ab"),
+)
+_KERNEL_OPTIONS: Final = (
+    "console=ttyS0 quiet panic=-1 mitigations=off nokaslr norandmaps cryptomgr.notests tsc=reliable "
+    "tsc_early_khz=1000000 nowatchdog"
+)
+Results = dict[tuple[str, str], list[float]]
+
+
+def run_guest(release: str, arguments: Sequence[str]) -> Results:
+    """Boot the guest, and return its values by case and measure. Its console goes to standard error."""
+    kernel, results = ROOT / f"out/kernels/{release}", {}
+    if not (kernel / "vmlinuz").exists():
+        subprocess.run([ROOT / "tests/vm/fetch-kernel", release, kernel], stdout=sys.stderr, check=True)
+    with tempfile.TemporaryDirectory() as folder:
+        subprocess.run(["bench/overlays_vm/build", sys.executable, kernel, folder], cwd=ROOT, check=True)
+        command = [*" ".join(_QEMU).split(), "-kernel", "vmlinuz", "-initrd", "initrd"]
+        command += ["-append", " ".join([_KERNEL_OPTIONS, "--", *arguments])]
+        with subprocess.Popen(command, cwd=folder, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as qemu:
+            for line in qemu.stdout or ():
+                print(line.decode(errors="replace").rstrip(), file=sys.stderr)
+                if line.startswith(b"@ "):
+                    case, measure, values = json.loads(line[2:])
+                    results[case, measure] = values
+    return results
+
+
+def print_figures(report: Report, results: Results) -> None:
+    for case, peer, targets in _COMPARISONS:
+        for measure, unit in _UNITS.items():
+            if (ours := results.get((case, measure))) and (theirs := results.get((peer, measure))):
+                target = Target(targets[measure], of="ratio") if measure in targets else None
+                report.figure(_CASES[case], unit, ours, target, peer=theirs, peer_name=_CASES[peer])
+    for measure, case, unit, bound in (
+        ("idle", "idle kernel work of one host", "million instructions per second", 1),
+        ("late", "dropped by the replay window, 64 flows under fq_codel", "packets", 0),
+    ):
+        if values := results.get(("swarmnet", measure)):
+            report.figure(case, unit, values, bound)
+
+
+def main() -> None:
+    parser = new_parser(__doc__)
+    parser.add_argument("--only", choices=_CASES, action="append")
+    parser.add_argument("--release", choices=("bookworm", "trixie"), default="trixie", help="of the kernel")
+    parser.add_argument("--profile", action="store_true", help="also list the busiest kernel functions")
+    options = parse(parser, only=["swarmnet", "vxlan"])
+    flags = [each for each in ("smoke", "profile") if getattr(options, each)]
+    with reporting("overlays", smoke=options.smoke) as report:
+        results = run_guest(options.release, [*(options.only or _CASES), *flags])
+        print_figures(report, results)
+        if ("all", "done") not in results:
+            report.fail("the guest ended early; see its console above")
+
+
+if __name__ == "__main__":
+    main()

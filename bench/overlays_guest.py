@@ -1,0 +1,123 @@
+"""The part of bench/overlays.py that runs in the VM. It prints `@ [case, measure, values]` lines."""
+
+from __future__ import annotations
+
+import bisect
+import json
+import logging
+import struct
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import structlog
+from bench import overlays_setups as setups
+from bench.overlays_setups import Pair, sh
+
+_SMOKE: Final = "smoke" in sys.argv
+_AMOUNTS: Final = {"bulk": 1 << 16, "trips": 5} if _SMOKE else {"bulk": 3 << 20, "trips": 200}
+_SETTLE_S: Final = 5
+"""The time for the kernel to finish setting up and tearing down. The guest's clock skips idle time."""
+
+
+def emit(case: str, measure: str, values: list[float]) -> None:
+    print("@", json.dumps([case, measure, values]))
+
+
+def load(pair: Pair, kind: str, amount: int, flows: int = 1, samples: str = "") -> list[float]:
+    client, server = pair.namespaces["task"]
+    output = sh(f"load {kind} {amount} {flows} {client} {server} {pair.target} {samples}")
+    return [float(each) for each in output.split()]
+
+
+def measure(case: str, pair: Pair) -> None:
+    time.sleep(_SETTLE_S)
+    for kind, amount in _AMOUNTS.items():
+        emit(case, kind, load(pair, kind, amount))
+        if "profile" in sys.argv:
+            load(pair, kind, amount, samples="/tmp/samples")
+            print(f"{case}, {kind}, % of the kernel's instructions: {_profile(Path('/tmp/samples'))}")
+
+
+def _profile(samples: Path) -> str:
+    symbols = sorted(Path("/proc/kallsyms").read_bytes().splitlines())
+    hits = Counter(
+        symbols[bisect.bisect(symbols, b"%016x~" % pointer) - 1].split()[2].decode()
+        for _, pointer in struct.iter_unpack("QQ", samples.read_bytes())
+    )
+    return ", ".join(f"{name} {100 * count / hits.total():.1f}" for name, count in hits.most_common(60))
+
+
+def idle_work() -> float:
+    time.sleep(_SETTLE_S)
+    return float(sh(f"load idle {1 if _SMOKE else 10}"))
+
+
+def default_install(pair: Pair) -> None:
+    """Set up swarmnet, and report the idle work that it adds to each host."""
+    before = idle_work()
+    setups.swarmnet(pair)
+    emit("swarmnet", "idle", [(idle_work() - before) / 2e6])
+
+
+def congest(pair: Pair) -> None:
+    """Run 64 flows and a ping through fq_codel. Time is stretched 50-fold: 100 Mbit/s stands for 5 Gbit/s."""
+    pair.both("""tc qdisc add dev eth0 root handle 1: tbf rate 100mbit burst 128k limit 1m
+        tc qdisc add dev eth0 parent 1:1 fq_codel target 250ms interval 5s""")
+    pair.both("ip route change 10.0.1.0/24 dev eth0 rto_min 3s", "task")
+    receiver = pair.hosts[1]
+    before = receiver.run(receiver.datapath.counters())
+    ping = ["nsenter", f"--net={pair.namespaces['task'][0]}", "ping", "-qi0.02", pair.target]
+    with subprocess.Popen(ping, stdout=subprocess.DEVNULL) as pinging:
+        try:
+            load(pair, "bulk", _AMOUNTS["bulk"] * 4 // 3, flows=64)
+        finally:
+            pinging.kill()
+    after = receiver.run(receiver.datapath.counters())
+    late = sum(after[each] - before[each] for each in ("esp_outside_window", "esp_not_authentic"))
+    emit("swarmnet", "late", [late])
+
+
+def _docker_with_offload(pair: Pair) -> None:
+    sh("modprobe esp4_offload")
+    setups.docker(pair)
+
+
+def _without_firewall(pair: Pair) -> None:
+    setups.swarmnet(pair)
+    pair.both("nft flush ruleset")
+
+
+CASES: Final[dict[str, Callable[[Pair], None]]] = {
+    "vxlan": setups.vxlan,
+    "wireguard": setups.wireguard,
+    "docker": setups.docker,  # before any case loads the offload module
+    "swarmnet": default_install,
+    "docker-offload": _docker_with_offload,
+    "floor": _without_firewall,
+    "udp": lambda pair: setups.swarmnet(pair, encap=True),
+    "policy": lambda pair: setups.swarmnet(pair, rules=10 if _SMOKE else 1000),
+    "networks": lambda pair: setups.swarmnet(pair, networks=2 if _SMOKE else 100),
+}
+
+
+def main() -> None:
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
+    sh("""modprobe -a aesni_intel e1000e
+        for n in 1 2; do ip link set eth$((n - 1)) name nic$n; ethtool -G nic$n rx 1024 tx 1024; done""")
+    for case, set_up in CASES.items():
+        if case in sys.argv:
+            with setups.wired_hosts() as pair:
+                set_up(pair)
+                measure(case, pair)
+                if case == "swarmnet":
+                    congest(pair)
+    emit("all", "done", [])
+
+
+if __name__ == "__main__":
+    main()
