@@ -74,7 +74,7 @@ def congest(pair: Pair) -> None:
     ping = ["nsenter", f"--net={pair.namespaces['task'][0]}", "ping", "-qi0.02", pair.target]
     with subprocess.Popen(ping, stdout=subprocess.DEVNULL) as pinging:
         try:
-            load(pair, "bulk", _AMOUNTS["bulk"] * 4 // 3, flows=64)
+            load(pair, "bulk", 4 * _AMOUNTS["bulk"], flows=64)  # a round exceeds the window
         finally:
             pinging.kill()
     after = receiver.run(receiver.datapath.counters())

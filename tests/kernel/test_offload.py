@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import struct
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -25,12 +24,12 @@ from tests.kernel.hosts import (
     task_ip,
     vxlan_datagram,
 )
+from tests.vm.advance import advance_sas
 
 from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK
 from swarmnet.worker.network.datapath.datapath import Datapath
 from swarmnet.worker.network.ipsec import offload, xfrm
 from swarmnet.worker.network.ipsec.ledger import Count
-from swarmnet.worker.network.netlink.netlink import REPLACE, Message, attribute, family_of, packed
 
 pytestmark = pytest.mark.kernel
 WRAP = 1 << 32
@@ -87,14 +86,10 @@ def sa_to(host, receiver):
 
 
 def advance(one, two, number):
-    """Move both ends of the live SA from `one` to `two` to a sequence number, with XFRM_MSG_NEWAE."""
-    sa, _ = sa_to(one, two)
-    high, low = divmod(number, WRAP)
-    id_ = struct.pack("=16s4sHB25x", packed(two.address), sa.spi.to_bytes(4), family_of(two.address), 50)
-    for host, numbers in ((one, (low, 0, high, 0)), (two, (0, low, 0, high))):
+    """Move both ends of the live SA from `one` to `two` to a sequence number."""
+    for host in (one, two):
         with closing(host.xfrm()) as netlink:
-            state = attribute(23, struct.pack("=6I512x", 128, *numbers, 4096))
-            netlink.execute(Message(0x1E, id_ + state, REPLACE))
+            advance_sas(netlink, two.address, number, sending=host is one)
 
 
 def nonces(frames, one, two):

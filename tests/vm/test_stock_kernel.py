@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 from tests.vm.machine import Machine
-from tests.vm.swarm import MARKER, NETWORK, Probe, Swarm
+from tests.vm.swarm import HERE, MARKER, NETWORK, Probe, Swarm
 from tests.vm.wire import is_esp, is_plaintext
 
 pytestmark = [pytest.mark.vm, pytest.mark.timeout(3600)]
@@ -109,11 +109,9 @@ def test_a_denied_connection_is_listed_by_service_name(swarm: Swarm) -> None:
     first.vm.until(fetch)
 
 
-def test_encryption_verify_passes_with_esp_offload(swarm: Swarm) -> None:
-    """The quick start has already run this command without the esp4_offload module."""
-    link = "$(ip -o route show default | grep -Po 'dev \\K\\S+')"
-    swarm.on_both(lambda vm: vm.run(f"modprobe esp4_offload; ethtool -K {link} gro on"))
-    swarm.vm1.run(f"swarmnet encryption verify {NETWORK}")
+def test_offload_is_active_by_default(swarm: Swarm) -> None:
+    for output in swarm.on_both(lambda vm: vm.attempt("swarmnet doctor").output):
+        assert re.search(r"(?m)^ok +ESP offload:? +active", output)
 
 
 def test_a_key_rotation_loses_nothing(swarm: Swarm) -> None:
@@ -122,6 +120,30 @@ def test_a_key_rotation_loses_nothing(swarm: Swarm) -> None:
     with lossless(swarm):
         swarm.vm1.run(f"swarmnet key rotate --network {NETWORK}")
     assert set(swarm.vm2.run(spis).split()) - set(before)
+
+
+def test_no_nonce_repeats_across_two_wraps_while_the_workers_are_frozen(swarm: Swarm) -> None:
+    """Bulk TCP spans the first wrap, and pings pass the second. The workers then ask for new keys."""
+    first, second = swarm.probes()
+    swarm.vm1.run("swarmnet key rotate")  # SAs of FROM_DEB have another window
+    swarm.on_both(lambda vm: vm.until("! ip xfrm state | grep 'replay_window 1024'"))
+    swarm.on_both(lambda vm: vm.write("/run/advance.py", (HERE / "advance.py").read_text()))
+    second.vm.run("head -c 2M /dev/zero >/srv/probe/zeros; chmod a+r /srv/probe/zeros")
+
+    def advance(number: int) -> None:
+        command = f"/opt/swarmnet/bin/python3 /run/advance.py {first.vm.address} {number}"
+        swarm.on_both(lambda vm: vm.run(f"{command} {vm.address}"))
+
+    with swarm.frozen_workers(), swarm.wire.capture() as frames:
+        advance((1 << 32) - 200)
+        first.vm.run(first.inside(f"{CURL} http://{second.address}:8000/zeros"))
+        advance((2 << 32) - 3)
+        second.vm.run(second.ping(first, "-q -c 6 -i 0.2 -W 5"))
+    sent = [each[34:50] for each in frames if is_esp(each) and each[5] == first.vm.number]
+    assert sum(each[4:8] == bytes(4) for each in sent) >= 1, "traffic continues after a wrap"
+    assert sum(each[4:8] == b"\xff" * 4 for each in sent) <= 1
+    assert len({each[:4] + each[8:] for each in sent}) == len(sent)
+    second.vm.until("! ip xfrm state | grep 'oseq-hi 0x[12]'")
 
 
 def test_restarts_of_the_daemons_lose_nothing(swarm: Swarm) -> None:
