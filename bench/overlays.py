@@ -31,6 +31,7 @@ _CASES: Final = {
     "policy": "swarmnet, 1,000 policy rules",
     "networks": "swarmnet, the newest of 100 networks",
 }
+_LATE: Final = "dropped by the replay window, 64 flows under fq_codel"
 _UNITS: Final = {"bulk": "instructions per TCP byte", "trips": "instructions per 64-byte round trip"}
 _COMPARISONS: Final = (
     ("swarmnet", "wireguard", {"bulk": 0.6, "trips": 0.85}),
@@ -82,7 +83,9 @@ def print_figures(report: Report, results: Results) -> None:
                 report.figure(_CASES[case], unit, ours, target, peer=theirs, peer_name=_CASES[peer])
     for measure, case, unit, bound in (
         ("idle", "idle kernel work of one host", "million instructions per second", 1),
-        ("late", "dropped by the replay window, 64 flows under fq_codel", "packets", 0),
+        ("late", f"{_LATE}, bursts of 4 MiB", "% of packets", 0),
+        ("deep", f"{_LATE}, bursts of 12 MiB", "% of packets", 0),
+        ("ordered", f"{_LATE} with one queue, bursts of 12 MiB", "% of packets", 0),
     ):
         if values := results.get(("swarmnet", measure)):
             report.figure(case, unit, values, bound)

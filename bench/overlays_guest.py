@@ -64,22 +64,31 @@ def default_install(pair: Pair) -> None:
     emit("swarmnet", "idle", [(idle_work() - before) / 2e6])
 
 
-def congest(pair: Pair) -> None:
-    """Run 64 flows and a ping through fq_codel. Time is stretched 50-fold: 100 Mbit/s stands for 5 Gbit/s."""
-    pair.both("""tc qdisc add dev eth0 root handle 1: tbf rate 100mbit burst 128k limit 1m
-        tc qdisc add dev eth0 parent 1:1 fq_codel target 250ms interval 5s""")
+def congest(pair: Pair, burst_mib: int, queues: int) -> float:
+    """Return the percentage of packets that come too late, with 64 flows and a ping under fq_codel.
+
+    Time is stretched 50-fold, so 100 Mbit/s stands for 5 Gbit/s.
+    """
+    pair.both(f"""tc qdisc add dev eth0 root handle 1: tbf rate 100mbit burst 128k limit 1m
+        tc qdisc add dev eth0 parent 1:1 fq_codel target 250ms interval 5s flows {queues}""")
     pair.both("ip route change 10.0.1.0/24 dev eth0 rto_min 3s", "task")
-    receiver = pair.hosts[1]
+    receiver, received = pair.hosts[1], _received(pair)
     before = receiver.run(receiver.datapath.counters())
     ping = ["nsenter", f"--net={pair.namespaces['task'][0]}", "ping", "-qi0.02", pair.target]
     with subprocess.Popen(ping, stdout=subprocess.DEVNULL) as pinging:
         try:
-            load(pair, "bulk", 4 * _AMOUNTS["bulk"], flows=64)  # a round exceeds the window
+            load(pair, "bulk", burst_mib << (12 if _SMOKE else 20), flows=64)
         finally:
             pinging.kill()
     after = receiver.run(receiver.datapath.counters())
     late = sum(after[each] - before[each] for each in ("esp_outside_window", "esp_not_authentic"))
-    emit("swarmnet", "late", [late])
+    pair.both("tc qdisc del dev eth0 root")
+    return 100 * late / (late + _received(pair) - received)
+
+
+def _received(pair: Pair) -> int:
+    (network,) = pair.hosts[1].run(pair.hosts[1].datapath.tunnels())
+    return network.tunnels[0].inbound.packets
 
 
 def _docker_with_offload(pair: Pair) -> None:
@@ -115,7 +124,8 @@ def main() -> None:
                 set_up(pair)
                 measure(case, pair)
                 if case == "swarmnet":
-                    congest(pair)
+                    for name, sizes in {"late": (4, 1024), "deep": (12, 1024), "ordered": (12, 1)}.items():
+                        emit(case, name, [congest(pair, *sizes)])
     emit("all", "done", [])
 
 

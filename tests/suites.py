@@ -124,7 +124,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
         ],
     ],
     "test-runtimes": [[Part("runtimes", "runtimes", "-kernel")], [Part("kernel", "runtimes", "kernel")]],
-    "test-vm": [[Part("vm", "vm", options="-v -s -x --durations=0")]],
+    "test-vm": [[Part("vm", "vm")]],
 }
 """The stages of each target. Stages run one after another, and the parts of a stage side by side."""
 

@@ -20,7 +20,7 @@
 #include <unistd.h>
 
 #define MUST(x) do { if (!(x)) { perror(#x); exit(1); } } while (0)
-enum { ROUNDS = 5, SMALL = 64, PORT = 7001, SPIN_INSTRUCTIONS = 256, PAGE = 4096, TIMEOUT_S = 30 };
+enum { ROUNDS = 5, SMALL = 64, PORT = 7001, SPIN_INSTRUCTIONS = 256, PAGE = 4096, TIMEOUT_S = 120 };
 
 static volatile long spins;
 static long request, repeats;

@@ -27,7 +27,7 @@ FIGURES: Final = {
     "kvstore": 12,
     "logs": 6,
     "loops": 4,
-    "overlays": 4,
+    "overlays": 6,
     "policy": 4,
     "raft": 17,
     "scale": 7,
