@@ -12,7 +12,7 @@ from tests.kernel.hosts import NETWORK, Host, Lab, desired
 
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.worker.network.ipsec import xfrm
-from swarmnet.worker.network.ipsec.probes import PROBES, PeerProbes
+from swarmnet.worker.network.ipsec.probes import PROBES, PeerProbes, exchange
 
 pytestmark = pytest.mark.kernel
 ALL_ENCRYPTED = (PROBES, PROBES, PROBES, PROBES, PROBES, 0, 0)
@@ -81,3 +81,11 @@ def test_probes_are_blocked_without_policies_and_seen_in_plaintext_without_the_g
 def test_probe_of_an_unknown_network_is_refused(hosts: tuple[Host, Host]) -> None:
     with pytest.raises(FailedPrecondition, match="not an encrypted network on this node"):
         hosts[0].run(hosts[0].datapath.probe("another"))
+
+
+def test_the_capture_omits_other_networks_whose_traffic_could_fill_it(hosts: tuple[Host, Host]) -> None:
+    one, two = hosts
+    other = replace(desired(two).networks[0], index=2, port=20002)
+    sending = asyncio.run_coroutine_threadsafe(one.datapath.probe(NETWORK), one._loop)
+    assert two.here(lambda: exchange(other, two.address, "eth0")) == []
+    assert sending.result(30)[0].seen_out == PROBES

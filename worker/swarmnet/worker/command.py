@@ -97,7 +97,7 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--no-esp-offload",
         action="store_true",
-        help="do not load the kernel module esp4_offload, which speeds up and affects all IPsec on this host",
+        help="do not send ESP in batches, nor load esp4_offload, which affects all IPsec on this host",
     )
     parser.add_argument(
         "--egress-subnet",

@@ -15,7 +15,7 @@ from typing import Final
 import structlog
 
 from swarmnet.core.errors import NotSupportedHere
-from swarmnet.host.system.libc import numbers, pointer
+from swarmnet.host.system.socket_filter import attach_filter
 from swarmnet.worker.network.ipsec.xfrm import SA_INFO_BYTES, is_own
 from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, messages_of
 
@@ -28,8 +28,6 @@ _FLUSH_POLICIES: Final = 0x1D
 """XFRM_MSG_FLUSHSA and XFRM_MSG_FLUSHPOLICY."""
 _GROUPS: Final = 1 << 1 | 1 << 2 | 1 << 3
 """XFRMNLGRP_EXPIRE, XFRMNLGRP_SA and XFRMNLGRP_POLICY."""
-_ATTACH_FILTER: Final = 26
-"""SO_ATTACH_FILTER of asm-generic/socket.h."""
 _STEPS: Final = tuple(
     struct.pack("=HBBI", *step)
     for step in (
@@ -59,9 +57,7 @@ class Expiries:
         kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
         self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_XFRM)
         try:
-            program = b"".join(_STEPS)
-            described = numbers(2, len(_STEPS), 0, 0, 0) + pointer(program)  # struct sock_fprog
-            self._socket.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, described)
+            attach_filter(self._socket, b"".join(_STEPS))
             self._socket.bind((0, _GROUPS))
         except OSError as error:
             self._socket.close()

@@ -17,8 +17,11 @@ from ipaddress import ip_address
 from typing import Final
 
 from swarmnet.core.limits import ESP_IN_UDP_PORT
+from swarmnet.core.network.datapath import frames as bpf
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork
+from swarmnet.core.network.datapath.frames import Step
 from swarmnet.core.network.datapath.xfrm import Sa
+from swarmnet.host.system.socket_filter import attach_filter
 from swarmnet.worker.network.ipsec.xfrm import SaUse
 from swarmnet.worker.network.netlink.netlink import family_of
 
@@ -160,7 +163,7 @@ def exchange(network: DesiredNetwork, address: str, interface: str) -> list[Capt
     def settled() -> float:
         return min(max(end, time.monotonic() + _SETTLE_S), began + _LONGEST_S)
 
-    with _tap(interface) as tap:
+    with _tap(interface, _capture_filter(network)) as tap:
         while (now := time.monotonic()) < end or (pending and now < began + _LONGEST_S):
             if pending and now >= due:
                 _send(*pending.pop())
@@ -195,9 +198,43 @@ def _send(source: str, destination: tuple[str, int], datagram: bytes) -> None:
             return
 
 
+def _capture_filter(network: DesiredNetwork) -> bytes:
+    """Return a socket filter for the network's packets, so that other traffic cannot fill the capture."""
+    return bpf.assemble(
+        (
+            Step(bpf.HALF, 12),
+            Step(bpf.EQUAL, int.from_bytes(_IPV6), "ipv6"),
+            Step(bpf.IPV4_LENGTH_TO_X, 14),
+            Step(bpf.BYTE, 23),
+            Step(bpf.GO_TO, yes="protocol"),
+            "ipv6",
+            Step(bpf.SET_X, 40),
+            Step(bpf.BYTE, 20),
+            "protocol",
+            Step(bpf.EQUAL, _ESP, "esp"),
+            Step(bpf.EQUAL, _UDP, no="skip"),
+            Step(bpf.HALF_AT_X, 14 + 2),
+            Step(bpf.EQUAL, network.port, "keep"),
+            Step(bpf.EQUAL, ESP_IN_UDP_PORT, no="skip"),
+            Step(bpf.HALF_AT_X, 14 + 8),
+            Step(bpf.GO_TO, yes="spi"),
+            "esp",
+            Step(bpf.HALF_AT_X, 14),
+            "spi",
+            Step(bpf.AND, 0xFFF0),  # an SPI starts with the network's index
+            Step(bpf.EQUAL, network.index << 4, no="skip"),
+            "keep",
+            Step(bpf.RETURN, 128),
+            "skip",
+            Step(bpf.RETURN, 0),
+        )
+    )
+
+
 @contextmanager
-def _tap(interface: str) -> Iterator[socket.socket]:
-    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL)) as tap:
+def _tap(interface: str, program: bytes) -> Iterator[socket.socket]:
+    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as tap:
+        attach_filter(tap, program)
         tap.setsockopt(socket.SOL_SOCKET, _RCVBUFFORCE, _BUFFER_BYTES)
         tap.bind((interface, _ETH_P_ALL))
         yield tap
