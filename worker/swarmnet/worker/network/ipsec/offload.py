@@ -11,6 +11,7 @@ import os
 import socket
 import struct
 import subprocess
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from enum import Enum, auto
@@ -34,6 +35,7 @@ _BEFORE_WRAP: Final = _WRAP - 4
 _SEGMENT_BYTES, _BATCH_BYTES = 500, 2400
 """Five segments, the most that a new connection sends as one batch."""
 _TIMEOUT_S: Final = 5.0
+_RETRY_S: Final = 600.0
 
 
 class Batches(Enum):
@@ -55,6 +57,7 @@ class Offload:
         """True if VXLAN devices must split batches, to keep them from the loaded module."""
         self._is_guarded = False
         self._tested: dict[tuple[int, bool], Batches] = {}
+        self._retry_at = 0.0
 
     def load(self, *, is_guarded: bool) -> None:
         """Load esp4_offload, if it is wanted and the firewall has the rule for the wrap (`is_guarded`)."""
@@ -66,10 +69,12 @@ class Offload:
     def update(self, version: int) -> None:
         """Determine the state for an underlay's IP version. Another program may have loaded the module."""
         key = version, _is_loaded(version)
-        try:
-            batches = self._tested[key] = self._tested.get(key) or send_across_wrap(version)
-        except OSError:
-            batches = Batches.FAULTY if _is_loaded(version) else Batches.NONE
+        if key not in self._tested and time.monotonic() >= self._retry_at:
+            try:
+                self._tested[key] = send_across_wrap(version)
+            except OSError:
+                self._retry_at = time.monotonic() + _RETRY_S
+        batches = self._tested.get(key, Batches.FAULTY if _is_loaded(version) else Batches.NONE)
         allowed = self.wanted and self._is_guarded and batches is not Batches.FAULTY
         self.splits_batches = batches is not Batches.NONE and not allowed
         if not self.wanted:
