@@ -322,6 +322,7 @@ bench-cluster: setup $(BENCH_VENV)/.synced
 
 bench-datapath: setup $(BENCH_VENV)/.synced
 	@$(RUN_KERNEL) $(BENCH).datapath $(ARGS)
+	$(if $(findstring traffic,$(ARGS)),$(BENCH).overlays $(filter --smoke,$(ARGS)))
 
 bench-gossip: setup $(BENCH_VENV)/.synced
 	@$(INSTALL) golang-github-hashicorp-memberlist-dev

@@ -80,10 +80,11 @@ def main() -> None:
         "--quick", action="store_true", help="run fewer rounds; the figures are less reliable"
     )
     arguments = parser.parse_args()
-    if "traffic" in (arguments.only or ()):
-        parser.error("the cost of traffic is measured by `make bench-overlays`")
     with reporting("datapath", smoke=arguments.smoke) as report:
         for name in arguments.only or PARTS:
+            if name == "traffic":  # the Makefile runs bench.overlays, which boots its own kernel
+                print("make bench-overlays measures the cost of traffic", file=sys.stderr)
+                continue
             part, rounds, quick = PARTS[name]
             part(report, 1 if arguments.smoke else quick if arguments.quick else rounds)
 
