@@ -25,6 +25,7 @@ from swarmnet.worker.network.datapath.datapath import Capability, Datapath
 from swarmnet.worker.network.datapath.kernel import Kernel
 from swarmnet.worker.network.firewall.firewall import Firewall
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
+from swarmnet.worker.network.ipsec.offload import Offload
 from swarmnet.worker.network.keys.epoch_pair_keys import erase
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.reconciler import NetworkReconciler
@@ -47,6 +48,11 @@ class SimGateway(EgressGateway):
         """Do nothing: the subnets never conflict."""
 
 
+class NoOffload(Offload):
+    def update(self, version: int) -> None:
+        """Do nothing: the self-test needs a real kernel."""
+
+
 class SimDatapath(Datapath):
     """A data path that runs on the calling task instead of its own thread."""
 
@@ -58,6 +64,7 @@ class SimDatapath(Datapath):
         netlink: Any = kernel
         balancers: Any = kernel
         self._links = links
+        self._offload = NoOffload(wanted=False)
         self._ipsec = Ipsec(netlink, self._ledger)
         self._kernel = Kernel(links, self._ipsec, balancers)
         self._capability = Capability(esp=True)

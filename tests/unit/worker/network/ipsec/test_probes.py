@@ -135,7 +135,7 @@ class SlowPeer:
 def test_capture_waits_for_a_slow_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     peer = SlowPeer()
     monkeypatch.setattr(probes, "time", peer)
-    monkeypatch.setattr(probes, "_tap", lambda _: nullcontext(peer))
+    monkeypatch.setattr(probes, "_tap", lambda *_: nullcontext(peer))
     monkeypatch.setattr(probes, "_probes", lambda *_: [])
     seen = probes.exchange(network(peers=(2,)), "192.0.2.1", "eth0")
     assert len(seen) >= probes.PROBES
