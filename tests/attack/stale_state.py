@@ -108,16 +108,15 @@ def _snapshot(host: Host) -> Callable[[], None]:
 
     def restore() -> None:
         again = host.xfrm()
-        again.execute(*(_numbered(sa, use, outbound=sa.source == host.address) for sa, use in sas))
+        again.execute(*(_numbered(sa, use) for sa, use in sas))
         again.close()
 
     return restore
 
 
-def _numbered(sa: Sa, use: xfrm.SaUse, *, outbound: bool) -> Message:
+def _numbered(sa: Sa, use: xfrm.SaUse) -> Message:
     head = xfrm._id(sa) + packed(sa.source).ljust(16, b"\0") + struct.pack("=II", 0, sa.reqid)
-    number = use.count.sent if outbound else use.count.received
-    return Message(_NEW_AE, head + xfrm._replay_state(number, outbound=outbound), REPLACE)
+    return Message(_NEW_AE, head + xfrm._replay_state(use.count.sent, use.count.received), REPLACE)
 
 
 def _with_new_keys(testbed: Testbed, host: Host, shots: list[Shot], *, notified: bool) -> Iterator[Shot]:

@@ -36,11 +36,13 @@ FIGURES: Final = {
 """The number of figures that each benchmark prints in a smoke run."""
 PUBLIC_NAMES: Final = {"docker_api": "docker-api", "idle_connections": "strangers"}
 """The `bench` field of the output, where it differs from the module's name."""
+MARKS: Final = {
+    "datapath": pytest.mark.kernel,
+    "overlays": pytest.mark.timeout(1200),
+}  # qemu emulates the CPU
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.kernel) if name == "datapath" else name for name in FIGURES]
-)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in FIGURES])
 def test_smoke_run_prints_all_figures_and_judges_none(name: str) -> None:
     command = [sys.executable, "-m", f"bench.{name}", "--smoke"]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
