@@ -86,6 +86,18 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} dropped plaintext packets ({{ $labels.direction }}): an attack, or a peer without keys"
           fix: "Run `swarmnet encryption status --per-node` to find the nodes, and `swarmnet encryption verify NETWORK` to test."
+      - alert: SwarmnetPathBlocked
+        expr: max by (node, peer, subject) (swarmnet_node_condition{kind="blocked"})
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.subject }} from {{ $labels.peer }} does not reach {{ $labels.node }}"
+          fix: "Allow {{ $labels.subject }} from {{ $labels.peer }} to {{ $labels.node }} in every firewall between them."
+      - alert: SwarmnetTrafficDropped
+        expr: max by (node, kind, subject) (swarmnet_node_condition{kind=~"mtu_too_large|route_overlap|quota"})
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks on {{ $labels.node }} lose packets: {{ $labels.kind }} ({{ $labels.subject }})"
+          fix: Run `swarmnet status` for the cause and the fix.
       - alert: SwarmnetForgedPackets
         expr: sum by (instance, network) (increase(swarmnet_tunnel_unauthentic_packets[5m])) > 0
         labels: {severity: warning}

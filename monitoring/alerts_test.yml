@@ -4,6 +4,22 @@ evaluation_interval: 30s
 tests:
   - interval: 30s
     input_series:
+      - series: swarmnet_node_condition{instance="m1", kind="blocked", node="w2", peer="w1", subject="UDP port 4789"}
+        values: 1 stale
+      - series: swarmnet_node_condition{instance="m1", kind="esp_in_udp", node="w2", peer="w1"}
+        values: 1 1
+    alert_rule_test:
+      - alertname: SwarmnetPathBlocked
+        eval_time: 0s
+        exp_alerts:
+          - exp_labels: {severity: critical, node: w2, peer: w1, subject: UDP port 4789}
+            exp_annotations:
+              summary: UDP port 4789 from w1 does not reach w2
+              fix: Allow UDP port 4789 from w1 to w2 in every firewall between them.
+      - {alertname: SwarmnetPathBlocked, eval_time: 30s}
+      - {alertname: SwarmnetTrafficDropped, eval_time: 30s}
+  - interval: 30s
+    input_series:
       - series: swarmnet_raft_has_leader{instance="m1"}
         values: 1 1 0 0 0 0
       - series: swarmnet_raft_has_leader{instance="m2"}

@@ -1,7 +1,8 @@
 # Configuration for a Prometheus server on one host. Metrics listen on loopback, so it sees only this host and, on a
 # manager, the swarm-wide metrics. Use agent.yml to collect from all hosts.
 global:
-  scrape_interval: 15s
+  scrape_interval: 5s
+  evaluation_interval: 5s
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: swarmnet-manager

@@ -16,6 +16,7 @@ from prometheus_client.core import (
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
+from swarmnet.core.network.conditions import current, kind_name, subject_of
 from swarmnet.core.orchestrator.task_table import all_tasks
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import seconds
@@ -52,6 +53,7 @@ class SwarmReading:
     waiting: Mapping[tuple[str], int]
     certificates_end_s: Mapping[tuple[str], float]
     lifetime_s: float
+    conditions: Mapping[tuple[str, str, str, str], int] = field(default_factory=dict)
 
 
 async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) -> SwarmReading:
@@ -83,6 +85,10 @@ async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) 
         waiting=waiting,
         certificates_end_s=ends,
         lifetime_s=_lifetime_s(state.cluster()),
+        conditions={
+            (host, kind_name(each), peer, subject_of(each)): 1
+            async for each, host, peer in in_slices(current(list(state.all(types.Node))))
+        },
     )
 
 
@@ -141,6 +147,8 @@ def _swarm_metrics(swarm: SwarmReading) -> Iterator[Metric]:
     ends_s = swarm.certificates_end_s
     yield gauges("workers", "Workers of the swarm.", ("state",), swarm.workers)
     yield gauges("tasks", "Tasks of the swarm.", ("state",), swarm.tasks)
+    help_ = "1 while a worker reports the condition. If blocked, `subject` from `peer` does not reach `node`."
+    yield gauges("node_condition", help_, ("node", "kind", "peer", "subject"), swarm.conditions)
     due = "Time of the scope's next scheduled key rotation."
     yield gauges("key_rotation_due_timestamp_seconds", due, ("scope",), swarm.rotations_due_s)
     waiting = "Nodes that a rotation waits for; reported by the leader only."

@@ -138,6 +138,7 @@ class Membership:
             external=self.containers,
         )
         self._agent, self.executor, self.attachments = runtime.agent, runtime.executors, runtime.attachments
+        self.conditions = runtime.conditions
         self._reachability = Reachability(datapath)
         self._ports = PortWatch(datapath, self.executor.statuses, self._agent.wake)
         datapath.on_applied = self._on_applied
@@ -329,6 +330,7 @@ class Membership:
             os=platform.system().lower(),
             architecture=platform.machine(),
             unreachable=self._unreachable_reason,
+            conditions=self.conditions.current,
             disk_low=self._disk.warning,
             features=self._features,
             network_only=self._config.network_only,

@@ -133,6 +133,7 @@ class Worker:
             info.node_id, info.cluster_id = member.identity.node_id, member.identity.cluster_id
             info.managers.extend(member.managers.addresses)
             info.manager_id = member.session.manager_id
+            info.conditions.extend(member.conditions.current)
             info.esp_offload = member.esp_offload
             info.cluster_version = member.cluster_version
             info.error = self._error or member.last_error

@@ -14,6 +14,7 @@ from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.agent import Agent, ExternalContainers
+from swarmnet.worker.conditions import Conditions
 from swarmnet.worker.config import Config
 from swarmnet.worker.memory import Sweeper
 from swarmnet.worker.network.datapath.datapath import Capability
@@ -73,6 +74,7 @@ class Runtime:
         external: ExternalContainers | None = None,
     ) -> None:
         self._on_report, self._on_change = report, on_change
+        self.conditions = Conditions(on_change)
         self.executors = executors = make_executors(config, self._changed)
         self.attachments = Attachments(
             config.state_dir, ask, executors.statuses, executors.read_container, executors.wait_until_unused

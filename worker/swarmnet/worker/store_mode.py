@@ -135,6 +135,7 @@ class StoreModeMember:
             version=version("swarmnet"),
             running_tasks=len(self.endpoints.by_id),
             cluster_store=str(self._address),
+            conditions=self._runtime.conditions.current,
             esp_offload=self._datapath.offload,
         )
 

@@ -15,6 +15,7 @@ from swarmnet.cli.output.printing import first_few, json_format_option, print_pa
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.compat.version import format_version
 from swarmnet.core.errors import SwarmnetError, Unavailable
+from swarmnet.core.network.conditions import describe
 
 _ROLES: Final = {types_pb2.ROLE_MANAGER: "manager", types_pb2.ROLE_WORKER: "worker"}
 
@@ -101,6 +102,7 @@ def _summary(info: local_pb2.LocalInfo) -> list[tuple[str, object]]:
         pairs += [("Manager", info.manager_id or "none"), ("Running tasks", info.running_tasks)]
     if info.cluster_store:
         pairs += [("Cluster store", info.cluster_store), ("Running tasks", info.running_tasks)]
+    pairs += (("Condition", describe(each, "this host").message) for each in info.conditions)
     if info.refused:
         pairs.append(("Refused", {name.lower(): info.refused[name] for name in sorted(info.refused)}))
     return pairs

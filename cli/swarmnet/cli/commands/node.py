@@ -34,6 +34,7 @@ from swarmnet.cli.parsing.arguments import parse_pairs
 from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.identity.hosts import NamedNode
+from swarmnet.core.network import conditions
 
 NODES: Final = Listing(
     {
@@ -388,6 +389,17 @@ def document(found: NamedNode) -> Mapping[str, Any]:
             "Fenced": node.fenced,
         },
     }
+    if capabilities.conditions:
+        shown["Status"]["Conditions"] = [
+            {
+                "Kind": conditions.kind_name(each),
+                "PeerID": each.peer_node_id,
+                "Message": advice.message,
+                "Fix": advice.fix,
+            }
+            for each in capabilities.conditions
+            for advice in [conditions.describe(each, node.hostname)]
+        ]
     if role_view.manager_status:
         shown["ManagerStatus"] = {
             "Leader": role_view.manager_status == "Leader",
@@ -446,4 +458,8 @@ def _summary(found: NamedNode) -> list[tuple[str, object]]:
         ("Data path address", node.data_path_address),
         ("ESP", esp),
         ("Kernel", capabilities.kernel),
+        *(
+            ("Condition", conditions.describe(each, node.hostname).message)
+            for each in capabilities.conditions
+        ),
     ]

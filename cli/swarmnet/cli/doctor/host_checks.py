@@ -18,6 +18,7 @@ from swarmnet.cli.connection.channels import connect_error
 from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.connection.endpoint import Endpoint
 from swarmnet.cli.doctor import other_firewalls, programs
+from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding, State, make_finding
 from swarmnet.cli.doctor.quorum import mebibytes
 from swarmnet.cli.lab.kernel import has_esp
@@ -156,6 +157,7 @@ def _daemon_errors(
             yield Finding(kind, error.message, "problem", error.hint)
             continue
         infos[kind] = info
+        yield from condition_findings((each, "this host", "") for each in info.conditions)
         if info.error:
             fix = f"Run `swarmnet monitor --{kind}` on this host for details."
             yield Finding(kind, info.error, "problem", fix)

@@ -12,13 +12,14 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network.key import describe_skipped
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.doctor import quorum
+from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding, make_finding
 from swarmnet.cli.output.durations import human_duration, until
 from swarmnet.cli.output.printing import first_few, pluralize
 from swarmnet.core.compat.version import describe_node, format_version, nodes_below, supported_version
-from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.identity.key_exchange import HYBRID, is_post_quantum
 from swarmnet.core.limits import RECONNECT_LIMIT_S
+from swarmnet.core.network import conditions
 from swarmnet.core.network.networks import OPEN_EGRESS, has_open_egress
 from swarmnet.core.text.timestamps import seconds
 
@@ -42,8 +43,6 @@ class Swarm:
     networks: Sequence[types.Network] = ()
     services: Sequence[control.ServiceView] = ()
     keys: Sequence[control.KeyView] = ()
-    events: Sequence[types.Event] = ()
-    """Events of type node."""
 
     @property
     def workers(self) -> list[types.Node]:
@@ -66,20 +65,7 @@ def read(manager: Manager) -> Swarm:
         manager.ListNetworks(everything).networks,
         manager.ListServices(everything).services,
         manager.ListKeys(control.ListKeysRequest()).keys,
-        list(_node_events(manager)),
     )
-
-
-def _node_events(manager: Manager) -> Iterator[types.Event]:
-    request, more = control.EventsRequest(types=[types.EVENT_TYPE_NODE]), True
-    while more:
-        try:
-            answer = manager.ListEvents(request)
-        except SwarmnetError:  # 0.1.0 managers lack ListEvents
-            return
-        yield from answer.events
-        more = answer.more
-        request.after = answer.events[-1].meta.id if answer.events else ""
 
 
 def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
@@ -97,7 +83,7 @@ def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
         yield _services(swarm)
         yield from _unserved_ports(swarm)
         yield _certificates(swarm, now_s)
-        yield from _paths(swarm)
+        yield from condition_findings(conditions.current(swarm.workers))
 
 
 def versions(swarm: Swarm) -> Finding:
@@ -137,17 +123,6 @@ def key_exchange(swarm: Swarm) -> Finding:
         "later, as in Debian 13, with X25519MLKEM768 among its groups."
     )
     return Finding("key exchange", f"gRPC: {HYBRID}; Raft: {raft}", "ok", fix if classical else "")
-
-
-def _paths(swarm: Swarm) -> Iterator[Finding]:
-    """Yield a finding if the latest path MTU event between two nodes reports that large packets are lost."""
-    last = {tuple(each.nodes): each.reason for each in swarm.events if each.action == "path"}
-    # Workers of every release use this phrase (worker/network/path_monitor.py).
-    narrow = [f"{swarm.hostname(nodes[0])}: {why}" for nodes, why in last.items() if "do not reach" in why]
-    if narrow:
-        more = f", and {len(narrow) - 1} more" if narrow[1:] else ""
-        fix = "Run `swarmnet events --filter event=path` to see all affected paths and their fixes."
-        yield Finding("paths", narrow[0] + more, "warning", fix)
 
 
 def _taken_names(swarm: Swarm) -> Iterator[Finding]:

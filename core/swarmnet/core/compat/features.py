@@ -44,6 +44,9 @@ class Feature(Enum):
     STATE_FORMAT_2 = V0_3, Needs.ALL_NODES, "0.1.0 and 0.2.0 refuse managers' directories and backups"
     STATE_FORMAT_3 = V0_4, Needs.ALL_NODES, "0.3.0 refuses managers' directories and backups"
     OMITTED_ACKNOWLEDGE = V0_4, Needs.ALL_NODES, "no acknowledge event if a rotation skipped every holder"
+    PATH_PROBES = V0_4, Needs.ALL_NODES, "workers probe their tunnels, and fall back to ESP in UDP"
+    NETWORK_MTU = V0_4, Needs.ALL_NODES, "a network's MTU follows the narrowest path, and can be changed"
+    DATA_PATH_PORT = V0_4, Needs.ALL_NODES, "another VXLAN port than 4789"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
         self.since = since

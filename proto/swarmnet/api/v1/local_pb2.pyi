@@ -75,6 +75,7 @@ class LocalInfo(_message.Message):
     ADVERTISED_FIELD_NUMBER: _builtins.int
     DATA_PATH_FIELD_NUMBER: _builtins.int
     ESP_OFFLOAD_FIELD_NUMBER: _builtins.int
+    CONDITIONS_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     VERSION_HELD_BY_FIELD_NUMBER: _builtins.int
     role: _types_pb2.Role.ValueType
@@ -114,6 +115,10 @@ class LocalInfo(_message.Message):
         """
 
     @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NodeCondition]:
+        """worker: as in NodeCapabilities"""
+
+    @_builtins.property
     def version_held_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """manager: the nodes that keep the cluster version down, such as "w2 (0.2, down)" """
 
@@ -134,12 +139,13 @@ class LocalInfo(_message.Message):
         advertised: _builtins.str = ...,
         data_path: _builtins.str = ...,
         esp_offload: _builtins.str = ...,
+        conditions: _abc.Iterable[_types_pb2.NodeCondition] | None = ...,
         cluster_version: _builtins.int = ...,
         version_held_by: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "data_path", b"data_path", "error", b"error", "esp_offload", b"esp_offload", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "error", b"error", "esp_offload", b"esp_offload", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -80,6 +80,66 @@ AVAILABILITY_DRAIN: Availability.ValueType  # 2
 """no tasks"""
 Global___Availability: _TypeAlias = Availability  # noqa: Y015
 
+class _ConditionKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ConditionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ConditionKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CONDITION_KIND_UNSPECIFIED: _ConditionKind.ValueType  # 0
+    CONDITION_KIND_BLOCKED: _ConditionKind.ValueType  # 1
+    """packets of `transport` from the peer do not arrive at this node"""
+    CONDITION_KIND_NARROW_PATH: _ConditionKind.ValueType  # 2
+    """the path to the peer carries IP packets of at most `mtu` bytes"""
+    CONDITION_KIND_ESP_IN_UDP: _ConditionKind.ValueType  # 3
+    """ESP does not reach the peer, so this node sends it in UDP"""
+    CONDITION_KIND_MTU_TOO_LARGE: _ConditionKind.ValueType  # 4
+    """the explicit MTU of `network` does not fit; `mtu` would"""
+    CONDITION_KIND_ROUTE_OVERLAP: _ConditionKind.ValueType  # 5
+    """a subnet of `network` hides the host's route to `subject`"""
+    CONDITION_KIND_QUOTA: _ConditionKind.ValueType  # 6
+    """the quota `subject` has dropped packets in the last minutes"""
+
+class ConditionKind(_ConditionKind, metaclass=_ConditionKindEnumTypeWrapper): ...
+
+CONDITION_KIND_UNSPECIFIED: ConditionKind.ValueType  # 0
+CONDITION_KIND_BLOCKED: ConditionKind.ValueType  # 1
+"""packets of `transport` from the peer do not arrive at this node"""
+CONDITION_KIND_NARROW_PATH: ConditionKind.ValueType  # 2
+"""the path to the peer carries IP packets of at most `mtu` bytes"""
+CONDITION_KIND_ESP_IN_UDP: ConditionKind.ValueType  # 3
+"""ESP does not reach the peer, so this node sends it in UDP"""
+CONDITION_KIND_MTU_TOO_LARGE: ConditionKind.ValueType  # 4
+"""the explicit MTU of `network` does not fit; `mtu` would"""
+CONDITION_KIND_ROUTE_OVERLAP: ConditionKind.ValueType  # 5
+"""a subnet of `network` hides the host's route to `subject`"""
+CONDITION_KIND_QUOTA: ConditionKind.ValueType  # 6
+"""the quota `subject` has dropped packets in the last minutes"""
+Global___ConditionKind: _TypeAlias = ConditionKind  # noqa: Y015
+
+class _Transport:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _TransportEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Transport.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    TRANSPORT_UNSPECIFIED: _Transport.ValueType  # 0
+    TRANSPORT_VXLAN: _Transport.ValueType  # 1
+    """unencrypted networks"""
+    TRANSPORT_ESP: _Transport.ValueType  # 2
+    TRANSPORT_ESP_IN_UDP: _Transport.ValueType  # 3
+    TRANSPORT_GOSSIP: _Transport.ValueType  # 4
+
+class Transport(_Transport, metaclass=_TransportEnumTypeWrapper): ...
+
+TRANSPORT_UNSPECIFIED: Transport.ValueType  # 0
+TRANSPORT_VXLAN: Transport.ValueType  # 1
+"""unencrypted networks"""
+TRANSPORT_ESP: Transport.ValueType  # 2
+TRANSPORT_ESP_IN_UDP: Transport.ValueType  # 3
+TRANSPORT_GOSSIP: Transport.ValueType  # 4
+Global___Transport: _TypeAlias = Transport  # noqa: Y015
+
 class _ServiceMode:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -501,6 +561,7 @@ class Cluster(_message.Message):
     ENDPOINT_KEYS_FIELD_NUMBER: _builtins.int
     UNLISTED_CLIENTS_BEFORE_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
+    DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     root_certificate_pem: _builtins.str
     """ECDSA P-256"""
     root_digest: _builtins.str
@@ -526,6 +587,8 @@ class Cluster(_message.Message):
     """The newest release that every node supports, as 1000 * major + minor: 3 is 0.3. It rises when all managers and workers
     support a higher one, and never falls. Older nodes are refused. 0 until a manager of 0.3.0 or later has led.
     """
+    data_path_port: _builtins.int
+    """UDP port of unencrypted networks; 0 = 4789"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -597,10 +660,11 @@ class Cluster(_message.Message):
         endpoint_keys: Global___EndpointKeys | None = ...,
         unlisted_clients_before: _timestamp_pb2.Timestamp | None = ...,
         cluster_version: _builtins.int = ...,
+        data_path_port: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "certificate_lifetime", b"certificate_lifetime", "endpoint_keys", b"endpoint_keys", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "task_history", b"task_history", "unlisted_clients_before", b"unlisted_clients_before"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "address_pools", b"address_pools", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "cluster_version", b"cluster_version", "encrypt_by_default", b"encrypt_by_default", "endpoint_keys", b"endpoint_keys", "endpoint_public_key", b"endpoint_public_key", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "last_network_index", b"last_network_index", "last_node_index", b"last_node_index", "lock_generation", b"lock_generation", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_certificate_pem", b"root_certificate_pem", "root_digest", b"root_digest", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "stranded", b"stranded", "subnet_prefix_length", b"subnet_prefix_length", "task_history", b"task_history", "unlisted_clients_before", b"unlisted_clients_before"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "address_pools", b"address_pools", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "encrypt_by_default", b"encrypt_by_default", "endpoint_keys", b"endpoint_keys", "endpoint_public_key", b"endpoint_public_key", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "last_network_index", b"last_network_index", "last_node_index", b"last_node_index", "lock_generation", b"lock_generation", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_certificate_pem", b"root_certificate_pem", "root_digest", b"root_digest", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "stranded", b"stranded", "subnet_prefix_length", b"subnet_prefix_length", "task_history", b"task_history", "unlisted_clients_before", b"unlisted_clients_before"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__task_history: _TypeAlias = _typing.Literal["task_history"]  # noqa: Y015
     _WhichOneofArgType__task_history: _TypeAlias = _typing.Literal["_task_history", b"_task_history"]  # noqa: Y015
@@ -845,6 +909,50 @@ class GenericResource(_message.Message):
 Global___GenericResource: _TypeAlias = GenericResource  # noqa: Y015
 
 @_typing.final
+class NodeCondition(_message.Message):
+    """Something that a worker currently observes about its host or the underlay. It clears with its cause."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    PEER_NODE_ID_FIELD_NUMBER: _builtins.int
+    PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    TRANSPORT_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    MTU_FIELD_NUMBER: _builtins.int
+    NETWORK_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    kind: Global___ConditionKind.ValueType
+    peer_node_id: _builtins.str
+    peer_address: _builtins.str
+    transport: Global___Transport.ValueType
+    port: _builtins.int
+    """of `transport` at this node; 0 for ESP"""
+    mtu: _builtins.int
+    network: _builtins.str
+    """its name"""
+    subject: _builtins.str
+    def __init__(
+        self,
+        *,
+        kind: Global___ConditionKind.ValueType = ...,
+        peer_node_id: _builtins.str = ...,
+        peer_address: _builtins.str = ...,
+        transport: Global___Transport.ValueType = ...,
+        port: _builtins.int = ...,
+        mtu: _builtins.int = ...,
+        network: _builtins.str = ...,
+        subject: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mtu", b"mtu", "network", b"network", "peer_address", b"peer_address", "peer_node_id", b"peer_node_id", "port", b"port", "subject", b"subject", "transport", b"transport"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeCondition: _TypeAlias = NodeCondition  # noqa: Y015
+
+@_typing.final
 class NodeCapabilities(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -884,6 +992,9 @@ class NodeCapabilities(_message.Message):
     FEATURES_FIELD_NUMBER: _builtins.int
     GENERIC_RESOURCES_FIELD_NUMBER: _builtins.int
     ENGINE_LABELS_FIELD_NUMBER: _builtins.int
+    CONDITIONS_FIELD_NUMBER: _builtins.int
+    UNDERLAY_MTU_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
     NETWORK_ONLY_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     esp: _builtins.bool
@@ -907,6 +1018,8 @@ class NodeCapabilities(_message.Message):
     """why other nodes cannot reach its tasks, as diagnosed by the worker"""
     disk_low: _builtins.str
     """set if the disk of its state directory is nearly full; names the disk and the limit"""
+    underlay_mtu: _builtins.int
+    """of the interface with the data path address; 0 = unknown"""
     network_only: _builtins.bool
     """it runs no tasks, and only attaches other runtimes' containers"""
     cluster_version: _builtins.int
@@ -933,6 +1046,14 @@ class NodeCapabilities(_message.Message):
     def engine_labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """from the worker's configuration; Node.labels are set through the managers"""
 
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeCondition]:
+        """at most 32 of each kind; since 0.4.0"""
+
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """destinations of the host's routes, which automatic subnets avoid"""
+
     def __init__(
         self,
         *,
@@ -952,12 +1073,15 @@ class NodeCapabilities(_message.Message):
         features: _abc.Iterable[_builtins.str] | None = ...,
         generic_resources: _abc.Iterable[Global___GenericResource] | None = ...,
         engine_labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        conditions: _abc.Iterable[Global___NodeCondition] | None = ...,
+        underlay_mtu: _builtins.int = ...,
+        routes: _abc.Iterable[_builtins.str] | None = ...,
         network_only: _builtins.bool = ...,
         cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "cluster_version", b"cluster_version", "disk_low", b"disk_low", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "network_only", b"network_only", "os", b"os", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "cluster_version", b"cluster_version", "conditions", b"conditions", "disk_low", b"disk_low", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "network_only", b"network_only", "os", b"os", "routes", b"routes", "underlay_mtu", b"underlay_mtu", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1191,6 +1315,7 @@ class Network(_message.Message):
     ATTACHABLE_FIELD_NUMBER: _builtins.int
     SCOPE_FIELD_NUMBER: _builtins.int
     MTU_FIELD_NUMBER: _builtins.int
+    PATH_MTU_FIELD_NUMBER: _builtins.int
     INGRESS_FIELD_NUMBER: _builtins.int
     SENT_SPEC_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -1209,6 +1334,8 @@ class Network(_message.Message):
     """"swarm" """
     mtu: _builtins.int
     """of its endpoints, in bytes; 0 = the largest that each underlay allows"""
+    path_mtu: _builtins.int
+    """the largest endpoint MTU that fits all members' paths; 0 = unknown"""
     ingress: _builtins.bool
     """the network of the routing mesh; carries published ports and has no DNS names"""
     @_builtins.property
@@ -1244,12 +1371,13 @@ class Network(_message.Message):
         attachable: _builtins.bool = ...,
         scope: _builtins.str = ...,
         mtu: _builtins.int = ...,
+        path_mtu: _builtins.int = ...,
         ingress: _builtins.bool = ...,
         sent_spec: Global___NetworkSpec | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "sent_spec", b"sent_spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable", b"attachable", "driver", b"driver", "encrypted", b"encrypted", "index", b"index", "ingress", b"ingress", "internal", b"internal", "labels", b"labels", "meta", b"meta", "mtu", b"mtu", "name", b"name", "options", b"options", "port", b"port", "scope", b"scope", "sent_spec", b"sent_spec", "subnets", b"subnets", "vni", b"vni"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable", b"attachable", "driver", b"driver", "encrypted", b"encrypted", "index", b"index", "ingress", b"ingress", "internal", b"internal", "labels", b"labels", "meta", b"meta", "mtu", b"mtu", "name", b"name", "options", b"options", "path_mtu", b"path_mtu", "port", b"port", "scope", b"scope", "sent_spec", b"sent_spec", "subnets", b"subnets", "vni", b"vni"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,6 +7,7 @@ gossip. plan.py compares it with the kernel's state. Addresses are in their usua
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from enum import Enum
 from typing import Final
 
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
@@ -19,12 +20,20 @@ SHORT_ID: Final = 12
 """The number of characters of an ID that appear in the names of namespaces and links."""
 
 
+class Fallback(Enum):
+    """A pair's use of ESP in UDP beside native ESP: not at all, with SAs installed, or for sending."""
+
+    NONE = 0
+    READY = 1
+    SENDING = 2
+
+
 @dataclass(frozen=True, slots=True)
 class Peer:
     """Another node with endpoints on a network. `address` is the source of its ESP and VXLAN packets.
 
     `encap` means that it needs ESP in UDP (RFC 3948) in both directions. `pair_key` is its public pair key,
-    if any.
+    if any. `path_mtu` is the largest IP packet that reaches it, or 0 if the path is not known to be narrow.
     """
 
     node_id: str
@@ -32,6 +41,8 @@ class Peer:
     address: str
     encap: bool = False
     pair_key: bytes = b""
+    fallback: Fallback = Fallback.NONE
+    path_mtu: int = 0
 
 
 @dataclass(frozen=True, slots=True)

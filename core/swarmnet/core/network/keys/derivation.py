@@ -114,9 +114,9 @@ def gossip_pair_key(epoch: EpochSecret, sender: str, receiver: str, pair_secret:
     return SecretBytes(_expand(epoch, _LABEL_GOSSIP_PAIR, (sender, receiver), 32, pair_secret.reveal()))
 
 
-def spi(network_index: int, source_index: int, epoch: int) -> int:
+def spi(network_index: int, source_index: int, epoch: int, *, fallback: bool = False) -> int:
     """Return the SPI with which a node sends on a network in an epoch. Raise ValueError if an argument is out
-    of range.
+    of range. The SA for the `fallback` to ESP in UDP has the top bit of the epoch inverted.
     """
     if not 1 <= network_index <= MAX_NETWORKS or not 0 <= source_index <= MAX_NODES or epoch < 1:
         raise ValueError(
@@ -126,7 +126,7 @@ def spi(network_index: int, source_index: int, epoch: int) -> int:
     return (
         network_index << (NODE_INDEX_BITS + EPOCH_BITS)
         | source_index << EPOCH_BITS
-        | epoch % (1 << EPOCH_BITS)
+        | (epoch ^ fallback << (EPOCH_BITS - 1)) % (1 << EPOCH_BITS)
     )
 
 

@@ -1,0 +1,26 @@
+"""Findings from the conditions that workers report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from swarmnet.api.v1.types_pb2 import NodeCondition
+from swarmnet.cli.doctor.findings import Finding
+from swarmnet.core.network.conditions import describe
+
+_SHOWN: Final = 2
+"""The number of similar conditions to show: enough for both directions between two hosts."""
+
+
+def condition_findings(conditions: Iterable[tuple[NodeCondition, str, str]]) -> Iterator[Finding]:
+    """Yield a finding for each (condition, host, peer), and only a count for many similar ones."""
+    groups: dict[tuple[int, int], list[tuple[NodeCondition, str, str]]] = {}
+    for each in sorted(conditions, key=lambda each: each[1:]):
+        groups.setdefault((each[0].kind, each[0].transport), []).append(each)
+    for _, group in sorted(groups.items()):
+        shown = [describe(*each) for each in group[:_SHOWN]]
+        if more := len(group) - len(shown):
+            rest = f"{more} more like this: see `swarmnet node inspect --pretty NODE`"
+            shown[-1] = shown[-1]._replace(message=f"{shown[-1].message} ({rest})")
+        yield from (Finding(*each) for each in shown)

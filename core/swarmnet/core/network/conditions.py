@@ -1,0 +1,83 @@
+"""The wording of node conditions for operators: what is wrong between which hosts, and the fix."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator
+from typing import Final, Literal, NamedTuple
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.limits import ESP_IN_UDP_PORT
+
+_KINDS: Final = {n: name.removeprefix("CONDITION_KIND_").lower() for name, n in types.ConditionKind.items()}
+_EFFECTS: Final = {
+    types.TRANSPORT_VXLAN: "unencrypted networks are cut",
+    types.TRANSPORT_GOSSIP: "gossip is cut",
+}
+
+
+class Advice(NamedTuple):
+    """A condition in words. The state "ok" means that swarmnet has worked around it."""
+
+    subject: str
+    message: str
+    state: Literal["ok", "warning", "problem"]
+    fix: str
+
+
+def current(nodes: Iterable[types.Node]) -> Iterator[tuple[types.NodeCondition, str, str]]:
+    """Yield the ready nodes' conditions with the hostnames of node and peer, unless that peer is down."""
+    ready = {each.meta.id: each for each in nodes if each.state == types.NODE_STATE_READY}
+    for node in ready.values():
+        for each in node.capabilities.conditions:
+            if not each.peer_node_id:
+                yield each, node.hostname, ""
+            elif each.peer_node_id in ready:
+                yield each, node.hostname, ready[each.peer_node_id].hostname
+
+
+def kind_name(condition: types.NodeCondition) -> str:
+    return _KINDS.get(condition.kind, "unspecified")
+
+
+def subject_of(condition: types.NodeCondition) -> str:
+    """Return what a condition is about: the blocked protocol or port, the network, or the quota."""
+    if condition.kind != types.CONDITION_KIND_BLOCKED:
+        return condition.network or condition.subject
+    if condition.transport == types.TRANSPORT_ESP:
+        return "IP protocol 50 (ESP)"
+    both = "TCP and " if condition.transport == types.TRANSPORT_GOSSIP else ""
+    return f"{both}UDP port {condition.port}"
+
+
+def describe(condition: types.NodeCondition, host: str, peer: str = "") -> Advice:
+    """Describe a condition that `host` reports. `peer` is the peer's hostname, if it is known."""
+    peer = f"{peer} ({condition.peer_address})" if peer else condition.peer_address
+    what, mtu = subject_of(condition), condition.mtu
+    match condition.kind:
+        case types.CONDITION_KIND_BLOCKED:
+            effect = _EFFECTS.get(condition.transport, "encrypted networks are cut")
+            fix = f"Allow {what} from {peer} to {host} in the hosts' firewalls and in the provider's."
+            return Advice("paths", f"{what} from {peer} does not reach {host}: {effect}", "problem", fix)
+        case types.CONDITION_KIND_NARROW_PATH:
+            message = f"the path from {host} to {peer} carries {mtu} bytes; automatic MTUs are lowered to fit"
+            return Advice("paths", message, "ok", "For larger packets, raise the MTU along that path.")
+        case types.CONDITION_KIND_ESP_IN_UDP:
+            message = f"ESP from {host} does not reach {peer}, and is sent in UDP port {ESP_IN_UDP_PORT}"
+            return Advice("paths", message, "ok", f"To save CPU, allow IP protocol 50 from {host} to {peer}.")
+        case types.CONDITION_KIND_MTU_TOO_LARGE:
+            fix = (
+                f"Raise the underlay's MTU, or run `swarmnet network update --mtu {mtu} {shlex.quote(what)}`."
+            )
+            return Advice(
+                "MTU", f"the MTU of network {what} does not fit on {host}; {mtu} would", "warning", fix
+            )
+        case types.CONDITION_KIND_ROUTE_OVERLAP:
+            message = (
+                f"network {what} overlaps {host}'s route to {condition.subject}, and hides it from tasks"
+            )
+            return Advice("subnets", message, "warning", "Create the network again with another --subnet.")
+        case types.CONDITION_KIND_QUOTA:
+            fix = "Make the task reuse its connections, or raise the limit: see Quotas in docs/underlay.md."
+            return Advice("quotas", f"the {what} quota drops a task's packets on {host}", "warning", fix)
+    return Advice("workers", f"{host} reports an unknown condition", "warning", "Upgrade this command.")

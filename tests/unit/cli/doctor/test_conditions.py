@@ -1,0 +1,51 @@
+"""`swarmnet status` names the hosts, the direction, the port and the fix of each node condition."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.doctor import swarm_health
+
+BLOCKED = {"kind": "CONDITION_KIND_BLOCKED", "peer_node_id": "id1", "peer_address": "192.0.2.1"}
+
+
+def worker(number, *conditions, state="NODE_STATE_READY"):
+    node = {"meta": {"id": f"id{number}"}, "hostname": f"w{number}", "role": "ROLE_WORKER", "state": state}
+    return control.NodeView(node=types.Node(**node, capabilities={"conditions": conditions}))
+
+
+def paths(*nodes):
+    swarm = swarm_health.Swarm(control.RaftStatus(leader_id="m1"), nodes=nodes)
+    return [each for each in swarm_health.findings(swarm, 0) if each.subject == "paths"]
+
+
+@pytest.mark.parametrize(
+    ("transport", "port", "name"),
+    [
+        ("VXLAN", 4790, "UDP port 4790"),
+        ("ESP", 0, "IP protocol 50 (ESP)"),
+        ("GOSSIP", 7946, "TCP and UDP port 7946"),
+    ],
+)
+def test_a_blocked_path_says_what_to_open_where(transport, port, name):
+    (finding,) = paths(worker(1), worker(2, BLOCKED | {"transport": f"TRANSPORT_{transport}", "port": port}))
+    assert finding.state == "problem"
+    assert finding.message.startswith(f"{name} from w1 (192.0.2.1) does not reach w2")
+    assert finding.fix.startswith(f"Allow {name} from w1 (192.0.2.1) to w2")
+
+
+def test_no_firewall_is_blamed_while_either_node_is_down():
+    assert not paths(worker(1, state="NODE_STATE_DOWN"), worker(2, BLOCKED))
+    assert not paths(worker(1), worker(2, BLOCKED, state="NODE_STATE_DOWN"))
+
+
+def test_a_working_fallback_is_only_a_hint():
+    (finding,) = paths(worker(1), worker(2, BLOCKED | {"kind": "CONDITION_KIND_ESP_IN_UDP"}))
+    assert finding.label == "hint"
+
+
+def test_many_similar_conditions_are_counted():
+    _, last = paths(worker(1), *(worker(each, BLOCKED) for each in range(2, 9)))
+    assert "5 more" in last.message
