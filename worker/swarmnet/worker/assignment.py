@@ -14,6 +14,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.ids import service_mark
+from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Peer
 from swarmnet.core.network.dns_names import EndpointGroup
@@ -75,6 +76,7 @@ def split_assignment(
         mesh_marks=frozenset(map(service_mark, mesh_services)),
         epoch_pair_keys=assignment.cluster_version >= Feature.EPOCH_PAIR_KEYS.since,
         rollback=assignment.put_back,
+        vxlan_port=assignment.data_path_port or PLAIN_VXLAN_PORT,
     )
     tasks = TaskAssignment(
         {

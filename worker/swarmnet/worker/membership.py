@@ -101,6 +101,7 @@ class Membership:
         self._gossip = self._create_gossip(config)
         self._address_watch = AddressWatch(config, self._move, self._set_unreachable)
         self.cluster_version = UNKNOWN
+        self.data_path_port = 0
         self._unreachable_reason = ""
         """The reason that other nodes cannot reach this one; empty if they can."""
         self._features = list(FEATURES)
@@ -372,6 +373,7 @@ class Membership:
 
     def _on_assignment(self, assignment: dispatcher.Assignment) -> None:
         self.cluster_version = assignment.cluster_version
+        self.data_path_port = assignment.data_path_port
         tasks = [each.task for each in assignment.tasks if not is_external(each.task)]
         for task in tasks if self._config.network_only else ():  # managers before 0.3.0 ignore the setting
             task.desired_state = types.TASK_STATE_SHUTDOWN

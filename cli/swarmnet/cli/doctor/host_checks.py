@@ -174,6 +174,7 @@ def _firewalled_host(
         moved=[str(port) for port in _PORTS if port.daemon in active and _is_free(port, version)],
         encap="worker" in active and not _is_free(encap, version),
         ip_version=version,
+        vxlan_port=infos.get("worker", local_pb2.LocalInfo()).data_path_port or limits.PLAIN_VXLAN_PORT,
     )
 
 

@@ -29,6 +29,7 @@ class Host(NamedTuple):
     moved: Collection[str] = ()
     encap: bool = False
     ip_version: int = 4
+    vxlan_port: int = limits.PLAIN_VXLAN_PORT
 
 
 class _Need(NamedTuple):
@@ -64,13 +65,14 @@ def _encrypted(hook: str, purpose: str, protected: str) -> Iterator[_Need]:
 
 
 _ESP, _ESP_IN_UDP = "IP protocol 50", f"{limits.ESP_IN_UDP_PORT}/udp"
-_NEEDS: Final = (
+_CONTROL_NEEDS: Final = (
     *_port("tcp", limits.RAFT_PORT, "Raft", "manager"),
     *_port("tcp", limits.MANAGER_PORT, "the managers' API", "manager", "worker"),
     *_port("tcp", limits.BOOTSTRAP_PORT, "joining", "manager", "worker"),
     *_port("tcp", limits.GOSSIP_PORT, "gossip", "worker"),
     *_port("udp", limits.GOSSIP_PORT, "gossip", "worker"),
-    *_port("udp", limits.PLAIN_VXLAN_PORT, "plain networks", "worker"),
+)
+_DATA_NEEDS: Final = (
     *_port("udp", limits.ESP_IN_UDP_PORT, "ESP with --data-path-encap udp", "worker"),
     *_encrypted("input", "encrypted networks, after decryption", "meta"),
     *_encrypted("output", "encrypted networks, before encryption", "rt"),
@@ -89,10 +91,11 @@ _DIRECTIONS: Final = {"input": "incoming", "output": "outgoing", "forward": "for
 
 def findings(host: Host) -> Iterator[Finding]:
     """Yield a finding for each chain and severity. Blocked traffic that this host does not need is a hint."""
+    vxlan = tuple(_port("udp", host.vxlan_port, "plain networks", "worker"))
     for chain in _chains(host.ip_version):
         closed = [
             need
-            for need in _NEEDS
+            for need in (*_CONTROL_NEEDS, *vxlan, *_DATA_NEEDS)
             if need.hook == chain.hook
             and need.name not in host.moved
             and (need.iptables or chain.command == "nft")

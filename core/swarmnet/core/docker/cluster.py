@@ -60,7 +60,7 @@ def cluster_document(cluster: types.Cluster) -> Document:
         "RootRotationInProgress": cluster.HasField("root_rotation"),
         "DefaultAddrPool": list(cluster.address_pools),
         "SubnetSize": cluster.subnet_prefix_length,
-        "DataPathPort": PLAIN_VXLAN_PORT,
+        "DataPathPort": cluster.data_path_port or PLAIN_VXLAN_PORT,
     }
 
 

@@ -12,6 +12,7 @@ from swarmnet.core.docker.cluster import RAFT, cluster_document
 from swarmnet.core.docker.json_fields import Fields, reject_unread_fields
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import BOOTSTRAP_PORT, MANAGER_PORT, PLAIN_VXLAN_PORT
+from swarmnet.core.network.datapath.ports import check_vxlan_port
 from swarmnet.core.text.hostport import split
 
 _ALL_ADDRESSES: Final = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
@@ -28,7 +29,9 @@ def init_request(document: object, own: Addresses) -> local.InitRequest:
     """Parse a `docker swarm init` request. Raise InvalidArgument for settings that must be daemon options."""
     body = Fields(document)
     _check_addresses(body, own)
+    check_vxlan_port(port := body.count("DataPathPort"))
     request = local.InitRequest(
+        data_path_port=0 if port == PLAIN_VXLAN_PORT else port,
         force_new_cluster=body.flag("ForceNewCluster"),
         address_pools=body.texts("DefaultAddrPool"),
         subnet_prefix_length=body.count("SubnetSize"),
@@ -47,6 +50,11 @@ def init_request(document: object, own: Addresses) -> local.InitRequest:
 def join_request(document: object, own: Addresses) -> local.JoinRequest:
     body = Fields(document)
     _check_addresses(body, own)
+    if (port := body.count("DataPathPort")) not in (0, PLAIN_VXLAN_PORT):
+        raise InvalidArgument(
+            f"cannot join with data path port {port}: it is set when the swarm is initialized",
+            hint="Omit DataPathPort.",
+        )
     request = local.JoinRequest(token=body.text("JoinToken"), addresses=body.texts("RemoteAddrs"))
     if body.text("Availability") not in ("", "active"):
         raise InvalidArgument(
@@ -60,18 +68,13 @@ def join_request(document: object, own: Addresses) -> local.JoinRequest:
 def _check_addresses(body: Fields, own: Addresses) -> None:
     """Raise InvalidArgument if the request specifies addresses other than the daemon's `own`.
 
-    A listen address must be a wildcard, and a data path port must be the default.
+    A listen address must be a wildcard.
     """
     if (host := _listen_address(body)[0]) not in _ALL_ADDRESSES:
         raise InvalidArgument(
             f"cannot listen only on {host}: the daemon chooses its listen addresses when it starts",
             hint="Omit the listen address. Start swarmnet-manager with --listen-addr, --bootstrap-addr and "
             "--raft-addr, or swarmnet-worker with --gossip-addr.",
-        )
-    if (port := body.count("DataPathPort")) not in (0, PLAIN_VXLAN_PORT):
-        raise InvalidArgument(
-            f"cannot use data path port {port}: swarmnet chooses each network's port",
-            hint="Omit --data-path-port.",
         )
     _check_address(
         body.text("AdvertiseAddr"),

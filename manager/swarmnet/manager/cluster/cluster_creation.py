@@ -26,6 +26,7 @@ from swarmnet.core.limits import (
     ROTATION_DEADLINE_S,
     SUBNET_PREFIX_LENGTH,
 )
+from swarmnet.core.network.datapath.ports import check_vxlan_port
 from swarmnet.core.network.endpoints import public_key
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.secret import SecretBytes
@@ -54,6 +55,7 @@ class ClusterOptions:
     subnet_prefix_length: int
     unlock_key: SecretBytes | None = None
     """The initial unlock key, or None without autolock."""
+    data_path_port: int = 0
 
 
 def parse_cluster_options(request: local_pb2.InitRequest) -> ClusterOptions:
@@ -73,8 +75,11 @@ def parse_cluster_options(request: local_pb2.InitRequest) -> ClusterOptions:
     length = request.subnet_prefix_length or SUBNET_PREFIX_LENGTH
     pools = tuple(request.address_pools) or (ADDRESS_POOL,)
     _check_pools(pools, length)
+    check_vxlan_port(port := request.data_path_port)
     unlock_key = SecretBytes(secrets.token_bytes(UNLOCK_KEY_BYTES)) if request.autolock else None
-    return ClusterOptions(period, deadline, lifetime, request.encrypt_by_default, pools, length, unlock_key)
+    return ClusterOptions(
+        period, deadline, lifetime, request.encrypt_by_default, pools, length, unlock_key, port
+    )
 
 
 def _check_pools(pools: Sequence[str], length: int) -> None:
@@ -119,6 +124,7 @@ def create_cluster(
             certificate_lifetime=options.certificate_lifetime,
             encrypt_by_default=options.encrypt_by_default,
             cluster_version=CURRENT,
+            data_path_port=options.data_path_port,
             autolock=locked,
             lock_generation=FIRST_LOCK if locked else 0,
         )

@@ -72,6 +72,7 @@ class _Common(NamedTuple):
     root_certificates_pem: str = ""
     more_endpoint_public_keys: tuple[bytes, ...] = ()
     cluster_version: int = 0
+    data_path_port: int = 0
 
 
 class _Cached(NamedTuple):
@@ -292,6 +293,7 @@ class Assignments:
             become_manager=is_being_promoted(node) and not tasks,
             root_certificate_pem=self._common.root_certificates_pem,
             cluster_version=self._common.cluster_version,
+            data_path_port=self._common.data_path_port,
         )
         if not is_lost(node):
             base.MergeFromString(self._tasks.encoded(node_id))
@@ -406,4 +408,11 @@ def _common(cluster: types.Cluster | None) -> _Common:
     keys = cluster.endpoint_keys
     more = tuple(filter(None, (keys.next_public_key, keys.former_public_key)))
     heartbeat_ms = round(heartbeat_period_s(cluster) * 1000)
-    return _Common(cluster.endpoint_public_key, heartbeat_ms, roots, more, cluster.cluster_version)
+    return _Common(
+        cluster.endpoint_public_key,
+        heartbeat_ms,
+        roots,
+        more,
+        cluster.cluster_version,
+        cluster.data_path_port,
+    )

@@ -31,7 +31,7 @@ def allocate_network(transaction: Transaction, network: types.Network) -> None:
     used = numbering.networks | {each.index for each in networks}
     cluster.last_network_index = next_index(used, cluster.last_network_index, MAX_NETWORKS, "networks")
     transaction.put(cluster)
-    set_index(network, cluster.last_network_index)
+    set_index(network, cluster.last_network_index, cluster.data_path_port)
     if not network.subnets:
         pools = list(cluster.address_pools) or [ADDRESS_POOL]
         prefix_length = cluster.subnet_prefix_length or SUBNET_PREFIX_LENGTH

@@ -933,6 +933,7 @@ class Assignment(_message.Message):
     ENDED_TASKS_FIELD_NUMBER: _builtins.int
     BECOME_MANAGER_FIELD_NUMBER: _builtins.int
     ROOT_CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
+    DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     node_id: _builtins.str
@@ -954,6 +955,8 @@ class Assignment(_message.Message):
     """pass this node's identity to the swarmnet-manager on its host"""
     root_certificate_pem: _builtins.str
     """the roots to trust; when they change, the node reports its certificate"""
+    data_path_port: _builtins.int
+    """as in Cluster"""
     cluster_version: _builtins.int
     """as in Cluster"""
     @_builtins.property
@@ -1013,11 +1016,12 @@ class Assignment(_message.Message):
         ended_tasks: _abc.Iterable[_builtins.str] | None = ...,
         become_manager: _builtins.bool = ...,
         root_certificate_pem: _builtins.str = ...,
+        data_path_port: _builtins.int = ...,
         cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "heartbeat_period_ms", b"heartbeat_period_ms", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "put_back", b"put_back", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "heartbeat_period_ms", b"heartbeat_period_ms", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "put_back", b"put_back", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -76,6 +76,7 @@ class LocalInfo(_message.Message):
     DATA_PATH_FIELD_NUMBER: _builtins.int
     ESP_OFFLOAD_FIELD_NUMBER: _builtins.int
     CONDITIONS_FIELD_NUMBER: _builtins.int
+    DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     VERSION_HELD_BY_FIELD_NUMBER: _builtins.int
     role: _types_pb2.Role.ValueType
@@ -102,6 +103,8 @@ class LocalInfo(_message.Message):
     """worker: "active", or why not: "off" (--no-esp-offload), "ipv6", "no-module", "no-firewall" or "faulty-kernel".
     Empty without ESP, and until the worker has joined.
     """
+    data_path_port: _builtins.int
+    """worker: as in Cluster"""
     cluster_version: _builtins.int
     """as in Cluster; 0 while this daemon does not know it"""
     @_builtins.property
@@ -140,12 +143,13 @@ class LocalInfo(_message.Message):
         data_path: _builtins.str = ...,
         esp_offload: _builtins.str = ...,
         conditions: _abc.Iterable[_types_pb2.NodeCondition] | None = ...,
+        data_path_port: _builtins.int = ...,
         cluster_version: _builtins.int = ...,
         version_held_by: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "error", b"error", "esp_offload", b"esp_offload", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "data_path_port", b"data_path_port", "error", b"error", "esp_offload", b"esp_offload", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -163,6 +167,7 @@ class InitRequest(_message.Message):
     ENCRYPT_BY_DEFAULT_FIELD_NUMBER: _builtins.int
     KEY_ROTATION_DEADLINE_FIELD_NUMBER: _builtins.int
     AUTOLOCK_FIELD_NUMBER: _builtins.int
+    DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     subnet_prefix_length: _builtins.int
     force_new_cluster: _builtins.bool
     """Makes this manager the only one, with its current state, after its swarm has permanently lost quorum.
@@ -171,6 +176,8 @@ class InitRequest(_message.Message):
     """
     encrypt_by_default: _builtins.bool
     autolock: _builtins.bool
+    data_path_port: _builtins.int
+    """as in Cluster; from 1024 to 49151"""
     @_builtins.property
     def key_rotation_period(self) -> _duration_pb2.Duration: ...
     @_builtins.property
@@ -190,10 +197,11 @@ class InitRequest(_message.Message):
         encrypt_by_default: _builtins.bool | None = ...,
         key_rotation_deadline: _duration_pb2.Duration | None = ...,
         autolock: _builtins.bool = ...,
+        data_path_port: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_encrypt_by_default", b"_encrypt_by_default", "certificate_lifetime", b"certificate_lifetime", "encrypt_by_default", b"encrypt_by_default", "key_rotation_deadline", b"key_rotation_deadline", "key_rotation_period", b"key_rotation_period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_encrypt_by_default", b"_encrypt_by_default", "address_pools", b"address_pools", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "encrypt_by_default", b"encrypt_by_default", "force_new_cluster", b"force_new_cluster", "key_rotation_deadline", b"key_rotation_deadline", "key_rotation_period", b"key_rotation_period", "subnet_prefix_length", b"subnet_prefix_length"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_encrypt_by_default", b"_encrypt_by_default", "address_pools", b"address_pools", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "data_path_port", b"data_path_port", "encrypt_by_default", b"encrypt_by_default", "force_new_cluster", b"force_new_cluster", "key_rotation_deadline", b"key_rotation_deadline", "key_rotation_period", b"key_rotation_period", "subnet_prefix_length", b"subnet_prefix_length"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__encrypt_by_default: _TypeAlias = _typing.Literal["encrypt_by_default"]  # noqa: Y015
     _WhichOneofArgType__encrypt_by_default: _TypeAlias = _typing.Literal["_encrypt_by_default", b"_encrypt_by_default"]  # noqa: Y015

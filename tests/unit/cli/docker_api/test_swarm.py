@@ -102,11 +102,12 @@ async def test_listen_address_and_data_path_port_are_not_ignored(host: Host) -> 
             ({"ListenAddr": "[::]:2377", "DataPathPort": 4789}, 200, False),
             ({"ListenAddr": ":5000"}, 200, True),
             ({"ListenAddr": "127.0.0.1"}, 400, False),
-            ({"DataPathPort": 4242}, 400, False),
+            ({"DataPathPort": 4242}, 200, False),
+            ({"DataPathPort": 7946}, 400, False),
         ):
             answer = await docker.post("/swarm/init", body)
             assert (answer.status, "Warning" in answer.headers) == (status, warns), body
-    assert len(manager.requests["Init"]) == 2
+    assert [each.data_path_port for each in manager.requests["Init"]] == [0, 0, 4242]
 
 
 async def test_refused_membership_changes_are_503(host: Host) -> None:

@@ -16,6 +16,7 @@ from typing import Protocol, TypeVar
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import ForeignNamespace, LocalEndpoint, Peer
 from swarmnet.core.network.dns_names import EndpointGroup
@@ -107,6 +108,8 @@ class NetworkAssignment:
     """True if the cluster version allows a separate pair key for each epoch."""
     rollback: int = 0
     """If not 0, the host was restored from a snapshot unless its key ledger has reached this number."""
+    vxlan_port: int = PLAIN_VXLAN_PORT
+    """The UDP port of unencrypted networks, including those that this node is not on."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -245,6 +245,7 @@ class NetworkReconciler:
             self._desired_sandboxes.of("", assignment, sandboxes, mesh_ports),
             self._encap,
             self._pair_key,
+            vxlan_port=assignment.vxlan_port,
         )
         report, error = await self._programmer.apply(desired, assignment, sandboxes, now)
         connected = [each for each in sandboxes if each.id not in report.sandboxes]

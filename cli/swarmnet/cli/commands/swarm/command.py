@@ -32,6 +32,7 @@ from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.arguments import FILE, parse_count, read_text
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.network.datapath.ports import check_vxlan_port
 
 if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
@@ -89,6 +90,8 @@ swarm.add_command(credentials)
               help="Address pool for network subnets.  [default: 10.0.0.0/8]")  # fmt: skip
 @click.option("--default-addr-pool-mask-length", "prefix", default="0", metavar="BITS",
               help="Prefix length of subnets from the pool.  [default: 24]")  # fmt: skip
+@click.option("--data-path-port", default="0", metavar="PORT",
+              help="UDP port of unencrypted networks, from 1024 to 49151.  [default: 4789]")  # fmt: skip
 @autolock_option
 @click.option("--force-new-cluster", is_flag=True, help="Recover from a permanent loss of quorum.")
 @click.pass_obj
@@ -101,6 +104,7 @@ def init(
     encrypt_by_default: bool | None,
     pools: tuple[str, ...],
     prefix: str,
+    data_path_port: str,
     autolock: bool | None,
     force_new_cluster: bool,
     with_worker: bool,
@@ -125,12 +129,14 @@ def init(
             "conflicting options: --with-worker and --force-new-cluster",
             hint="Omit --with-worker: a recovered swarm keeps its workers.",
         )
+    check_vxlan_port(port := parse_count(data_path_port, "--data-path-port"))
     request = local_pb2.InitRequest(
         key_rotation_period=key_rotation_period,
         key_rotation_deadline=key_rotation_deadline,
         certificate_lifetime=cert_expiry,
         encrypt_by_default=encrypt_by_default,
         address_pools=pools,
+        data_path_port=port,
         subnet_prefix_length=parse_count(prefix, "--default-addr-pool-mask-length"),
         autolock=bool(autolock),
         force_new_cluster=force_new_cluster,

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
+from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.enforcement.rules import NetworkPolicy
@@ -141,6 +142,8 @@ class Desired:
     sandboxes: tuple[DesiredSandbox, ...] = ()
     encap: bool = False
     pair_key: PairKey | None = None
+    vxlan_port: int = PLAIN_VXLAN_PORT
+    """The UDP port of unencrypted networks, including those that this node is not on."""
 
 
 def needs_encap(desired: Desired, network: DesiredNetwork) -> bool:

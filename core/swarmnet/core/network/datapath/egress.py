@@ -22,6 +22,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
 
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
+from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.core.text.cidr import ip_of, subnet_of
@@ -47,6 +48,8 @@ class Gateway:
     addresses: tuple[str, ...]
     mtu: int
     gated: bool = False
+    vxlan_port: int = PLAIN_VXLAN_PORT
+    """The port that the gate closes; the default without a gate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +64,7 @@ class EgressPool:
     subnets: tuple[str, ...]
     assigned: Mapping[str, str] = field(default_factory=dict)
     gated: bool = False
+    vxlan_port: int = PLAIN_VXLAN_PORT
 
 
 def parse_subnets(texts: Iterable[str]) -> tuple[str, ...]:

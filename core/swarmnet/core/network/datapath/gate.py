@@ -9,6 +9,7 @@ or reply reaches a sandbox. VXLAN can do harm without a reply, so it has its own
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Final
 
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
@@ -19,12 +20,14 @@ from swarmnet.core.network.datapath.frames import (
     EQUAL,
     HALF,
     HALF_AT_X,
+    INSTRUCTION,
     VERDICTS,
     WORD,
     Step,
     assemble,
 )
 from swarmnet.core.network.datapath.matching import find_transport
+from swarmnet.core.network.datapath.ports import closed_vxlan_ports
 
 ADMITTED: Final = 0x55
 MARK_MASK: Final = 0xFF
@@ -48,12 +51,26 @@ TO_SANDBOXES: Final = assemble(
     )
 )
 
-FROM_SANDBOXES: Final = assemble(
-    (
-        *find_transport(),
-        Step(EQUAL, at.UDP, no="pass"),
-        Step(HALF_AT_X, at.IP + at.TO_PORT),
-        Step(EQUAL, PLAIN_VXLAN_PORT, "drop"),
-        *VERDICTS,
+
+@cache
+def from_sandboxes(vxlan_port: int) -> bytes:
+    """Return the filter for packets from sandboxes, in a swarm whose plain networks use `vxlan_port`."""
+    return assemble(
+        (
+            *find_transport(),
+            Step(EQUAL, at.UDP, no="pass"),
+            Step(HALF_AT_X, at.IP + at.TO_PORT),
+            *(Step(EQUAL, each, "drop") for each in closed_vxlan_ports(vxlan_port)),
+            *VERDICTS,
+        )
     )
-)
+
+
+def vxlan_port_of(code: bytes) -> int:
+    """Return the port for which `from_sandboxes` made a filter, or the default for any other filter.
+
+    >>> vxlan_port_of(from_sandboxes(7789)), vxlan_port_of(TO_SANDBOXES), vxlan_port_of(b"")
+    (7789, 4789, 4789)
+    """
+    compared: list[int] = [each[-1] for each in INSTRUCTION.iter_unpack(code) if each[0] == EQUAL]
+    return compared[-1] if compared and code == from_sandboxes(compared[-1]) else PLAIN_VXLAN_PORT

@@ -315,7 +315,7 @@ def _add_egress(wanted: Layout, sandboxes: Iterable[DesiredSandbox], pool: Egres
     names = {sandbox_name(sandbox.id): sandbox.open_egress for sandbox in sandboxes if sandbox.egress}
     others = {name: wanted.sandboxes[name] for name in names}
     bridge = gateway(pool.subnets, mtu, ipv6=any(map(has_ipv6, others.values())))
-    wanted.egress = replace(bridge, gated=pool.gated)
+    wanted.egress = replace(bridge, gated=True, vxlan_port=pool.vxlan_port) if pool.gated else bridge
     gateways = tuple(each.partition("/")[0] for each in wanted.egress.addresses)
     for name, addresses in assign_addresses(
         others, pool, [name for name, opened in names.items() if opened]

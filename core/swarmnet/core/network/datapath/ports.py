@@ -5,10 +5,12 @@ from __future__ import annotations
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Final
 
+from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import (
     BOOTSTRAP_PORT,
     ENCRYPTED_PORT_FIRST,
     ENCRYPTED_PORT_LAST,
+    ESP_IN_UDP_PORT,
     GOSSIP_PORT,
     MANAGER_PORT,
     PLAIN_VXLAN_PORT,
@@ -34,7 +36,33 @@ DAEMON_PORTS: Final = {
 """The default ports of managers and workers, by protocol."""
 
 
-def reserved_port_use(protocol: str, number: int) -> str:
+_VXLAN_CHOICES: Final = range(1024, 49152)
+"""The range that Docker accepts."""
+
+
+def check_vxlan_port(number: int) -> None:
+    """Raise InvalidArgument unless unencrypted networks can use this UDP port. 0 selects the default."""
+    if number in (0, PLAIN_VXLAN_PORT):
+        return
+    reason = (
+        "it is reserved for ESP in UDP" if number == ESP_IN_UDP_PORT else reserved_port_use("udp", number)
+    )
+    if reason or number not in _VXLAN_CHOICES:
+        raise InvalidArgument(
+            f"cannot use data path port {number}: {reason or 'it is out of range'}",
+            hint=f"Give a free UDP port from {_VXLAN_CHOICES[0]} to {_VXLAN_CHOICES[-1]}, such as 7789.",
+        )
+
+
+def closed_vxlan_ports(vxlan_port: int) -> tuple[int, ...]:
+    """Return the UDP ports to which sandboxes may not send, the swarm's `vxlan_port` last.
+
+    The default stays closed: a swarm moves away from it because another overlay trusts the hosts there.
+    """
+    return tuple(dict.fromkeys((PLAIN_VXLAN_PORT, vxlan_port)))
+
+
+def reserved_port_use(protocol: str, number: int, vxlan_port: int = PLAIN_VXLAN_PORT) -> str:
     """Return the reason why a "tcp" or "udp" host port is reserved, or "" if it is free.
 
     >>> reserved_port_use("udp", 4789), reserved_port_use("tcp", 4789)
@@ -42,6 +70,8 @@ def reserved_port_use(protocol: str, number: int) -> str:
     """
     if protocol == "udp" and ENCRYPTED_PORT_FIRST <= number <= ENCRYPTED_PORT_LAST:
         return "it is reserved for encrypted networks"
+    if (protocol, number) == ("udp", vxlan_port):
+        return _USES["udp", PLAIN_VXLAN_PORT]
     return _USES.get((protocol, number), "")
 
 

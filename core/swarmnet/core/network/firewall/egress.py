@@ -15,7 +15,7 @@ from typing import Final
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.egress import EGRESS, open_ranges
 from swarmnet.core.network.datapath.gate import ADMITTED, MARK_MASK
-from swarmnet.core.network.datapath.ports import DAEMON_PORTS
+from swarmnet.core.network.datapath.ports import DAEMON_PORTS, closed_vxlan_ports
 from swarmnet.core.network.firewall.model import SRCNAT, Chain, Not, Rule, RuleSet, SetMark, version_of
 
 _METADATA: Final = (
@@ -35,15 +35,12 @@ _FROM_SANDBOX: Final = (
     Rule(_INPUT, "reject", in_link=EGRESS),
     Rule(_FORWARD, "reject", in_link=EGRESS, out_link=Not(EGRESS)),
 )
-_NO_VXLAN: Final = tuple(
-    Rule(chain, "drop", in_link=EGRESS, protocol="udp", port=PLAIN_VXLAN_PORT) for chain in (_INPUT, _FORWARD)
-)
 _NO_UNSOLICITED: Final = Rule(
     _FORWARD, "drop", out_link=EGRESS, state=Not(("established", "related", "dnat"))
 )
 
 
-def isolation_rules(subnets: Sequence[str]) -> RuleSet:
+def isolation_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) -> RuleSet:
     """Return the rules that filter egress traffic and mark admitted packets for the gate (datapath/gate.py).
 
     `subnets` are those of the egress bridge, IPv4 first.
@@ -53,7 +50,7 @@ def isolation_rules(subnets: Sequence[str]) -> RuleSet:
         Rule(_RESTRICTED, "return", direction="reply"),
         *(Rule(_RESTRICTED, "return", source=each) for each in exempt),
         *_restrict(Rule(_RESTRICTED, "reject")),
-        *_NO_VXLAN,
+        *_no_vxlan(vxlan_port),
         *(each._replace(action=_RESTRICTED) for each in _FROM_SANDBOX),
         _NO_UNSOLICITED,
     )
@@ -72,7 +69,9 @@ def isolation_rules(subnets: Sequence[str]) -> RuleSet:
     return RuleSet("swarmnet-isolation", rules, keep_table=True)
 
 
-def egress_rules(subnets: Sequence[str], non_forwarding: Sequence[str] = ()) -> RuleSet:
+def egress_rules(
+    subnets: Sequence[str], non_forwarding: Sequence[str] = (), vxlan_port: int = PLAIN_VXLAN_PORT
+) -> RuleSet:
     """Return the rules that masquerade egress traffic from `subnets`, IPv4 first.
 
     Egress turns on IP forwarding. The rules keep it off between the `non_forwarding` links, except for
@@ -83,7 +82,7 @@ def egress_rules(subnets: Sequence[str], non_forwarding: Sequence[str] = ()) -> 
     """
     requests = [each._replace(direction="original") for each in _FROM_SANDBOX]
     in_iptables = (
-        *_NO_VXLAN,
+        *_no_vxlan(vxlan_port),
         *(rule for base in requests for each in open_ranges(subnets) for rule in _restrict(base, each)),
         _NO_UNSOLICITED,
         Rule(_FORWARD, "accept", out_link=EGRESS),
@@ -95,6 +94,12 @@ def egress_rules(subnets: Sequence[str], non_forwarding: Sequence[str] = ()) -> 
     nat = Chain("postrouting", "nat", SRCNAT)
     rules += (Rule(nat, "masquerade", source=each, out_link=Not(EGRESS)) for each in subnets)
     return RuleSet("swarmnet-egress", tuple(rules), keep_table=True)
+
+
+def _no_vxlan(vxlan_port: int) -> Iterator[Rule]:
+    for chain in (_INPUT, _FORWARD):
+        for port in closed_vxlan_ports(vxlan_port):
+            yield Rule(chain, "drop", in_link=EGRESS, protocol="udp", port=port)
 
 
 def _restrict(base: Rule, open_range: str = "") -> Iterator[Rule]:

@@ -59,10 +59,10 @@ def resolve_ports(transaction: Transaction, service_id: str, spec: types.Service
             hint="Publish each port once. For several host addresses, give a subnet that contains them.",
         )
     for port in given:
-        protocol = types.PortProtocol.Name(port.protocol).rpartition("_")[2].lower()
-        if use := reserved_port_use(protocol, port.published):
+        if use := _reserved_use(transaction, port):
             raise InvalidArgument(
-                f"port {port.published}/{protocol} cannot be published: {use}", hint="Publish another port."
+                f"port {port.published}/{_protocol(port)} cannot be published: {use}",
+                hint="Publish another port.",
             )
         _check_free(port, _other_publishers(transaction, port, service_id))
     _allocate_ports(transaction, service_id, spec)
@@ -92,6 +92,16 @@ def keep_allocated_ports(spec: types.ServiceSpec, before: types.ServiceSpec) -> 
         if not port.published and old is not None:
             port.published = old.published
             unmatched.remove(old)
+
+
+def _protocol(port: types.PublishedPort) -> str:
+    return types.PortProtocol.Name(port.protocol).rpartition("_")[2].lower()
+
+
+def _reserved_use(transaction: Transaction, port: types.PublishedPort) -> str:
+    # The VXLAN port never changes, so the cluster object need not become a precondition.
+    vxlan_port = next((each.data_path_port for each in transaction.scan(types.Cluster)), 0)
+    return reserved_port_use(_protocol(port), port.published, vxlan_port)
 
 
 def _check_options(
@@ -195,6 +205,6 @@ def _allocate_ports(transaction: Transaction, service_id: str, spec: types.Servi
             if not chosen.published:
                 raise ResourceExhausted("no free port is left to publish", hint="Specify a port below 30000.")
             users = transaction.get_index(References).users("port", port_entry(chosen)).keys() - {service_id}
-            if port_entry(chosen) not in entries and not users:
+            if port_entry(chosen) not in entries and not users and not _reserved_use(transaction, chosen):
                 _other_publishers(transaction, chosen, service_id)
                 port.published = chosen.published

@@ -496,7 +496,12 @@ class Datapath:
         fitting, too_large = fit_mtu(desired, mtu, self._cached_layout().networks)
         allowed, refused = self._allowed(fitting, too_large)
         assigned = {name: each[0] for name, each in self._egress().items()}
-        pool = EgressPool(self._gateway.subnets, assigned, gated=self._gateway.isolation is not None)
+        pool = EgressPool(
+            self._gateway.subnets,
+            assigned,
+            gated=self._gateway.isolation is not None,
+            vxlan_port=desired.vxlan_port,
+        )
         held: dict[str, str] = {}
         try:
             wanted, allowed, no_address = self._layouts.fit_egress(allowed, mtu, pool)

@@ -27,7 +27,6 @@ _LINK_LOCAL: Final = "fe80::1/64"
 """Without a link-local address, the kernel resolves no neighbours for forwarded packets."""
 _OUTSIDE: Final = "198.51.100.1"
 """An address that only a default route matches (RFC 5737). Nothing is sent to it."""
-_GATE: Final = {Direction.OUT: gate.TO_SANDBOXES, Direction.IN: gate.FROM_SANDBOXES}
 
 
 def build(underlay: Netlink, wanted: Gateway) -> None:
@@ -35,7 +34,7 @@ def build(underlay: Netlink, wanted: Gateway) -> None:
     if (bridge := rt.find_link(underlay, EGRESS)) is None:
         underlay.execute(rt.new_bridge(EGRESS, wanted.mtu, egress_mac(wanted.addresses)))
         bridge = rt.list_links(underlay)[EGRESS]
-    for direction, code in _GATE.items():
+    for direction, code in _gate(wanted.vxlan_port).items():
         put_filter(underlay, bridge.index, direction, code if wanted.gated else b"")
     if len(wanted.addresses) > 1:
         allow_ipv6([EGRESS])
@@ -98,8 +97,20 @@ def read_gateway(underlay: Netlink) -> Gateway | None:
     works = all(_FORWARD[6 if ":" in each else 4].read_text().strip() != "0" for each in addresses)
     if len(addresses) > 1 and _accept_ra_to_raise():
         works = False
-    gated = all(read_filter(underlay, bridge.index, direction) == code for direction, code in _GATE.items())
-    return Gateway(addresses, bridge.mtu, gated) if works else None
+    port = read_vxlan_port(underlay, bridge)
+    gated = all(
+        read_filter(underlay, bridge.index, direction) == code for direction, code in _gate(port).items()
+    )
+    return Gateway(addresses, bridge.mtu, gated, port) if works else None
+
+
+def read_vxlan_port(underlay: Netlink, bridge: rt.Link) -> int:
+    """Return the VXLAN port that the egress bridge's gate closes, or the default if it has no gate."""
+    return gate.vxlan_port_of(read_filter(underlay, bridge.index, Direction.IN))
+
+
+def _gate(vxlan_port: int) -> dict[Direction, bytes]:
+    return {Direction.OUT: gate.TO_SANDBOXES, Direction.IN: gate.from_sandboxes(vxlan_port)}
 
 
 def settings(

@@ -11,13 +11,14 @@ from typing import NamedTuple
 import structlog
 
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
+from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS, choose_subnets, shadowed
 from swarmnet.core.network.firewall import quotas
 from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.firewall import firewall
-from swarmnet.worker.network.nat.egress import HAS_IPV6, non_forwarding_links
+from swarmnet.worker.network.nat.egress import HAS_IPV6, non_forwarding_links, read_vxlan_port
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink
@@ -36,6 +37,8 @@ class HostState(NamedTuple):
     current: tuple[str, ...]
     taken: set[str]
     non_forwarding: tuple[str, ...]
+    vxlan_port: int = PLAIN_VXLAN_PORT
+    """The port that a previous worker closed. It stays closed until the first assignment."""
 
 
 class EgressGateway:
@@ -49,6 +52,7 @@ class EgressGateway:
         self._configured = configured
         self._read_state = read_state
         self._networks: frozenset[str] | None = None
+        self._vxlan_port = 0
         self.firewall: firewall.Firewall | None = None
         self.isolation: firewall.Firewall | None = None
         """The rules that mark packets for the bridge's gate. The gate is installed only after them."""
@@ -67,8 +71,8 @@ class EgressGateway:
         """Set up egress if a sandbox needs it. Change the egress subnets if a new network overlaps them."""
         if any(sandbox.egress for sandbox in desired.sandboxes):
             networks = frozenset(subnet for each in desired.networks for subnet in each.subnets)
-            if networks != self._networks:
-                await self._choose_subnets(networks, beside)
+            if (networks, desired.vxlan_port) != (self._networks, self._vxlan_port):
+                await self._choose_subnets(networks, beside, desired.vxlan_port)
 
     def refusal_for(self, *, has_egress: bool) -> str:
         """Return why a sandbox cannot get egress, or "" if it can or it already `has_egress`."""
@@ -79,16 +83,20 @@ class EgressGateway:
             if rules is not None:
                 await rules.remove()
 
-    async def _choose_subnets(self, networks: frozenset[str], beside: firewall.Firewall | None) -> None:
+    async def _choose_subnets(
+        self, networks: frozenset[str], beside: firewall.Firewall | None, vxlan_port: int = 0
+    ) -> None:
         host = await self._read_state()
+        port = vxlan_port or self._vxlan_port or host.vxlan_port
         self.shadowed = await asyncio.to_thread(shadowed, networks, host.taken)  # a router has many routes
         versions = (4, 6) if HAS_IPV6.exists() else (4,)
         try:
             current, taken = self.subnets or host.current, host.taken | networks
             subnets = await asyncio.to_thread(choose_subnets, self._configured, current, taken, versions)
-            if subnets != self.subnets or self.firewall is None or self.isolation is None:
-                await self._isolate(subnets, beside)
-                rules = egress_rules(subnets, host.non_forwarding)
+            changed = (subnets, port) != (self.subnets, self._vxlan_port)
+            if changed or self.firewall is None or self.isolation is None:
+                await self._isolate(subnets, port, beside)
+                rules = egress_rules(subnets, host.non_forwarding, port)
                 self.firewall = await firewall.update(self.firewall, rules, beside)
                 await self._install_quotas(subnets)
                 log.info("egress set up", subnets=subnets, firewall=self.firewall.name)
@@ -98,12 +106,17 @@ class EgressGateway:
             log.warning("failed to set up egress", reason=str(error))
             if self.subnets:  # running containers keep their egress
                 with suppress(FailedPrecondition, OSError, firewall.CommandFailed):
-                    await self._isolate(self.subnets, beside)
+                    await self._isolate(self.subnets, port, beside)
         else:
             self.subnets, self._networks, self.refusal = subnets, networks, ""
+            self._vxlan_port = port
 
-    async def _isolate(self, subnets: Sequence[str], beside: firewall.Firewall | None) -> None:
-        self.isolation = await firewall.update(self.isolation, isolation_rules(subnets), beside, apart=True)
+    async def _isolate(
+        self, subnets: Sequence[str], vxlan_port: int, beside: firewall.Firewall | None
+    ) -> None:
+        self.isolation = await firewall.update(
+            self.isolation, isolation_rules(subnets, vxlan_port), beside, apart=True
+        )
 
     async def _install_quotas(self, subnets: Sequence[str]) -> None:
         size = conntrack.table_size()
@@ -134,7 +147,9 @@ def read_host(underlay: Netlink, memory: Path) -> HostState:
     if bridge is None:
         return HostState((), list_destinations(underlay), non_forwarding)
     own = _subnets(each.address for each in rt.list_addresses(underlay) if each.index == bridge.index)
-    return HostState(own, list_destinations(underlay, bridge.index), non_forwarding)
+    return HostState(
+        own, list_destinations(underlay, bridge.index), non_forwarding, read_vxlan_port(underlay, bridge)
+    )
 
 
 def _subnets(addresses: Iterable[str]) -> tuple[str, ...]:

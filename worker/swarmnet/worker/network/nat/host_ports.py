@@ -214,7 +214,7 @@ def _ports_of(desired: Desired) -> set[Port]:
 def _reserved_use(port: Port, desired: Desired) -> str:
     if port == ("udp", ESP_IN_UDP_PORT) and any(needs_encap(desired, each) for each in desired.networks):
         return "it is reserved for ESP in UDP"
-    return reserved_port_use(*port)
+    return reserved_port_use(*port, desired.vxlan_port)
 
 
 def _wanted(desired: Desired, egress: Mapping[str, Sequence[str]]) -> Iterator[PortForward]:
