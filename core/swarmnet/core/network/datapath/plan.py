@@ -8,6 +8,9 @@
 
 So a key rotation is make-before-break, within one plan and across several, and an interrupted plan never
 leaves a VXLAN device without its two guard policies.
+
+A fallback SA that is no longer wanted stays as long as its native SA. So it keeps its sequence numbers and
+replay window for the next switch, and still decrypts for a peer that switches back later than this node.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from swarmnet.core.network.datapath.balancing import Balancer
 from swarmnet.core.network.datapath.egress import Gateway
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.datapath.layout import VXLAN, Forward, Layout, NetworkLinks
-from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId
+from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId, is_fallback
 from swarmnet.core.network.keys.derivation import split_spi
 
 Key = TypeVar("Key")
@@ -163,12 +166,13 @@ Step = (
 
 def plan(wanted: Layout, actual: Layout) -> list[Step]:
     """Return the ordered, idempotent steps that turn `actual` into `wanted`; none if they are equal."""
-    outdated = _outdated_sas(wanted, actual)
+    gone = {id_: sa for id_, sa in _gone(wanted.sas, actual.sas) if not _is_kept(sa, wanted, actual)}
+    outdated = _outdated_sas(wanted, actual, gone)
     return [
         *_clear(wanted, actual),
         *_secure(wanted, actual, outdated),
         *_connect(wanted, actual),
-        *_retire(wanted, actual, outdated),
+        *_retire(wanted, actual, [sa for id_, sa in gone.items() if id_ not in outdated]),
     ]
 
 
@@ -235,26 +239,40 @@ def _only_mtu_differs(before: tuple[Interface, ...], after: tuple[Interface, ...
     )
 
 
-def _retire(wanted: Layout, actual: Layout, outdated: Mapping[SaId, Sa]) -> Iterator[Step]:
+def _retire(wanted: Layout, actual: Layout, sas: Collection[Sa]) -> Iterator[Step]:
     old = [policy for _, policy in _gone(wanted.policies, actual.policies)]
     yield from (DropPolicy(policy) for policy in old if not policy.guard)
-    yield from (DropSa(sa) for id_, sa in _gone(wanted.sas, actual.sas) if id_ not in outdated)
+    yield from (DropSa(sa) for sa in sas)
     yield from (DropPolicy(policy) for policy in old if policy.guard)
     if actual.egress is not None and wanted.egress is None:
         yield RemoveEgress()
 
 
-def _outdated_sas(wanted: Layout, actual: Layout) -> dict[SaId, Sa]:
+def _is_kept(sa: Sa, wanted: Layout, actual: Layout) -> bool:
+    """Report whether an unwanted SA is the intact fallback SA of a native SA that stays as it is."""
+    if not sa.fingerprint or not is_fallback(sa, wanted.sas):
+        return False
+    return actual.sas.get(sa.id.twin()) == wanted.sas[sa.id.twin()]
+
+
+def _outdated_sas(wanted: Layout, actual: Layout, gone: Mapping[SaId, Sa]) -> dict[SaId, Sa]:
     """Return the obsolete SAs that would give a network more than three epochs together with the new ones.
 
-    Up-to-date peers have dropped them already, so removing them early loses no packet.
+    Up-to-date peers have dropped them already, so removing them early loses no packet. The fallback SA of a
+    replaced native SA is among them, because the plan after an interruption would keep it.
     """
-    if not (gone := dict(_gone(wanted.sas, actual.sas))):
-        return gone
+    if not gone:
+        return {}
     epochs: dict[int, set[int]] = defaultdict(set)
-    for sa in (*wanted.sas.values(), *gone.values()):
-        epochs[sa.reqid].add(split_spi(sa.spi)[2])
-    return {id_: sa for id_, sa in gone.items() if len(epochs[sa.reqid]) > MAX_LIVE_EPOCHS}
+    for sas, beside in ((list(wanted.sas.values()), wanted.sas), (list(gone.values()), actual.sas)):
+        for sa in sas:
+            if not is_fallback(sa, beside):
+                epochs[sa.reqid].add(split_spi(sa.spi)[2])
+    return {
+        id_: sa
+        for id_, sa in gone.items()
+        if len(epochs[sa.reqid]) > MAX_LIVE_EPOCHS or is_fallback(sa, wanted.sas)
+    }
 
 
 def _gone(wanted: Mapping[Key, Value], actual: Mapping[Key, Value]) -> list[tuple[Key, Value]]:

@@ -9,21 +9,24 @@ Each encrypted network has its own UDP destination port, so selectors alone dist
 Each peer has an inbound and an outbound SA for every live epoch (previous, current, next). So packets in
 flight stay readable, and switching epochs only changes the SPI in the peer policy.
 
+Where ESP may be blocked, each of these native SAs has a fallback SA beside it: ESP in UDP, with its own key
+and SPI. Switching transports also changes only the peer policy, so no counter or replay window restarts.
+
 An SA uses AES-256-GCM in transport mode with extended sequence numbers (RFC 4106, RFC 4303). Its selector
 names both nodes and the port, so it carries only this network's VXLAN between these two nodes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum
 from hashlib import sha256
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
-from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
-from swarmnet.core.network.keys.derivation import esp_key, spi
+from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Fallback, Peer
+from swarmnet.core.network.keys.derivation import FALLBACK_BIT, esp_key, spi
 from swarmnet.core.network.keys.epochs import Epoch
 from swarmnet.core.secret import SecretBytes
 
@@ -47,6 +50,10 @@ class SaId(NamedTuple):
 
     destination: str
     spi: int
+
+    def twin(self) -> SaId:
+        """Return the ID of a native SA's fallback SA, or the reverse."""
+        return SaId(self.destination, self.spi ^ FALLBACK_BIT)
 
 
 class KeySource(IntEnum):
@@ -159,6 +166,27 @@ def guards(desired: Desired, network: DesiredNetwork) -> tuple[Policy, Policy]:
     )
 
 
+def has_fallback(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: int) -> bool:
+    """Report whether a peer needs fallback SAs in an epoch. Another epoch's native SAs keep their SPIs."""
+    if peer.fallback is Fallback.NONE or desired.encap or peer.encap:
+        return False
+    return all((each.number - epoch) % (2 * FALLBACK_BIT) != FALLBACK_BIT for each in network.epochs.live)
+
+
+def is_fallback(sa: Sa, sas: Mapping[SaId, Sa]) -> bool:
+    """Report whether `sa` is the fallback SA of a native SA in `sas`."""
+    if not sa.encap:
+        return False
+    native = sas.get(sa.id.twin())
+    return native is not None and not native.encap and (native.source, native.port) == (sa.source, sa.port)
+
+
+def sending_spi(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: int) -> int:
+    """Return the SPI of the packets to a peer while `epoch` is current."""
+    fallback = peer.fallback is Fallback.SENDING and has_fallback(desired, network, peer, epoch)
+    return spi(network.index, desired.node_index, epoch, fallback=fallback)
+
+
 def peer_policy(desired: Desired, network: DesiredNetwork, peer: Peer) -> Policy | None:
     """Return the policy that encrypts packets to a peer, or None if the network has no current epoch."""
     current = network.epochs.current
@@ -172,7 +200,7 @@ def peer_policy(desired: Desired, network: DesiredNetwork, peer: Peer) -> Policy
         Action.ESP,
         PEER_PRIORITY,
         network.index,
-        spi(network.index, desired.node_index, current.number),
+        sending_spi(desired, network, peer, current.number),
     )
 
 
@@ -198,16 +226,19 @@ def _pair_secret(desired: Desired, peer: Peer, epoch: Epoch) -> SecretBytes | No
     return own.secret_with(epoch.pair_keys.get(peer.node_index, peer.pair_key))
 
 
-def _pair(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch) -> Iterator[Sa]:
-    """Yield the inbound SA from a peer, then the outbound SA to it."""
+def _pair(
+    desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch, *, fallback: bool
+) -> Iterator[Sa]:
+    """Yield the native or `fallback` inbound SA from a peer, then the outbound SA to it."""
     ends = (
         (peer.node_id, desired.node_id, peer.address, inbound_id(desired, network, peer, epoch.number)),
         (desired.node_id, peer.node_id, desired.address, outbound_id(desired, network, peer, epoch.number)),
     )
     pair_secret = _pair_secret(desired, peer, epoch)
     own = KeySource.BOOT_KEY if epoch.own_pair_key is None else KeySource.EPOCH_PAIR_KEY
-    for sender, receiver, source, (destination, number) in ends:
-        key = esp_key(epoch.secret, sender, receiver, pair_secret)
+    for sender, receiver, source, native in ends:
+        destination, number = native.twin() if fallback else native
+        key = esp_key(epoch.secret, sender, receiver, pair_secret, fallback=fallback)
         key_fingerprint = fingerprint(key.reveal())
         yield Sa(
             source,
@@ -216,7 +247,7 @@ def _pair(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch) -
             network.index,
             network.port,
             key_fingerprint,
-            encap=desired.encap or peer.encap,
+            encap=fallback or desired.encap or peer.encap,
             scope=epoch.secret.scope,
             epoch=epoch.number,
             outbound=sender == desired.node_id,
@@ -225,8 +256,8 @@ def _pair(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch) -
         )
 
 
-_Pairs = dict[tuple[Peer, bytes | None], tuple[Sa, ...]]
-"""SAs by peer and the peer's pair key for the epoch."""
+_Pairs = dict[tuple[Peer, bytes | None, bool], tuple[Sa, ...]]
+"""SAs by peer, the peer's pair key for the epoch, and whether they include fallback SAs."""
 
 
 class SaCache:
@@ -241,7 +272,7 @@ class SaCache:
         self._by_epoch: dict[int, tuple[object, _Pairs]] = {}
 
     def of(self, desired: Desired, network: DesiredNetwork) -> list[Sa]:
-        """Return one inbound and one outbound SA for each peer and live epoch."""
+        """Return one inbound and one outbound SA for each peer, live epoch and transport."""
         ends = (
             *(desired.node_id, desired.node_index, desired.address, desired.encap, desired.pair_key),
             *(network.id, network.index, network.port),
@@ -257,10 +288,13 @@ class SaCache:
     def _pairs(self, desired: Desired, network: DesiredNetwork, epoch: Epoch, known: _Pairs) -> _Pairs:
         pairs: _Pairs = {}
         for peer in network.peers:
-            key = peer, epoch.pair_keys.get(peer.node_index)
+            with_fallback = has_fallback(desired, network, peer, epoch.number)
+            key = peer, epoch.pair_keys.get(peer.node_index), with_fallback
             pair = known.get(key)
             if pair is None:
-                pair = tuple(_pair(desired, network, peer, epoch))
+                pair = tuple(_pair(desired, network, peer, epoch, fallback=False))
+                if with_fallback:
+                    pair += tuple(_pair(desired, network, peer, epoch, fallback=True))
                 if len(pairs) % _PAIRS_BETWEEN_PAUSES == 0:
                     self._pause()
             pairs[key] = pair

@@ -38,8 +38,12 @@ from swarmnet.core.limits import (
 from swarmnet.core.secret import SecretBytes
 
 GOSSIP_SCOPE: Final = "gossip"
+FALLBACK_BIT: Final = 1 << (EPOCH_BITS - 1)
+"""The bit in which the SPI of a fallback SA differs from that of its native SA."""
 _LABEL_ESP: Final = b"swarmnet/1 esp"
 _LABEL_PAIR: Final = b"swarmnet/1 esp pair"
+_LABEL_FALLBACK: Final = b"swarmnet/1 udp esp"
+_LABEL_FALLBACK_PAIR: Final = b"swarmnet/1 udp esp pair"
 _LABEL_GOSSIP: Final = b"swarmnet/1 gossip"
 _LABEL_GOSSIP_PAIR: Final = b"swarmnet/1 gossip pair"
 
@@ -91,17 +95,24 @@ def _expand(
 
 
 def esp_key(
-    epoch: EpochSecret, source: str, destination: str, pair_secret: SecretBytes | None = None
+    epoch: EpochSecret,
+    source: str,
+    destination: str,
+    pair_secret: SecretBytes | None = None,
+    *,
+    fallback: bool = False,
 ) -> SecretBytes:
     """Derive the key material of the SA from node id `source` to node id `destination`.
 
     The result has 36 bytes: the AES-256 key, then the 4-byte salt, as the kernel's rfc4106(gcm(aes)) expects.
-    Pass `pair_secret` if `epoch.pairs` is true for the two nodes and both have a pair key.
+    Pass `pair_secret` if `epoch.pairs` is true for the two nodes and both have a pair key. The SA for the
+    `fallback` to ESP in UDP counts its own sequence numbers, so it has its own key.
     """
     ends, length = (source, destination), ESP_KEY_BYTES + ESP_SALT_BYTES
     if pair_secret is None:
-        return SecretBytes(_expand(epoch, _LABEL_ESP, ends, length))
-    return SecretBytes(_expand(epoch, _LABEL_PAIR, ends, length, pair_secret.reveal()))
+        return SecretBytes(_expand(epoch, _LABEL_FALLBACK if fallback else _LABEL_ESP, ends, length))
+    label = _LABEL_FALLBACK_PAIR if fallback else _LABEL_PAIR
+    return SecretBytes(_expand(epoch, label, ends, length, pair_secret.reveal()))
 
 
 def gossip_key(epoch: EpochSecret, sender: str) -> SecretBytes:
@@ -126,7 +137,7 @@ def spi(network_index: int, source_index: int, epoch: int, *, fallback: bool = F
     return (
         network_index << (NODE_INDEX_BITS + EPOCH_BITS)
         | source_index << EPOCH_BITS
-        | (epoch ^ fallback << (EPOCH_BITS - 1)) % (1 << EPOCH_BITS)
+        | (epoch ^ FALLBACK_BIT if fallback else epoch) % (1 << EPOCH_BITS)
     )
 
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, network_name
+from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer, network_name
 from swarmnet.core.network.datapath.layout import Layout
 from swarmnet.core.network.datapath.xfrm import (
     SaId,
     guards,
+    has_fallback,
     inbound_id,
     outbound_id,
     peer_policy,
@@ -67,15 +68,14 @@ def installed(desired: Desired, network: DesiredNetwork, wanted: Layout, actual:
     def is_installed(id_: SaId) -> bool:
         return id_ in wanted.sas and actual.sas.get(id_) == wanted.sas[id_]
 
-    return tuple(
-        number
-        for number in network.epochs.numbers()
-        if all(
-            is_installed(inbound_id(desired, network, peer, number))
-            and is_installed(outbound_id(desired, network, peer, number))
-            for peer in network.peers
-        )
-    )
+    def is_complete(peer: Peer, number: int) -> bool:
+        ids = [inbound_id(desired, network, peer, number), outbound_id(desired, network, peer, number)]
+        if has_fallback(desired, network, peer, number):
+            ids += [each.twin() for each in ids]
+        return all(map(is_installed, ids))
+
+    numbers = network.epochs.numbers()
+    return tuple(number for number in numbers if all(is_complete(peer, number) for peer in network.peers))
 
 
 def sending(desired: Desired, network: DesiredNetwork, actual: Layout, received: tuple[int, ...]) -> int:
@@ -85,12 +85,17 @@ def sending(desired: Desired, network: DesiredNetwork, actual: Layout, received:
         return 0
     if not network.encrypted:
         return current.number
+    by_spi = {
+        spi(network.index, desired.node_index, number, fallback=fallback): number
+        for fallback in (True, False)
+        for number in received
+    }
     used = set()
     for peer in network.peers:
         policy = peer_policy(desired, network, peer)
-        used.add(actual.policies[policy.id].spi if policy and policy.id in actual.policies else 0)
-    by_spi = {spi(network.index, desired.node_index, number): number for number in received}
-    return by_spi.get(used.pop(), 0) if len(used) == 1 else (0 if used else current.number)
+        found = actual.policies.get(policy.id) if policy else None
+        used.add(by_spi.get(found.spi, 0) if found else 0)
+    return used.pop() if len(used) == 1 else (0 if used else current.number)
 
 
 def report(
