@@ -27,7 +27,6 @@ from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
     DesiredSandbox,
-    needs_encap,
     network_name,
     sandbox_name,
     without_stale_peers,
@@ -531,7 +530,8 @@ class Datapath:
         """Return `desired` without the networks and sandboxes that cannot be set up, and why, by name."""
         encrypted = () if self._capability.esp else [each for each in desired.networks if each.encrypted]
         refused = refused | {network_name(each.id): self._capability.reason for each in encrypted}
-        refused |= self._without_encapsulation(desired)
+        usable = desired if self._capability.esp else replace(desired, networks=())
+        refused |= self._encapsulation.update(usable, self._cached_layout().sas)
         networks = tuple(each for each in desired.networks if network_name(each.id) not in refused)
         names, with_egress = {network_name(each.id) for each in networks}, self._egress()
         for sandbox in desired.sandboxes:
@@ -542,18 +542,6 @@ class Datapath:
                 refused[name] = refused.get(missing, f"{missing} is not set up on this node")
         sandboxes = tuple(each for each in desired.sandboxes if sandbox_name(each.id) not in refused)
         return replace(desired, networks=networks, sandboxes=sandboxes), refused
-
-    def _without_encapsulation(self, desired: Desired) -> dict[str, str]:
-        """Open the ESP-in-UDP socket if a network needs it, else close it. Return errors by network."""
-        needing = [each for each in desired.networks if each.encrypted and needs_encap(desired, each)]
-        try:
-            if needing and self._capability.esp:
-                self._encapsulation.open(desired.address)
-            else:
-                self._encapsulation.close()
-        except OSError as error:
-            return {network_name(each.id): f"cannot set up ESP in UDP: {error}" for each in needing}
-        return {}
 
     def _converge(
         self, wanted: Layout, desired: Desired, planned: list[Step], held: Mapping[str, str]
