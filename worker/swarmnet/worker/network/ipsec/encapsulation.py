@@ -120,8 +120,7 @@ def _serves_fallback(desired: Desired, sas: Mapping[SaId, Sa]) -> bool:
         return True
     if Fallback.READY not in states and not (states and any(is_fallback(sa, sas) for sa in sas.values())):
         return False
-    published = {(port.protocol, port.published) for each in desired.sandboxes for port in each.host_ports}
-    published |= {(port.protocol, port.published) for each in desired.sandboxes for port in each.ports}
+    published = {(port.protocol, port.number) for each in desired.sandboxes for port in each.host_ports}
     return ("udp", ESP_IN_UDP_PORT) not in published
 
 
