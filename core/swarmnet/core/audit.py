@@ -266,6 +266,10 @@ def _network_changed(old: types.Network, new: types.Network) -> Mapping[str, str
     old_rules, new_rules = old.options.get(policy.RULES_OPTION, ""), new.options.get(policy.RULES_OPTION, "")
     if old_rules != new_rules:
         attributes |= {"allow-from.old": old_rules, "allow-from.new": new_rules}
+    if old.mtu != new.mtu:
+        attributes |= {"mtu.old": str(old.mtu), "mtu.new": str(new.mtu)}
+    if old.path_mtu != new.path_mtu:
+        attributes |= {"path-mtu.old": str(old.path_mtu), "path-mtu.new": str(new.path_mtu)}
     return attributes or None
 
 

@@ -114,6 +114,8 @@ PIPELINE_SHARED_BYTES: Final = 256 * 1024
 """Pipelined calls or responses are batched up to this size. A larger message would delay the others."""
 MAX_CONFIG_BYTES: Final = 500 * 1024
 """The maximum size of a config, so that it fits one command with name and labels. docker allows 1,000 KB."""
+MAX_CONDITIONS_OF_A_KIND: Final = 32
+"""The number of conditions of one kind that a worker reports."""
 MIN_TASK_MTU: Final = 576
 """The datagram size that every IPv4 host must accept (RFC 791)."""
 MIN_TASK_MTU_V6: Final = 1280

@@ -332,6 +332,8 @@ class Membership:
             architecture=platform.machine(),
             unreachable=self._unreachable_reason,
             conditions=self.conditions.current,
+            underlay_mtu=self._runtime.underlay.mtu,
+            routes=self._runtime.underlay.routes,
             disk_low=self._disk.warning,
             features=self._features,
             network_only=self._config.network_only,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from functools import partial
 from typing import Any, Protocol
 
 import structlog
@@ -26,6 +27,7 @@ from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.overlay.pathmtu import measure_path_mtu
 from swarmnet.worker.network.path_monitor import PathMtuMonitor
 from swarmnet.worker.network.reconciler import Discovery, Kernel, NetworkReconciler
+from swarmnet.worker.network.underlay_watch import UnderlayWatch
 from swarmnet.worker.orchestrator.attachments import Ask, Attachments
 from swarmnet.worker.orchestrator.executors import make_executors
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
@@ -82,6 +84,9 @@ class Runtime:
         self._query_sockets = QuerySockets(datapath.run_in_sandbox)
         self.resolvers = Resolvers(self._query_sockets.sockets, HostFiles(config.resolv_conf), config.names)
         sweep = Sweeper().schedule
+        self.underlay = UnderlayWatch(
+            config.data_path, partial(self.conditions.set, "underlay"), self._changed
+        )
         self.network = NetworkReconciler(
             config.data_path,
             datapath,
@@ -94,6 +99,7 @@ class Runtime:
             serve_dns=self._serve_dns,
             notify=notify,
             on_key_dropped=sweep,
+            check_fit=self.underlay.check,
         )
         self.agent = Agent(self.network, TaskReconciler(executors, sweep), self._report, external)
         self.esp = EspWatch(datapath.start, self._changed)
@@ -106,6 +112,7 @@ class Runtime:
         """Take over the previous process's DNS records, kernel state and tasks."""
         await self.resolvers.resume()  # first, because tasks have had no DNS since the last worker stopped
         await self.esp.begin()
+        await self.underlay.refresh()
         await self.executors.adopt()
 
     def run(self, failed: asyncio.Future[Any], *more: Coroutine[Any, Any, None]) -> None:
@@ -120,7 +127,7 @@ class Runtime:
                     failed.set_exception(error)
 
         own = self.agent.run(), self.esp.run(), self.paths.run(), firewall_watch.watch(self.agent.repair)
-        self._jobs = [asyncio.create_task(supervised(work)) for work in (*more, *own)]
+        self._jobs = [asyncio.create_task(supervised(work)) for work in (*more, *own, self.underlay.run())]
 
     async def stop_jobs(self) -> None:
         await cancel_and_wait(*self._jobs)

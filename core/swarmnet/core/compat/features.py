@@ -45,7 +45,7 @@ class Feature(Enum):
     STATE_FORMAT_3 = V0_4, Needs.ALL_NODES, "0.3.0 refuses managers' directories and backups"
     OMITTED_ACKNOWLEDGE = V0_4, Needs.ALL_NODES, "no acknowledge event if a rotation skipped every holder"
     PATH_PROBES = V0_4, Needs.ALL_NODES, "workers probe their tunnels, and fall back to ESP in UDP"
-    NETWORK_MTU = V0_4, Needs.ALL_NODES, "a network's MTU follows the narrowest path, and can be changed"
+    NETWORK_MTU = V0_4, Needs.ALL_NODES, "changing a network's MTU, by command or to fit its paths"
     DATA_PATH_PORT = V0_4, Needs.ALL_NODES, "another VXLAN port than 4789"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:

@@ -9,6 +9,7 @@ import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
 from functools import lru_cache, partial
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from itertools import chain
@@ -19,7 +20,7 @@ from swarmnet.core.errors import InvalidArgument, ResourceExhausted
 from swarmnet.core.limits import MAX_NETWORKS
 from swarmnet.core.network.endpoints import paired_ipv6
 from swarmnet.core.network.ipam import allocatable_range
-from swarmnet.core.network.numbering import TakenBlocks
+from swarmnet.core.network.numbering import HostRoutes, TakenBlocks
 
 IPNetwork: TypeAlias = IPv4Network | IPv6Network
 
@@ -110,6 +111,20 @@ def next_subnet(
     """Return the first subnet of the pools that overlaps neither `networks` nor the addresses in `avoid`."""
     taken = TakenBlocks(each.cidr for network in networks for each in network.subnets)
     return free_subnet(list(pools), prefix_length, (taken, TakenBlocks(avoid)))
+
+
+def unrouted_subnet(
+    pools: Sequence[str], prefix_length: int, taken: Sequence[TakenBlocks], routes: HostRoutes
+) -> types.Subnet:
+    """Return a free subnet that hides none of `routes`, or if there is none, only the widest of them.
+
+    A VPN's route can cover a whole pool, which must not prevent new networks.
+    """
+    subnet, avoided = free_subnet(pools, prefix_length, taken), routes.widest_first()
+    for ignored in range(len(avoided)):
+        with suppress(ResourceExhausted):
+            return free_subnet(pools, prefix_length, (*taken, *avoided[ignored:]))
+    return subnet
 
 
 def free_subnet(pools: Sequence[str], prefix_length: int, taken: Sequence[TakenBlocks]) -> types.Subnet:

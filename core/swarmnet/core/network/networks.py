@@ -52,6 +52,22 @@ def mtu_of(options: Mapping[str, str], *, ipv6: bool) -> int:
     return int(text)
 
 
+def set_mtu(network: types.Network, mtu: int) -> None:
+    """Set a network's MTU and its option, or with 0 remove both. Raise InvalidArgument if out of range."""
+    smallest = MIN_TASK_MTU_V6 if any(":" in each.cidr for each in network.subnets) else MIN_TASK_MTU
+    if mtu and not smallest <= mtu <= MAX_TASK_MTU:
+        raise InvalidArgument(
+            f"the MTU of network {network.name} cannot be {mtu}",
+            hint=f"Give a number of bytes from {smallest} to {MAX_TASK_MTU}, or 0 for an automatic MTU.",
+        )
+    network.mtu = mtu
+    for option in [each for each in (MTU, _DOCKERS_MTU) if each in network.options] or [MTU]:
+        if mtu:
+            network.options[option] = str(mtu)
+        elif option in network.options:
+            del network.options[option]
+
+
 def is_encrypted(options: Mapping[str, str], *, by_default: bool) -> bool:
     """Report whether the options request encryption; `by_default` applies if they do not mention it.
 

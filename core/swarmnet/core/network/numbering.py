@@ -11,6 +11,8 @@ from ipaddress import ip_network
 from typing import TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.host_routes import reported_routes
+from swarmnet.core.text.hostport import host_of
 
 Numbered: TypeAlias = types.Network | types.Node
 
@@ -72,11 +74,29 @@ class TakenBlocks:
         return self._ranges[version].end_of_taken(first, last)
 
 
+class HostRoutes:
+    """The reference-counted destinations that the nodes reach outside the overlay. They may be nested."""
+
+    def __init__(self, routes: Iterable[str] = ()) -> None:
+        self._by_length: dict[int, TakenBlocks] = {}
+        self.count(routes, 1)
+
+    def count(self, routes: Iterable[str], step: int) -> None:
+        """Add (`step` 1) or remove (-1) one node's routes."""
+        for route in reported_routes(routes):
+            self._by_length.setdefault(route.prefixlen, TakenBlocks()).count(str(route), step)
+
+    def widest_first(self) -> list[TakenBlocks]:
+        """Return the routes, grouped by prefix length."""
+        return [self._by_length[each] for each in sorted(self._by_length)]
+
+
 class Numbering:
     """An index of the network numbers, node numbers, subnets and underlay addresses that are allocated."""
 
     def __init__(self) -> None:
         self.subnets, self.underlay = TakenBlocks(), TakenBlocks()
+        self.routes = HostRoutes()
         self._networks: dict[int, str] = {}
         self._nodes: dict[int, str] = {}
 
@@ -104,6 +124,15 @@ class Numbering:
         after = new.data_path_address if new is not None else ""
         if before != after:
             _recount(self.underlay, filter(None, (before,)), filter(None, (after,)))
+        for was, now in zip(_destinations(old), _destinations(new), strict=True):
+            if was != now:
+                self.routes.count(now, 1)
+                self.routes.count(was, -1)
+
+
+def _destinations(node: types.Node | None) -> tuple[list[str], list[str]]:
+    """Return a node's routes, and its advertised address, which is all that a manager reports."""
+    return ([], []) if node is None else (list(node.capabilities.routes), [host_of(node.address)])
 
 
 def _renumber(indices: dict[int, str], old: Numbered | None, new: Numbered | None) -> None:

@@ -9,17 +9,18 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.network import policy
 from swarmnet.core.network.entitlement import holders
 from swarmnet.core.network.index import EndpointIndex
-from swarmnet.core.network.networks import check_policy_applies
+from swarmnet.core.network.networks import check_policy_applies, set_mtu
 from swarmnet.core.orchestrator.attached import attached_spec
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
-from swarmnet.manager.control.specs.releases import check_managers_of_network
+from swarmnet.manager.control.specs.releases import check_managers_of_network, require_feature
 from swarmnet.manager.control.specs.sent_specs import export_network
 from swarmnet.manager.loops.slices import in_slices
 
@@ -29,8 +30,9 @@ MAX_FLOWS: Final = 10_000
 
 class PolicyHandlers(HandlerGroup):
     async def UpdateNetwork(self, request: control.UpdateNetworkRequest, context: object) -> types.Network:
-        has_rules = request.HasField("allow_from")
-        mode = None if has_rules and not request.policy else policy.mode_of({policy.OPTION: request.policy})
+        has_rules, has_mtu = request.HasField("allow_from"), request.HasField("mtu")
+        keeps_mode = (has_rules or has_mtu) and not request.policy
+        mode = None if keeps_mode else policy.mode_of({policy.OPTION: request.policy})
 
         def decide(transaction: Transaction) -> types.Network:
             network = transaction.edit(lookup.network(transaction, request.ref))
@@ -42,6 +44,9 @@ class PolicyHandlers(HandlerGroup):
                 network.options[policy.RULES_OPTION] = request.allow_from
             elif has_rules and policy.RULES_OPTION in before:
                 del network.options[policy.RULES_OPTION]
+            if has_mtu:
+                require_feature(transaction, Feature.NETWORK_MTU)
+                set_mtu(network, request.mtu)
             if dict(network.options) != before:
                 check_policy_applies(network)
                 check_managers_of_network(transaction, network)

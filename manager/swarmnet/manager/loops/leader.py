@@ -18,7 +18,7 @@ from swarmnet.manager.cluster.role_manager import RoleManager
 from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.loops.loop import Loop
-from swarmnet.manager.network import endpoint_keys, keymanager
+from swarmnet.manager.network import endpoint_keys, keymanager, mtu
 from swarmnet.manager.network.endpoint_keys import EndpointKeys
 from swarmnet.manager.orchestrator import allocator, orchestrator, reaper, scheduler
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator
@@ -89,6 +89,9 @@ class Leader:
             Loop("scheduler", self._store, scheduler.KINDS, scheduler.Scheduler().plan, self._clock),
             Loop("reaper", self._store, reaper.KINDS, reaper.Reaper().plan, self._clock),
             Loop("endpoint keys", self._store, endpoint_keys.KINDS, EndpointKeys(may_sign).plan, self._clock),
+            Loop(
+                "network MTU", self._store, (*mtu.KINDS, *ENDPOINT_KINDS), mtu.NetworkMtus().plan, self._clock
+            ),
             Loop("root rotation", self._store, root_rotation.KINDS, root_rotation.plan, self._clock),
             Loop("cluster version", self._store, cluster_version.KINDS, self._versions.plan, self._clock),
         )

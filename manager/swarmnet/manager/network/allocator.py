@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import ADDRESS_POOL, MAX_NETWORKS, MAX_NODES, SUBNET_PREFIX_LENGTH
-from swarmnet.core.network.addresses import TakenAddresses, bare, free_subnet, next_index
+from swarmnet.core.network.addresses import TakenAddresses, bare, next_index, unrouted_subnet
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.networks import set_index
 from swarmnet.core.network.numbering import Numbering, TakenBlocks
@@ -37,7 +37,7 @@ def allocate_network(transaction: Transaction, network: types.Network) -> None:
         prefix_length = cluster.subnet_prefix_length or SUBNET_PREFIX_LENGTH
         uncommitted = TakenBlocks(subnet.cidr for each in networks for subnet in each.subnets)
         taken = numbering.subnets, numbering.underlay, uncommitted
-        network.subnets.append(free_subnet(pools, prefix_length, taken))
+        network.subnets.append(unrouted_subnet(pools, prefix_length, taken, numbering.routes))
 
 
 def next_node_index(transaction: Transaction) -> int:

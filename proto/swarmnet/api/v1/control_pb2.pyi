@@ -1133,13 +1133,16 @@ class UpdateNetworkRequest(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
+    MTU_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
     policy: _builtins.str
-    """"off", "learn" or "enforce"; may be empty if allow_from is set"""
+    """"off", "learn" or "enforce"; may be empty if allow_from or mtu is set"""
     allow_from: _builtins.str
     """The rules for connections to attached containers, as in the label swarmnet.allow-from; unset = unchanged."""
+    mtu: _builtins.int
+    """in bytes; 0 = automatic, unset = unchanged. Needs cluster version 0.4."""
     def __init__(
         self,
         *,
@@ -1147,14 +1150,20 @@ class UpdateNetworkRequest(_message.Message):
         version: _builtins.int = ...,
         policy: _builtins.str = ...,
         allow_from: _builtins.str | None = ...,
+        mtu: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "allow_from", b"allow_from"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "_mtu", b"_mtu", "allow_from", b"allow_from", "mtu", b"mtu"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "allow_from", b"allow_from", "policy", b"policy", "ref", b"ref", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "_mtu", b"_mtu", "allow_from", b"allow_from", "mtu", b"mtu", "policy", b"policy", "ref", b"ref", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__allow_from: _TypeAlias = _typing.Literal["allow_from"]  # noqa: Y015
     _WhichOneofArgType__allow_from: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from"]  # noqa: Y015
+    _WhichOneofReturnType__mtu: _TypeAlias = _typing.Literal["mtu"]  # noqa: Y015
+    _WhichOneofArgType__mtu: _TypeAlias = _typing.Literal["_mtu", b"_mtu"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__allow_from) -> _WhichOneofReturnType__allow_from | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mtu) -> _WhichOneofReturnType__mtu | None: ...
 
 Global___UpdateNetworkRequest: _TypeAlias = UpdateNetworkRequest  # noqa: Y015
 

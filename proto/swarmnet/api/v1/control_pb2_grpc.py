@@ -579,7 +579,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def UpdateNetwork(self, request, context):
-        """Sets a network's options "policy" and "allow-from", without restarting tasks. A service's rules are in
+        """Sets a network's options "policy", "allow-from" and "mtu", without restarting tasks. A service's rules are in
         ServiceSpec.allow_from.
 
         Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster

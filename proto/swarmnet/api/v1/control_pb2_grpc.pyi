@@ -127,7 +127,7 @@ class ControlStub:
     GetNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Network]
     """Returns one network, as in ListNetworks."""
     UpdateNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateNetworkRequest, _types_pb2.Network]
-    """Sets a network's options "policy" and "allow-from", without restarting tasks. A service's rules are in
+    """Sets a network's options "policy", "allow-from" and "mtu", without restarting tasks. A service's rules are in
     ServiceSpec.allow_from.
 
     Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
@@ -413,7 +413,7 @@ class ControlAsyncStub(ControlStub):
     GetNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Network]  # type: ignore[assignment]
     """Returns one network, as in ListNetworks."""
     UpdateNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateNetworkRequest, _types_pb2.Network]  # type: ignore[assignment]
-    """Sets a network's options "policy" and "allow-from", without restarting tasks. A service's rules are in
+    """Sets a network's options "policy", "allow-from" and "mtu", without restarting tasks. A service's rules are in
     ServiceSpec.allow_from.
 
     Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
@@ -816,7 +816,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.UpdateNetworkRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_types_pb2.Network, _abc.Awaitable[_types_pb2.Network]]:
-        """Sets a network's options "policy" and "allow-from", without restarting tasks. A service's rules are in
+        """Sets a network's options "policy", "allow-from" and "mtu", without restarting tasks. A service's rules are in
         ServiceSpec.allow_from.
 
         Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster

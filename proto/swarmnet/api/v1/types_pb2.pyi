@@ -1333,9 +1333,9 @@ class Network(_message.Message):
     scope: _builtins.str
     """"swarm" """
     mtu: _builtins.int
-    """of its endpoints, in bytes; 0 = the largest that each underlay allows"""
+    """of its endpoints, in bytes; 0 = the largest that its paths allow"""
     path_mtu: _builtins.int
-    """the largest endpoint MTU that fits all members' paths; 0 = unknown"""
+    """the MTU that fits all its nodes' paths; 0 if no node's interface allows more"""
     ingress: _builtins.bool
     """the network of the routing mesh; carries published ports and has no DNS names"""
     @_builtins.property

@@ -40,6 +40,7 @@ def desired_networks(
                 epochs=keys.get(id_, Epochs(id_, ())),
                 endpoints=remote[id_],
                 mtu=network.mtu,
+                path_mtu=network.path_mtu,
                 virtuals=groups[id_].virtuals,
                 mesh=frozenset(mesh) if network.ingress else None,
                 policy=assigned.policy,

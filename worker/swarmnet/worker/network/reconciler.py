@@ -15,6 +15,7 @@ from typing import Final, Protocol
 import structlog
 
 from swarmnet.api.v1.dispatcher_pb2 import NodeNotice
+from swarmnet.api.v1.types_pb2 import Network
 from swarmnet.core.errors import SwarmnetError, one_line
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.desired import Desired
@@ -190,6 +191,7 @@ class NetworkReconciler:
         serve_dns: Callable[[Mapping[str, View]], Awaitable[None]] | None = None,
         notify: Callable[[Iterable[NodeNotice]], None] = lambda _: None,
         on_key_dropped: Callable[[], None] = lambda: None,
+        check_fit: Callable[[Desired, Mapping[str, Network]], None] = lambda *_: None,
     ) -> None:
         self._address, self._encap, self._pair_key = address, encap, pair_key
         self._kernel = kernel
@@ -198,6 +200,7 @@ class NetworkReconciler:
         self._moved: tuple[str, Discovery] | None = None
         self._serve_dns = serve_dns
         self._on_key_dropped = on_key_dropped
+        self._check_fit = check_fit
         self._retired = RetiredEpochs(retired_file)
         self._epoch_pair_keys = EpochPairKeys(pair_keys_dir, pair_key)
         self._remote = remote_endpoints.load(endpoints_file)
@@ -248,6 +251,7 @@ class NetworkReconciler:
             vxlan_port=assignment.vxlan_port,
         )
         report, error = await self._programmer.apply(desired, assignment, sandboxes, now)
+        self._check_fit(desired, {id_: each.network for id_, each in assignment.networks.items()})
         connected = [each for each in sandboxes if each.id not in report.sandboxes]
         self._zones_outdated = any(
             each.serving and not each.in_use and each.id not in self._connected for each in connected

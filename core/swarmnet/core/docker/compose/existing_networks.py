@@ -28,6 +28,10 @@ def compare_network(
     for key, actual in _settings(network).items():
         if wanted[key] == actual or (key == "ipam" and not request.subnets):
             continue
+        if key == "mtu":
+            update = f"swarmnet network update --mtu {wanted[key]} {network.name}"
+            yield f"network {network.name} exists and differs from the file in `mtu`; run `{update}`"
+            continue
         difference = (
             f"network {network.name} exists and differs from the file in `{key}`, which cannot change"
         )

@@ -109,6 +109,7 @@ class DesiredNetwork:
     epochs      the network's keys: for gossip, and for ESP if it is `encrypted`
     endpoints   the endpoints of other nodes, with verified signatures
     mtu         the MTU of its endpoints in bytes; 0 for the largest that the underlay allows
+    path_mtu    the managers' limit on an automatic MTU, or 0
     mesh        the MACs of other nodes' routing mesh endpoints; None except on the ingress network
     """
 
@@ -125,6 +126,7 @@ class DesiredNetwork:
     virtuals: tuple[VirtualIp, ...] = ()
     mesh: frozenset[str] | None = None
     policy: NetworkPolicy | None = None
+    path_mtu: int = 0
 
 
 @dataclass(frozen=True, slots=True)

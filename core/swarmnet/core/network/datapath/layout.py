@@ -30,6 +30,7 @@ from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
     DesiredSandbox,
+    Fallback,
     needs_encap,
     network_name,
     sandbox_name,
@@ -103,14 +104,42 @@ class Layout:
     """The ingress network's filters (ingress.py), by network and link."""
 
 
+def _overhead(ip_version: int, *, encrypted: bool, encap: bool) -> tuple[int, int, int]:
+    """Return a tunnel packet's extra bytes outside and inside its padded part, and the unit of padding."""
+    if not encrypted:
+        return _IP_BYTES[ip_version], _VXLAN_BYTES, 1
+    return _IP_BYTES[ip_version] + _ESP_OUTSIDE_BYTES + _ESP_IN_UDP_BYTES * encap, _ESP_INSIDE_BYTES, 4
+
+
+def largest_mtu(underlay_mtu: int, ip_version: int, *, encrypted: bool, encap: bool) -> int:
+    """Return the largest endpoint MTU that fits the underlay, however small it is."""
+    outside, inside, unit = _overhead(ip_version, encrypted=encrypted, encap=encap)
+    return (underlay_mtu - outside) // unit * unit - inside
+
+
+def smallest_mtu(subnets: Iterable[str]) -> int:
+    """Return the floor of the MTU of a network with these subnets."""
+    return MIN_TASK_MTU_V6 if any(":" in each for each in subnets) else MIN_TASK_MTU
+
+
+def deliverable_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> int:
+    """Return the largest endpoint MTU that fits this node's interface and its paths to a network's peers."""
+    encap, sending = desired.encap, Fallback.SENDING
+    for peer in network.peers:
+        encap = encap or peer.encap or peer.fallback is sending
+        if 0 < peer.path_mtu < underlay_mtu:
+            underlay_mtu = peer.path_mtu
+    version = 6 if ":" in desired.address else 4
+    return largest_mtu(underlay_mtu, version, encrypted=network.encrypted, encap=encap)
+
+
 def endpoint_mtu(
     underlay_mtu: int, *, encrypted: bool, ip_version: int = 4, encap: bool = False, least: int = MIN_TASK_MTU
 ) -> int:
     """Return the largest endpoint MTU that fits the underlay. Raise FailedPrecondition if below `least`."""
-    outside = _IP_BYTES[ip_version] + (_ESP_OUTSIDE_BYTES + _ESP_IN_UDP_BYTES * encap if encrypted else 0)
-    inside, unit = (_ESP_INSIDE_BYTES, 4) if encrypted else (_VXLAN_BYTES, 1)
-    mtu = (underlay_mtu - outside) // unit * unit - inside
+    mtu = largest_mtu(underlay_mtu, ip_version, encrypted=encrypted, encap=encap)
     if mtu < least:
+        outside, inside, unit = _overhead(ip_version, encrypted=encrypted, encap=encap)
         needed = outside - (least + inside) // -unit * unit
         raise FailedPrecondition(
             f"an underlay MTU of {underlay_mtu} bytes leaves {mtu} for containers, which need {least}",
@@ -120,26 +149,28 @@ def endpoint_mtu(
 
 
 def network_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> int:
-    """Return the MTU of a network's endpoints on this node.
+    """Return the MTU of a network's endpoints on this node: the configured one, or what all paths carry.
 
-    Raise FailedPrecondition if the configured MTU does not fit the underlay, or if the network has IPv6 and
+    Raise FailedPrecondition if the configured MTU does not fit the interface, or if the network has IPv6 and
     the MTU is too small for it.
     """
+    least = smallest_mtu(network.subnets)
     largest = endpoint_mtu(
         underlay_mtu,
         encrypted=network.encrypted,
         ip_version=ip_address(desired.address).version,
         encap=needs_encap(desired, network),
-        least=MIN_TASK_MTU_V6 if any(":" in each for each in network.subnets) else MIN_TASK_MTU,
+        least=least,
     )
     if network.mtu > largest:
         raise FailedPrecondition(
             f"the network's MTU of {network.mtu} bytes does not fit: an underlay MTU of {underlay_mtu} "
             f"leaves {largest} for containers",
-            hint="Raise the MTU of the interface that has the data-path address, or recreate the network "
-            f"with --opt mtu={largest} or less.",
+            hint="Raise the MTU of the interface that has the data-path address, or run "
+            f"`swarmnet network update --mtu {largest} NETWORK`.",
         )
-    return network.mtu or largest
+    fits = min(deliverable_mtu(desired, network, underlay_mtu), network.path_mtu or largest)
+    return network.mtu or max(least, fits)
 
 
 def fit_mtu(desired: Desired, underlay_mtu: int, built: Collection[str]) -> tuple[Desired, dict[str, str]]:

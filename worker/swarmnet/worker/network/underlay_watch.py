@@ -1,0 +1,116 @@
+"""The host's MTU and routes, which the managers need, and the conditions of networks that do not fit them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing
+from typing import Final
+
+import structlog
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.datapath.egress import EGRESS, shadowed
+from swarmnet.core.network.datapath.layout import deliverable_mtu, smallest_mtu
+from swarmnet.core.network.host_routes import select_routes
+from swarmnet.core.result_cache import ResultCache
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.worker.network.netlink.routes import list_destinations
+
+log = structlog.get_logger()
+
+_PERIOD_S: Final = 5.0
+_CPU_SHARE: Final = 0.002
+"""The most of a core to spend on reading. A host with many routes is read less often."""
+
+
+def read_link(address: str) -> rt.Link | None:
+    """Return the host's link that has `address`, or None."""
+    with closing(Netlink(NETLINK_ROUTE)) as netlink:
+        found = (each.index for each in rt.list_addresses(netlink) if each.address.startswith(f"{address}/"))
+        return next((rt.link_at(netlink, index) for index in found), None)
+
+
+def read_routes() -> list[str]:
+    """Return the host's routes that subnets should avoid. The egress subnets move away by themselves."""
+    with closing(Netlink(NETLINK_ROUTE)) as netlink:
+        while True:
+            bridge = rt.index_of(netlink, EGRESS)
+            destinations = list_destinations(netlink, bridge)
+            if bridge == rt.index_of(netlink, EGRESS):
+                return select_routes(destinations)
+
+
+def _read_host(address: str) -> tuple[int, list[str]]:
+    link = read_link(address)
+    return link.mtu if link else 0, read_routes()
+
+
+class UnderlayWatch:
+    """Polls the host's `routes` and the `mtu` of the link with the data path address.
+
+    `on_change` runs when either changes, and must lead to a call of `check`. `report` gets the conditions.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        report: Callable[[Iterable[types.NodeCondition]], None],
+        on_change: Callable[[], None],
+        read: Callable[[str], tuple[int, list[str]]] = _read_host,
+    ) -> None:
+        self._address, self._report, self._on_change, self._read = address, report, on_change, read
+        self._shadowed = ResultCache(shadowed)
+        self._cost_s = 0.0
+        self.mtu = 0
+        self.routes: list[str] = []
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(max(_PERIOD_S, self._cost_s / _CPU_SHARE))
+            before = self.mtu, self.routes
+            await self.refresh()
+            if (self.mtu, self.routes) != before:
+                self._on_change()
+
+    async def refresh(self) -> None:
+        """Read the host. The last MTU is kept while no link has the address."""
+        try:
+            mtu, self.routes = await asyncio.to_thread(self._timed_read)
+        except OSError as error:
+            log.warning("failed to read the host's routes", error=str(error))
+        else:
+            self.mtu = mtu or self.mtu
+
+    def check(self, desired: Desired, networks: Mapping[str, types.Network]) -> None:
+        """Report the networks whose MTU or subnet does not fit this host. `networks` is keyed by id."""
+        self._address = desired.address
+        self._report([*self._too_large(desired, networks), *self._overlaps(networks.values())])
+
+    def _timed_read(self) -> tuple[int, list[str]]:
+        began = time.thread_time()
+        found = self._read(self._address)
+        self._cost_s = time.thread_time() - began
+        return found
+
+    def _too_large(
+        self, desired: Desired, networks: Mapping[str, types.Network]
+    ) -> Iterator[types.NodeCondition]:
+        for network in desired.networks if self.mtu else ():
+            fits, least = deliverable_mtu(desired, network, self.mtu), smallest_mtu(network.subnets)
+            if fits < (network.mtu or least):
+                yield types.NodeCondition(
+                    kind=types.CONDITION_KIND_MTU_TOO_LARGE,
+                    network=networks[network.id].name,
+                    mtu=max(0, min(fits, network.path_mtu or fits)),
+                    subject="minimum" if fits < least else "",
+                )
+
+    def _overlaps(self, networks: Iterable[types.Network]) -> Iterator[types.NodeCondition]:
+        names = {subnet.cidr: each.name for each in networks if not each.internal for subnet in each.subnets}
+        hidden = self._shadowed.of("", tuple(names), self.routes)
+        for name, route in sorted({(names[subnet], route) for subnet, route in hidden.items()}):
+            yield types.NodeCondition(kind=types.CONDITION_KIND_ROUTE_OVERLAP, network=name, subject=route)
