@@ -90,7 +90,7 @@ class ActiveManager:
         self._renewal = Renewal(
             credentials,
             files,
-            lambda: [self._settings.address],  # our own listener forwards to the leader
+            lambda: [self._settings.local_address],  # our own listener forwards to the leader
             random.Random(),  # noqa: S311 - spreads load, keeps no secret
             key_derivation=types.KEY_DERIVATION_GOSSIP,  # else a 0.2.0 leader assumes release 0.1.0
         )
@@ -302,7 +302,7 @@ class ActiveManager:
             self._servers.append(bootstrap_server)
             raft_pb2_grpc.add_RaftServicer_to_server(service, nodes)
             await nodes.start()
-            await self._wire.open(settings.raft)
+            await self._wire.open(settings.raft_listener)
             joined = await join() if join is not None else None
             await self._start_raft(service, joined, bootstrap=bootstrap)
             await bootstrap_server.start()
@@ -410,10 +410,10 @@ class ActiveManager:
             self._raft.addresses.move(settings.member(self.node_id))
 
     async def _report_lock(self, generation: int) -> None:
-        await report_lock(lambda: self.credentials, self._settings.address, generation)
+        await report_lock(lambda: self.credentials, self._settings.local_address, generation)
 
     async def _report_worker(self, worker_id: str) -> None:
-        await report_worker(self.credentials, self._settings.address, worker_id)
+        await report_worker(self.credentials, self._settings.local_address, worker_id)
 
     async def reconnect(self, addresses: Sequence[str]) -> list[str]:
         """Look for the other managers at these addresses too, and return those at which one answers."""

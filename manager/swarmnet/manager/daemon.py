@@ -42,6 +42,7 @@ from swarmnet.manager.ca.authority import Subject
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.tokens import token_of
+from swarmnet.manager.cluster.address_change import for_joining, remember
 from swarmnet.manager.cluster.cluster_creation import parse_cluster_options
 from swarmnet.manager.cluster.demotion import hand_over, wait_for_demotion
 from swarmnet.manager.cluster.departure import check_may_leave, depart
@@ -90,7 +91,7 @@ class Daemon:
         self._error = ""
         self._unusable: FailedPrecondition | None = None
         self._attempts = Attempts()
-        self._locked_listener = LockedListener(settings.raft)
+        self._locked_listener = LockedListener(settings.raft_listener)
         self._changing = asyncio.Lock()
         self._pipelines = Pipelines()
         self._socket: grpc.aio.Server | None = None
@@ -169,11 +170,17 @@ class Daemon:
             await active.stop()
             await self._resume()
 
+    @property
+    def settings(self) -> Settings:
+        """The settings, with the host's current address."""
+        return self._settings
+
     def move(self, settings: Settings) -> None:
         """Advertise this host's new address."""
         self._settings = settings
         if self._active is not None:
             self._active.move(settings)
+            remember(settings)
 
     async def stop(self) -> None:
         if self._clock_watch is not None:
@@ -207,6 +214,7 @@ class Daemon:
         return self._active
 
     def _enter(self, active: ActiveManager) -> None:
+        remember(self._settings)
         active.failed.add_done_callback(self._propagate_failure)
         self._active, self._state, self._error = active, "active", ""
         self._run(self._step_down(active))
@@ -229,6 +237,7 @@ class Daemon:
 
     def info(self) -> local_pb2.LocalInfo:
         info = local_pb2.LocalInfo(state=self._state, error=self._error, advertised=self._settings.advertise)
+        info.local_address = self._settings.local_address
         if (identity_info := self._credentials or self._locked_subject()) is not None:
             info.node_id, info.cluster_id = identity_info.node_id, identity_info.cluster_id
         if self._active is not None:
@@ -281,6 +290,7 @@ class Daemon:
                 return await self._force_new_cluster(request)
             await self._check_can_join()
             options = parse_cluster_options(request)
+            self._settings = await for_joining(self._settings, ())
             active = await init_swarm(self._settings, self._files, options)
             self._enter(active)
             return self._init_response(active)
@@ -365,6 +375,8 @@ class Daemon:
             token = parse_token(request.token)
             self._state, self._error = "pending", ""
             try:
+                if not request.keep_address:
+                    self._settings = await for_joining(self._settings, request.addresses)
                 active = await join_swarm(self._settings, self._files, token, list(request.addresses))
             except SwarmnetError as error:
                 self._error = error.message
@@ -417,8 +429,11 @@ class Daemon:
 
     # Promotion and demotion
 
-    def prepare_take_over(self) -> local_pb2.PrepareTakeOverResponse:
-        self._check_inactive()
+    async def prepare_take_over(self) -> local_pb2.PrepareTakeOverResponse:
+        async with self._changing:
+            self._check_inactive()
+            if (worker := await query_daemon(self._settings.worker_socket)) is not None:
+                self._settings = await for_joining(self._settings, worker.managers)
         self._signing_request = make_request()
         return local_pb2.PrepareTakeOverResponse(
             csr_pem=self._signing_request.pem.decode(), bootstrap_address=self._settings.bootstrap_address
@@ -440,6 +455,7 @@ class Daemon:
             self._files.erase()
             self._change.save(change)
             self._files.save(identity)
+            remember(self._settings)
             self._continue_role_change(change, identity)
 
     def _continue_role_change(self, change: RoleChange, credentials: Identity) -> None:

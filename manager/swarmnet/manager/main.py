@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ from swarmnet.host.daemon.metrics import parse_loopback_address
 from swarmnet.host.daemon.options import add_common_options
 from swarmnet.host.daemon.systemd import notify
 from swarmnet.host.daemon.tracing import TRACING
+from swarmnet.host.node import address_choice
 from swarmnet.host.runtime.cache_pruning import prune_caches_forever
 from swarmnet.host.runtime.encoding import ensure_utf8_mode
 from swarmnet.host.runtime.memory import disable_core_dumps, keep_heap_small
@@ -68,7 +70,8 @@ def parser() -> argparse.ArgumentParser:
         ADVERTISE,
         default="",
         metavar="ADDR",
-        help="address that other nodes and clients connect to; default: the address of the default route",
+        help="address or interface that other nodes and clients connect to; default: the address that reaches "
+        "the manager when joining, or else that of the default route",
     )
     add_common_options(parser, METRICS_PORT)
     return parser
@@ -79,15 +82,23 @@ def settings_of(arguments: argparse.Namespace) -> Settings:
 
     Raise InvalidArgument for a bad address, and FailedPrecondition for an unusable directory.
     """
+    if named := arguments.advertise_addr:
+        advertise, interface = own_address.resolve(named, ADVERTISE)
+    else:
+        advertise, interface = address_choice.at_start(
+            arguments.state_dir, partial(own_address.detect, ADVERTISE)
+        )
     settings = Settings(
         state_dir=arguments.state_dir.absolute(),
         run_dir=arguments.run_dir.absolute(),
         listen=hostport.with_port(arguments.listen_addr, MANAGER_PORT),
         bootstrap=hostport.with_port(arguments.bootstrap_addr, BOOTSTRAP_PORT),
         raft=hostport.with_port(arguments.raft_addr, RAFT_PORT),
-        advertise=own_address.validate(arguments.advertise_addr or own_address.detect(ADVERTISE), ADVERTISE),
+        advertise=advertise,
         metrics=parse_loopback_address(arguments.metrics_addr, METRICS_PORT),
-        address_detected=not arguments.advertise_addr,
+        address_detected=not named or bool(interface),
+        interface=interface,
+        interface_named=bool(named and interface),
     )
     prepare(settings.state_dir, "state", 0o700, _NAME)
     prepare(settings.run_dir, "run", 0o755, _NAME)
@@ -135,7 +146,7 @@ async def _serve(settings: Settings) -> None:
     try:
         await daemon.start()
         collecting = asyncio.create_task(collect_incrementally())
-        following = asyncio.create_task(follow_host(settings, daemon.move))
+        following = asyncio.create_task(follow_host(lambda: daemon.settings, daemon.move))
         forgetting = asyncio.create_task(prune_caches_forever())
         notify("READY=1")
         ended, _ = await asyncio.wait(

@@ -10,6 +10,8 @@ from swarmnet.core.text import hostport
 from swarmnet.manager.raft.member import Member
 
 ADVERTISE: Final = "--advertise-addr"
+_ALL_ADDRESSES: Final = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
+"""gRPC listens on both IP versions at either of these."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +31,10 @@ class Settings:
     metrics: str = ""
     address_detected: bool = False
     """If set, `advertise` was detected, not configured, and follows the host's address changes."""
+    interface: str = ""
+    """The only interface whose addresses may replace a detected one; empty for any."""
+    interface_named: bool = False
+    """If set, the operator chose `interface`, so joining does not change it."""
 
     @property
     def raft_dir(self) -> Path:
@@ -47,6 +53,16 @@ class Settings:
     def address(self) -> str:
         """The advertised host:port of this manager's API."""
         return self._advertised(self.listen)
+
+    @property
+    def local_address(self) -> str:
+        """The host:port at which this host reaches the API, even behind NAT or without a network."""
+        host, port = hostport.split(self.listen, 0)
+        return hostport.join("127.0.0.1", port) if host in _ALL_ADDRESSES else self.listen
+
+    @property
+    def raft_listener(self) -> str:
+        return hostport.listener_for(self.raft, self.advertise)
 
     @property
     def bootstrap_address(self) -> str:

@@ -31,10 +31,9 @@ from swarmnet.host.daemon.metrics import MetricsServer, parse_loopback_address
 from swarmnet.host.daemon.options import add_common_options
 from swarmnet.host.daemon.systemd import notify
 from swarmnet.host.runtime.cache_pruning import prune_caches_forever
-from swarmnet.host.system import own_address
 from swarmnet.worker.config import RESOLV_CONF, Config
 from swarmnet.worker.host_address import FLAG as _ADVERTISE
-from swarmnet.worker.host_address import detect
+from swarmnet.worker.host_address import choose
 from swarmnet.worker.memory import make_full_collections_rare
 from swarmnet.worker.network.kvstore.stores.address import OPTIONS, StoreAddress
 from swarmnet.worker.network.kvstore.stores.address import parse as parse_store
@@ -74,13 +73,14 @@ def parser() -> argparse.ArgumentParser:
         _ADVERTISE,
         default="",
         metavar="ADDR",
-        help="address at which other workers reach this one; default: the address of the default route",
+        help="address or interface at which other workers reach this one; behind 1:1 NAT, the public address; "
+        "default: the address that reaches the manager when joining",
     )
     parser.add_argument(
         "--data-path-addr",
         default="",
         metavar="ADDR",
-        help=f"source address of VXLAN and ESP packets; default: {_ADVERTISE}",
+        help=f"source address or interface of VXLAN and ESP packets; default: {_ADVERTISE}",
     )
     parser.add_argument(
         "--data-path-advertise-addr",
@@ -190,9 +190,14 @@ def config_of(arguments: argparse.Namespace) -> Config:
     _check_architecture()
     store = _cluster_store(arguments)
     named = arguments.cluster_advertise or arguments.advertise_addr
-    advertise = own_address.validate(named or detect(), _ADVERTISE)
+    chosen = choose(
+        arguments.state_dir,
+        named,
+        arguments.data_path_addr,
+        arguments.data_path_advertise_addr,
+        store_mode=store is not None,
+    )
     host, port = hostport.split(arguments.gossip_addr, GOSSIP_PORT)
-    data_path = own_address.validate(arguments.data_path_addr or advertise, "--data-path-addr")
     _check_engine(arguments.docker_host)
     if arguments.network_only and (store is not None or arguments.docker_host):
         raise InvalidArgument(f"--network-only conflicts with {_STORE} and --docker-host", hint="Omit one.")
@@ -200,16 +205,12 @@ def config_of(arguments: argparse.Namespace) -> Config:
     config = Config(
         state_dir=arguments.state_dir.absolute(),
         run_dir=arguments.run_dir.absolute(),
-        advertise=advertise,
-        data_path=data_path,
-        data_path_advertise=own_address.validate(
-            arguments.data_path_advertise_addr or data_path, "--data-path-advertise-addr"
-        ),
+        **chosen._asdict(),
         data_path_udp=arguments.data_path_encap == "udp",
         egress_subnets=parse_subnets(arguments.egress_subnet),
         metrics=parse_loopback_address(arguments.metrics_addr, WORKER_METRICS_PORT),
         gossip_listen=hostport.join(host, port),
-        gossip_advertise=hostport.join(advertise, port),
+        gossip_advertise=hostport.join(chosen.advertise, port),
         image_store=(arguments.image_store or arguments.state_dir / "store").absolute(),
         hostname=socket.gethostname(),
         docker_host=arguments.docker_host,
@@ -220,7 +221,6 @@ def config_of(arguments: argparse.Namespace) -> Config:
         esp_offload=not arguments.no_esp_offload,
         cluster_store=store,
         cluster_store_keys=_store_keys(arguments.cluster_store_keys, store),
-        detected=_detected_fields(arguments) if not named else frozenset(),
     )
     prepare(config.state_dir, "state", 0o700, _NAME, may_be_full=True)
     prepare(config.run_dir, "run", 0o755, _NAME)
@@ -234,15 +234,6 @@ def _labels(texts: Sequence[str]) -> Iterator[tuple[str, str]]:
         if not key or not equals:
             raise InvalidArgument(f"invalid --label {text!r}", hint="Write --label KEY=VALUE.")
         yield key, value
-
-
-def _detected_fields(arguments: argparse.Namespace) -> frozenset[str]:
-    """Return the names of the Config fields that default to the detected advertise address."""
-    if arguments.data_path_addr:
-        return frozenset({"advertise"})
-    return frozenset(
-        {"advertise", "data_path", *(() if arguments.data_path_advertise_addr else ("data_path_advertise",))}
-    )
 
 
 def _cluster_store(arguments: argparse.Namespace) -> StoreAddress | None:
@@ -348,7 +339,8 @@ def _make_worker(config: Config) -> Worker | StoreModeWorker:
     def make_gossip(
         config: Config, node_id: str, pair_key: PairKey, changed: Callable[[str], None]
     ) -> Gossip:
-        listen, advertise, meta = config.gossip_listen, config.gossip_advertise, version("swarmnet").encode()
+        listen = hostport.listener_for(config.gossip_listen, config.advertise)
+        advertise, meta = config.gossip_advertise, version("swarmnet").encode()
         return Gossip(node_id, listen, advertise, changed, meta, pair_key=pair_key)
 
     return Worker(

@@ -17,7 +17,7 @@ RESOLV_CONF: Final = Path("/etc/resolv.conf")
 class Config:
     """A worker's settings, from its command line.
 
-    `advertise` and `data_path` are IP addresses of this host, and `gossip_listen` is host:port.
+    `advertise` and `data_path` are IP addresses, the latter of this host. `gossip_listen` is host:port.
     `data_path_advertise` is the address at which other workers reach `data_path`; it differs only behind NAT.
     `resolv_conf` lists the upstream DNS servers for names outside the swarm.
     """
@@ -50,6 +50,17 @@ class Config:
     """
     network_only: bool = False
     esp_offload: bool = True
+    interface: str = ""
+    """The only interface whose addresses may replace the detected one; empty for any."""
+    interface_named: bool = False
+    """If set, the operator chose `interface`, so joining does not change it."""
+    assumes_nat: bool = False
+    """If set, `data_path` was detected only because no interface had the configured `advertise`."""
+
+    @property
+    def local(self) -> str:
+        """The address of this host that was detected, or else `advertise`."""
+        return self.data_path if "data_path" in self.detected else self.advertise
 
     def at(self, address: str) -> Config:
         """Return a copy with `address` in place of the automatically detected addresses."""

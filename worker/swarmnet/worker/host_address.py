@@ -1,7 +1,8 @@
 """Tracking of the host's advertised address, which DHCP may change while the worker runs.
 
 An address that the operator set never changes. A detected address is replaced immediately by a new address on
-the same interface, or otherwise after a few seconds by the address that a new worker would detect.
+the same interface, or otherwise after a few seconds by the address that a new worker would detect. A worker
+that is tied to an interface stays on it, and the IP version never changes.
 """
 
 from __future__ import annotations
@@ -9,14 +10,18 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
-from ipaddress import ip_address
-from typing import Final, TypeAlias
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, NamedTuple, TypeAlias
 
 import structlog
 
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.text import hostport
+from swarmnet.host.node import address_choice
+from swarmnet.host.node.address_choice import Choice
 from swarmnet.host.system import own_address
 from swarmnet.worker.config import Config
 from swarmnet.worker.network.netlink import rtnetlink
@@ -38,29 +43,15 @@ Addresses: TypeAlias = Mapping[str, str]
 """Interface names by IP address."""
 
 
-def read_addresses() -> Addresses:
-    """Return the host's current IP addresses, each with the name of its interface."""
-    with closing(Netlink(NETLINK_ROUTE)) as netlink:
-        found = rtnetlink.list_addresses(netlink)
-    return {each.address.partition("/")[0]: _interface_name(each.index) for each in found}
-
-
-def _interface_name(index: int) -> str:
-    """Return the name of one interface, or "" if it is gone. Listing thousands of links would be slow."""
-    with suppress(OSError):
-        return socket.if_indextoname(index)
-    return ""
-
-
-def detect() -> str:
+def detect(version: int = 0) -> str:
     """Return the default route's source address, or else the host's only externally reachable address.
 
     Raise InvalidArgument if there is no clear choice.
     """
-    address = own_address.detect(FLAG)
+    address = own_address.detect(FLAG, version)
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
         links = rtnetlink.list_links(netlink)
-    link = read_addresses().get(address, "")
+    link = own_address.addresses().get(address, "")
     if is_guest_bridge(link, links):
         raise InvalidArgument(
             f"cannot detect this host's address: there is no default route, and {address} on {link} is a "
@@ -70,14 +61,86 @@ def detect() -> str:
     return address
 
 
-def with_current_address(config: Config) -> Config:
-    """Return the configuration with a newly detected address if the host has lost the old one.
+class Chosen(NamedTuple):
+    """A worker's addresses. The fields are those of `Config`."""
 
-    Raise InvalidArgument if there is no clear choice.
+    advertise: str
+    data_path: str
+    data_path_advertise: str
+    detected: frozenset[str]
+    interface: str
+    interface_named: bool
+    assumes_nat: bool
+
+
+def choose(state_dir: Path, advertise: str, data_path: str, public: str, *, store_mode: bool) -> Chosen:
+    """Complete the values of --advertise-addr, --data-path-addr and --data-path-advertise-addr (`public`).
+
+    Raise InvalidArgument for a bad value, or if an address is needed and there is no clear choice.
     """
-    if not config.detected or config.advertise in read_addresses():
+    advertise, interface = own_address.resolve(advertise, FLAG) if advertise else ("", "")
+    data_path = data_path and own_address.resolve(data_path, "--data-path-addr")[0]
+    public = public and own_address.validate(public, "--data-path-advertise-addr")
+    local, assumes_nat = Choice(advertise, interface), False
+    if interface:
+        advertise = ""
+    elif not advertise:
+        advertise = "" if data_path else public
+        local = address_choice.at_start(
+            state_dir, detect, own_address.version_of(advertise) if advertise else 0
+        )
+    # Store mode does not watch the addresses, so it could not correct a wrong assumption.
+    elif not data_path and not store_mode and _is_behind_nat(state_dir, advertise):
+        public, assumes_nat = public or advertise, True
+        with suppress(InvalidArgument):  # joining finds one
+            local = address_choice.at_start(state_dir, detect, own_address.version_of(advertise))
+        log.info("no interface has the advertised address; assuming 1:1 NAT", address=advertise)
+    else:
+        data_path = data_path or advertise
+    given = {"advertise": advertise, "data_path": data_path, "data_path_advertise": public or data_path}
+    return Chosen(
+        advertise or local.address,
+        data_path or local.address,
+        public or data_path or local.address,
+        frozenset(name for name, value in given.items() if not value),
+        local.interface,
+        bool(interface),
+        assumes_nat,
+    )
+
+
+def _is_behind_nat(state_dir: Path, advertise: str) -> bool:
+    """Report whether the address is not this host's. One that it had before is lost, or not up yet."""
+    saved = address_choice.load(state_dir)
+    return not own_address.is_local(advertise) and (saved is None or saved.address != advertise)
+
+
+def with_current_address(config: Config) -> Config:
+    """Return the configuration with a replacement for a detected address that the host has lost."""
+    if not config.detected:
         return config
-    return config.at(detect())
+    return config.at(Choice(config.local, config.interface).current(detect).address)
+
+
+async def for_joining(config: Config, given: Sequence[str], managers: Sequence[str]) -> Config:
+    """Return the configuration with the address that reaches the `given` managers in place of a detected one.
+
+    `managers` are the addresses that the managers advertise. They decide the IP version, and stand in for
+    `given` ones that are loopback or of the other version.
+    """
+    if config.detected and not config.interface_named:
+        hosts = map(hostport.host_of, managers) if "advertise" in config.detected else [config.advertise]
+        versions = sorted(set(map(own_address.version_of, hosts)))
+        for targets in (given, managers):
+            if choice := await address_choice.towards(targets, versions, detect):
+                return replace(config.at(choice.address), interface=choice.interface)
+    return with_current_address(config)
+
+
+def remember(config: Config) -> None:
+    """Save the local address for the next start, blocking until it is durable."""
+    if own_address.is_local(config.local):
+        address_choice.save(config.state_dir, Choice(config.local, config.interface))
 
 
 def is_guest_bridge(name: str, links: Mapping[str, rtnetlink.Link]) -> bool:
@@ -146,8 +209,11 @@ class AddressWatch:
         self.check()
 
     async def _until_lost(self) -> None:
-        while not self._missing_address(now := read_addresses()):
+        while not self._missing_address(now := own_address.addresses()):
             self._before = now
+            if self._config.assumes_nat and self._config.advertise in now:
+                own = self._config.at(self._config.advertise)
+                await self._move(replace(own, detected=frozenset(), interface="", assumes_nat=False))
             self._on_error("")
             await self._wait_for_change(_PERIOD_S)
 
@@ -155,12 +221,11 @@ class AddressWatch:
         """Wait until the host's lost IP address returns or is replaced."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TIMEOUT_S
-        while missing := self._missing_address(now := read_addresses()):
+        while missing := self._missing_address(now := own_address.addresses()):
             left_s = deadline - loop.time()
-            if fresh := self._replacement(now, any_interface=left_s <= 0):
-                self._config = self._config.at(fresh)
+            if fresh := self._replacement(now, timed_out=left_s <= 0):
                 log.warning("host address changed", lost=missing, now=fresh)
-                await self._on_moved(self._config)
+                await self._move(self._config.at(fresh))
                 return
             if left_s <= 0:
                 self._on_error(
@@ -169,26 +234,31 @@ class AddressWatch:
                 )
             await self._wait_for_change(left_s if left_s > 0 else _PERIOD_S)
 
+    async def _move(self, config: Config) -> None:
+        self._config = config
+        await self._on_moved(config)
+        await asyncio.to_thread(remember, config)
+
     def _missing_address(self, now: Addresses) -> str:
         """Return a configured address that the host no longer has, or an empty string.
 
         An advertise address that the operator set is not checked, because it may be on a NAT gateway.
         """
-        own = {self._config.data_path, *((self._config.advertise,) if self._config.detected else ())}
+        own = {self._config.data_path, *((self._config.local,) if self._config.detected else ())}
         return next(iter(sorted(own - now.keys())), "")
 
-    def _replacement(self, now: Addresses, *, any_interface: bool) -> str:
+    def _replacement(self, now: Addresses, *, timed_out: bool) -> str:
         """Return a new IP address to advertise in place of the autodetected one that the host lost, or ""."""
-        if not self._config.detected or self._config.advertise in now:
+        lost, interface = self._config.local, self._config.interface
+        if not self._config.detected or lost in now:
             return ""
-        link = self._before.get(self._config.advertise)
-        for address, name in now.items():
-            if name == link and address not in self._before and ip_address(address).version == 4:
-                return address
-        if any_interface:
-            with suppress(InvalidArgument):
-                return detect()
-        return ""
+        new = {address: name for address, name in now.items() if address not in self._before}
+        fresh = own_address.on_interface(
+            interface or self._before.get(lost, ""), own_address.version_of(lost), new
+        )
+        if not fresh and timed_out:
+            fresh = Choice(lost, interface).current(detect).address
+        return fresh if fresh != lost else ""
 
     async def _wait_for_change(self, longest_s: float) -> None:
         with suppress(TimeoutError):

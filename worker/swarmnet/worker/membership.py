@@ -157,6 +157,11 @@ class Membership:
         self.ended: asyncio.Future[dispatcher.Removed] = asyncio.get_running_loop().create_future()
 
     @property
+    def config(self) -> Config:
+        """The configuration, with the host's current address."""
+        return self._config
+
+    @property
     def esp_offload(self) -> str:
         return self._datapath.offload
 

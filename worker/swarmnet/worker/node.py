@@ -6,7 +6,7 @@ import asyncio
 import os
 import random
 import secrets
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
@@ -26,13 +26,18 @@ from swarmnet.core.errors import (
     Unavailable,
 )
 from swarmnet.core.identity.tokens import parse_token
+from swarmnet.core.limits import BOOTSTRAP_PORT
+from swarmnet.core.text import hostport
 from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.host.daemon.other_daemon import query_daemon
+from swarmnet.host.node import address_choice
 from swarmnet.host.node.enrol import Enrolment, Preparation, enrol, identity_from_take_over, prepare
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
 from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.system import own_address
 from swarmnet.worker import saved_assignment
 from swarmnet.worker.config import Config
-from swarmnet.worker.host_address import with_current_address
+from swarmnet.worker.host_address import for_joining, remember, with_current_address
 from swarmnet.worker.locks import lock
 from swarmnet.worker.membership import MakeDatapath, MakeGossip, Membership
 from swarmnet.worker.metrics import Reading
@@ -105,6 +110,7 @@ class Worker:
             await self._prepare()
             return
         managers.load()
+        await asyncio.to_thread(remember, self.config)
         await self._activate(identity, managers)
 
     async def stop(self) -> None:
@@ -131,6 +137,7 @@ class Worker:
         )
         if (member := self._member) is not None:
             info.node_id, info.cluster_id = member.identity.node_id, member.identity.cluster_id
+            info.advertised, info.data_path = member.config.advertise, member.config.data_path
             info.managers.extend(member.managers.addresses)
             info.manager_id = member.session.manager_id
             info.conditions.extend(member.conditions.current)
@@ -158,14 +165,15 @@ class Worker:
         async with self._changing:
             self._check_not_in_swarm()
             token = parse_token(request.token)
-            self.config = with_current_address(self.config)
             self._pending, self._error = True, ""
             try:
                 prepared = self._preparation
                 if prepared is None:
                     prepared = await asyncio.to_thread(prepare)
                 asked = ca_pb2.IssueCertificateRequest(hostname=self.config.hostname, role=types.ROLE_WORKER)
-                enrolment = await enrol(token, request.addresses, asked, prepared)
+                enrolment = await enrol(token, await self._join_addresses(request.addresses), asked, prepared)
+                if not request.keep_address:
+                    self.config = await for_joining(self.config, request.addresses, enrolment.managers)
                 member = await self._join(enrolment)
             finally:
                 self._pending = False
@@ -175,6 +183,20 @@ class Worker:
         if not member.session.established.is_set():
             raise _not_accepted(member)
         return local.JoinResponse(node_id=member.identity.node_id, cluster_id=member.identity.cluster_id)
+
+    async def _join_addresses(self, given: Sequence[str]) -> list[str]:
+        """Add a local address for this host's manager if it is behind NAT, which may not loop back."""
+        manager = await self._local_manager()
+        if not manager.local_address or own_address.is_local(manager.advertised):
+            return list(given)
+        own = hostport.host_of(manager.local_address)
+        targets = (hostport.split(each, BOOTSTRAP_PORT) for each in given)
+        return [*(hostport.join(own, port) for host, port in targets if host == manager.advertised), *given]
+
+    async def _local_manager(self) -> local.LocalInfo:
+        """Return the status of this host's manager daemon, which is empty if none answers."""
+        socket = self.config.manager_socket
+        return (await query_daemon(socket) if socket.exists() else None) or local.LocalInfo()
 
     async def prepare_take_over(self) -> local.PrepareTakeOverResponse:
         """Create a key and a signing request for taking over the identity of this host's demoted manager.
@@ -193,7 +215,11 @@ class Worker:
         async with self._changing:
             self._check_not_in_swarm()
             identity = identity_from_take_over(request, self._offered, WORKER)
-            self.config = with_current_address(self.config)
+            if address_choice.load(self.config.state_dir) is not None:  # it was a worker before
+                self.config = with_current_address(self.config)
+            else:
+                own = (await self._local_manager()).advertised
+                self.config = await for_joining(self.config, [own] if own else [], request.manager_addresses)
             self._offered = None
             await self._join(Enrolment(identity, tuple(request.manager_addresses)))
             self._error = ""
@@ -279,6 +305,7 @@ class Worker:
         managers = KnownManagers(self.config.state_dir, self._rng)
         managers.replace_addresses(enrolment.managers)
         await asyncio.to_thread(managers.save)
+        await asyncio.to_thread(remember, self.config)
         # Saved last, so that a worker with an identity always knows its managers.
         await asyncio.to_thread(self._files.save, enrolment.identity)
         self._preparation = None
@@ -338,8 +365,10 @@ class Worker:
         """
         self._leaving.touch()
         await asyncio.to_thread(self._forget_identity, member.managers)
-        self._member = None
+        self._member, self.config = None, member.config
         await member.tear_down(comes_back=comes_back)
+        if not comes_back:
+            address_choice.erase(self.config.state_dir)
         self._leaving.unlink()
 
     def _forget_identity(self, managers: KnownManagers) -> None:

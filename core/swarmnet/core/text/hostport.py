@@ -39,3 +39,13 @@ def with_port(text: str, default_port: int) -> str:
 def host_of(address: str) -> str:
     """Return the host of HOST:PORT, or an empty string for an empty address."""
     return address.rpartition(":")[0].strip("[]")
+
+
+def listener_for(listen: str, advertised: str) -> str:
+    """Return the HOST:PORT to bind, where 0.0.0.0 stands for all addresses of the advertised IP version.
+
+    >>> listener_for("0.0.0.0:7946", "2001:db8::1"), listener_for("0.0.0.0:7946", "192.0.2.1")
+    ('[::]:7946', '0.0.0.0:7946')
+    """
+    is_wildcard = listen.startswith("0.0.0.0:")
+    return join("::", split(listen, 0)[1]) if is_wildcard and ":" in advertised else listen

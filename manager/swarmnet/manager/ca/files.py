@@ -16,6 +16,7 @@ from cryptography.exceptions import InvalidTag
 from swarmnet.core.identity.certificates import parse_certificates
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.daemon.directories import set_format
+from swarmnet.host.node import address_choice
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.system.files import replace_file, sync_folder
@@ -29,7 +30,17 @@ _SPARE_KEY: Final = "node-key"
 _ERASING: Final = "erasing"
 _ENTERING: Final = "entering"
 _SWARM_FILES: Final = frozenset(
-    ("certificates", "kek", "raft", "role-change.json", _NODE_ID, _SPARE_KEY, _ERASING, _ENTERING)
+    (
+        "certificates",
+        "kek",
+        "raft",
+        "role-change.json",
+        _NODE_ID,
+        _SPARE_KEY,
+        _ERASING,
+        _ENTERING,
+        address_choice.FILE,
+    )
 )
 """The only names that are ever erased. An operator may keep a backup or an old directory next to them."""
 

@@ -39,7 +39,7 @@ class Operations(Protocol):
 
     async def unlock(self, unlock_key: SecretBytes) -> None: ...
 
-    def prepare_take_over(self) -> local_pb2.PrepareTakeOverResponse: ...
+    async def prepare_take_over(self) -> local_pb2.PrepareTakeOverResponse: ...
 
     async def take_over(self, request: local_pb2.TakeOverRequest) -> None: ...
 
@@ -89,7 +89,7 @@ class LocalService(local_pb2_grpc.LocalServicer):
     async def PrepareTakeOver(
         self, request: local_pb2.PrepareTakeOverRequest, context: object
     ) -> local_pb2.PrepareTakeOverResponse:
-        return self._daemon.prepare_take_over()
+        return await self._daemon.prepare_take_over()
 
     async def TakeOver(
         self, request: local_pb2.TakeOverRequest, context: object

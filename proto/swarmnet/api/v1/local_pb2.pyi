@@ -77,6 +77,7 @@ class LocalInfo(_message.Message):
     ESP_OFFLOAD_FIELD_NUMBER: _builtins.int
     CONDITIONS_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
+    LOCAL_ADDRESS_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     VERSION_HELD_BY_FIELD_NUMBER: _builtins.int
     role: _types_pb2.Role.ValueType
@@ -105,6 +106,8 @@ class LocalInfo(_message.Message):
     """
     data_path_port: _builtins.int
     """worker: as in Cluster"""
+    local_address: _builtins.str
+    """manager: the host:port at which its own host reaches its API"""
     cluster_version: _builtins.int
     """as in Cluster; 0 while this daemon does not know it"""
     @_builtins.property
@@ -144,12 +147,13 @@ class LocalInfo(_message.Message):
         esp_offload: _builtins.str = ...,
         conditions: _abc.Iterable[_types_pb2.NodeCondition] | None = ...,
         data_path_port: _builtins.int = ...,
+        local_address: _builtins.str = ...,
         cluster_version: _builtins.int = ...,
         version_held_by: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "data_path_port", b"data_path_port", "error", b"error", "esp_offload", b"esp_offload", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "data_path_port", b"data_path_port", "error", b"error", "esp_offload", b"esp_offload", "local_address", b"local_address", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -363,7 +367,10 @@ class JoinRequest(_message.Message):
 
     TOKEN_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
+    KEEP_ADDRESS_FIELD_NUMBER: _builtins.int
     token: _builtins.str
+    keep_address: _builtins.bool
+    """Keeps the address in LocalInfo. Otherwise a daemon without --advertise-addr takes the one that reaches the manager."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """host:port of managers' bootstrap ports; 2378 if no port"""
@@ -373,10 +380,11 @@ class JoinRequest(_message.Message):
         *,
         token: _builtins.str = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
+        keep_address: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "keep_address", b"keep_address", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

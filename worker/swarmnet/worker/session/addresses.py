@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from swarmnet.api.v1.dispatcher_pb2 import ManagerAddress
+from swarmnet.api.v1.local_pb2 import LocalInfo
 from swarmnet.core.errors import Internal
+from swarmnet.core.text import hostport
 from swarmnet.host.system.files import replace_file
 
 _FILE: Final = "managers.json"
@@ -31,6 +33,7 @@ class KnownManagers:
         self._rng = rng
         self._known: dict[str, str] = {}
         self._earlier: tuple[str, ...] = ()
+        self._local = LocalInfo()
 
     @property
     def record(self) -> Mapping[str, str]:
@@ -84,9 +87,22 @@ class KnownManagers:
         current = frozenset(self._known.values())
         self._earlier = tuple(each for each in unique if each and each not in current)[:MAX_EARLIER]
 
+    def set_local(self, manager: LocalInfo) -> None:
+        """Record the status of this host's manager daemon, which may belong to another swarm or to none."""
+        self._local = manager
+
+    def _routes_to(self, node_id: str) -> list[str]:
+        """Return a manager's addresses. This host's is tried first at one that needs no network."""
+        address, own = self._known[node_id], self._local
+        if own.local_address in ("", address):
+            return [address]
+        advertised = hostport.join(own.advertised, hostport.split(own.local_address, 0)[1])
+        is_local = address == advertised if node_id.startswith(_UNKNOWN) else node_id == own.node_id
+        return [own.local_address, address] if is_local else [address]
+
     def node_id_at(self, address: str) -> str:
         """Return the id of the manager at an address, or an empty string if it is unknown."""
-        found = (node_id for node_id, each in self._known.items() if each == address)
+        found = (node_id for node_id in self._known if address in self._routes_to(node_id))
         return next((each for each in found if not each.startswith(_UNKNOWN)), "")
 
     def save(self) -> None:
@@ -106,7 +122,10 @@ class KnownManagers:
 
         The random order spreads workers over the managers.
         """
-        known = [ManagerAddress(node_id=node_id, address=each) for node_id, each in self._known.items()]
-        self._rng.shuffle(known)
-        known.sort(key=lambda each: each.address == last)
+        node_ids = list(self._known)
+        self._rng.shuffle(node_ids)
+        node_ids.sort(key=lambda each: last in self._routes_to(each))
+        known = [
+            ManagerAddress(node_id=id_, address=each) for id_ in node_ids for each in self._routes_to(id_)
+        ]
         return known + [ManagerAddress(address=each) for each in self._earlier]

@@ -138,6 +138,7 @@ class Promotion:
                 )
             except SwarmnetError:
                 return Readiness(ready=False, reason="the swarmnet-manager on its host does not answer")
+        self._managers.set_local(info)
         if info.state != "inactive":
             return Readiness(
                 ready=False, reason=f"the swarmnet-manager on its host is {info.state} in a swarm"
