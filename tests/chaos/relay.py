@@ -18,7 +18,7 @@ from typing import Final
 
 from tests.chaos.commands import run
 
-from swarmnet.cli.lab.hosts import UNDERLAY
+from swarmnet.cli.lab.layouts import UNDERLAY
 
 _ETH_P_ALL: Final = 0x0003
 _SOL_PACKET: Final = 263

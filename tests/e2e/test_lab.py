@@ -11,6 +11,16 @@ import pytest
 from tests.e2e.labs import SWARMNET, eventually, running
 
 BARE = ("--managers", "0", "--workers", "0", "--host", "alice", "--host", "bob")
+_ALICE = """
+ping() { ip netns exec alice ping -c 1 -w $wait "$@"; }
+send() {
+    ip netns exec alice timeout $wait python -Sc "from socket import *
+errors = socket(AF_INET, SOCK_RAW, IPPROTO_ICMP)
+socket(AF_INET, SOCK_RAW, $1).sendto(bytes(32), ('bob', 0))
+errors.recv(100)"
+}
+"""
+"""Shell functions that act on alice. `send PROTOCOL` succeeds if bob answers "protocol unreachable"."""
 
 
 def lab_run(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -37,6 +47,29 @@ def test_a_disconnected_host_answers_nothing_until_it_is_connected(tmp_path: Pat
     script = f"{ping} && swarmnet lab disconnect bob && ! {ping} && swarmnet lab connect bob && {ping}"
     ran = lab_run(tmp_path, *BARE, "--", "sh", "-c", script)
     assert ran.returncode == 0, ran.stderr
+
+
+@pytest.mark.parametrize(
+    ("layout", "works", "fails"),
+    [
+        ("no-esp", "ping bob && send 253", "send 50"),
+        ("two-interfaces", "ping 203.0.113.32 && swarmnet lab disconnect bob", "ping 203.0.113.32"),
+        ("nat", "ping bob && send 253", "ping 192.168.32.2"),
+        ("mixed-mtu", "ping -s 1372 bob", "ping -s 1472 bob"),
+        ("ipv6", "ping -6 bob", "ip -n bob -4 address show eth0 | grep inet"),
+    ],
+    ids=lambda value: value.split()[0],
+)
+def test_layout_restricts_the_underlay(tmp_path: Path, layout: str, works: str, fails: str) -> None:
+    script = f"{_ALICE}\nwait=60; {works} && wait=1 && ! {fails}"
+    ran = lab_run(tmp_path, *BARE, "--layout", layout, "--", "sh", "-c", script)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+def test_layout_refuses_a_profile_with_its_own_default_route(tmp_path: Path) -> None:
+    ran = lab_run(tmp_path, *BARE, "--layout", "nat", "--like", "bob=docker", "--", "true")
+    assert ran.returncode != 0
+    assert "cannot use --like docker with --layout nat" in ran.stderr
 
 
 def test_every_host_has_directories_of_its_own(tmp_path: Path) -> None:

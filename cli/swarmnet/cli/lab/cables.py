@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import subprocess
 
-from swarmnet.cli.lab.hosts import UNDERLAY
+from swarmnet.cli.lab import layouts
 from swarmnet.cli.lab.instance import Lab
 
 
 def disconnect(lab: Lab, host: str) -> None:
-    _switch(lab, host, "nomaster")
+    for port in layouts.ports(lab.layout, lab.host(host).name).values():
+        _switch(lab, port, "nomaster")
 
 
 def connect(lab: Lab, host: str) -> None:
-    _switch(lab, host, "master", UNDERLAY)
+    for bridge, port in layouts.ports(lab.layout, lab.host(host).name).items():
+        _switch(lab, port, "master", bridge)
 
 
-def _switch(lab: Lab, host: str, *port: str) -> None:
+def _switch(lab: Lab, port: str, *settings: str) -> None:
     """Run `ip link set` on a host's bridge port, in the lab's root network namespace."""
     first = "" if lab.is_inside() else (lab.folder / "root.pid").read_text().strip()
     there = ["nsenter", f"--net=/proc/{first}/ns/net"] if first else []
-    subprocess.run([*there, "ip", "link", "set", lab.host(host).name, *port], check=True)
+    subprocess.run([*there, "ip", "link", "set", "dev", port, *settings], check=True)

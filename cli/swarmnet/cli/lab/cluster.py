@@ -18,6 +18,8 @@ from swarmnet.cli.output.printing import pluralize
 from swarmnet.core import status
 from swarmnet.core.errors import DeadlineExceeded, Unavailable
 from swarmnet.core.grpc_channels import DIRECT
+from swarmnet.core.limits import BOOTSTRAP_PORT
+from swarmnet.core.text import hostport
 
 if TYPE_CHECKING:
     from swarmnet.api.v1.local_pb2_grpc import LocalAsyncStub
@@ -50,10 +52,11 @@ async def _form(lab: Lab, report: Callable[[str], None], *, join: bool, both: bo
         return
     await init(lab, managers[0])
     tokens = await join_tokens(lab, managers[0])
+    address = hostport.join(managers[0].address, BOOTSTRAP_PORT)  # the private one, if it has two
     for host in managers[1:]:
-        await join_host(lab, host, tokens.manager, tokens.manager_address)
+        await join_host(lab, host, tokens.manager, address)
     turn = asyncio.Semaphore(_MAX_CONCURRENT_JOINS)
-    await asyncio.gather(*(_join_in_turn(turn, lab, host, tokens) for host in workers))
+    await asyncio.gather(*(_join_in_turn(turn, lab, host, tokens.worker, address) for host in workers))
     await wait_until_ready(lab, managers[0], len(managers) + len(workers))
     on_a_host = f"`swarmnet lab exec {managers[0].name} -- COMMAND`"
     report(f"swarm ready after {_since(started)}; run a command on a host with {on_a_host}")
@@ -112,11 +115,9 @@ async def join_tokens(lab: Lab, host: Host) -> control_pb2.GetJoinTokensResponse
         return await _poll(attempt, f"{host.name} returned no join tokens", f"see {lab.logs / host.name}.log")
 
 
-async def _join_in_turn(
-    limit: asyncio.Semaphore, lab: Lab, host: Host, tokens: control_pb2.GetJoinTokensResponse
-) -> None:
+async def _join_in_turn(limit: asyncio.Semaphore, lab: Lab, host: Host, token: str, address: str) -> None:
     async with limit:
-        await join_host(lab, host, tokens.worker, tokens.manager_address)
+        await join_host(lab, host, token, address)
 
 
 async def wait_until_ready(lab: Lab, host: Host, count: int) -> None:

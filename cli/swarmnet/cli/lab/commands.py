@@ -6,13 +6,13 @@ import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast, get_args
 
 import click
 
 from swarmnet.cli.lab import cables, runner, uml
 from swarmnet.cli.lab import kernel as kernels
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.cli.lab.instance import Lab, Layout
 from swarmnet.cli.lab.profiles import PROFILES
 from swarmnet.cli.parsing.arguments import without_dashes
 from swarmnet.cli.parsing.groups import CommandGroup
@@ -35,6 +35,8 @@ _LAB_OPTIONS: Final = (
                  help="Start both daemons on every host, so that nodes can be promoted and demoted."),
     click.option("--like", "likes", multiple=True, metavar="[HOST=]SYSTEM",
                  help=f"Emulate other software on all hosts, or on HOST: {', '.join(PROFILES)}."),
+    click.option("--layout", type=click.Choice(get_args(Layout)), default="flat", show_default=True,
+                 metavar="LAYOUT", help=f"Network between the hosts: {', '.join(get_args(Layout))}."),
     click.option("--logs", type=click.Path(file_okay=False, path_type=Path), metavar="DIR",
                  help="Keep the daemons' logs here (default: a new directory, kept if the command fails)."),
 )  # fmt: skip
@@ -65,6 +67,7 @@ def run(command: tuple[str, ...], **options: Any) -> None:
 
     COMMAND reaches the swarm through SWARMNET_HOST. It runs on the underlay bridge, at 10.133.0.1/24.
     Managers have addresses from .11, workers from .21 and other hosts from .31.
+    With --layout ipv6, the addresses are fd00:133::1, ::11 and so on.
 
     \b
     Example:
@@ -159,6 +162,7 @@ def _run(
     no_join: bool,
     both: bool,
     likes: tuple[str, ...],
+    layout: Layout,
     logs: Path | None,
 ) -> int:
     def report(text: str) -> None:
@@ -168,7 +172,7 @@ def _run(
 
     def start(folder: Path) -> int:
         config = runner.LabConfig(
-            managers, workers, hosts, join=not no_join, both=both, logs=folder, likes=likes
+            managers, workers, hosts, join=not no_join, both=both, logs=folder, likes=likes, layout=layout
         )
         if chosen == "host":
             return runner.run(config, command, report)
@@ -185,4 +189,4 @@ def _uml_command(config: runner.LabConfig) -> list[str]:
     argv += [] if config.join else ["--no-join"]
     argv += ["--both"] if config.both else []
     argv += [part for each in config.likes for part in ("--like", each)]
-    return [*argv, "--logs", str(config.logs)]
+    return [*argv, "--layout", config.layout, "--logs", str(config.logs)]

@@ -1,6 +1,6 @@
 """Lab hosts: each is a set of network, mount and UTS namespaces held open by an idle process.
 
-underlay 10.133.0.1/24 (a bridge in the lab's root network namespace)
+underlay 10.133.0.1/24 (a bridge in the lab's root network namespace; see layouts.py)
   ├── m1 .11   m2 .12 …      managers
   ├── w1 .21   w2 .22 …      workers
   └── .31 …                  bare hosts, such as an attacker or a host that joins later
@@ -11,17 +11,14 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
-from swarmnet.cli.lab import cgroups, linux
-from swarmnet.cli.lab.instance import HOSTS, RUN_DIR, STATE_DIR, Host, Kind
+from swarmnet.cli.lab import cgroups, layouts, linux
+from swarmnet.cli.lab.instance import HOSTS, RUN_DIR, STATE_DIR, Host, Kind, Layout
 from swarmnet.core.errors import InvalidArgument
 
-UNDERLAY: Final = "underlay"
-_PREFIX: Final = "10.133.0."
 _FIRST: Final[dict[Kind, int]] = {"manager": 11, "worker": 21, "bare": 31}
 MAX_OF_A_KIND: Final = 10
 MAX_BARE: Final = 200
@@ -35,7 +32,7 @@ class HostPlan(NamedTuple):
     address: str
 
 
-def plan(managers: int, workers: int, bare: Sequence[str]) -> tuple[HostPlan, ...]:
+def plan(managers: int, workers: int, bare: Sequence[str], layout: Layout = "flat") -> tuple[HostPlan, ...]:
     """Assign names and addresses to a lab's hosts. Raise InvalidArgument for too many hosts or a bad name."""
     if not (0 <= managers <= MAX_OF_A_KIND and 0 <= workers <= MAX_OF_A_KIND and len(bare) <= MAX_BARE):
         raise InvalidArgument(f"a lab has at most {MAX_OF_A_KIND} managers and {MAX_OF_A_KIND} workers")
@@ -45,7 +42,7 @@ def plan(managers: int, workers: int, bare: Sequence[str]) -> tuple[HostPlan, ..
         ("bare", list(bare)),
     ]
     hosts = tuple(
-        HostPlan(name, kind, f"{_PREFIX}{_FIRST[kind] + position}")
+        HostPlan(name, kind, layouts.address(layout, _FIRST[kind] + position))
         for kind, names in named
         for position, name in enumerate(names)
     )
@@ -55,20 +52,20 @@ def plan(managers: int, workers: int, bare: Sequence[str]) -> tuple[HostPlan, ..
 
 def _check_names(names: Sequence[str]) -> None:
     for name in names:
-        if not name.isalnum() or len(name) > 12 or name == UNDERLAY or names.count(name) > 1:
+        if not name.isalnum() or len(name) > 12 or name == layouts.UNDERLAY or names.count(name) > 1:
             raise InvalidArgument(
                 f"invalid or duplicate host name {name!r}",
                 hint="Use 1 to 12 letters and digits. m1… and w1… are reserved for managers and workers.",
             )
 
 
-def make(sites: Sequence[HostPlan], folder: Path) -> tuple[Host, ...]:
+def make(sites: Sequence[HostPlan], folder: Path, layout: Layout) -> tuple[Host, ...]:
     """Create the hosts, connect them to the underlay, and return them once they are up."""
     names = "".join(f"{site.address} {site.name}\n" for site in sites)
     (folder / "etc-hosts").write_text(f"127.0.0.1 localhost\n{names}")
     linux.mount(folder / "etc-hosts", "/etc/hosts", flags=linux.MS_BIND)
     hosts = tuple(Host(*site, pid=_start_holder(site.name)) for site in sites)
-    _connect(hosts)
+    layouts.build(layout, hosts)
     return hosts
 
 
@@ -109,21 +106,3 @@ def _run_holder(name: str, folder: Path, status_fd: int) -> NoReturn:
     os.close(status_fd)
     while True:
         signal.pause()
-
-
-def _connect(hosts: Sequence[Host]) -> None:
-    _ip("", [
-        "link set lo up",
-        f"link add {UNDERLAY} type bridge mcast_snooping 0",
-        f"addr add {_PREFIX}1/24 dev {UNDERLAY}",
-        f"link set {UNDERLAY} up",
-        *(f"link add name {host.name} type veth peer name eth0 netns {host.pid}" for host in hosts),
-        *(f"link set dev {host.name} master {UNDERLAY} up" for host in hosts),
-    ])  # fmt: skip
-    for host in hosts:
-        _ip(host.name, ["link set lo up", f"addr add {host.address}/24 dev eth0", "link set eth0 up"])
-
-
-def _ip(namespace: str, lines: Sequence[str]) -> None:
-    where = ["-n", namespace] if namespace else []
-    subprocess.run(["ip", *where, "-batch", "-"], input="\n".join(lines), text=True, check=True)

@@ -32,10 +32,11 @@ SYSTEM_PATH: Final = ("/usr/sbin", "/usr/bin", "/sbin", "/bin")
 COMMAND_TIMEOUT_S: Final = 300.0
 """Default command timeout. It equals a test's time limit, so only a hung command reaches it."""
 
-_START: Final = 'setsid "$1" </dev/null >>"$2" 2>&1 & echo $! >"$3"'
+_START: Final = 'log=$1 pid=$2; shift 2; setsid "$@" </dev/null >>"$log" 2>&1 & echo $! >"$pid"'
 """Shell command that starts a daemon detached in its own session, and records its PID in the lab."""
 
 Kind = Literal["manager", "worker", "bare"]
+Layout = Literal["flat", "no-esp", "two-interfaces", "nat", "mixed-mtu", "ipv6"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +44,7 @@ class Host:
     name: str
     kind: Kind
     address: str
+    """The address at which the other hosts reach this one."""
     pid: int
     """The PID, inside the lab, of the process that holds the host's namespaces."""
 
@@ -54,6 +56,7 @@ class Lab:
     process_namespace: int
     """The inode of the lab's PID namespace."""
     hosts: tuple[Host, ...]
+    layout: Layout = "flat"
 
     @classmethod
     def load(cls, file: Path | str | None = None) -> Self:
@@ -66,7 +69,8 @@ class Lab:
             )
         fields = json.loads(Path(name).read_text())
         hosts = tuple(Host(**each) for each in fields["hosts"])
-        return cls(Path(fields["folder"]), Path(fields["logs"]), fields["process_namespace"], hosts)
+        layout = fields.get("layout", "flat")  # absent up to release 0.3.0
+        return cls(Path(fields["folder"]), Path(fields["logs"]), fields["process_namespace"], hosts, layout)
 
     @property
     def file(self) -> Path:
@@ -162,7 +166,10 @@ class Lab:
         """
         name = _daemon_name(host, kind)
         files = [str(self.logs / f"{name}.log"), str(self._pid_file(name))]
-        started = self.run(host.name, ["sh", "-c", _START, "sh", f"swarmnet-{kind or host.kind}", *files])
+        daemon = [f"swarmnet-{kind or host.kind}"]
+        if self.layout == "nat":
+            daemon += ["--advertise-addr", host.address]
+        started = self.run(host.name, ["sh", "-c", _START, "sh", *files, *daemon])
         if started.returncode:
             raise Unavailable(f"cannot start the daemon on {host.name}: {started.stderr.strip()}")
 

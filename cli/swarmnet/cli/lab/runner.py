@@ -25,8 +25,8 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
-from swarmnet.cli.lab import cgroups, hosts, linux, outside, profiles, scratch
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.cli.lab import cgroups, hosts, layouts, linux, outside, profiles, scratch
+from swarmnet.cli.lab.instance import Lab, Layout
 from swarmnet.core.errors import SwarmnetError
 
 
@@ -44,9 +44,10 @@ class LabConfig:
     """Directory for the daemons' logs."""
     likes: tuple[str, ...] = ()
     """The --like values, which select profiles from profiles.py."""
+    layout: Layout = "flat"
 
     def sites(self) -> tuple[hosts.HostPlan, ...]:
-        return hosts.plan(self.managers, self.workers, self.bare)
+        return hosts.plan(self.managers, self.workers, self.bare, self.layout)
 
     def profiles(self) -> dict[str, str]:
         return profiles.parse_profiles(self.likes, [site.name for site in self.sites()])
@@ -54,7 +55,7 @@ class LabConfig:
 
 def run(wanted: LabConfig, command: Sequence[str], report: Callable[[str], None]) -> int:
     """Start a lab, run `command` in it, and return its exit status."""
-    wanted.profiles()
+    layouts.check(wanted.layout, wanted.profiles().values())
     with scratch.folder("swarmnet-lab-") as folder, cgroups.lab_cgroups(folder.name):
         linux.unshare(linux.CLONE_NEWPID)
         pid = os.fork()
@@ -105,7 +106,7 @@ def _run_init(
     try:
         linux.die_with_parent()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        lab = _build(wanted.sites(), folder, wanted.logs)
+        lab = _build(wanted, folder)
         profiles.prepare(lab, wanted.profiles())
         for host in (*lab.of_kind("manager"), *lab.of_kind("worker")):
             lab.start_daemon(host)
@@ -121,14 +122,14 @@ def _run_init(
         os._exit(status)
 
 
-def _build(sites: Sequence[hosts.HostPlan], folder: Path, logs: Path) -> Lab:
+def _build(wanted: LabConfig, folder: Path) -> Lab:
     with open("/proc/self/ns/net", "rb") as machine:
         linux.unshare(linux.CLONE_NEWNS | linux.CLONE_NEWNET)
         _mount(folder.name)
         outside.mount_machine_namespace(machine.fileno())
     (folder / "pids").mkdir()
-    made = hosts.make(sites, folder)
-    lab = Lab(folder, logs, Path("/proc/self/ns/pid").stat().st_ino, made)
+    made = hosts.make(wanted.sites(), folder, wanted.layout)
+    lab = Lab(folder, wanted.logs, Path("/proc/self/ns/pid").stat().st_ino, made, wanted.layout)
     lab.save()
     return lab
 

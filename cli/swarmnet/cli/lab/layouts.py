@@ -1,0 +1,152 @@
+"""The network between a lab's hosts, in the layouts that clouds commonly have.
+
+    flat            one IPv4 bridge, without default routes
+    no-esp          the bridge silently drops IP protocol 50
+    two-interfaces  each host also has eth1 on a public bridge, with the default route
+    nat             each host has a private address, which its own router translates one to one
+    mixed-mtu       every second host has a smaller MTU
+    ipv6            the hosts have no IPv4 address
+
+In each, a host has a port of its own name on the bridge `underlay`, and answers there at `Host.address`.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from swarmnet.cli.doctor import programs
+from swarmnet.cli.lab.instance import Host, Layout
+from swarmnet.core.errors import InvalidArgument
+
+UNDERLAY: Final = "underlay"
+# Host names have no hyphen, so these cannot collide with a host's port.
+_PUBLIC: Final = "lab-public"
+_SINK: Final = "lab-sink"
+_PUBLIC_PREFIX: Final = "203.0.113."
+_SMALL_MTU_BYTES: Final = 1400
+_UNFIT_PROFILES: Final[Mapping[Layout, tuple[str, ...]]] = {
+    "two-interfaces": ("docker", "tailscale"),
+    "nat": ("docker", "tailscale"),
+    "ipv6": ("docker", "tailscale", "kubernetes", "ufw"),
+}
+"""The profiles that set a default route of their own, or have only IPv4 rules."""
+_TRANSLATE: Final = """
+echo 1 >/proc/sys/net/ipv4/ip_forward
+rules="*nat
+-A PREROUTING -i outside -d $1 -j DNAT --to-destination $2
+-A POSTROUTING -o outside -s $2 -j SNAT --to-source $1
+COMMIT"
+echo "$rules" | iptables-restore -w 2>/dev/null || echo "$rules" | iptables-legacy-restore -w
+"""
+"""Maps the public address $1 to the private address $2. user-mode-linux has NAT only in legacy iptables."""
+
+
+def address(layout: Layout, number: int) -> str:
+    """Return an address on the underlay. Number 1 is the bridge's own."""
+    return f"fd00:133::{number}" if layout == "ipv6" else f"10.133.0.{number}"
+
+
+def ports(layout: Layout, host: str) -> dict[str, str]:
+    """Return the host's port on each bridge."""
+    return {UNDERLAY: host} | ({_PUBLIC: f"{host}-1"} if layout == "two-interfaces" else {})
+
+
+def check(layout: Layout, profiles: Iterable[str]) -> None:
+    """Raise an error if the layout needs a missing program, or does not go with one of the profiles."""
+    for profile in profiles:
+        if profile in _UNFIT_PROFILES.get(layout, ()):
+            raise InvalidArgument(
+                f"cannot use --like {profile} with --layout {layout}: it needs the flat IPv4 addresses",
+                hint="Omit one of the two options.",
+            )
+    if layout == "nat":
+        programs.require("iptables")
+
+
+def build(layout: Layout, hosts: Sequence[Host]) -> None:
+    """Create the underlay in the current network namespace, and connect the hosts to it."""
+    gateway = address(layout, 1)
+    _ip("", "link set lo up", *_bridge(UNDERLAY, gateway))
+    if layout == "nat":
+        for host in hosts:
+            _connect_through_router(host)
+        return
+    _ip("", *(line for host in hosts for line in _cable(UNDERLAY, host.name, host.name, "eth0")))
+    for host in hosts:
+        _ip(host.name, "link set lo up", *_interface("eth0", host.address))
+    match layout:
+        case "no-esp":
+            _drop_esp(hosts)
+        case "two-interfaces":
+            _add_public_network(hosts)
+        case "mixed-mtu":
+            for host in hosts[1::2]:
+                _ip("", f"link set dev {host.name} mtu {_SMALL_MTU_BYTES}")
+                _ip(host.name, f"link set eth0 mtu {_SMALL_MTU_BYTES}")
+        case "ipv6":
+            for host in hosts:
+                _ip(host.name, f"route add default via {gateway}")
+
+
+def _drop_esp(hosts: Sequence[Host]) -> None:
+    """Redirect ESP to an empty bridge. Some kernels lack tc's drop action and nftables for bridges."""
+    _ip("", f"link add {_SINK} up type bridge")
+    rule = f"protocol ip u32 match ip protocol 50 0xff action mirred egress redirect dev {_SINK}"
+    for host in hosts:
+        _batch(["tc"], [f"qdisc add dev {host.name} ingress", f"filter add dev {host.name} ingress {rule}"])
+
+
+def _add_public_network(hosts: Sequence[Host]) -> None:
+    gateway = f"{_PUBLIC_PREFIX}1"
+    _ip("", *_bridge(_PUBLIC, gateway))
+    for host in hosts:
+        _ip("", *_cable(_PUBLIC, ports("two-interfaces", host.name)[_PUBLIC], host.name, "eth1"))
+        _ip(
+            host.name, *_interface("eth1", _PUBLIC_PREFIX + _number(host)), f"route add default via {gateway}"
+        )
+
+
+def _connect_through_router(host: Host) -> None:
+    router = f"{host.name}-router"
+    gateway, private = (f"192.168.{_number(host)}.{each}" for each in (1, 2))
+    _ip("", f"netns add {router}", *_cable(UNDERLAY, host.name, router, "outside"))
+    _ip(
+        router,
+        f"link add inside type veth peer name eth0 netns {host.pid}",
+        *_interface("outside", host.address),
+        *_interface("inside", gateway),
+    )
+    in_router = ["nsenter", f"--net=/run/netns/{router}"]
+    subprocess.run([*in_router, "sh", "-ec", _TRANSLATE, "sh", host.address, private], check=True)
+    _ip(host.name, "link set lo up", *_interface("eth0", private), f"route add default via {gateway}")
+
+
+def _number(host: Host) -> str:
+    return host.address.rpartition(".")[2]
+
+
+def _bridge(name: str, own: str) -> list[str]:
+    return [f"link add {name} type bridge mcast_snooping 0", *_interface(name, own)]
+
+
+def _cable(bridge: str, port: str, namespace: str, interface: str) -> list[str]:
+    return [
+        f"link add name {port} type veth peer name {interface} netns {namespace}",
+        f"link set dev {port} master {bridge} up",
+    ]
+
+
+def _interface(name: str, own: str) -> list[str]:
+    # Daemons start at once, and cannot bind an address during duplicate address detection.
+    prefix = f"{own}/64 nodad" if ":" in own else f"{own}/24"
+    return [f"addr add {prefix} dev {name}", f"link set dev {name} up"]
+
+
+def _ip(namespace: str, *lines: str) -> None:
+    _batch(["ip", "-n", namespace] if namespace else ["ip"], lines)
+
+
+def _batch(program: Sequence[str], lines: Sequence[str]) -> None:
+    subprocess.run([*program, "-batch", "-"], input="\n".join(lines), text=True, check=True)
