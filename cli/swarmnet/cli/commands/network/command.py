@@ -33,9 +33,10 @@ from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import parse_pairs
 from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
 from swarmnet.cli.parsing.groups import CommandGroup
-from swarmnet.core.errors import NotFound, SwarmnetError
+from swarmnet.core.errors import FailedPrecondition, NotFound, SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH, STACK_LABEL
-from swarmnet.core.limits import NETWORK_REMOVAL_S
+from swarmnet.core.limits import MAX_TASK_MTU, NETWORK_REMOVAL_S
+from swarmnet.core.network.host_routes import reported_routes
 from swarmnet.core.network.ipam import check_families, check_scope, match_options
 from swarmnet.core.network.policy import Mode, attached_rules, mode_of, parse_rule, to_label
 from swarmnet.core.text.hostport import host_of
@@ -152,7 +153,7 @@ def create(
         with suppress(SwarmnetError):  # the network was created anyway
             _warn_about_plain_policy(session.manager.GetNetwork(control_pb2.GetRequest(ref=network_id)))
     if request.subnets:
-        _warn_about_overlap(session, request.subnets)
+        _warn_about_overlap(session, request.subnets, internal=internal)
 
 
 @network.command()
@@ -176,24 +177,43 @@ def create(
     metavar="SOURCE[:PORTS]",
     help="Remove such a rule, or all rules of a source.",
 )
+@click.option(
+    "--mtu",
+    type=click.IntRange(0, MAX_TASK_MTU),
+    metavar="BYTES",
+    help="Set the tasks' MTU; 0 follows the narrowest path.",
+)
 @click.pass_obj
 def update(
-    session: Session, ref: str, policy: str | None, added: tuple[str, ...], removed: tuple[str, ...]
+    session: Session,
+    *,
+    ref: str,
+    mtu: int | None,
+    policy: str | None,
+    added: tuple[str, ...],
+    removed: tuple[str, ...],
 ) -> None:
-    """Change a network's policy, without restarting tasks.
+    """Change a network's policy or MTU, without restarting tasks.
 
     \b
     Example:
       swarmnet network update --policy learn back
     """
-    request = control_pb2.UpdateNetworkRequest(ref=ref, policy=policy or "")
+    request = control_pb2.UpdateNetworkRequest(ref=ref, policy=policy or "", mtu=mtu)
     if added or removed:
         found = session.manager.GetNetwork(control_pb2.GetRequest(ref=ref))
         request.version, request.allow_from = found.meta.version, _changed_rules(found, added, removed)
-    elif not policy:
-        raise click.UsageError("Give --policy, --allow-from-add or --allow-from-rm.")
+    elif not policy and mtu is None:
+        raise click.UsageError("Give --mtu, --policy, --allow-from-add or --allow-from-rm.")
     updated = session.manager.UpdateNetwork(request)
+    if mtu is not None and updated.mtu != mtu:  # 0.3.0 ignores the field
+        raise FailedPrecondition(
+            f"network {updated.name} was updated except for its MTU, which this manager cannot change",
+            hint="Upgrade every node to 0.4.0 or later.",
+        )
     echo(ref)
+    if 0 < updated.path_mtu < updated.mtu:
+        echo(f"Warning: the paths of network {updated.name} carry only {updated.path_mtu} bytes.", err=True)
     _warn_about_plain_policy(updated)
 
 
@@ -220,8 +240,8 @@ def _warn_about_plain_policy(network: types.Network) -> None:
         )
 
 
-def _warn_about_overlap(session: Session, subnets: Iterable[str]) -> None:
-    """Warn about nodes whose addresses are in the subnets, because tasks on the network cannot reach them."""
+def _warn_about_overlap(session: Session, subnets: Iterable[str], *, internal: bool) -> None:
+    """Warn about the nodes' addresses and routes that the subnets hide from the network's tasks."""
     try:
         nodes = [each.node for each in session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes]
     except SwarmnetError:  # the network was created anyway
@@ -235,6 +255,14 @@ def _warn_about_overlap(session: Session, subnets: Iterable[str]) -> None:
                 "them.",
                 err=True,
             )
+        elif not internal:
+            routes = ((e.hostname, route) for e in nodes for route in reported_routes(e.capabilities.routes))
+            if hidden := sorted({f"{host} ({route})" for host, route in routes if subnet.overlaps(route)}):
+                echo(
+                    f"Warning: {subnet} overlaps routes of {shorten(', '.join(hidden))}; tasks on this "
+                    "network cannot reach outside hosts in the overlap.",
+                    err=True,
+                )
 
 
 def _addresses(node: types.Node) -> Iterator[IPv4Address | IPv6Address]:

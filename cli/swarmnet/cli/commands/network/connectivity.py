@@ -122,10 +122,7 @@ def verdict(reach: health_pb2.Reach) -> str:
     if reach.denied_by_policy:
         return _DENIED
     if not reach.answered:
-        return "no answer: run `swarmnet doctor` on both hosts"
+        return "no answer: run `swarmnet status` to find a blocked port"
     if not reach.whole:
-        return (
-            f"packets of {reach.mtu} bytes are lost: see the path MTU in `swarmnet events --filter "
-            "event=path`"
-        )
+        return f"packets of {reach.mtu} bytes are lost: run `swarmnet status` to see the path MTU"
     return _OK

@@ -24,6 +24,7 @@ def document(network: types.Network) -> Mapping[str, Any]:
         "VNI": network.vni,
         "Port": network.port,
         "Index": network.index,
+        "PathMTU": network.path_mtu,
         "Internal": network.internal,
         "Ingress": network.ingress,
         "Attachable": network.attachable,
