@@ -71,6 +71,9 @@ class Kernel:
     async def run_in_sandbox(self, sandbox_id: str, work: object) -> bool:
         return sandbox_id in self.with_clients
 
+    def network_namespace(self, network_id: str) -> Path:
+        return Path("/nonexistent", network_id)
+
     def sandbox_namespace(self, task_id: str) -> Path:
         return Path("/run/netns", task_id)
 

@@ -61,6 +61,7 @@ def split_assignment(
     mesh_services = [id_ for id_, ports in ingress_ports.items() if not ports]
     mesh_services += (each.task.service_id for each in assignment.tasks if each.task.spec.mesh)
     keys, key_errors = parse_scopes(assignment.keys)
+    probes = assignment.cluster_version >= Feature.PATH_PROBES.since
     network = NetworkAssignment(
         assignment.node_id,
         assignment.node_index,
@@ -76,6 +77,8 @@ def split_assignment(
         mesh_marks=frozenset(map(service_mark, mesh_services)),
         epoch_pair_keys=assignment.cluster_version >= Feature.EPOCH_PAIR_KEYS.since,
         rollback=assignment.put_back,
+        probed=frozenset(peer.node_id for each in networks.values() if probes for peer in each.peers),
+        down=frozenset(peer.node_id for each in assignment.networks for peer in each.peers if peer.down),
         vxlan_port=assignment.data_path_port or PLAIN_VXLAN_PORT,
     )
     tasks = TaskAssignment(

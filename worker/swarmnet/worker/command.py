@@ -90,9 +90,9 @@ def parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--data-path-encap",
-        choices=("none", "udp"),
-        default="none",
-        help="udp: send ESP in UDP port 4500, if IP protocol 50 is blocked",
+        choices=("auto", "none", "udp"),
+        default="auto",
+        help="send ESP in UDP port 4500: where IP protocol 50 is blocked (auto), never (none) or always (udp)",
     )
     parser.add_argument(
         "--no-esp-offload",
@@ -207,6 +207,7 @@ def config_of(arguments: argparse.Namespace) -> Config:
         run_dir=arguments.run_dir.absolute(),
         **chosen._asdict(),
         data_path_udp=arguments.data_path_encap == "udp",
+        esp_fallback=arguments.data_path_encap == "auto",
         egress_subnets=parse_subnets(arguments.egress_subnet),
         metrics=parse_loopback_address(arguments.metrics_addr, WORKER_METRICS_PORT),
         gossip_listen=hostport.join(host, port),

@@ -50,6 +50,7 @@ class Config:
     """
     network_only: bool = False
     esp_offload: bool = True
+    esp_fallback: bool = True
     interface: str = ""
     """The only interface whose addresses may replace the detected one; empty for any."""
     interface_named: bool = False
@@ -84,6 +85,11 @@ class Config:
     def endpoints(self) -> Path:
         """The file that keeps other nodes' endpoints across worker restarts."""
         return self.run_dir / "endpoints.json"
+
+    @property
+    def paths(self) -> Path:
+        """The file that keeps the results of path probes across worker restarts."""
+        return self.run_dir / "paths.json"
 
     @property
     def containers(self) -> Path:

@@ -19,7 +19,6 @@ from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import UNKNOWN
 from swarmnet.core.network import policy
-from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.generic_resources import parse_owned
@@ -142,7 +141,7 @@ class Membership:
         self.conditions = runtime.conditions
         self._reachability = Reachability(datapath)
         self._ports = PortWatch(datapath, self.executor.statuses, self._agent.wake)
-        datapath.on_applied = self._on_applied
+        datapath.on_applied = self._reachability.update
         self._promotion = Promotion(
             config.manager_socket,
             managers,
@@ -235,7 +234,7 @@ class Membership:
         await self._runtime.close()
         records.erase(self._config.containers)
         epoch_pair_keys.erase(self._config.epoch_pair_keys)
-        for file in (self._config.endpoints, self._config.names):
+        for file in (self._config.endpoints, self._config.names, self._config.paths):
             file.unlink(missing_ok=True)
         if not comes_back:
             self._config.retired_epochs.unlink(missing_ok=True)
@@ -282,10 +281,6 @@ class Membership:
         self._gossip.restart()
         await self._agent.replace_keys()
         self.session.renew()
-
-    def _on_applied(self, desired: Desired) -> None:
-        self._runtime.paths.update(desired)
-        self._reachability.update(desired)
 
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
         keys.ledger = self._datapath.ledger_number

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any, Protocol
 
 import structlog
@@ -13,6 +14,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.text import hostport
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.agent import Agent, ExternalContainers
 from swarmnet.worker.conditions import Conditions
@@ -24,8 +26,8 @@ from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.esp_watch import EspWatch
 from swarmnet.worker.network.firewall import firewall_watch
-from swarmnet.worker.network.overlay.pathmtu import measure_path_mtu
-from swarmnet.worker.network.path_monitor import PathMtuMonitor
+from swarmnet.worker.network.paths.prober import Prober
+from swarmnet.worker.network.paths.sockets import ProbeSockets
 from swarmnet.worker.network.reconciler import Discovery, Kernel, NetworkReconciler
 from swarmnet.worker.network.underlay_watch import UnderlayWatch
 from swarmnet.worker.orchestrator.attachments import Ask, Attachments
@@ -45,6 +47,7 @@ class Datapath(Kernel, node_queries.Kernel, Protocol):
 
     @property
     def offload(self) -> str: ...
+    def network_namespace(self, network_id: str) -> Path: ...
     async def can_enforce_policy(self) -> bool: ...
     async def policy_counters(self) -> dict[str, dict[str, int]]: ...
     async def start(self) -> Capability: ...
@@ -87,6 +90,16 @@ class Runtime:
         self.underlay = UnderlayWatch(
             config.data_path, partial(self.conditions.set, "underlay"), self._changed
         )
+        self.paths = Prober(
+            ProbeSockets(datapath.network_namespace),
+            datapath.underlay_mtu,
+            config.paths,
+            may_fall_back=config.esp_fallback,
+            gossip_port=0 if config.cluster_store else hostport.split(config.gossip_advertise, 0)[1],
+            wake=self._changed,
+            report=partial(self.conditions.set, "paths"),
+            notify=notify,
+        )
         self.network = NetworkReconciler(
             config.data_path,
             datapath,
@@ -99,13 +112,12 @@ class Runtime:
             serve_dns=self._serve_dns,
             notify=notify,
             on_key_dropped=sweep,
+            prober=self.paths,
             check_fit=self.underlay.check,
         )
         self.agent = Agent(self.network, TaskReconciler(executors, sweep), self._report, external)
         self.esp = EspWatch(datapath.start, self._changed)
-        self.paths = PathMtuMonitor(datapath, measure_path_mtu, notify)
         datapath.on_soft_limit, datapath.on_flush = self.agent.wake, self.agent.repair
-        datapath.on_applied = self.paths.update
         self._jobs: list[asyncio.Task[None]] = []
 
     async def adopt(self) -> None:

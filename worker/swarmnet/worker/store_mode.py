@@ -301,6 +301,7 @@ def _host_record(config: Config) -> shared.SharedHost:
         hostname=config.hostname,
         data_path_address=config.data_path_advertise,
         data_path_udp=config.data_path_udp,
+        path_probes=True,
     )
 
 

@@ -391,6 +391,7 @@ def _peer(node: types.Node) -> dispatcher.NetworkPeer:
         data_path_address=node.data_path_address,
         data_path_udp=node.data_path_udp,
         pair_key=node.pair_key,
+        down=node.state == types.NODE_STATE_DOWN,
     )
 
 
@@ -398,7 +399,8 @@ def _as_peer(node: types.Node | None) -> tuple[object, ...] | None:
     """Return the node's fields that are sent to its network peers, or None if it may hold no network keys."""
     if node is None or not may_hold_networks(node):
         return None
-    return node.index, node.data_path_address, node.data_path_udp, node.pair_key
+    down = node.state == types.NODE_STATE_DOWN
+    return node.index, node.data_path_address, node.data_path_udp, node.pair_key, down
 
 
 def _common(cluster: types.Cluster | None) -> _Common:

@@ -1196,12 +1196,15 @@ class NetworkPeer(_message.Message):
     DATA_PATH_UDP_FIELD_NUMBER: _builtins.int
     PAIR_KEY_FIELD_NUMBER: _builtins.int
     SERVICE_MARKS_FIELD_NUMBER: _builtins.int
+    DOWN_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
     data_path_address: _builtins.str
     data_path_udp: _builtins.bool
     pair_key: _builtins.bytes
     """X25519 public key; empty from a 0.1.0 worker"""
+    down: _builtins.bool
+    """its worker is down, so it sends no path probes; since 0.4.0"""
     @_builtins.property
     def service_marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """On a network with a policy: the service marks (core/ids.py) of the endpoints that the node has there now.
@@ -1217,10 +1220,11 @@ class NetworkPeer(_message.Message):
         data_path_udp: _builtins.bool = ...,
         pair_key: _builtins.bytes = ...,
         service_marks: _abc.Iterable[_builtins.str] | None = ...,
+        down: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key", "service_marks", b"service_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "down", b"down", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key", "service_marks", b"service_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -79,6 +79,7 @@ class SharedHost(_message.Message):
     HOSTNAME_FIELD_NUMBER: _builtins.int
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
     DATA_PATH_UDP_FIELD_NUMBER: _builtins.int
+    PATH_PROBES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     index: _builtins.int
     hostname: _builtins.str
@@ -86,6 +87,8 @@ class SharedHost(_message.Message):
     """source of its VXLAN and ESP packets"""
     data_path_udp: _builtins.bool
     """ESP in UDP, both ways"""
+    path_probes: _builtins.bool
+    """it sends path probes; since 0.4.0"""
     def __init__(
         self,
         *,
@@ -94,10 +97,11 @@ class SharedHost(_message.Message):
         hostname: _builtins.str = ...,
         data_path_address: _builtins.str = ...,
         data_path_udp: _builtins.bool = ...,
+        path_probes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "hostname", b"hostname", "id", b"id", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "hostname", b"hostname", "id", b"id", "index", b"index", "path_probes", b"path_probes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

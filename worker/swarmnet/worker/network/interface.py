@@ -108,6 +108,10 @@ class NetworkAssignment:
     """True if the cluster version allows a separate pair key for each epoch."""
     rollback: int = 0
     """If not 0, the host was restored from a snapshot unless its key ledger has reached this number."""
+    probed: frozenset[str] = frozenset()
+    """The ids of the peers whose release sends path probes."""
+    down: frozenset[str] = frozenset()
+    """The ids of the peers that the managers have declared down."""
     vxlan_port: int = PLAIN_VXLAN_PORT
     """The UDP port of unencrypted networks, including those that this node is not on."""
 

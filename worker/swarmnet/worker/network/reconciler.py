@@ -45,6 +45,7 @@ from swarmnet.worker.network.keys.epoch_pair_keys import EpochPairKeys
 from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
 from swarmnet.worker.network.keys.scopes import key_report
 from swarmnet.worker.network.nat.clients import has_had_clients
+from swarmnet.worker.network.paths.prober import Prober
 
 log = structlog.get_logger()
 
@@ -192,6 +193,7 @@ class NetworkReconciler:
         notify: Callable[[Iterable[NodeNotice]], None] = lambda _: None,
         on_key_dropped: Callable[[], None] = lambda: None,
         check_fit: Callable[[Desired, Mapping[str, Network]], None] = lambda *_: None,
+        prober: Prober | None = None,
     ) -> None:
         self._address, self._encap, self._pair_key = address, encap, pair_key
         self._kernel = kernel
@@ -199,6 +201,7 @@ class NetworkReconciler:
         self._announcer = _Announcer(discovery)
         self._moved: tuple[str, Discovery] | None = None
         self._serve_dns = serve_dns
+        self._prober = prober
         self._on_key_dropped = on_key_dropped
         self._check_fit = check_fit
         self._retired = RetiredEpochs(retired_file)
@@ -250,7 +253,11 @@ class NetworkReconciler:
             self._pair_key,
             vxlan_port=assignment.vxlan_port,
         )
+        if self._prober is not None:
+            desired = self._prober.adjust(desired, assignment.probed, assignment.down)
         report, error = await self._programmer.apply(desired, assignment, sandboxes, now)
+        if self._prober is not None:
+            self._prober.applied(desired, report, self._announcer.discovery.members)
         self._check_fit(desired, {id_: each.network for id_, each in assignment.networks.items()})
         connected = [each for each in sandboxes if each.id not in report.sandboxes]
         self._zones_outdated = any(

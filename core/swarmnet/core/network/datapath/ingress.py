@@ -1,6 +1,6 @@
 """Filters of the ingress network: only the routing mesh can reach a container there, on published ports.
 
-    VXLAN device       accepts frames from a mesh sandbox, and frames for this node's mesh sandbox
+    VXLAN device       accepts frames from a mesh sandbox, frames for this node's mesh sandbox, and path probes
     a sandbox's port   is isolated from the other ports, and delivers only what `port_filter` passes
     a mesh sandbox     forwards no connection that starts on the ingress network (firewall/balancer.py)
 
@@ -35,6 +35,7 @@ from swarmnet.core.network.datapath.frames import (
     assemble,
 )
 from swarmnet.core.network.datapath.matching import find_transport, pass_if_among
+from swarmnet.core.network.paths.probe import GROUP_MAC
 
 MAX_MESH_TASKS: Final = 3000
 """The most senders that the tunnel's filter can list: a classic program has at most 4,096 instructions."""
@@ -56,7 +57,11 @@ def tunnel_filter(local: frozenset[str], remote: frozenset[str]) -> bytes:
             *pass_if_among(map(address_in, local), "receiver"),
             Step(WORD, at.MAC_ADDRESS),
             *pass_if_among(map(address_in, remote), "sender"),
-            Step(RETURN, DROP),
+            Step(HALF, 0),
+            Step(EQUAL, int.from_bytes(GROUP_MAC[:2]), no="drop"),
+            Step(WORD, at.TO_MAC_ADDRESS),
+            Step(EQUAL, int.from_bytes(GROUP_MAC[2:]), no="drop"),
+            *VERDICTS,
         )
     )
 

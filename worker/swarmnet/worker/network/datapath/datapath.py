@@ -309,6 +309,9 @@ class Datapath:
         await self._run(self._close)
         self._writer.shutdown()
 
+    def network_namespace(self, network_id: str) -> Path:
+        return self._namespaces.path(network_name(network_id))
+
     def sandbox_namespace(self, sandbox_id: str) -> Path:
         """Return the path of a sandbox's network namespace, which exists after a successful `apply`."""
         return self._namespaces.path(sandbox_name(sandbox_id))

@@ -31,7 +31,10 @@ def network_assignment(
         if network.meta.id in joined
     }
     sandboxes = tuple(sandbox_of(each, running=True) for each in endpoints if each.pid)
-    return NetworkAssignment(host.id, host.index, networks, *parse_scopes(keys_of(sorted(joined))), sandboxes)
+    probed = frozenset(each.id for each in cache.hosts.values() if each.path_probes)
+    return NetworkAssignment(
+        host.id, host.index, networks, *parse_scopes(keys_of(sorted(joined))), sandboxes, probed=probed
+    )
 
 
 def sandbox_of(endpoint: shared.SharedEndpoint, *, running: bool = False) -> Sandbox:

@@ -1,4 +1,4 @@
-"""Path MTU measurement with ICMP echo requests that must not be fragmented (RFC 792, RFC 4443).
+"""ICMP echo requests that must not be fragmented, for `connectivity test` (RFC 792, RFC 4443).
 
 It does not rely on "packet too big" errors, which many networks drop (RFC 4821). A size that gets a reply
 fits in both directions.
@@ -23,26 +23,6 @@ _HEADER: Final = struct.Struct("!BBHHH")
 _REQUEST: Final = {4: 8, 6: 128}
 _REPLY: Final = {4: 0, 6: 129}
 _IP_BYTES: Final = {4: 20, 6: 40}
-_MIN_MTU: Final = {4: 576, 6: 1280}
-"""The MTU that every path supports (RFC 791, RFC 8200)."""
-
-
-async def measure_path_mtu(source: str, destination: str, largest: int) -> int:
-    """Return the largest packet size up to `largest` that gets an echo reply, or 0 if none does.
-
-    This can take seconds. Raise OSError without the privilege for raw sockets.
-    """
-    with Echo(source, destination) as echo:
-        if await echo.answered(largest):
-            return largest
-        fits = _MIN_MTU[echo.version]
-        if fits >= largest or not await echo.answered(fits):
-            return 0
-        too_large = largest
-        while too_large - fits > 1:
-            middle = (fits + too_large) // 2
-            fits, too_large = (middle, too_large) if await echo.answered(middle) else (fits, middle)
-        return largest if await echo.answered(largest) else fits  # retry, so that brief loss is not reported
 
 
 class Echo:

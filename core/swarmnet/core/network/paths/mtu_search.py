@@ -1,0 +1,77 @@
+"""Path MTU discovery without ICMP, after RFC 8899, with several sizes in each round trip."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_RECHECK_TICKS: Final = 16
+_SPLITS: Final = 10
+_CONFIRMATIONS: Final = 5
+"""The number of trials in which a size must be the largest to arrive. Fewer would mistake loss for a limit."""
+_HOLD_TICKS: Final = 40
+_MAX_HOLD_TICKS: Final = 1800
+
+
+class MtuSearch:
+    """The search for the largest packet that reaches a peer, among the multiples of `step` from `floor`.
+
+    `limit` is the result, or 0 if the path carries all that both interfaces do. After it falls, it does not
+    rise for a time that doubles with each relapse.
+    """
+
+    def __init__(self, floor: int, step: int, trial: int) -> None:
+        self.floor, self._step = floor, step
+        self.trial = trial
+        self.limit = 0
+        self.searching = False
+        self._sizes: list[int] = []
+        """The sizes of the trial that awaits its answer."""
+        self._ceiling = self._low = self._high = self._confirmed = self._missed = 0
+        self._due = self._held_until = self._hold = 0
+
+    def is_due(self, now: int) -> bool:
+        return now >= self._due and not self._sizes
+
+    def begin_trial(self, now: int, ceiling: int) -> list[int]:
+        """Return the sizes to send. `ceiling` is the smaller of the two interfaces' MTUs."""
+        step = self._step
+        self._ceiling = top = ceiling // step * step
+        sizes = {top, self.limit, self.limit + step} if self.limit else {top}
+        if self.searching:
+            sizes.add(self._low + step)
+            sizes.update(self._low + (self._high - self._low) * n // _SPLITS for n in range(_SPLITS + 1))
+        if self.limit and now < self._held_until:
+            top = min(top, self.limit)
+        self.trial = self.trial % 0xFFFF + 1
+        self._sizes = sorted({min(each // step * step, top) for each in sizes})
+        return self._sizes
+
+    def answer(self, now: int, trial: int, largest: int) -> None:
+        """Take the peer's report of the largest size that arrived in a trial."""
+        if not self._sizes or trial != self.trial:
+            return
+        sizes, self._sizes = self._sizes, []
+        largest = largest if largest in sizes else 0
+        if largest == self._ceiling:
+            self._finish(now, self.limit if self.limit >= largest else 0)
+        elif largest and largest == self.limit and not (self.searching and self._low > largest):
+            self._finish(now, largest)
+        elif not self.searching or largest > self._low:
+            self.searching, self._confirmed, self._missed = True, 0, 0
+            self._low = max(largest, self.floor)
+            self._high = next((each for each in sizes if each > self._low), self._ceiling)
+        elif largest == self._low:
+            self._confirmed, self._missed = self._confirmed + 1, 0
+            if self._confirmed == _CONFIRMATIONS:
+                self._finish(now, largest)
+        else:
+            self._missed += 1
+            if self._missed == _CONFIRMATIONS:  # the path changed during the search
+                self._finish(now, self.limit)
+
+    def _finish(self, now: int, limit: int) -> None:
+        if 0 < limit < (self.limit or self._ceiling):
+            relapse = now < self._held_until + _MAX_HOLD_TICKS
+            self._hold = min(max(2 * self._hold * relapse, _HOLD_TICKS), _MAX_HOLD_TICKS)
+            self._held_until = now + self._hold
+        self.limit, self.searching, self._due = limit, False, now + _RECHECK_TICKS

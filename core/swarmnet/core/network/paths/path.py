@@ -1,0 +1,153 @@
+"""The state of the tunnel to one peer: whether it delivers, its MTU, and the fallback to ESP in UDP.
+
+    NONE -> READY      ESP is silent in either direction, although the peer's worker is alive
+    READY -> SENDING   the peer hears the probes in UDP, but not the native ones sent with them
+    SENDING -> READY   the peer has heard native ESP for a while, or hears nothing else
+    READY -> NONE      both directions have used native ESP for a while
+
+Time is counted in ticks, so a worker that stalls does not blame its peers for the silence.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from swarmnet.core.network.datapath.desired import Fallback
+from swarmnet.core.network.paths.mtu_search import MtuSearch
+from swarmnet.core.network.paths.probe import Probe
+
+TICK_S: Final = 0.5
+BLOCKED_TICKS: Final = 42
+"""Longer than the managers take, by default, to declare a stopped worker down."""
+_ENCRYPTED_PERIOD_TICKS: Final = 4
+_PLAIN_PERIOD_TICKS: Final = 8
+_START_TICKS: Final = 3
+"""The time that a new peer gets to install its SAs."""
+_DOUBT_TICKS: Final = 3
+_URGENT_TICKS: Final = 24
+_NEXT_NETWORK_TICKS: Final = 12
+_UDP_ONLY_PROBES: Final = 3
+_HOLD_TICKS: Final = 120
+_MAX_HOLD_TICKS: Final = 1800
+_MAX_COUNT: Final = 255
+
+
+class Path:
+    """One end of the plain or the encrypted tunnel to a peer. `seed` is a random number.
+
+    `attempt` rises while probes are lost, so that the caller can try another network.
+    """
+
+    def __init__(self, *, encrypted: bool, may_fall_back: bool, ipv6: bool, seed: int) -> None:
+        self.fallback = Fallback.NONE
+        self.search = MtuSearch(1280 if ipv6 else 576, 4 if encrypted else 1, seed % 0xFFFF + 1)
+        self.peer_mtu = 0
+        self.blocked = False
+        self.attempt = 0
+        self._may_fall_back = may_fall_back
+        self._period = _ENCRYPTED_PERIOD_TICKS if encrypted else _PLAIN_PERIOD_TICKS
+        self._late = self._period + 2
+        self._now = 0
+        self._send_at = self._heard_at = _START_TICKS
+        self._udp_heard_at = -_MAX_COUNT
+        self._has_heard = False
+        self._udp_only = self._heard_trial = self._heard_size = 0
+        self._peer_silence = 0
+        self._peer_fallen_back = False
+        self._doubt = 0
+        """The number of consecutive ticks in which a live peer's probes, or ours to it, were late."""
+        self._lost_at = self._needed_at = self._returned_at = 0
+        self._hold = _HOLD_TICKS
+
+    def mtu(self, interface_mtu: int) -> int:
+        """Return the path MTU if it is known to be below the interface's, otherwise 0."""
+        mtu = min(self.search.limit or self.peer_mtu, self.peer_mtu)
+        return mtu if mtu < interface_mtu else 0
+
+    def receive(self, probe: Probe) -> None:
+        now = self._now
+        if probe.trial != self._heard_trial:
+            self._heard_trial, self._heard_size = probe.trial, 0
+        if probe.size:
+            self._heard_size = max(self._heard_size, probe.size)
+            return
+        if probe.in_udp:
+            self._udp_heard_at, self._udp_only = now, min(self._udp_only + 1, _MAX_COUNT)
+            is_news = self._udp_only == _UDP_ONLY_PROBES
+        else:
+            is_news = now - self._heard_at >= self._late
+            self._heard_at, self._udp_only, self._has_heard = now, 0, True
+        if probe.urgent or is_news:
+            self._send_at = now
+        self.peer_mtu = max(probe.interface_mtu, self.search.floor)
+        self._peer_silence, self._peer_fallen_back = probe.silence, probe.fallen_back
+        self.search.answer(now, probe.heard_trial, probe.heard_size)
+        if self.fallback is not Fallback.NONE:
+            self._choose_transport(probe)
+
+    def tick(self, interface_mtu: int, alive: bool) -> list[Probe]:
+        """Advance by TICK_S, and return the probes to send. `alive` means that the peer's worker runs."""
+        self._now = now = self._now + 1
+        silence = now - self._heard_at
+        late = silence >= self._late or self._peer_silence >= self._late
+        if (
+            late
+            or self._doubt
+            or self.blocked
+            or self._peer_fallen_back
+            or self.fallback is not Fallback.NONE
+        ):
+            self._assess(late, alive)
+        search = self.search
+        urgent = 0 < self._doubt <= _URGENT_TICKS or (search.searching and search.is_due(now))
+        if now < self._send_at and not urgent:
+            return []
+        self._send_at = now + self._period
+        is_due = self.peer_mtu and search.is_due(now)
+        sizes = search.begin_trial(now, min(interface_mtu, self.peer_mtu)) if is_due else []
+        sending = self.fallback is Fallback.SENDING
+        probe = Probe(
+            False,
+            sending,
+            urgent or not self.peer_mtu,
+            min(silence, _MAX_COUNT) if self._has_heard else _MAX_COUNT,
+            min(now - self._udp_heard_at, _MAX_COUNT),
+            self._udp_only,
+            interface_mtu,
+            search.trial,
+            self._heard_trial,
+            self._heard_size,
+            0,
+        )
+        small = [probe] if self.fallback is Fallback.NONE else [probe._replace(in_udp=True), probe]
+        return [probe._replace(in_udp=sending, size=each) for each in sizes] + small if sizes else small
+
+    def _assess(self, late: bool, alive: bool) -> None:
+        now = self._now
+        quiet = now - max(self._heard_at, self._udp_heard_at)
+        self.blocked = quiet >= BLOCKED_TICKS
+        self._doubt = self._doubt + 1 if late and alive else 0
+        if quiet >= 2 * self._late:  # without reports, nothing shows that ESP works
+            self._lost_at = now
+        if self._doubt and self._doubt % _NEXT_NETWORK_TICKS == 0 and self.fallback is not Fallback.SENDING:
+            self.attempt += 1
+        if self._doubt >= _DOUBT_TICKS or self._peer_fallen_back or self.fallback is Fallback.SENDING:
+            self._needed_at = now
+            if self.fallback is Fallback.NONE and self._may_fall_back:
+                self.fallback = Fallback.READY
+        elif not late and now - self._needed_at >= _HOLD_TICKS:
+            self.fallback = Fallback.NONE
+
+    def _choose_transport(self, probe: Probe) -> None:
+        now = self._now
+        if probe.silence >= self._late:
+            if probe.udp_only >= _UDP_ONLY_PROBES and probe.udp_silence < self._late:
+                self._lost_at = now
+                if self.fallback is Fallback.READY:
+                    relapse = self._returned_at and now - self._returned_at < _MAX_HOLD_TICKS
+                    self._hold = min(2 * self._hold, _MAX_HOLD_TICKS) if relapse else _HOLD_TICKS
+                    self.fallback = Fallback.SENDING
+        elif self.fallback is Fallback.SENDING and (
+            now - self._lost_at >= self._hold or probe.udp_silence >= 3 * self._late
+        ):
+            self.fallback, self._returned_at = Fallback.READY, now

@@ -1,0 +1,74 @@
+"""The wire format of path probes: Ethernet frames in VXLAN that no bridge forwards (docs/wire-formats.md)."""
+
+from __future__ import annotations
+
+import hmac
+import struct
+from typing import Final, NamedTuple
+
+from swarmnet.core.secret import SecretBytes
+
+GROUP_MAC: Final = bytes.fromhex("0180c200000e")
+"""A link-local group address (IEEE 802.1Q, 8.6.3)."""
+ETHERTYPE: Final = 0x88B5
+TAG_BYTES: Final = 8
+_HEAD: Final = struct.Struct("!II6sHIH")
+_BODY: Final = struct.Struct("!???BBBHHHHH")
+PAYLOAD_BYTES: Final = TAG_BYTES + _BODY.size
+_SOURCE_PREFIX: Final = 0x0253
+"""Not the endpoints' prefix, so that a probe's source MAC is never an endpoint's."""
+
+
+class Probe(NamedTuple):
+    """A heartbeat, which also says what its sender hears from its receiver.
+
+    in_udp          it travels through the fallback SA
+    fallen_back     so does the sender's traffic
+    urgent          the sender wants a probe in return at once
+    silence         ticks since the sender heard a probe that was not `in_udp`
+    udp_silence     ticks since it heard one that was
+    udp_only        the number of those that it heard during `silence`
+    interface_mtu   the MTU of the sender's interface
+    trial           the number of the sender's latest batch of padded probes
+    heard_trial     the receiver's latest `trial` that the sender knows of
+    heard_size      the largest `size` that arrived in that trial
+    size            the size of the outer IP packet if this probe is padded, otherwise 0
+    """
+
+    in_udp: bool
+    fallen_back: bool
+    urgent: bool
+    silence: int
+    udp_silence: int
+    udp_only: int
+    interface_mtu: int
+    trial: int
+    heard_trial: int
+    heard_size: int
+    size: int
+
+
+def tag(pair_secret: SecretBytes | None, sender: str, receiver: str, *, encrypted: bool) -> bytes:
+    """Return the bytes that identify a probe's sender. With a pair secret, no third node can compute them."""
+    label = f"swarmnet/1 probe {sender} {receiver} {encrypted:d}".encode()
+    return hmac.digest(b"" if pair_secret is None else pair_secret.reveal(), label, "sha256")[:TAG_BYTES]
+
+
+def headers(vni: int, node_index: int) -> bytes:
+    """Return the VXLAN and Ethernet headers of a node's probes on a network."""
+    return _HEAD.pack(0x08000000, vni << 8, GROUP_MAC, _SOURCE_PREFIX, node_index, ETHERTYPE)
+
+
+def overhead(*, ipv6: bool, encrypted: bool, in_udp: bool) -> int:
+    """Return the bytes that the kernel adds to a datagram, if ESP needs no padding (datapath/layout.py)."""
+    return (48 if ipv6 else 28) + (34 + 8 * in_udp if encrypted else 0)
+
+
+def encode(probe: Probe) -> bytes:
+    """Return the bytes that follow the tag."""
+    return _BODY.pack(*probe)
+
+
+def decode(payload: bytes) -> Probe | None:
+    """Parse a frame's payload, which starts with the tag. Return None if it is too short."""
+    return Probe(*_BODY.unpack_from(payload, TAG_BYTES)) if len(payload) >= PAYLOAD_BYTES else None

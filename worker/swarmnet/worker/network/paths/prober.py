@@ -1,0 +1,265 @@
+"""Probing of the tunnels to all peers. The results go to the network reconciler and to operators."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import pathlib
+import secrets
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import closing, suppress
+from dataclasses import replace
+from typing import Final
+
+import structlog
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.dispatcher_pb2 import NodeNotice
+from swarmnet.core.network.conditions import describe
+from swarmnet.core.network.datapath.desired import (
+    Desired,
+    DesiredNetwork,
+    Fallback,
+    Peer,
+    without_stale_peers,
+)
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.paths.path import BLOCKED_TICKS, TICK_S, Path
+from swarmnet.core.network.paths.probe import TAG_BYTES, decode, tag
+from swarmnet.host.system.files import replace_file
+from swarmnet.worker.network.datapath.report import Report
+from swarmnet.worker.network.paths.sockets import ProbeSockets
+from swarmnet.worker.network.paths.tunnel import Carrier, Tunnel, blocked, carrier_of, condition
+
+log = structlog.get_logger()
+
+_NETWORKS_PER_TUNNEL: Final = 2
+"""One carries the probes. The other is tried if they are lost, since the first may be broken on the peer."""
+_SOCKET_CHECK_TICKS: Final = 2
+_MTU_CHECK_TICKS: Final = 10
+_MAX_PACKET_BYTES: Final = 65535
+
+_Saved = dict[str, tuple[int, int, int]]
+"""The fallback state, the measured limit and the peer's interface MTU, by tunnel name."""
+
+
+class Prober:
+    """Probes each peer through one plain and one encrypted network.
+
+    `file` keeps the results across restarts. `gossip_port` is 0 with a cluster store. `wake` requests a pass
+    of the reconciler, `report` receives all conditions, and `notify` an event for each that begins or ends.
+    """
+
+    def __init__(
+        self,
+        sockets: ProbeSockets,
+        underlay_mtu: Callable[[str], Awaitable[int | None]],
+        file: pathlib.Path,
+        *,
+        may_fall_back: bool,
+        gossip_port: int,
+        wake: Callable[[], None],
+        report: Callable[[list[types.NodeCondition]], None],
+        notify: Callable[[Iterable[NodeNotice]], None],
+    ) -> None:
+        self._sockets, self._underlay_mtu, self._file = sockets, underlay_mtu, file
+        self._may_fall_back, self._gossip_port = may_fall_back, gossip_port
+        self._wake, self._report, self._notify = wake, report, notify
+        self._mtu, self._saved = _load(file)
+        self._address = ""
+        self._inputs: object = None
+        self._tunnels: dict[tuple[Peer, bool], Tunnel] = {}
+        self._by_tag: dict[bytes, Tunnel] = {}
+        self._peers: dict[str, Peer] = {}
+        self._networks: set[str] = set()
+        self._carriers: dict[str, Carrier] = {}
+        self._listening: frozenset[str] = frozenset()
+        self._members: Callable[[], Iterable[Rumor]] = tuple
+        self._absent: dict[str, int] = {}
+        """The number of ticks for which each peer has not been a live member."""
+        self._down: frozenset[str] = frozenset()
+        self._excused: dict[str, int] = {}
+        """The tick until which silence is no fault of the path, for each peer that is or was down."""
+        self._results: dict[tuple[str, bool], tuple[Fallback, int]] = {}
+        self._conditions: dict[bytes, types.NodeCondition] = {}
+        self._ticks = 0
+        self._outdated = asyncio.Event()
+
+    def adjust(self, desired: Desired, probed: frozenset[str], down: frozenset[str]) -> Desired:
+        """Return `desired` with each peer's fallback and path MTU. The sets are those of NetworkAssignment."""
+        self._address, self._down = desired.address, down
+        if (inputs := (probed, [(each.id, each.peers) for each in desired.networks])) != self._inputs:
+            self._inputs = inputs
+            self._set_tunnels(without_stale_peers(desired), probed)
+        for tunnel in self._tunnels.values():
+            tunnel.requested = tunnel.path.fallback
+        if not self._results:
+            return desired
+        return replace(desired, networks=tuple(map(self._with_results, desired.networks)))
+
+    def applied(self, desired: Desired, report: Report, members: Callable[[], Iterable[Rumor]]) -> None:
+        """Take the outcome of applying what `adjust` returned, and the source of the current member list."""
+        carriers, usable = {}, self._networks - report.lost_keys
+        for network in desired.networks:
+            state = report.networks.get(network.id) if network.id in usable else None
+            if state is not None and not state.absent and (state.sending or not network.encrypted):
+                carriers[network.id] = carrier_of(desired, network, state.sending)
+        changed = carriers != self._carriers or any(
+            e.applied is not e.requested for e in self._tunnels.values()
+        )
+        self._carriers, self._members = carriers, members
+        if changed:
+            for tunnel in self._tunnels.values():
+                tunnel.applied = tunnel.requested
+            self._outdated.set()
+
+    async def run(self) -> None:
+        """Probe until cancelled."""
+        with closing(self._sockets):
+            while True:
+                if not self._tunnels:
+                    await self._outdated.wait()
+                await self.tick()
+                await asyncio.sleep(TICK_S)
+
+    async def tick(self) -> None:
+        """Read the probes that have arrived, send those that are due, and publish any changes."""
+        self._ticks += 1
+        changed = await self._refresh()
+        for payload in self._sockets.receive():
+            if (sender := self._by_tag.get(payload[:TAG_BYTES])) and (probe := decode(payload)):
+                sender.path.receive(probe)
+        changed |= self._count_absences()
+        mtu, absent = self._mtu, self._absent
+        for tunnel in self._tunnels.values():
+            path = tunnel.path
+            if mtu and tunnel.carriers and (probes := path.tick(mtu, tunnel.peer.node_id not in absent)):
+                tunnel.send(probes, self._sockets)
+            if (state := (path.blocked, path.fallback, path.search.limit, path.peer_mtu)) != tunnel.published:
+                tunnel.published, changed = state, True
+        if changed:
+            self._publish()
+
+    def _set_tunnels(self, desired: Desired, probed: frozenset[str]) -> None:
+        shared: dict[tuple[Peer, bool], list[str]] = {}
+        for network in sorted(desired.networks, key=lambda each: each.index):
+            for peer in network.peers:
+                if peer.node_id in probed:
+                    shared.setdefault((peer, network.encrypted), []).append(network.id)
+        self._tunnels = {key: self._tunnels.get(key) or self._new_tunnel(desired, *key) for key in shared}
+        for key, tunnel in self._tunnels.items():
+            tunnel.networks = shared[key][:_NETWORKS_PER_TUNNEL]
+        self._by_tag = {each.peer_tag: each for each in self._tunnels.values()}
+        self._peers = {peer.node_id: peer for peer, _ in shared}
+        self._networks = {id_ for each in self._tunnels.values() for id_ in each.networks}
+        self._update_results()
+        self._outdated.set()
+
+    def _new_tunnel(self, desired: Desired, peer: Peer, encrypted: bool) -> Tunnel:
+        encap = desired.encap or peer.encap
+        falls_back = self._may_fall_back and encrypted and not encap
+        secret = desired.pair_key.secret_with(peer.pair_key) if desired.pair_key and peer.pair_key else None
+        path = Path(
+            encrypted=encrypted, may_fall_back=falls_back, ipv6=":" in peer.address, seed=secrets.randbits(16)
+        )
+        own_tag = tag(secret, desired.node_id, peer.node_id, encrypted=encrypted)
+        peer_tag = tag(secret, peer.node_id, desired.node_id, encrypted=encrypted)
+        tunnel = Tunnel(peer, encrypted, encap, path, own_tag, peer_tag)
+        fallback, path.search.limit, path.peer_mtu = self._saved.get(tunnel.name, (0, 0, 0))
+        path.fallback = Fallback(fallback) if falls_back else Fallback.NONE
+        return tunnel
+
+    def _with_results(self, network: DesiredNetwork) -> DesiredNetwork:
+        results = ((each, self._results.get((each.node_id, network.encrypted))) for each in network.peers)
+        peers = (replace(each, fallback=got[0], path_mtu=got[1]) if got else each for each, got in results)
+        return replace(network, peers=tuple(peers))
+
+    async def _refresh(self) -> bool:
+        """Follow changes of the tunnels, their devices and the interface's MTU. Report whether any changed."""
+        before, outdated = (self._mtu, self._listening), self._outdated.is_set()
+        self._outdated.clear()
+        if outdated or self._ticks % _SOCKET_CHECK_TICKS == 0:
+            self._listening = await self._sockets.listen(self._carriers)
+        if self._listening and (outdated or self._ticks % _MTU_CHECK_TICKS == 0):
+            with suppress(OSError):  # the reconciler reports it
+                self._mtu = min(await self._underlay_mtu(self._address) or self._mtu, _MAX_PACKET_BYTES)
+        if not (outdated or self._outdated.is_set()) and before == (self._mtu, self._listening):
+            return False
+        usable = self._listening & self._carriers.keys()
+        senders = {each.by_policy for each in self._carriers.values()}
+        for tunnel in self._tunnels.values():
+            tunnel.carriers = [self._carriers[id_] for id_ in tunnel.networks if id_ in usable]
+            if tunnel.applied is not Fallback.NONE:
+                senders.update(sender for each in tunnel.carriers for sender in (each.native, each.in_udp))
+        self._sockets.keep_senders(senders)
+        return True
+
+    def _count_absences(self) -> bool:
+        """Count a tick for each peer that is not a live member. Report whether that may change a condition."""
+        before, alive = self._absent, State.ALIVE
+        absent = self._peers.keys() - {each.node_id for each in self._members() if each.state is alive}
+        self._absent = {id_: before.get(id_, 0) + 1 for id_ in absent}
+        excused, down = self._excused, self._down if self._gossip_port else absent
+        self._excused = {id_: until for id_, until in excused.items() if until > self._ticks}
+        self._excused |= dict.fromkeys(down, self._ticks + BLOCKED_TICKS)
+        changed = absent != before.keys() or excused.keys() != self._excused.keys()
+        return changed or BLOCKED_TICKS in self._absent.values()
+
+    def _update_results(self) -> bool:
+        before, self._results = self._results, {}
+        for (peer, encrypted), tunnel in self._tunnels.items():
+            if (result := (tunnel.path.fallback, tunnel.path.mtu(self._mtu))) != (Fallback.NONE, 0):
+                self._results[peer.node_id, encrypted] = result
+        return self._results != before
+
+    def _publish(self) -> None:
+        if self._update_results():
+            self._wake()
+        self._save()
+        before, self._conditions = self._conditions, {e.SerializeToString(): e for e in self._observe()}
+        if before.keys() == self._conditions.keys():
+            return
+        self._report(list(self._conditions.values()))
+        ended = (
+            e for key, e in before.items() if key not in self._conditions and e.peer_node_id in self._peers
+        )
+        began = (e for key, e in self._conditions.items() if key not in before)
+        self._notify([*(_notice(each, "ended: ") for each in ended), *map(_notice, began)])
+
+    def _observe(self) -> Iterator[types.NodeCondition]:
+        for tunnel in self._tunnels.values():
+            yield from tunnel.conditions(expects_probes=tunnel.peer.node_id not in self._excused)
+        for id_, peer in self._peers.items():
+            if id_ not in self._excused and self._absent.get(id_, 0) >= BLOCKED_TICKS:
+                yield blocked(peer, types.TRANSPORT_GOSSIP, self._gossip_port)
+            results = (self._results.get((id_, encrypted)) for encrypted in (False, True))
+            if mtus := [each[1] for each in results if each and each[1]]:
+                # ESP measures in steps of 4 bytes; within one step, the plain tunnel's result is exact.
+                yield condition(types.CONDITION_KIND_NARROW_PATH, peer, min(mtus, key=lambda mtu: mtu // 4))
+
+    def _save(self) -> None:
+        saved = {
+            each.name: (each.path.fallback.value, each.path.search.limit, each.path.peer_mtu)
+            for each in self._tunnels.values()
+            if (each.peer.node_id, each.encrypted) in self._results
+        }
+        if saved != self._saved:
+            self._saved = saved
+            try:
+                replace_file(self._file, json.dumps([self._mtu, saved]).encode(), durable=False)
+            except OSError as error:
+                log.warning("failed to save the results of path probes", error=str(error))
+
+
+def _notice(about: types.NodeCondition, prefix: str = "") -> NodeNotice:
+    reason = prefix + describe(about, "this node").message
+    return NodeNotice(action="path", peer_node_id=about.peer_node_id, reason=reason)
+
+
+def _load(file: pathlib.Path) -> tuple[int, _Saved]:
+    """Return the saved interface MTU and results. If the file is missing or damaged, probes find them again."""
+    try:
+        mtu, saved = json.loads(file.read_bytes())
+        return int(mtu), {name: (Fallback(a).value, int(b), int(c)) for name, (a, b, c) in saved.items()}
+    except (OSError, ValueError, TypeError, AttributeError):
+        return 0, {}

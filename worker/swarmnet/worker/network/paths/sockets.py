@@ -1,0 +1,168 @@
+"""The sockets of path probes: UDP senders on the host, and a receiver on each probed network's VXLAN device."""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import socket
+from collections.abc import Callable, Collection, Iterable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import structlog
+
+from swarmnet.core.network.datapath import frames as bpf
+from swarmnet.core.network.datapath.layout import VXLAN
+from swarmnet.core.network.datapath.xfrm import ANY, ANY_V6, Action, Direction, Policy
+from swarmnet.core.network.paths.probe import ETHERTYPE, PAYLOAD_BYTES
+from swarmnet.host.system.socket_filter import attach_filter
+from swarmnet.worker.network.gossip.datagrams import PMTUDISC_PROBE, never_fragment
+from swarmnet.worker.network.ipsec.xfrm import put_policy
+from swarmnet.worker.network.netlink.netlink import family_of
+from swarmnet.worker.network.overlay.namespaces import in_namespace_at
+
+log = structlog.get_logger()
+
+_SO_NO_CHECK, _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 11, 32, 33
+_IP_XFRM_POLICY, _IPV6_XFRM_POLICY, _UDP_NO_CHECK6_TX = 17, 35, 101
+_POLICY_INFO_BYTES: Final = 168
+_BUFFER_BYTES: Final = 1 << 23
+_MAX_READS: Final = 8192
+"""The most frames that one tick reads from a network, so that a flood cannot occupy the worker."""
+
+
+class Sender(NamedTuple):
+    """The settings of a sending socket. With an `spi` it uses that SA, whatever the peer's policy selects."""
+
+    address: str
+    encrypted: bool
+    reqid: int = 0
+    spi: int = 0
+
+
+class ProbeSockets:
+    """Sends and receives probes. `namespace_of` returns the path of a network's namespace, given its ID."""
+
+    def __init__(self, namespace_of: Callable[[str], Path]) -> None:
+        self._namespace_of = namespace_of
+        self._senders: dict[Sender, socket.socket] = {}
+        self._receivers: dict[str, tuple[socket.socket, int]] = {}
+        """Each network's socket and the inode of its namespace."""
+        self._by_descriptor: dict[int, socket.socket] = {}
+        self._broken: set[socket.socket] = set()
+        self._poll = select.poll()
+        self._last_error = ""
+
+    async def listen(self, networks: Collection[str]) -> frozenset[str]:
+        """Receive on exactly these networks, and return those on which that is possible."""
+        stale = []
+        for id_, (receiver, inode) in list(self._receivers.items()):
+            # A socket would keep an unmounted namespace, and with it the VNI, in use.
+            if id_ not in networks or receiver in self._broken or inode != self._inode(id_):
+                del self._receivers[id_], self._by_descriptor[receiver.fileno()]
+                self._poll.unregister(receiver)
+                stale.append(receiver)
+        self._broken.clear()
+        if stale:
+            await asyncio.to_thread(_close_all, stale)  # each waits for an RCU grace period
+        for id_ in networks:
+            if id_ not in self._receivers and (inode := self._inode(id_)):
+                try:
+                    receiver = await asyncio.to_thread(_open_receiver, self._namespace_of(id_))
+                except OSError as error:
+                    self._warn(error)
+                    continue
+                self._receivers[id_], self._by_descriptor[receiver.fileno()] = (receiver, inode), receiver
+                self._poll.register(receiver, select.POLLIN)
+        return frozenset(self._receivers)
+
+    def receive(self) -> list[bytes]:
+        """Return the payloads that have arrived since the last call, without their padding."""
+        payloads = []
+        for descriptor, _ in self._poll.poll(0):
+            receiver = self._by_descriptor[descriptor]
+            try:
+                for _ in range(_MAX_READS):
+                    payloads.append(receiver.recv(PAYLOAD_BYTES))
+            except BlockingIOError:
+                continue
+            except OSError:  # the device went down or was replaced
+                self._broken.add(receiver)
+        return payloads
+
+    def send(self, sender: Sender, datagram: bytes, destination: tuple[str, int]) -> None:
+        """Send a datagram. A refusal by the host's firewall or routes is a loss, which the peer reports."""
+        sock = self._senders.get(sender)
+        try:
+            if sock is None:
+                sock = self._senders[sender] = _open_sender(sender)
+            sock.sendto(datagram, destination)
+        except OSError as error:
+            if sock is None:
+                self._warn(error)
+
+    def keep_senders(self, senders: Collection[Sender]) -> None:
+        _close_all([self._senders.pop(each) for each in self._senders.keys() - senders])
+
+    def close(self) -> None:
+        self.keep_senders(())
+        _close_all(self._by_descriptor.values())
+        self._receivers, self._by_descriptor, self._poll = {}, {}, select.poll()
+
+    def _inode(self, network_id: str) -> int:
+        try:
+            return self._namespace_of(network_id).stat().st_ino
+        except OSError:
+            return 0
+
+    def _warn(self, error: OSError) -> None:
+        if self._last_error != str(error):
+            self._last_error = str(error)
+            log.warning("failed to open a socket for path probes", error=self._last_error)
+
+
+def _close_all(sockets: Iterable[socket.socket]) -> None:
+    for each in sockets:
+        each.close()
+
+
+def _open_receiver(namespace: Path) -> socket.socket:
+    with in_namespace_at(str(namespace)), ExitStack() as on_error:
+        sock = on_error.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM))
+        sock.setblocking(False)
+        _enlarge(sock, socket.SO_RCVBUF, _SO_RCVBUFFORCE)
+        sock.bind((VXLAN, ETHERTYPE))
+        on_error.pop_all()
+        return sock
+
+
+def _open_sender(sender: Sender) -> socket.socket:
+    with ExitStack() as on_error:
+        sock = on_error.enter_context(socket.socket(family_of(sender.address), socket.SOCK_DGRAM))
+        ipv6 = sock.family == socket.AF_INET6
+        sock.setblocking(False)
+        never_fragment(sock, PMTUDISC_PROBE)
+        attach_filter(sock, bpf.assemble([bpf.Step(bpf.RETURN, 0)]))  # nothing reads it
+        _enlarge(sock, socket.SO_SNDBUF, _SO_SNDBUFFORCE)  # probes for dead hosts wait there for ARP
+        if sender.encrypted:  # a checksum inside ESP would not survive NAT
+            option = (socket.IPPROTO_UDP, _UDP_NO_CHECK6_TX) if ipv6 else (socket.SOL_SOCKET, _SO_NO_CHECK)
+            sock.setsockopt(*option, 1)
+        if sender.spi:
+            option = (socket.IPPROTO_IPV6, _IPV6_XFRM_POLICY) if ipv6 else (socket.SOL_IP, _IP_XFRM_POLICY)
+            sock.setsockopt(*option, _socket_policy(sender, ANY_V6 if ipv6 else ANY))
+        sock.bind((sender.address, 0))
+        on_error.pop_all()
+        return sock
+
+
+def _socket_policy(sender: Sender, any_: str) -> bytes:
+    """Encode a policy for all of a socket's packets: as for netlink, without the template's attribute header."""
+    body = put_policy(Policy(Direction.OUT, any_, any_, 0, Action.ESP, 0, sender.reqid, sender.spi)).body
+    return body[:_POLICY_INFO_BYTES] + body[_POLICY_INFO_BYTES + 4 :]
+
+
+def _enlarge(sock: socket.socket, option: int, forced: int) -> None:
+    sock.setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES)
+    with suppress(PermissionError):  # in a user namespace, the host's limit applies
+        sock.setsockopt(socket.SOL_SOCKET, forced, _BUFFER_BYTES)
