@@ -24,3 +24,14 @@ def test_tasks_keep_running_and_are_reachable_after_address_change(tmp_path: Pat
         addresses = {row["Hostname"]: row["DataPathAddress"] for row in swarm.rows("node ls")}
         assert addresses == {"m1": "", "w1": "10.133.0.77", "w2": "10.133.0.22"}
         assert {row["ID"]: row["Node"] for row in swarm.running_tasks("web")} == tasks
+
+
+def test_worker_reaches_its_own_hosts_manager_without_an_address(tmp_path: Path) -> None:
+    with running(tmp_path / "logs", "--no-join", "--managers", "1", "--workers", "0") as lab:
+        lab.start_daemon(lab.host("m1"), "worker")
+        eventually(lambda: run_cli_on(lab, "m1", "info --worker").status == 0, "the worker runs")
+        swarm = Swarm(lab)
+        swarm.ask("swarm init --with-worker")
+        lab.run("m1", ["ip", "address", "flush", "dev", "eth0"])
+        swarm.ask("service create -d --name db host sleep infinity")
+        eventually(lambda: swarm.running_tasks("db"), "the task runs")

@@ -215,7 +215,7 @@ class NoDaemon:
     async def unlock(self, unlock_key: SecretBytes) -> None:
         raise NotImplementedError
 
-    def prepare_take_over(self) -> local_pb2.PrepareTakeOverResponse:
+    async def prepare_take_over(self) -> local_pb2.PrepareTakeOverResponse:
         raise NotImplementedError
 
     async def take_over(self, request: local_pb2.TakeOverRequest) -> None:

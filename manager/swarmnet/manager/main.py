@@ -70,8 +70,8 @@ def parser() -> argparse.ArgumentParser:
         ADVERTISE,
         default="",
         metavar="ADDR",
-        help="address or interface that other nodes and clients connect to; default: the address that reaches "
-        "the manager when joining, or else that of the default route",
+        help="address or interface that other nodes and clients connect to; default: the address that "
+        "reaches the manager when joining, or else that of the default route",
     )
     add_common_options(parser, METRICS_PORT)
     return parser
@@ -85,7 +85,7 @@ def settings_of(arguments: argparse.Namespace) -> Settings:
     if named := arguments.advertise_addr:
         advertise, interface = own_address.resolve(named, ADVERTISE)
     else:
-        advertise, interface = address_choice.at_start(
+        advertise, interface, _ = address_choice.at_start(
             arguments.state_dir, partial(own_address.detect, ADVERTISE)
         )
     settings = Settings(

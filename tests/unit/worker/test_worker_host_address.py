@@ -1,4 +1,4 @@
-"""Host address changes: a detected address is replaced, and the loss of a configured one is reported."""
+"""The choice of a worker's addresses, and their changes while it runs."""
 
 from __future__ import annotations
 
@@ -9,35 +9,40 @@ from pathlib import Path
 
 import pytest
 from tests.timeouts import TIMEOUT_S
+from tests.unit.fake_addresses import FakeAddresses
 
-from swarmnet.core.errors import InvalidArgument
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker import command, host_address
 from swarmnet.worker.config import Config
-from swarmnet.worker.host_address import AddressWatch, is_guest_bridge
+from swarmnet.worker.host_address import AddressWatch, for_joining, is_guest_bridge, remember
 from swarmnet.worker.network.netlink.rtnetlink import Link
 
-OLD, NEW, SHARED, ELSEWHERE = "192.0.2.21", "192.0.2.77", "192.0.2.100", "198.51.100.1"
+OLD, NEW, SHARED, ELSEWHERE = "10.0.0.21", "10.0.0.77", "10.0.0.100", "10.8.0.2"
+PUBLIC = "203.0.113.7"
 
 
-class Host:
-    """A fake host. `has` holds its addresses, and `default` is the address that detection returns."""
+class Host(FakeAddresses):
+    """A fake host with a default route on eth0 and a VPN, and a watch of its addresses."""
 
-    def __init__(self, config: Config) -> None:
-        self.has = {OLD: "eth0", SHARED: "eth0", ELSEWHERE: "eth1"}
-        self.default = ""
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__(monkeypatch, {OLD: "eth0", SHARED: "eth0", ELSEWHERE: "wg0"}, OLD)
         self.moves: asyncio.Queue[Config] = asyncio.Queue()
         self.errors: asyncio.Queue[str] = asyncio.Queue()
         self.read = asyncio.Event()
-        self.watch = AddressWatch(config, self.moves.put, self.errors.put_nowait)
+        self.jobs: list[asyncio.Task[None]] = []
 
-    def read_addresses(self) -> dict[str, str]:
+    def addresses(self) -> dict[str, str]:
         self.read.set()
-        return dict(self.has)
+        return super().addresses()
 
-    def detect(self) -> str:
-        if not self.default:
-            raise InvalidArgument("no default route")
-        return self.default
+    async def start(self, config: Config) -> Host:
+        self.watch = AddressWatch(config, self.moves.put, self.errors.put_nowait)
+        self.jobs.append(asyncio.create_task(self.watch.run()))
+        await self.await_error(lambda error: not error)
+        return self
+
+    async def moved(self) -> Config:
+        return await asyncio.wait_for(self.moves.get(), TIMEOUT_S)
 
     async def change(self, *gone: str, **come: str) -> None:
         """Remove the `gone` addresses, add the `come` ones (interface=address), and wait for the watch."""
@@ -61,28 +66,108 @@ def config_of(tmp_path: Path, *more: str) -> Config:
     return command.config_of(command.parser().parse_args([*directories, *more]))
 
 
-@pytest.fixture
-async def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
-    monkeypatch.setattr(command, "detect", lambda: OLD)
-    host = Host(config_of(tmp_path))
-    async for started in _watching(host, monkeypatch):
-        yield started
+def addresses_of(config: Config) -> tuple[str, str, str]:
+    return config.gossip_advertise, config.data_path, config.data_path_advertise
 
 
-@pytest.fixture
-async def named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
-    async for started in _watching(Host(config_of(tmp_path, "--advertise-addr", OLD)), monkeypatch):
-        yield started
-
-
-async def _watching(host: Host, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
-    monkeypatch.setattr(host_address, "read_addresses", host.read_addresses)
-    monkeypatch.setattr(host_address, "detect", host.detect)
-    job = asyncio.create_task(host.watch.run())
-    await host.await_error(lambda error: not error)
+@pytest.fixture(autouse=True)
+async def idle(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
+    host = Host(monkeypatch)
     yield host
-    job.cancel()
-    await asyncio.gather(job, return_exceptions=True)
+    await cancel_and_wait(*host.jobs)
+
+
+@pytest.fixture
+async def host(idle: Host, tmp_path: Path) -> Host:
+    return await idle.start(config_of(tmp_path))
+
+
+@pytest.fixture
+async def named(idle: Host, tmp_path: Path) -> Host:
+    return await idle.start(config_of(tmp_path, "--advertise-addr", OLD))
+
+
+@pytest.mark.parametrize(
+    ("options", "wanted"),
+    [
+        ("", (f"{ELSEWHERE}:7946", ELSEWHERE, ELSEWHERE)),
+        (f"--advertise-addr {SHARED}", (f"{SHARED}:7946", SHARED, SHARED)),
+        ("--advertise-addr eth0", (f"{OLD}:7946", OLD, OLD)),
+        ("--data-path-addr eth0", (f"{ELSEWHERE}:7946", OLD, OLD)),
+        (f"--advertise-addr {PUBLIC}", (f"{PUBLIC}:7946", ELSEWHERE, PUBLIC)),
+        (f"--data-path-advertise-addr {PUBLIC}", (f"{PUBLIC}:7946", ELSEWHERE, PUBLIC)),
+        (f"--advertise-addr {PUBLIC} --data-path-addr {OLD}", (f"{PUBLIC}:7946", OLD, OLD)),
+    ],
+)
+async def test_addresses_after_joining_through_the_vpn_and_restarting(
+    tmp_path: Path, options: str, wanted: tuple[str, str, str]
+) -> None:
+    joined = await for_joining(config_of(tmp_path, *options.split()), ["10.8.0.1"], ["10.0.0.1:2377"])
+    assert addresses_of(joined) == wanted
+    remember(joined)
+    assert config_of(tmp_path, *options.split()) == joined
+
+
+@pytest.mark.parametrize("given", ["127.0.0.1", "[fd00::1]:2378"])
+async def test_loopback_and_the_other_ip_version_are_not_chosen(
+    idle: Host, tmp_path: Path, given: str
+) -> None:
+    idle.has["fd00::7"] = "eth0"
+    assert (await for_joining(config_of(tmp_path), [given], ["10.8.0.1:2377"])).advertise == ELSEWHERE
+
+
+@pytest.mark.parametrize("options", [(), ("--advertise-addr", ELSEWHERE)])
+async def test_worker_waits_for_its_vpn(
+    idle: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
+) -> None:
+    monkeypatch.setattr(host_address, "TIMEOUT_S", 0)
+    remember(await for_joining(config_of(tmp_path, *options), ["10.8.0.1"], ["10.8.0.1:2377"]))
+    await idle.start(config_of(tmp_path, *options))
+    await idle.change(ELSEWHERE)
+    assert ELSEWHERE in await idle.await_error(bool)
+    assert idle.moves.empty()
+    assert config_of(tmp_path, *options).data_path == ELSEWHERE
+
+
+async def test_member_restarts_without_an_address_and_keeps_its_ip_version(
+    idle: Host, tmp_path: Path
+) -> None:
+    remember(config_of(tmp_path))
+    idle.has, idle.default = {"fd00::7": "eth0"}, "fd00::7"
+    assert config_of(tmp_path).advertise == OLD
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"address": "x"}'])
+async def test_damaged_record_is_ignored(tmp_path: Path, text: str) -> None:
+    (config_of(tmp_path).state_dir / "address.json").write_text(text)
+    assert config_of(tmp_path).advertise == OLD
+
+
+async def test_address_that_comes_up_late_is_not_nat(idle: Host, tmp_path: Path) -> None:
+    await idle.start(config_of(tmp_path, "--advertise-addr", PUBLIC))
+    await idle.change(eth2=PUBLIC)
+    assert addresses_of(await idle.moved()) == (f"{PUBLIC}:7946", PUBLIC, PUBLIC)
+
+
+@pytest.mark.parametrize(
+    ("manager", "peers", "wanted"),
+    [
+        (OLD, ["10.8.0.3", "10.0.0.3"], ELSEWHERE),
+        (OLD, ["10.0.0.3", "10.8.0.3"], OLD),
+        ("10.0.0.1", ["10.8.0.3"], OLD),
+    ],
+)
+async def test_only_the_first_hosts_worker_follows_its_first_peer(
+    idle: Host, tmp_path: Path, manager: str, peers: list[str], wanted: str
+) -> None:
+    remember(await for_joining(config_of(tmp_path), [manager], [f"{manager}:2377"]))
+    await idle.start(config_of(tmp_path))
+    for peer in peers:
+        idle.watch.observe_peers([f"{peer}:7946"])
+        idle.watch.check()
+        await idle.await_error(lambda error: not error)
+    assert config_of(tmp_path).advertise == wanted
+    assert idle.moves.qsize() == (wanted != OLD)
 
 
 async def test_new_address_on_the_same_interface_is_used_immediately(host: Host) -> None:
@@ -128,10 +213,7 @@ async def test_lost_configured_address_is_reported_not_replaced(
     assert named.moves.empty()
 
 
-def test_configured_addresses_survive_an_address_change(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(command, "detect", lambda: OLD)
+async def test_configured_addresses_survive_an_address_change(tmp_path: Path) -> None:
     own = config_of(tmp_path / "1", "--data-path-addr", ELSEWHERE).at(NEW)
     assert (own.gossip_advertise, own.data_path, own.data_path_advertise) == (
         f"{NEW}:7946",
@@ -142,7 +224,7 @@ def test_configured_addresses_survive_an_address_change(
     assert (behind.data_path, behind.data_path_advertise) == (NEW, "203.0.113.7")
 
 
-def test_bridge_with_only_containers_is_a_guest_bridge() -> None:
+async def test_bridge_with_only_containers_is_a_guest_bridge() -> None:
     def link(index: int, name: str, kind: str = "", master: int = 0) -> Link:
         return Link(index, name, kind, up=True, mac="", mtu=1500, master=master, peer=0)
 

@@ -5,9 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from tests.unit.fake_addresses import FakeAddresses
 
 from swarmnet.worker import command
 from swarmnet.worker.command import config_of
+
+
+@pytest.fixture(autouse=True)
+def addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    FakeAddresses(monkeypatch, {"192.0.2.7": "eth0"})
 
 
 def parsed(tmp_path: Path, *more: str) -> list[str]:
@@ -60,7 +66,7 @@ def test_data_path_address_can_be_advertised_through_nat(tmp_path: Path) -> None
             ("--advertise-addr", "0.0.0.0"),
             "other nodes cannot reach this host at 0.0.0.0\nUse --advertise-addr ADDR.",
         ),
-        (("--data-path-addr", "w1"), "'w1' is not an IP address\nUse --data-path-addr ADDR."),
+        (("--data-path-addr", "w1"), "'w1' is not an IP address, nor an interface that has one\nUse --data-"),
         (("--gossip-addr", "x:y"), "invalid address 'x:y'"),
     ],
 )

@@ -73,8 +73,8 @@ def parser() -> argparse.ArgumentParser:
         _ADVERTISE,
         default="",
         metavar="ADDR",
-        help="address or interface at which other workers reach this one; behind 1:1 NAT, the public address; "
-        "default: the address that reaches the manager when joining",
+        help="address or interface at which other workers reach this one; behind 1:1 NAT, the public "
+        "address; default: the address that reaches the manager when joining",
     )
     parser.add_argument(
         "--data-path-addr",

@@ -55,6 +55,8 @@ class Config:
     """The only interface whose addresses may replace the detected one; empty for any."""
     interface_named: bool = False
     """If set, the operator chose `interface`, so joining does not change it."""
+    provisional: bool = False
+    """If set, the route to the first other worker decides the detected address."""
     assumes_nat: bool = False
     """If set, `data_path` was detected only because no interface had the configured `advertise`."""
 

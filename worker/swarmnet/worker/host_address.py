@@ -49,10 +49,8 @@ def detect(version: int = 0) -> str:
     Raise InvalidArgument if there is no clear choice.
     """
     address = own_address.detect(FLAG, version)
-    with closing(Netlink(NETLINK_ROUTE)) as netlink:
-        links = rtnetlink.list_links(netlink)
     link = own_address.addresses().get(address, "")
-    if is_guest_bridge(link, links):
+    if is_guest_bridge(link, _links()):
         raise InvalidArgument(
             f"cannot detect this host's address: there is no default route, and {address} on {link} is a "
             "bridge for containers or virtual machines",
@@ -70,6 +68,7 @@ class Chosen(NamedTuple):
     detected: frozenset[str]
     interface: str
     interface_named: bool
+    provisional: bool
     assumes_nat: bool
 
 
@@ -105,6 +104,7 @@ def choose(state_dir: Path, advertise: str, data_path: str, public: str, *, stor
         frozenset(name for name, value in given.items() if not value),
         local.interface,
         bool(interface),
+        local.provisional and not advertise,
         assumes_nat,
     )
 
@@ -133,14 +133,20 @@ async def for_joining(config: Config, given: Sequence[str], managers: Sequence[s
         versions = sorted(set(map(own_address.version_of, hosts)))
         for targets in (given, managers):
             if choice := await address_choice.towards(targets, versions, detect):
-                return replace(config.at(choice.address), interface=choice.interface)
+                provisional = choice.provisional and "advertise" in config.detected
+                return replace(config.at(choice.address), interface=choice.interface, provisional=provisional)
     return with_current_address(config)
 
 
 def remember(config: Config) -> None:
     """Save the local address for the next start, blocking until it is durable."""
     if own_address.is_local(config.local):
-        address_choice.save(config.state_dir, Choice(config.local, config.interface))
+        address_choice.save(config.state_dir, Choice(config.local, config.interface, config.provisional))
+
+
+def _links() -> Mapping[str, rtnetlink.Link]:
+    with closing(Netlink(NETLINK_ROUTE)) as netlink:
+        return rtnetlink.list_links(netlink)
 
 
 def is_guest_bridge(name: str, links: Mapping[str, rtnetlink.Link]) -> bool:
@@ -171,6 +177,7 @@ class AddressWatch:
         self._on_error = on_error
         self._before: Addresses = {}
         """The host's addresses before the loss."""
+        self._peers: Sequence[str] = ()
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
@@ -196,6 +203,12 @@ class AddressWatch:
         """Request another check of the host's addresses."""
         self._changed.set()
 
+    def observe_peers(self, addresses: Sequence[str]) -> None:
+        """Note other workers' addresses (IP:port), the first of which settle a provisional address."""
+        if self._config.provisional and addresses:
+            self._peers = addresses
+            self.check()
+
     def _on_notification(self, notifications: socket.socket) -> None:
         """Discard the pending netlink notifications and request a check, which reads all addresses."""
         try:
@@ -214,6 +227,8 @@ class AddressWatch:
             if self._config.assumes_nat and self._config.advertise in now:
                 own = self._config.at(self._config.advertise)
                 await self._move(replace(own, detected=frozenset(), interface="", assumes_nat=False))
+            elif self._config.provisional and self._peers:
+                await self._settle(now)
             self._on_error("")
             await self._wait_for_change(_PERIOD_S)
 
@@ -233,6 +248,18 @@ class AddressWatch:
                     f"restart swarmnet-worker with another {FLAG} or --data-path-addr"
                 )
             await self._wait_for_change(left_s if left_s > 0 else _PERIOD_S)
+
+    async def _settle(self, now: Addresses) -> None:
+        """Take the address that reaches the other workers, if they share a network other than the default."""
+        config = replace(self._config, provisional=False)
+        source, *others = {own_address.source_towards(hostport.host_of(each)) for each in self._peers}
+        is_usable = source in now and own_address.version_of(source) == own_address.version_of(config.local)
+        if is_usable and not others and source != config.local and not is_guest_bridge(now[source], _links()):
+            log.info("using the address that reaches the other workers", before=config.local, now=source)
+            await self._move(replace(config.at(source), interface=now[source]))
+        else:
+            self._config = config
+            await asyncio.to_thread(remember, config)
 
     async def _move(self, config: Config) -> None:
         self._config = config

@@ -388,5 +388,6 @@ class Membership:
         self._promotion.want(assignment.become_manager)
         self._renewal.observe_roots(assignment.root_certificate_pem.encode())
         self._renewal.observe_cluster_version(assignment.cluster_version)
+        self._address_watch.observe_peers([each.address for each in assignment.gossip_peers])
         self.managers.replace(assignment.managers)
         self._managers_writer.keep(self.managers.record)

@@ -8,6 +8,7 @@ import random
 import secrets
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final, NoReturn
@@ -174,7 +175,7 @@ class Worker:
                 enrolment = await enrol(token, await self._join_addresses(request.addresses), asked, prepared)
                 if not request.keep_address:
                     self.config = await for_joining(self.config, request.addresses, enrolment.managers)
-                member = await self._join(enrolment)
+                member = await self._join(enrolment, request.addresses)
             finally:
                 self._pending = False
         with suppress(TimeoutError):
@@ -301,9 +302,14 @@ class Worker:
             return "pending" if self._pending else ("error" if self._error else "inactive")
         return "active" if self._member.session.established.is_set() else "pending"
 
-    async def _join(self, enrolment: Enrolment) -> Membership:
+    async def _join(self, enrolment: Enrolment, given: Sequence[str] = ()) -> Membership:
         managers = KnownManagers(self.config.state_dir, self._rng)
         managers.replace_addresses(enrolment.managers)
+        # A manager that was joined by a private address may advertise a public one, which a firewall blocks.
+        hosts = {hostport.split(each, BOOTSTRAP_PORT)[0] for each in given}
+        hosts -= set(map(hostport.host_of, enrolment.managers))
+        ports = {hostport.split(each, 0)[1] for each in enrolment.managers}
+        managers.remember(sorted(hostport.join(host, port) for host in hosts for port in ports))
         await asyncio.to_thread(managers.save)
         await asyncio.to_thread(remember, self.config)
         # Saved last, so that a worker with an identity always knows its managers.
@@ -365,7 +371,7 @@ class Worker:
         """
         self._leaving.touch()
         await asyncio.to_thread(self._forget_identity, member.managers)
-        self._member, self.config = None, member.config
+        self._member, self.config = None, replace(member.config, provisional=False)
         await member.tear_down(comes_back=comes_back)
         if not comes_back:
             address_choice.erase(self.config.state_dir)

@@ -56,6 +56,7 @@ def join_request(document: object, own: Addresses) -> local.JoinRequest:
             hint="Omit DataPathPort.",
         )
     request = local.JoinRequest(token=body.text("JoinToken"), addresses=body.texts("RemoteAddrs"))
+    request.keep_address = bool(body.text("AdvertiseAddr") or body.text("DataPathAddr"))
     if body.text("Availability") not in ("", "active"):
         raise InvalidArgument(
             "a node must join with availability active",

@@ -35,6 +35,8 @@ class Choice(NamedTuple):
 
     address: str
     interface: str = ""
+    provisional: bool = False
+    """If set, the node joined its own host's manager, which says nothing about the way to other hosts."""
 
     def current(self, detect: Detect) -> Choice:
         """Return the replacement if the host has lost the address and has one, or else this choice."""
@@ -43,9 +45,9 @@ class Choice(NamedTuple):
             return self
         if self.interface:
             fresh = own_address.on_interface(self.interface, version, present)
-            return Choice(fresh or self.address, self.interface)
+            return self._replace(address=fresh or self.address)
         with suppress(InvalidArgument):
-            return Choice(detect(version))
+            return self._replace(address=detect(version))
         return self
 
 
@@ -53,7 +55,15 @@ def at_start(state_dir: Path, detect: Detect, version: int = 0) -> Choice:
     """Return a member's saved choice, or else the host's default address. Raises like `detect`."""
     saved = load(state_dir)
     if saved is not None and version in (0, own_address.version_of(saved.address)):
-        return saved.current(detect)
+        choice = saved.current(detect)
+        if not own_address.is_local(choice.address):
+            log.warning(
+                "waiting for this node's address",
+                address=choice.address,
+                interface=choice.interface,
+                hint="Restore it, or restart with --advertise-addr.",
+            )
+        return choice
     return Choice(detect(version))
 
 
@@ -71,7 +81,7 @@ async def towards(managers: Sequence[str], versions: Collection[int], detect: De
             if source in present and not ip_address(source).is_loopback:
                 with suppress(InvalidArgument):
                     if source == detect(own_address.version_of(source)):
-                        return Choice(source)
+                        return Choice(source, provisional=source == target)
                 return Choice(source, present[source])
     return None
 
@@ -100,7 +110,7 @@ def load(state_dir: Path) -> Choice | None:
     """Return the saved choice, or None if there is none or it is damaged."""
     try:
         saved = json.loads((state_dir / FILE).read_bytes())
-        return Choice(str(ip_address(saved["address"])), str(saved["interface"]))
+        return Choice(str(ip_address(saved["address"])), str(saved["interface"]), bool(saved["provisional"]))
     except OSError:
         return None
     except (ValueError, KeyError, TypeError):

@@ -88,7 +88,7 @@ def detect(flag: str, version: int = 0) -> str:
 
 
 def source_towards(address: str) -> str:
-    """Return the source address of the route to an IP address, or "" if it has none that can be advertised."""
+    """Return the source address of the route to an IP address, or "" if none can be advertised."""
     family = socket.AF_INET6 if version_of(address) == 6 else socket.AF_INET
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         if family == socket.AF_INET6:
@@ -126,7 +126,7 @@ def by_interface() -> dict[str, str]:
 
 
 def addresses() -> dict[str, str]:
-    """Return interface names by IP address, without link-local, temporary and the egress bridge's addresses."""
+    """Return interface names by IP address, without link-local and temporary ones or the egress bridge."""
     found = {}
     for message in _dump_addresses():
         family, flags, scope, index = _IFADDRMSG.unpack_from(message)

@@ -37,6 +37,9 @@ async def for_joining(settings: Settings, managers: Sequence[str]) -> Settings:
     bound = map(hostport.host_of, (settings.listen, settings.bootstrap, settings.raft))
     if not settings.address_detected or settings.interface_named or settings.advertise in bound:
         return settings
+    # A new swarm only drops an earlier swarm's interface, or an IPv6 address that came before IPv4's.
+    if not managers and not settings.interface and own_address.version_of(settings.advertise) == 4:
+        return settings
     with suppress(InvalidArgument):  # joining reports a malformed address
         choice = await address_choice.towards(managers, (4, 6), _detect) or Choice(_detect(0))
         return replace(settings, advertise=choice.address, interface=choice.interface)

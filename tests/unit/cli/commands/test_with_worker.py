@@ -78,3 +78,9 @@ def test_failed_worker_join_shows_the_unlock_key_and_how_to_finish(host: Host) -
 def test_plain_init_says_how_to_run_tasks(host: Host) -> None:
     manager_on(host)
     assert "--with-worker" in host.swarmnet("swarm", "init").err
+
+
+def test_worker_joins_by_the_same_address_as_the_manager(host: Host) -> None:
+    _, worker = manager_on(host), worker_on(host)
+    assert host.swarmnet("swarm", "join", "--with-worker", "--token", "for-managers", "private").status == 0
+    assert list(worker.requests["Join"][0].addresses) == ["private:2378", "m1:2378"]

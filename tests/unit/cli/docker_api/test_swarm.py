@@ -46,6 +46,7 @@ async def test_advertise_address_must_match_the_daemons(host: Host, address: str
             assert answer.status == status, answer.body
             assert status == 200 or "its daemon uses 192.0.2.7" in answer.body["message"]
     assert not worker.requests["Join"]
+    assert all(each.keep_address for each in manager.requests["Join"])
 
 
 @pytest.mark.parametrize(("address", "status"), [("198.51.100.7", 200), ("192.0.2.7", 400)])

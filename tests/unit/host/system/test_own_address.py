@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.unit.fake_addresses import FakeAddresses
 
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.host.system import own_address
@@ -17,28 +18,30 @@ def test_only_a_unicast_ip_address_can_be_advertised(text: str) -> None:
     assert FLAG in caught.value.hint
 
 
-@pytest.fixture
-def no_route(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the route lookup fail."""
-    monkeypatch.setattr(own_address, "_ROUTE_PROBE", ("255.255.255.255", 9))
+@pytest.mark.parametrize(
+    ("has", "default", "wanted"),
+    [
+        ({"10.0.0.7": "eth0"}, "", "10.0.0.7"),
+        ({"10.0.0.7": "eth0", "10.1.0.7": "eth1"}, "10.1.0.7", "10.1.0.7"),
+        ({"fd00::7": "eth0"}, "", "fd00::7"),
+        ({"fd00::7": "eth0", "10.0.0.7": "eth1"}, "fd00::7", "10.0.0.7"),
+        ({"fd00::7": "eth0", "172.17.0.1": "docker0"}, "fd00::7", "fd00::7"),
+    ],
+)
+def test_detection(has: dict[str, str], default: str, wanted: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    FakeAddresses(monkeypatch, has, default)
+    assert own_address.detect(FLAG) == wanted
 
 
-@pytest.mark.usefixtures("no_route")
-def test_without_a_route_the_only_address_is_advertised(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(own_address, "addresses", lambda: {"127.0.0.1", "192.0.2.7"})
-    assert own_address.detect(FLAG) == "192.0.2.7"
-
-
-@pytest.mark.usefixtures("no_route")
-@pytest.mark.parametrize("seen", [[], ["192.0.2.7", "192.0.2.8"]])
+@pytest.mark.parametrize("seen", [[], ["10.0.0.7", "10.0.0.8"], ["fd00::7", "fd00::8"]])
 def test_detection_fails_without_exactly_one_candidate(
     seen: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(own_address, "addresses", lambda: {"127.0.0.1", *seen})
+    FakeAddresses(monkeypatch, dict.fromkeys(seen, "eth0"))
     with pytest.raises(InvalidArgument, match=f"addresses are: {', '.join(seen) or 'none'}") as caught:
         own_address.detect(FLAG)
     assert FLAG in caught.value.hint
 
 
-def test_loopback_is_among_the_addresses_of_this_host() -> None:
-    assert "127.0.0.1" in own_address.addresses()
+def test_interface_name_gives_its_ipv4_address() -> None:
+    assert own_address.resolve("lo", FLAG) == ("127.0.0.1", "lo")

@@ -20,6 +20,7 @@ from tests.unit.stand_in_manager import StandIn, Stream, assignment, running
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.encryption_pb2 import ProbeQuestion
+from swarmnet.api.v1.local_pb2 import LocalInfo
 from swarmnet.core.errors import (
     FailedPrecondition,
     Internal,
@@ -517,6 +518,18 @@ def test_the_manager_tried_last_comes_last(tmp_path: Path) -> None:
     )
     assert {managers.order("a:2377")[-1].node_id for _ in range(20)} == {"a"}
     assert len({managers.order("")[0].node_id for _ in range(20)}) > 1
+
+
+def test_own_hosts_manager_is_tried_through_loopback_first(tmp_path: Path) -> None:
+    managers = KnownManagers(tmp_path, random.Random(3))
+    managers.set_local(LocalInfo(node_id="a", advertised="10.0.0.1", local_address="127.0.0.1:2377"))
+    managers.replace_addresses(["10.0.0.1:2377"])
+    assert managers.addresses_to_try() == ["127.0.0.1:2377", "10.0.0.1:2377"]
+    managers.replace([dispatcher.ManagerAddress(node_id="a", address="10.0.0.2:2377")])
+    assert managers.order("127.0.0.1:2377")[0].address == "127.0.0.1:2377"
+    assert managers.node_id_at("127.0.0.1:2377") == "a"
+    managers.replace([dispatcher.ManagerAddress(node_id="b", address="10.0.0.3:2377")])
+    assert "127.0.0.1:2377" not in managers.addresses_to_try()
 
 
 def test_managers_are_found_again_after_a_restart(tmp_path: Path) -> None:

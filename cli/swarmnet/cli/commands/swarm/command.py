@@ -213,6 +213,9 @@ def join(
     On a host with both daemons, the worker joins. With a manager token, add --manager, or --with-worker to
     join both.
 
+    Unless its daemon has --advertise-addr, the node uses the address by which it reaches HOST. Give the
+    manager's private address to keep tasks' traffic on a private network.
+
     The token is a secret. Use --token-file to hide it from other users, who can read command lines.
 
     \b
@@ -231,7 +234,7 @@ def join(
     echo(f"This node joined a swarm as a {daemon.kind}.")
     if worker is not None:
         with closing(session.local()) as local:
-            join_worker(local, worker, answer.node_id, addresses[0])
+            join_worker(local, worker, answer.node_id, *addresses)
 
 
 @swarm.command()

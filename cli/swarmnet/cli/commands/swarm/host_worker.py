@@ -13,6 +13,8 @@ from swarmnet.cli.connection.daemons import Daemon, find_daemon
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import echo
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
+from swarmnet.core.limits import BOOTSTRAP_PORT
+from swarmnet.core.text import hostport
 
 _REPORT_S: Final = 15.0
 _POLL_S: Final = 0.05
@@ -44,12 +46,16 @@ def find_idle_worker(session: Session, alternative: str) -> Daemon:
     return worker
 
 
-def join_worker(local: Session, worker: Daemon, manager_id: str, address: str) -> None:
-    """Join the worker to the swarm of this host's manager. An error says how to finish, at `address`."""
+def join_worker(local: Session, worker: Daemon, manager_id: str, address: str, *others: str) -> None:
+    """Join the worker to the swarm of this host's manager. An error says how to finish.
+
+    It first tries the addresses by which the manager joined, so that both choose the same network.
+    """
+    given = [hostport.with_port(each, BOOTSTRAP_PORT) for each in (address, *others)]
     try:
         tokens = local.manager.GetJoinTokens(control_pb2.GetJoinTokensRequest())
         address = tokens.manager_address
-        request = local_pb2.JoinRequest(token=tokens.worker, addresses=[address])
+        request = local_pb2.JoinRequest(token=tokens.worker, addresses=list(dict.fromkeys([*given, address])))
         joined = worker.call(lambda daemon: daemon.Join, request)
     except SwarmnetError as error:
         error.message = f"this host's manager is in the swarm, but its worker failed to join: {error.message}"
