@@ -74,6 +74,9 @@ class QuietKernel(Kernel):
     async def can_enforce_policy(self) -> bool:
         return False
 
+    async def quota_drops(self) -> None:
+        return None
+
     async def policy_counters(self) -> dict[str, dict[str, int]]:
         return {}
 

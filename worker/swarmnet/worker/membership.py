@@ -368,6 +368,7 @@ class Membership:
             certificate_end_s=self._renewal.identity.expires_at().timestamp(),
             policy=await self._datapath.policy_counters(),
             dns_limits=dict(self._runtime.resolvers.limit_hits),
+            quota_drops=dict(self._runtime.quotas.totals),
         )
 
     async def _health(self) -> health.NodeHealth:

@@ -39,6 +39,7 @@ class MemberReading:
     policy: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """The packet counters of each network that has a policy, by network ID."""
     dns_limits: Mapping[str, int] = field(default_factory=dict)
+    quota_drops: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +98,9 @@ def _member_metrics(member: MemberReading) -> Iterator[Metric]:
     hits = {(name,): count for name, count in member.dns_limits.items()}
     help_ = "Times that a task's DNS queries hit a limit."
     yield labelled(CounterMetricFamily, "swarmnet_dns_limit_hits", help_, ("limit",), hits)
+    drops = {(name,): count for name, count in member.quota_drops.items()}
+    help_ = "Packets of tasks that a quota dropped."
+    yield labelled(CounterMetricFamily, "swarmnet_quota_dropped_packets", help_, ("quota",), drops)
     yield from _tunnel_metrics(member.tunnels)
     yield from _policy_metrics(member.policy)
 

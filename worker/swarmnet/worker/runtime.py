@@ -26,6 +26,7 @@ from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.esp_watch import EspWatch
 from swarmnet.worker.network.firewall import firewall_watch
+from swarmnet.worker.network.firewall.quota_drops import Counts, QuotaWatch
 from swarmnet.worker.network.paths.prober import Prober
 from swarmnet.worker.network.paths.sockets import ProbeSockets
 from swarmnet.worker.network.reconciler import Discovery, Kernel, NetworkReconciler
@@ -49,6 +50,7 @@ class Datapath(Kernel, node_queries.Kernel, Protocol):
     def offload(self) -> str: ...
     def network_namespace(self, network_id: str) -> Path: ...
     async def can_enforce_policy(self) -> bool: ...
+    async def quota_drops(self) -> Counts | None: ...
     async def policy_counters(self) -> dict[str, dict[str, int]]: ...
     async def start(self) -> Capability: ...
     async def prepare(self) -> None: ...
@@ -116,6 +118,7 @@ class Runtime:
             check_fit=self.underlay.check,
         )
         self.agent = Agent(self.network, TaskReconciler(executors, sweep), self._report, external)
+        self.quotas = QuotaWatch(datapath.quota_drops, partial(self.conditions.set, "quotas"))
         self.esp = EspWatch(datapath.start, self._changed)
         datapath.on_soft_limit, datapath.on_flush = self.agent.wake, self.agent.repair
         self._jobs: list[asyncio.Task[None]] = []
@@ -138,7 +141,13 @@ class Runtime:
                 if not failed.done():
                     failed.set_exception(error)
 
-        own = self.agent.run(), self.esp.run(), self.paths.run(), firewall_watch.watch(self.agent.repair)
+        own = (
+            self.agent.run(),
+            self.esp.run(),
+            self.quotas.run(),
+            self.paths.run(),
+            firewall_watch.watch(self.agent.repair),
+        )
         self._jobs = [asyncio.create_task(supervised(work)) for work in (*more, *own, self.underlay.run())]
 
     async def stop_jobs(self) -> None:

@@ -30,6 +30,8 @@ from swarmnet.core.network.datapath.matching import find_transport
 from swarmnet.core.network.datapath.ports import closed_vxlan_ports
 
 ADMITTED: Final = 0x55
+REPLY_MARKS: Final = range(ADMITTED + 1, 0x80)
+"""The marks that select source routing for replies of published ports. Amazon's CNI plugin uses 0x80."""
 MARK_MASK: Final = 0xFF
 """The mask excludes the bits that Kubernetes, Calico and Tailscale use."""
 _MARK: Final = 0xFFFFF014

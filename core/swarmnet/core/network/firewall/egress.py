@@ -35,6 +35,8 @@ _FROM_SANDBOX: Final = (
     Rule(_INPUT, "reject", in_link=EGRESS),
     Rule(_FORWARD, "reject", in_link=EGRESS, out_link=Not(EGRESS)),
 )
+_NO_INVALID: Final = Rule(_FORWARD, "drop", in_link=EGRESS, state="invalid")
+"""NAT skips a packet that belongs to no connection, such as a late FIN: it would keep its private source."""
 _NO_UNSOLICITED: Final = Rule(
     _FORWARD, "drop", out_link=EGRESS, state=Not(("established", "related", "dnat"))
 )
@@ -51,6 +53,7 @@ def isolation_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) 
         *(Rule(_RESTRICTED, "return", source=each) for each in exempt),
         *_restrict(Rule(_RESTRICTED, "reject")),
         *_no_vxlan(vxlan_port),
+        _NO_INVALID,
         *(each._replace(action=_RESTRICTED) for each in _FROM_SANDBOX),
         _NO_UNSOLICITED,
     )
@@ -58,7 +61,7 @@ def isolation_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) 
     # forbidden request passes here and its reply is dropped.
     drop_reply = Rule(_FINAL, "drop", out_link=EGRESS, state="established", direction="reply")
     in_iptables = (
-        _NO_UNSOLICITED._replace(chain=Chain("forward", "mangle")),
+        *(each._replace(chain=Chain("forward", "mangle")) for each in (_NO_INVALID, _NO_UNSOLICITED)),
         *(_reversed(rule) for each in exempt for rule in _restrict(drop_reply, each)),
     )
     rules = (

@@ -14,7 +14,9 @@ from swarmnet.core.network.firewall import model
 from swarmnet.core.network.firewall.model import Dnat, Not, Rule, SetMark, Unsupported, Values, values_of
 
 _MAX_CHAIN_NAME: Final = 28
-_STATES: Final = ("new", "related", "established", "dnat")
+BLOCKED_LIST: Final = "swarmnet-full"
+"""The prefix of the address lists of `Rule.over_flows`, by which its rules are recognised."""
+_STATES: Final = ("invalid", "new", "related", "established", "dnat")
 """In the order that iptables-save prints."""
 
 
@@ -59,6 +61,8 @@ def _target(rule: Rule, version: int) -> str:
     match rule.action:
         case "accept" | "drop" | "masquerade" as verdict:
             return f"-j {verdict.upper()}"
+        case "counter drop":  # every rule has a counter
+            return "-j DROP"
         case "reject" if rule.chain.table == "filter":
             return f"-j REJECT --reject-with {'icmp6' if version == 6 else 'icmp'}-port-unreachable"
         case Dnat((address,), port) if port:
@@ -94,7 +98,7 @@ def _ipsec(rule: Rule, protection: str) -> list[str]:
 
 def _over_flows(rule: Rule, limit: int) -> list[str]:
     host = ip_network("::/128" if rule.ip_version() == 6 else "0.0.0.0/32")
-    blocked = f"--name swarmnet-full{host.version} --mask {host.netmask.exploded} --rsource"
+    blocked = f"--name {BLOCKED_LIST}{host.version} --mask {host.netmask.exploded} --rsource"
     sample = f"-m statistic --mode random --probability {1 / model.SAMPLE_RATE:.11f}"
     count = f"--connlimit-above {max(limit // model.SAMPLE_RATE, 1)} --connlimit-mask {host.prefixlen}"
     return [
@@ -127,6 +131,7 @@ _MATCHES: Final[Mapping[str, Callable[[Rule, Any], list[str]]]] = {
     "source_port": lambda _, ports: [f"-m multiport --sports {','.join(map(str, ports))}"],
     "state": _state,
     "direction": lambda rule, way: [f"{'' if rule.state else '-m conntrack '}--ctdir {way.upper()}"],
+    "original_destination": lambda _, address: [f"-m conntrack --ctorigdst {address}"],
     "port": _port,
     "ipsec": _ipsec,
     "non_root": lambda *_: ["-m owner --uid-owner 1-4294967294"],

@@ -67,7 +67,11 @@ class SetMark:
 CopyMark: TypeAlias = Literal["save mark", "restore mark"]
 """Copy the packet's mark to its connection, or a marked connection's mark to the packet."""
 Action: TypeAlias = (
-    Literal["accept", "drop", "reject", "return", "masquerade", ""] | CopyMark | Dnat | SetMark | Chain
+    Literal["accept", "drop", "counter drop", "reject", "return", "masquerade", ""]
+    | CopyMark
+    | Dnat
+    | SetMark
+    | Chain
 )
 """The effect of a rule on a matching packet. A `Chain` is jumped to; "" continues with the next rule."""
 
@@ -94,7 +98,9 @@ class Rule(NamedTuple):
     port: int | range | tuple[int, ...] | None = None
     """The destination port. Both port matches need `protocol`."""
     state: Values | Not | None = None
-    """The conntrack state: new, established, related, or (only within `Not`) dnat."""
+    """The conntrack state: invalid, new, established, related, or (only within `Not`) dnat."""
+    original_destination: str | None = None
+    """The address to which the connection was opened, before DNAT."""
     direction: Literal["original", "reply"] | None = None
     ipsec: Literal["none", "transport"] | None = None
     """The IPsec protection that the packet arrived with or, at the output hook, will leave with."""
@@ -113,7 +119,7 @@ class Rule(NamedTuple):
     def ip_version(self) -> int:
         """Return the IP version that the rule applies to, or 0 for both."""
         targets = self.action.addresses if isinstance(self.action, Dnat) else None
-        addresses = self.source or self.destination or targets
+        addresses = self.source or self.destination or self.original_destination or targets
         return version_of(values_of(addresses)[0]) if addresses else self.version
 
     def matches(self) -> dict[str, Any]:

@@ -152,6 +152,7 @@ _MATCHES: Final[Mapping[str, Callable[[Rule, Any], list[str]]]] = {
     "port": lambda rule, ports: [f"{rule.protocol} dport {_ports(ports)}"],
     "state": lambda _, states: [f"ct state {_any_of(states)}"],
     "direction": lambda _, direction: [f"ct direction {direction}"],
+    "original_destination": lambda rule, ip: [f"ct original {FAMILY[rule.ip_version()]} daddr {ip}"],
     "over_flows": lambda rule, limit: over_flows(
         rule.ip_version(), f"{FAMILY[rule.ip_version()]} saddr", limit
     ),

@@ -6,13 +6,24 @@ rule stops sandboxes from connecting to loopback addresses.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
 from swarmnet.core.network.datapath.egress import EGRESS, LOOPBACK
+from swarmnet.core.network.datapath.gate import MARK_MASK
 from swarmnet.core.network.datapath.ports import host_subnet
-from swarmnet.core.network.firewall.model import SRCNAT, Chain, Dnat, Not, Rule, RuleSet, version_of
+from swarmnet.core.network.firewall.model import (
+    MANGLE,
+    SRCNAT,
+    Chain,
+    Dnat,
+    Not,
+    Rule,
+    RuleSet,
+    SetMark,
+    version_of,
+)
 
 _AFTER_OTHERS: Final = -80
 """The first DNAT rule wins. Most programs use the priority -100, firewalld -90."""
@@ -51,6 +62,18 @@ def port_rules(
         *(Rule(nat, "masquerade", source=each, out_link=EGRESS) for each in (LOOPBACK, *subnets)),
     )
     return RuleSet("swarmnet-ports", rules, keep_table=True, replaces=tuple(_translations(before)))
+
+
+def with_reply_marks(rule_set: RuleSet, marks: Mapping[str, int]) -> RuleSet:
+    """Add rules that mark published ports' replies for routing, by the host address that the client asked.
+
+    They share the prerouting chain of `rule_set`, because tunnel packets would pass any further chain.
+    """
+    reply = Rule(Chain("prerouting", "mangle", MANGLE), "", in_link=EGRESS, direction="reply")
+    added = (
+        reply._replace(action=SetMark(mark, MARK_MASK), original_destination=ip) for ip, mark in marks.items()
+    )
+    return replace(rule_set, rules=(*rule_set.rules, *added))
 
 
 def _translations(forwards: Iterable[PortForward]) -> Iterator[Rule]:

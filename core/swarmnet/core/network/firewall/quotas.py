@@ -5,15 +5,39 @@ Only the conntrack quota can be expressed in iptables.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.ebpf import FROM_PACKET_SOCKET, FROM_RAW_SOCKET
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.core.network.firewall.model import DSTNAT, MANGLE, SRCNAT, Chain, Not, Rule, RuleSet, version_of
+from swarmnet.core.network.firewall.model import (
+    DSTNAT,
+    MANGLE,
+    SAMPLE_RATE,
+    SRCNAT,
+    Chain,
+    Not,
+    Rule,
+    RuleSet,
+    version_of,
+)
 from swarmnet.core.network.firewall.nftables import FAMILY, counting_sets, dynamic_set, over_flows
 from swarmnet.core.text.cidr import subnet_of
+
+
+class Quota(NamedTuple):
+    """A quota's name in metrics and conditions, and the rule set whose counters count its drops."""
+
+    name: str
+    rule_set: str
+
+
+CONNTRACK: Final = Quota("conntrack", "swarmnet-flows")
+NAT_PORTS: Final = Quota("nat-ports", "swarmnet-port-shares")
+FRAGMENTS: Final = Quota("fragments", "swarmnet-fragments")
+NEIGHBOURS: Final = Quota("neighbours", "swarmnet-neighbours")
+QUOTAS: Final = (CONNTRACK, NAT_PORTS, FRAGMENTS, NEIGHBOURS)
 
 SHARES: Final = 4
 UDP_IDLE_H: Final = 2
@@ -25,6 +49,10 @@ _UDP_TIMEOUT: Final = (
     f"ct timeout silent {{ protocol udp; policy = {{ unreplied : {UDP_IDLE_H * 3600}, "
     f"replied : {UDP_IDLE_H * 3600} }}; }}"
 )
+_BRIEF_TIMEOUT: Final = "ct timeout brief { protocol udp; policy = { unreplied : 5, replied : 5 }; }"
+"""As long as resolvers wait. It covers streams too: a reused source port makes two requests look like one."""
+_PORTS: Final = 65536 - 1024
+_BEFORE_DNAT: Final = Chain("prerouting", "nat", DSTNAT - 1)
 _AFTER_ROUTING: Final = Chain("postrouting", "nat", SRCNAT - 1)
 """A NAT chain sees only the first packet of each flow."""
 
@@ -38,11 +66,14 @@ def conntrack_quota(subnets: Sequence[str], table_size: int) -> RuleSet:
         # The port filter checks only the last 32 bits of an IPv6 source. By varying the other bits, a sandbox
         # could get any number of quotas.
         valid = subnet if version == 4 else f"{subnet.partition('/')[0]}/96"
-        rules += [new._replace(source=Not(valid)), new._replace(over_flows=table_size // SHARES)]
-    return RuleSet("swarmnet-flows", tuple(rules))
+        rules += [
+            new._replace(source=Not(valid)),
+            new._replace(action="counter drop", over_flows=table_size // SHARES),
+        ]
+    return RuleSet(CONNTRACK.rule_set, tuple(rules))
 
 
-def nat_port_quota(ports: int = 65536 - 1024, privileged_ports: int = 1024 - 600) -> RuleSet:
+def nat_port_quota(ports: int = _PORTS, privileged_ports: int = 1024 - 600) -> RuleSet:
     """Return the rules that limit a sandbox's share of the NAT source ports towards each destination.
 
     The conntrack table is often larger than the number of `ports`, so its quota is not enough. Flows from
@@ -63,8 +94,8 @@ def nat_port_quota(ports: int = 65536 - 1024, privileged_ports: int = 1024 - 600
         for protocols, service in (("6, 17", "dport"), ("1, 58", "sport")):  # ICMP has its type at sport
             over = over_flows(version, f"{flow} {service}", ports // SHARES)
             matches += (f"meta l4proto {{ {protocols} }} {each}" for each in over)
-        rules += (Rule(chain, "drop", nft=each) for each in matches)
-    return RuleSet("swarmnet-port-shares", tuple(rules), tuple(sets))
+        rules += (Rule(chain, "counter drop", nft=each) for each in matches)
+    return RuleSet(NAT_PORTS.rule_set, tuple(rules), tuple(sets))
 
 
 class Reassembly(NamedTuple):
@@ -91,18 +122,18 @@ def fragment_quota(limits: Mapping[int, Reassembly]) -> RuleSet:
         # the share: a quarter as a burst, and a quarter until the first fragments time out.
         quarter, timeout_s = limits[version].memory_bytes // SHARES // 4, max(limits[version].timeout_s, 1)
         count, length = max(quarter // 1024, 1), max(quarter // 2, 1)
-        rules.append(Rule(chain, "drop", nft=f"meta mark {FROM_PACKET_SOCKET} {fragment}"))
+        rules.append(Rule(chain, "counter drop", nft=f"meta mark {FROM_PACKET_SOCKET} {fragment}"))
         for name, rate in (
             (f"counted{version}", f"{max(count * 60 // timeout_s, 1)}/minute burst {count} packets"),
             (f"weighed{version}", f"{max(length // timeout_s, 1)} bytes/second burst {length} bytes"),
         ):
             sets.append(dynamic_set(name, f"ipv{version}_addr"))
             over = f"update @{name} {{ {source} timeout {timeout_s}s limit rate over {rate} }}"
-            rules.append(Rule(chain, "drop", nft=f"meta mark {FROM_RAW_SOCKET} {fragment} {over}"))
+            rules.append(Rule(chain, "counter drop", nft=f"meta mark {FROM_RAW_SOCKET} {fragment} {over}"))
     rules.append(
         Rule(chain, "", nft=f"meta mark {{ {FROM_PACKET_SOCKET}, {FROM_RAW_SOCKET} }} meta mark set 0")
     )
-    return RuleSet("swarmnet-fragments", tuple(rules), tuple(sets))
+    return RuleSet(FRAGMENTS.rule_set, tuple(rules), tuple(sets))
 
 
 def neighbour_quota(subnets: Sequence[str], table_sizes: Mapping[int, int]) -> RuleSet | None:
@@ -120,12 +151,12 @@ def neighbour_quota(subnets: Sequence[str], table_sizes: Mapping[int, int]) -> R
             sets.append(
                 f"set {name} {{ type ipv{version}_addr; size {limit}; flags dynamic,timeout; timeout 10s; }}"
             )
-            drop = Rule(chain, "drop", destination=tuple(sorted(set(map(subnet_of, own)))))
+            drop = Rule(chain, "counter drop", destination=tuple(sorted(set(map(subnet_of, own)))))
             rules += [
                 drop._replace(action="accept", nft=f"update @{name} {{ {FAMILY[version]} daddr }}"),
                 drop,
             ]
-    return RuleSet("swarmnet-neighbours", tuple(rules), tuple(sets)) if rules else None
+    return RuleSet(NEIGHBOURS.rule_set, tuple(rules), tuple(sets)) if rules else None
 
 
 def host_udp_timeouts(table_size: int) -> RuleSet:
@@ -134,17 +165,58 @@ def host_udp_timeouts(table_size: int) -> RuleSet:
     With the kernel's defaults (30 s unanswered, else 120 s), NAT loses late replies and moves idle clients to
     another backend. Long timeouts may fill a quarter of the table, and a quarter of that for one destination
     port, because DNS opens a flow for each query. Further flows keep the defaults.
+
+    Finished flows must not fill a sandbox's quotas. Once its UDP flows take a quarter of one, new flows keep
+    the defaults, and from a half they get a brief timeout.
     """
     flows = table_size // SHARES
     per_port = f"add @ports {{ ct original proto-dst timeout {UDP_IDLE_H}h {_rate(flows // SHARES)} }}"
     extend = f'{per_port} {_rate(flows)} ct timeout set "silent"'
+    levels = [*_levels("half", 2, flows, 'ct timeout set "brief"'), *_levels("quarter", 4, flows)]
     rules = (
-        Rule(Chain("prerouting", "nat", DSTNAT - 1), "", in_link=EGRESS, protocol="udp", nft=extend),
-        Rule(_AFTER_ROUTING, "", out_link=EGRESS, protocol="udp", nft=extend),
+        Rule(_BEFORE_DNAT, "accept", in_link=Not(EGRESS)),
+        Rule(_BEFORE_DNAT, "accept", protocol=Not("udp")),
+        *(each.count for each in levels),
+        *(each.apply for each in levels),
+        Rule(_BEFORE_DNAT, "", protocol="udp", nft=extend),
+        Rule(_AFTER_ROUTING, "", in_link=Not(EGRESS), out_link=EGRESS, protocol="udp", nft=extend),
     )
-    return RuleSet(
-        UDP_TIMEOUT_TABLE, rules, (_UDP_TIMEOUT, dynamic_set("ports", "inet_service")), keep_table=True
-    )
+    sets = (dynamic_set("ports", "inet_service"), *(line for each in levels for line in each.sets))
+    return RuleSet(UDP_TIMEOUT_TABLE, rules, (_UDP_TIMEOUT, _BRIEF_TIMEOUT, *sets), keep_table=True)
+
+
+class _Level(NamedTuple):
+    """A fill level of a quota: `count` notes the sandboxes above it, and `apply` handles their new flows."""
+
+    sets: tuple[str, str]
+    count: Rule
+    apply: Rule
+
+
+def _levels(name: str, divisor: int, flows: int, statement: str = "") -> Iterator[_Level]:
+    """Yield a level for the conntrack quota of `flows` and one for the NAT port quota, for each IP version.
+
+    Only sampled flows renew a note, so the level without a `statement` lasts long enough for slow senders.
+    """
+    for version, ip in FAMILY.items():
+        address = f"ipv{version}_addr"
+        for kind, key, key_type, quota in (
+            ("flows", f"{ip} saddr", address, flows),
+            (
+                "ports",
+                f"{ip} saddr . {ip} daddr . udp dport",
+                f"{address} . {address} . inet_service",
+                _PORTS // SHARES,
+            ),
+        ):
+            above, limit = f"{name}_{kind}{version}", max(quota // divisor // SAMPLE_RATE, 1)
+            count = f"numgen random mod {SAMPLE_RATE} 0 add @{above}_count {{ {key} ct count over {limit} }}"
+            note = f"update @{above} {{ {key} timeout {'5s' if statement else '10m'} }}"
+            yield _Level(
+                (dynamic_set(f"{above}_count", key_type, timeout=False), dynamic_set(above, key_type)),
+                Rule(_BEFORE_DNAT, "", nft=f"{count} {note}"),
+                Rule(_BEFORE_DNAT, "accept", nft=f"{key} @{above} {statement}".rstrip()),
+            )
 
 
 def sandbox_udp_timeouts(table_size: int) -> RuleSet:

@@ -20,7 +20,7 @@ from swarmnet.core.network.firewall.balancer import list_rules, map_rules
 from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD, PORT_GUARD
 from swarmnet.core.network.firewall.model import Chain, Dnat, Not, Rule, RuleSet, Unsupported
-from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
+from swarmnet.core.network.firewall.published_ports import PortForward, port_rules, with_reply_marks
 from swarmnet.worker.network.firewall.xtables import encode
 
 GOLDEN = Path(__file__).with_name("golden")
@@ -49,6 +49,7 @@ BOTH = {
     "egress": egress_rules(SUBNETS, ("eth0", "eth1")),
     "isolation": isolation_rules(SUBNETS),
     "published-ports": port_rules(FORWARDS, SUBNETS),
+    "reply-marks": with_reply_marks(RuleSet("swarmnet-flows", ()), {"192.0.2.1": 0x56, "2001:db8::1": 0x57}),
     "conntrack-quota": quotas.conntrack_quota(SUBNETS, 262144),
 }
 IPTABLES_ONLY = {"port-guard": PORT_GUARD, "accept-ipsec": ACCEPT_IPSEC}

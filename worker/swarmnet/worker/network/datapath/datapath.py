@@ -45,6 +45,7 @@ from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
 from swarmnet.worker.network.datapath.report import Report, all_failed, report
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.firewall.firewall_state import firewall_state
+from swarmnet.worker.network.firewall.quota_drops import Counts, QuotaCounters
 from swarmnet.worker.network.ipsec.encapsulation import Encapsulation
 from swarmnet.worker.network.ipsec.expiry import Expiries
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
@@ -106,6 +107,7 @@ class Datapath:
             self._namespaces, partial(self._repairs.add, what="network policy reinstalled")
         )
         self._balancers = Balancers(self._namespaces)
+        self._quota_counters = QuotaCounters(self._namespaces)
         self._open_ledger = partial(Ledger, run_dir, state_dir)
         self._encapsulation = Encapsulation(run_dir / "esp-in-udp", offload=offload)
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="datapath")
@@ -209,6 +211,8 @@ class Datapath:
         """
         repaired = await self._repair_firewall()
         report = await self._run(self._reconcile)
+        if self._desired is not None:
+            await self._gateway.follow_source_routing()
         notices = ", ".join(filter(None, (repaired, report.repairs.get("", ""), *self._ports.poll())))
         repairs = report.repairs | ({"": notices} if notices else {})
         return replace(report, repairs=repairs, unpublished=self._ports.unpublished)
@@ -228,6 +232,10 @@ class Datapath:
     async def flows(self, network_id: str) -> NodeFlows:
         """Return the flows that a network's policy has recorded on this node."""
         return await self._run(self._enforcer.flows, network_id)
+
+    async def quota_drops(self) -> Counts | None:
+        """Return the kernel's counts of packets that quotas dropped, or None before the first `apply`."""
+        return await self._run(self._quota_drops)
 
     async def policy_counters(self) -> dict[str, dict[str, int]]:
         """Return the packet counts by verdict of each network that has a policy, by network ID."""
@@ -611,6 +619,12 @@ class Datapath:
             egress={names[name]: found for name, found in self._egress().items() if name in names},
             lost_keys=lost,
         )
+
+    def _quota_drops(self) -> Counts | None:
+        if self._programmed is None:
+            return None
+        built = self._programmed.sandboxes.items()
+        return self._quota_counters.read({name: (each, name in self._failures) for name, each in built})
 
     def _tunnels(self) -> tuple[NetworkTunnels, ...]:
         if self._desired is None:

@@ -34,7 +34,7 @@ _RULE_CHAIN, _EXPRESSIONS, _EXPRESSION_NAME, _EXPRESSION_DATA, _LOOKUP_SET = 2, 
 _SET_FLAGS, _ANONYMOUS, _DYNAMIC = 3, 0x1, 0x20
 _SET_DEFINITION: Final = (_SET_FLAGS, 4, 5, 6, 7, 11)
 """The flags, the types and lengths of keys and values, and the timeout."""
-_OBJECT_TYPE, _OBJECT_DATA = 3, 4
+_OBJECT_TYPE, _OBJECT_DATA, _PACKETS = 3, 4, 2
 _COUNTER, _DROP = (1).to_bytes(4, "big"), bytes(4)
 _closing: Final = ThreadPoolExecutor(1, thread_name_prefix="netfilter-closing")
 """Closing a socket blocks until the kernel has freed all deleted rules and elements."""
@@ -141,6 +141,18 @@ def read_here(only: bytes = OWN) -> Content:
         return read(netlink, only)
     finally:
         close_later(netlink)
+
+
+def packet_counts(netlink: Netlink, family: int, table: str, only: bytes = b"") -> list[int]:
+    """Return the packet counters in those rules of a table whose description contains `only`."""
+    counts = []
+    for body in netlink.dump(_RULES, struct.pack("=B3x", family) + text(_TABLE, table)):
+        if b"counter" in (raw := bytes(body)) and only in raw:
+            view = attributes(body[4:])[_EXPRESSIONS]
+            for found in (attributes(view[start:end]) for _, start, end in walk(view)):
+                if string(found, _EXPRESSION_NAME) == "counter":
+                    counts.append(int.from_bytes(attributes(found[_EXPRESSION_DATA])[_PACKETS], "big"))
+    return counts
 
 
 def close_later(netlink: Netlink) -> None:

@@ -16,8 +16,10 @@ from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS, choose_subnets, shadowed
 from swarmnet.core.network.firewall import quotas
 from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
+from swarmnet.core.network.firewall.published_ports import with_reply_marks
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.firewall import firewall
+from swarmnet.worker.network.nat import reply_routes
 from swarmnet.worker.network.nat.egress import HAS_IPV6, non_forwarding_links, read_vxlan_port
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink import rtnetlink as rt
@@ -53,6 +55,8 @@ class EgressGateway:
         self._read_state = read_state
         self._networks: frozenset[str] | None = None
         self._vxlan_port = 0
+        self._reply_marks: Mapping[str, int] = {}
+        self._routing_error = ""
         self.firewall: firewall.Firewall | None = None
         self.isolation: firewall.Firewall | None = None
         """The rules that mark packets for the bridge's gate. The gate is installed only after them."""
@@ -73,12 +77,31 @@ class EgressGateway:
             networks = frozenset(subnet for each in desired.networks for subnet in each.subnets)
             if (networks, desired.vxlan_port) != (self._networks, self._vxlan_port):
                 await self._choose_subnets(networks, beside, desired.vxlan_port)
+                await self.follow_source_routing()
+
+    async def follow_source_routing(self) -> None:
+        """Make the replies of published ports follow the host's current source routing rules."""
+        if self.subnets and await self._route_replies(self.subnets):
+            await self._install_quotas(self.subnets)
+
+    async def _route_replies(self, subnets: Sequence[str]) -> bool:
+        """Update the routing rules, and report whether the firewall must set other marks."""
+        before = self._reply_marks
+        try:
+            self._reply_marks = await asyncio.to_thread(reply_routes.update, subnets)
+        except OSError as error:
+            if str(error) != self._routing_error:
+                log.warning("failed to apply source routing to published ports", reason=str(error))
+            self._routing_error = str(error)
+        return self._reply_marks != before
 
     def refusal_for(self, *, has_egress: bool) -> str:
         """Return why a sandbox cannot get egress, or "" if it can or it already `has_egress`."""
         return "" if has_egress and self.subnets else self.refusal
 
     async def remove(self) -> None:
+        if self._reply_marks:
+            await self._route_replies(())
         for rules in (self.firewall, self.isolation, *self.quotas.values()):
             if rules is not None:
                 await rules.remove()
@@ -98,6 +121,7 @@ class EgressGateway:
                 await self._isolate(subnets, port, beside)
                 rules = egress_rules(subnets, host.non_forwarding, port)
                 self.firewall = await firewall.update(self.firewall, rules, beside)
+                await self._route_replies(subnets)
                 await self._install_quotas(subnets)
                 log.info("egress set up", subnets=subnets, firewall=self.firewall.name)
         except (FailedPrecondition, OSError, firewall.CommandFailed) as error:
@@ -120,8 +144,9 @@ class EgressGateway:
 
     async def _install_quotas(self, subnets: Sequence[str]) -> None:
         size = conntrack.table_size()
+        flows = with_reply_marks(quotas.conntrack_quota(subnets, size), self._reply_marks)
         for rules, risk in (
-            (flows := quotas.conntrack_quota(subnets, size), "one container can fill the conntrack table"),
+            (flows, "one container can fill the conntrack table"),
             (quotas.host_udp_timeouts(size), "idle UDP flows of containers expire after the default timeout"),
             (quotas.nat_port_quota(), "one container can use up the NAT ports for a destination"),
             (quotas.fragment_quota(_reassembly_limits()), "one container can fill the IP reassembly memory"),
