@@ -49,14 +49,14 @@ def init_request(document: object, own: Addresses) -> local.InitRequest:
 
 def join_request(document: object, own: Addresses) -> local.JoinRequest:
     body = Fields(document)
-    _check_addresses(body, own)
+    names_address = _check_addresses(body, own)
     if (port := body.count("DataPathPort")) not in (0, PLAIN_VXLAN_PORT):
         raise InvalidArgument(
             f"cannot join with data path port {port}: it is set when the swarm is initialized",
             hint="Omit DataPathPort.",
         )
     request = local.JoinRequest(token=body.text("JoinToken"), addresses=body.texts("RemoteAddrs"))
-    request.keep_address = bool(body.text("AdvertiseAddr") or body.text("DataPathAddr"))
+    request.keep_address = names_address
     if body.text("Availability") not in ("", "active"):
         raise InvalidArgument(
             "a node must join with availability active",
@@ -66,8 +66,8 @@ def join_request(document: object, own: Addresses) -> local.JoinRequest:
     return request
 
 
-def _check_addresses(body: Fields, own: Addresses) -> None:
-    """Raise InvalidArgument if the request specifies addresses other than the daemon's `own`.
+def _check_addresses(body: Fields, own: Addresses) -> bool:
+    """Report whether the request names an address. Raise InvalidArgument unless it is the daemon's `own`.
 
     A listen address must be a wildcard.
     """
@@ -77,12 +77,14 @@ def _check_addresses(body: Fields, own: Addresses) -> None:
             hint="Omit the listen address. Start swarmnet-manager with --listen-addr, --bootstrap-addr and "
             "--raft-addr, or swarmnet-worker with --gossip-addr.",
         )
+    advertised, data_path = body.text("AdvertiseAddr"), body.text("DataPathAddr")
     _check_address(
-        body.text("AdvertiseAddr"),
+        advertised,
         own.advertised,
         "swarmnet-manager or swarmnet-worker with --advertise-addr",
     )
-    _check_address(body.text("DataPathAddr"), own.data_path, "swarmnet-worker with --data-path-addr")
+    _check_address(data_path, own.data_path, "swarmnet-worker with --data-path-addr")
+    return bool(advertised or data_path)
 
 
 def listen_port_warning(document: object) -> str:
