@@ -103,6 +103,7 @@ Benchmark (prints JSON lines):
   bench-loops             Cost of one change to the control loops, at two swarm sizes
   bench-overlays          Cost per byte and round trip, compared with Docker and WireGuard [ARGS=--profile]
   bench-policy            Cost of 1,000 policy rules
+  bench-probes            CPU cost of probing 200 peers
   bench-raft              Raft, compared with etcd [ARGS=--quick]
   bench-scale             10,000 tasks on 500 simulated workers, and a drained node
   bench-size              Failover and latency with hundreds of simulated workers

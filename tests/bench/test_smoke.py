@@ -29,6 +29,7 @@ FIGURES: Final = {
     "loops": 4,
     "overlays": 6,
     "policy": 4,
+    "probes": 2,
     "raft": 17,
     "scale": 7,
     "size": 18,

@@ -75,14 +75,15 @@ def test_full_and_read_only_disk_stop_neither_new_peers_nor_rotations(swarm):
 def test_worker_restarted_without_managers_repairs_and_reports_lost_sas(swarm):
     tasks = swarm.running_tasks("web")
     eventually(lambda: swarm.reaches(*tasks), "the tasks reach each other")
-    policies = sorted(on_w1(swarm, "ip -o xfrm policy").splitlines())
+    listing = "ip -o xfrm policy list nosock"  # path probes have socket policies at times
+    policies = sorted(on_w1(swarm, listing).splitlines())
     with pinger(swarm) as pings:
         swarm.lab.kill_daemon("m1")
         restart_w1(swarm, state="pending")
     assert pings.lost == 0
 
     on_w1(swarm, "ip xfrm policy flush")
-    eventually(lambda: sorted(on_w1(swarm, "ip -o xfrm policy").splitlines()) == policies, "guards are back")
+    eventually(lambda: sorted(on_w1(swarm, listing).splitlines()) == policies, "guards are back")
     eventually(lambda: swarm.reaches(*tasks), "traffic flows again")
 
     on_w1(swarm, "ip xfrm state flush")

@@ -230,12 +230,14 @@ class Experiment:
         for name in ("lost", "duplicated", "reordered", "strayed"):
             count = sum(getattr(each, name) for each in intervals)
             self.figure(f"datagrams {name} {where}", "datagrams", [count], zero_target)
-        self.figure(
-            f"packets that XFRM refused {where}",
-            "packets",
-            [sum(each.refused for each in intervals)],
-            zero_target,
-        )
+        refused = sum(each.refused for each in intervals)
+        if "under faults" in where:
+            # A killed worker's peers may probe through fallback SAs that it lacks. A datagram without an SA
+            # still counts as lost.
+            unknown = sum(n for e in intervals for name, n in e.causes.items() if "XfrmInNoStates" in name)
+            self.figure(f"packets without an SA {where}", "packets", [unknown])
+            refused -= unknown
+        self.figure(f"packets that XFRM refused {where}", "packets", [refused], zero_target)
         backlog_drops = sum(each.backlog_drops for each in intervals)
         self.figure(f"packets that the lab's CPU had no room for {where}", "packets", [backlog_drops])
         self.figure(f"longest way of a datagram {where}", "ms", [each.delay_ms for each in intervals])

@@ -43,6 +43,14 @@ def test_data_path_and_gossip_may_have_addresses_of_their_own(tmp_path: Path) ->
     assert (config.data_path_advertise, config.data_path_udp) == ("198.51.100.7", False)
 
 
+@pytest.mark.parametrize("encap", ["", "auto", "none", "udp"])
+def test_only_automatic_encapsulation_falls_back(tmp_path: Path, encap: str) -> None:
+    more = ["--advertise-addr", "192.0.2.7", "--data-path-addr", "192.0.2.7"]
+    more += ["--data-path-encap", encap] if encap else []
+    config = config_of(command.parser().parse_args(parsed(tmp_path, *more)))
+    assert (config.esp_fallback, config.data_path_udp) == (encap in ("", "auto"), encap == "udp")
+
+
 def test_data_path_address_can_be_advertised_through_nat(tmp_path: Path) -> None:
     more = (
         "--advertise-addr",

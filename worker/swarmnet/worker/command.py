@@ -92,7 +92,7 @@ def parser() -> argparse.ArgumentParser:
         "--data-path-encap",
         choices=("auto", "none", "udp"),
         default="auto",
-        help="send ESP in UDP port 4500: where IP protocol 50 is blocked (auto), never (none) or always (udp)",
+        help="send ESP in UDP port 4500: if IP protocol 50 is blocked (auto), never (none) or always (udp)",
     )
     parser.add_argument(
         "--no-esp-offload",

@@ -1,6 +1,6 @@
 """Filters of the ingress network: only the routing mesh can reach a container there, on published ports.
 
-    VXLAN device       accepts frames from a mesh sandbox, frames for this node's mesh sandbox, and path probes
+    VXLAN device       accepts frames from a mesh sandbox or for this node's, and path probes
     a sandbox's port   is isolated from the other ports, and delivers only what `port_filter` passes
     a mesh sandbox     forwards no connection that starts on the ingress network (firewall/balancer.py)
 

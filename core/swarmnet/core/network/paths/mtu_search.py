@@ -7,7 +7,7 @@ from typing import Final
 _RECHECK_TICKS: Final = 16
 _SPLITS: Final = 10
 _CONFIRMATIONS: Final = 5
-"""The number of trials in which a size must be the largest to arrive. Fewer would mistake loss for a limit."""
+"""The trials in which a size must be the largest to arrive. Fewer would mistake loss for a limit."""
 _HOLD_TICKS: Final = 40
 _MAX_HOLD_TICKS: Final = 1800
 

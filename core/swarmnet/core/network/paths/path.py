@@ -27,6 +27,7 @@ _DOUBT_TICKS: Final = 3
 _URGENT_TICKS: Final = 24
 _NEXT_NETWORK_TICKS: Final = 12
 _UDP_ONLY_PROBES: Final = 3
+_SWITCH_TICKS: Final = 11
 _HOLD_TICKS: Final = 120
 _MAX_HOLD_TICKS: Final = 1800
 _MAX_COUNT: Final = 255
@@ -99,7 +100,9 @@ class Path:
         ):
             self._assess(late, alive)
         search = self.search
-        urgent = 0 < self._doubt <= _URGENT_TICKS or (search.searching and search.is_due(now))
+        # One direction can begin to fail long after the other.
+        fresh = self._doubt > 0 and (self._doubt <= _URGENT_TICKS or self._late <= silence <= _URGENT_TICKS)
+        urgent = fresh or (search.searching and search.is_due(now))
         if now < self._send_at and not urgent:
             return []
         self._send_at = now + self._period
@@ -119,7 +122,8 @@ class Path:
             self._heard_size,
             0,
         )
-        small = [probe] if self.fallback is Fallback.NONE else [probe._replace(in_udp=True), probe]
+        both = self.fallback is not Fallback.NONE and (self._doubt or sending or self._peer_fallen_back)
+        small = [probe._replace(in_udp=True), probe] if both else [probe]
         return [probe._replace(in_udp=sending, size=each) for each in sizes] + small if sizes else small
 
     def _assess(self, late: bool, alive: bool) -> None:
@@ -141,7 +145,8 @@ class Path:
     def _choose_transport(self, probe: Probe) -> None:
         now = self._now
         if probe.silence >= self._late:
-            if probe.udp_only >= _UDP_ONLY_PROBES and probe.udp_silence < self._late:
+            hears_udp = probe.udp_only >= _UDP_ONLY_PROBES and probe.udp_silence < self._late
+            if hears_udp and probe.silence >= _SWITCH_TICKS:
                 self._lost_at = now
                 if self.fallback is Fallback.READY:
                     relapse = self._returned_at and now - self._returned_at < _MAX_HOLD_TICKS

@@ -37,6 +37,8 @@ _NETWORKS_PER_TUNNEL: Final = 2
 """One carries the probes. The other is tried if they are lost, since the first may be broken on the peer."""
 _SOCKET_CHECK_TICKS: Final = 2
 _MTU_CHECK_TICKS: Final = 10
+_RESTART_TICKS: Final = 10
+"""The time that a restarted worker gets between its first gossip and its first probe."""
 _MAX_PACKET_BYTES: Final = 65535
 
 _Saved = dict[str, tuple[int, int, int]]
@@ -77,6 +79,11 @@ class Prober:
         self._members: Callable[[], Iterable[Rumor]] = tuple
         self._absent: dict[str, int] = {}
         """The number of ticks for which each peer has not been a live member."""
+        self._boots: dict[str, int] = {}
+        """The ID of each live member's process."""
+        self._last_boots: dict[str, int] = {}
+        self._restarting: dict[str, int] = {}
+        """The tick until which each restarted peer may still be starting."""
         self._down: frozenset[str] = frozenset()
         self._excused: dict[str, int] = {}
         """The tick until which silence is no fault of the path, for each peer that is or was down."""
@@ -86,7 +93,7 @@ class Prober:
         self._outdated = asyncio.Event()
 
     def adjust(self, desired: Desired, probed: frozenset[str], down: frozenset[str]) -> Desired:
-        """Return `desired` with each peer's fallback and path MTU. The sets are those of NetworkAssignment."""
+        """Return `desired` with each peer's fallback and path MTU. The sets are NetworkAssignment's."""
         self._address, self._down = desired.address, down
         if (inputs := (probed, [(each.id, each.peers) for each in desired.networks])) != self._inputs:
             self._inputs = inputs
@@ -129,8 +136,9 @@ class Prober:
         for payload in self._sockets.receive():
             if (sender := self._by_tag.get(payload[:TAG_BYTES])) and (probe := decode(payload)):
                 sender.path.receive(probe)
+        self._read_members()
         changed |= self._count_absences()
-        mtu, absent = self._mtu, self._absent
+        mtu, absent = self._mtu, self._absent | self._restarting
         for tunnel in self._tunnels.values():
             path = tunnel.path
             if mtu and tunnel.carriers and (probes := path.tick(mtu, tunnel.peer.node_id not in absent)):
@@ -175,7 +183,7 @@ class Prober:
         return replace(network, peers=tuple(peers))
 
     async def _refresh(self) -> bool:
-        """Follow changes of the tunnels, their devices and the interface's MTU. Report whether any changed."""
+        """Follow changes of the tunnels, their devices and the interface's MTU. Report any change."""
         before, outdated = (self._mtu, self._listening), self._outdated.is_set()
         self._outdated.clear()
         if outdated or self._ticks % _SOCKET_CHECK_TICKS == 0:
@@ -194,10 +202,19 @@ class Prober:
         self._sockets.keep_senders(senders)
         return True
 
+    def _read_members(self) -> None:
+        alive, last = State.ALIVE, self._last_boots
+        boots = {each.node_id: each.boot for each in self._members() if each.state is alive}
+        self._restarting = {id_: until for id_, until in self._restarting.items() if until > self._ticks}
+        if boots != self._boots:
+            restarted = (id_ for id_, boot in boots.items() if last.get(id_, boot) != boot)
+            self._restarting |= dict.fromkeys(restarted, self._ticks + _RESTART_TICKS)
+            self._boots = boots
+            self._last_boots = {id_: boot for id_, boot in last.items() if id_ in self._peers} | boots
+
     def _count_absences(self) -> bool:
-        """Count a tick for each peer that is not a live member. Report whether that may change a condition."""
-        before, alive = self._absent, State.ALIVE
-        absent = self._peers.keys() - {each.node_id for each in self._members() if each.state is alive}
+        """Count a tick for each peer that is not a live member. Report whether a condition may change."""
+        before, absent = self._absent, self._peers.keys() - self._boots.keys()
         self._absent = {id_: before.get(id_, 0) + 1 for id_ in absent}
         excused, down = self._excused, self._down if self._gossip_port else absent
         self._excused = {id_: until for id_, until in excused.items() if until > self._ticks}
@@ -257,7 +274,7 @@ def _notice(about: types.NodeCondition, prefix: str = "") -> NodeNotice:
 
 
 def _load(file: pathlib.Path) -> tuple[int, _Saved]:
-    """Return the saved interface MTU and results. If the file is missing or damaged, probes find them again."""
+    """Return the saved interface MTU and results. Without a valid file, probes find them again."""
     try:
         mtu, saved = json.loads(file.read_bytes())
         return int(mtu), {name: (Fallback(a).value, int(b), int(c)) for name, (a, b, c) in saved.items()}

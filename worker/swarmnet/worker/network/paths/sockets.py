@@ -1,4 +1,4 @@
-"""The sockets of path probes: UDP senders on the host, and a receiver on each probed network's VXLAN device."""
+"""The sockets of path probes: UDP senders on the host, and a receiver on each network's VXLAN device."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ def _open_sender(sender: Sender) -> socket.socket:
 
 
 def _socket_policy(sender: Sender, any_: str) -> bytes:
-    """Encode a policy for all of a socket's packets: as for netlink, without the template's attribute header."""
+    """Encode a socket's policy: as for netlink, without the template's attribute header."""
     body = put_policy(Policy(Direction.OUT, any_, any_, 0, Action.ESP, 0, sender.reqid, sender.spi)).body
     return body[:_POLICY_INFO_BYTES] + body[_POLICY_INFO_BYTES + 4 :]
 

@@ -59,12 +59,14 @@ class Tunnel:
     def send(self, probes: list[wire.Probe], sockets: ProbeSockets) -> None:
         carrier, address = self.carriers[self.path.attempt % len(self.carriers)], self.peer.address
         for probe in probes:
-            if self.applied is not Fallback.NONE:
-                sender = carrier.in_udp if probe.in_udp else carrier.native
-            elif probe.in_udp:
+            if not probe.in_udp:
+                # The policy may select the fallback SA from the moment that this is requested.
+                diverted = Fallback.SENDING in (self.requested, self.applied)
+                sender = carrier.native if diverted else carrier.by_policy
+            elif self.applied is Fallback.NONE:
                 continue
             else:
-                sender = carrier.by_policy
+                sender = carrier.in_udp
             datagram = carrier.headers + self.own_tag + wire.encode(probe)
             if probe.size:
                 in_udp = self.encap or probe.in_udp

@@ -1,0 +1,25 @@
+"""`status` names a port that the underlay blocks, and blames no firewall for a stopped worker."""
+
+from tests.e2e.labs import Swarm, eventually, run_cli_on, running
+
+BLOCK = "table inet provider { chain c { type filter hook postrouting priority 0; udp dport 4789 drop; }; }"
+
+
+def test_status_names_the_blocked_port_and_direction_until_it_opens(tmp_path):
+    with running(tmp_path, "--managers", "1", "--workers", "3") as lab:
+        swarm = Swarm(lab)
+        swarm.ask("network create net")
+        swarm.ask("service create -q --name web --mode global --network net host sleep 1000")
+
+        def status():
+            return " ".join(run_cli_on(lab, "m1", "status").out.split())
+
+        lab.kill_daemon("w3")
+        assert lab.run("w1", ["nft", BLOCK]).returncode == 0
+        message = f"UDP port 4789 from w1 ({lab.host('w1').address}) does not reach w2"
+        eventually(lambda: message in status(), "status reports the block")
+        assert status().count("does not reach") == 1
+        assert lab.run("w1", ["nft", "delete table inet provider"]).returncode == 0
+        eventually(lambda: "does not reach" not in status(), "the report clears")
+        events = swarm.ask("events --since 1h --until 0s --filter event=path")
+        assert [lab.host(each).address in events for each in ("w1", "w3")] == [True, False]

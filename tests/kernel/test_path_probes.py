@@ -1,0 +1,213 @@
+"""Path probes through real tunnels, with ticks given by the test."""
+
+import subprocess
+from contextlib import ExitStack, closing
+from dataclasses import replace
+
+import pytest
+from tests.kernel.hosts import NETWORK, PLAIN_PORT, PREPARED, RETIRED, SWITCHED, Lab, desired, udp_ports
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.conditions import kind_name, subject_of
+from swarmnet.core.network.datapath.desired import Fallback
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.secret import SecretBytes
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.paths.prober import Prober
+from swarmnet.worker.network.paths.sockets import ProbeSockets
+
+BOTH_VERSIONS = pytest.mark.parametrize("version", [4, 6])
+VXLAN, GOSSIP = "UDP port 4789", "TCP and UDP port 7946"
+
+
+class Worker:
+    """A host's prober, connected to its data path as the network reconciler does."""
+
+    def __init__(self, host, other, *, encrypted):
+        self.host, self.wanted = host, desired(host, other, encrypted=encrypted)
+        self.members = [Rumor(other.name, "", 1, State.ALIVE)]
+        self.probed, self.down = frozenset({other.name}), frozenset()
+        self.sockets = ProbeSockets(host.datapath.network_namespace)
+        self.restart()
+
+    def restart(self, *, may_fall_back=True, gossip_port=7946):
+        self.sockets.close()
+        self.reports, self.notices = [[]], []
+        self.prober = Prober(
+            self.sockets,
+            self.host.datapath.underlay_mtu,
+            self.host.lab.directory / f"{self.host.name}.json",
+            may_fall_back=may_fall_back,
+            gossip_port=gossip_port,
+            wake=lambda: setattr(self, "woken", True),
+            report=self.reports.append,
+            notify=self.notices.extend,
+        )
+        self.apply()
+
+    def apply(self, **changes):
+        first, *others = self.wanted.networks
+        self.wanted = replace(self.wanted, networks=(replace(first, **changes), *others))
+        adjusted = self.prober.adjust(self.wanted, self.probed, self.down)
+        self.prober.applied(adjusted, self.host.apply(adjusted), lambda: self.members)
+        self.peer, self.woken = adjusted.networks[0].peers[0], False
+
+    def run(self, *argv):
+        self.host.here(lambda: subprocess.run(argv, check=True))
+
+    def drop(self, match, action="-A"):
+        tool = "ip6tables" if ":" in self.host.address else "iptables"
+        tool += "-legacy" if self.host.datapath.firewall == "iptables-legacy" else "-nft"
+        self.run(tool, "-w", action, "OUTPUT", "-p", *match.split(), "-j", "DROP")
+
+    @property
+    def conditions(self):
+        return [each.mtu or subject_of(each) or kind_name(each) for each in self.reports[-1]]
+
+
+@pytest.fixture
+def pair(tmp_path):
+    with ExitStack() as stack:
+
+        def make(version=4, *, encrypted=False):
+            lab = stack.enter_context(closing(Lab(tmp_path, version)))
+            hosts = lab.host("w1"), lab.host("w2")
+            workers = [Worker(*each, encrypted=encrypted) for each in (hosts, hosts[::-1])]
+            for each in workers:
+                stack.callback(each.sockets.close)
+            with hosts[0].underlay_socket(9) as one, hosts[1].underlay_socket(9) as two:
+                one.sendto(b"resolves the neighbour", two.getsockname())
+                two.recv(100)
+            run(5, *workers)
+            return workers
+
+        yield make
+
+
+def run(seconds, *workers):
+    for each in workers * 2 * seconds:
+        each.host.run(each.prober.tick())
+        if each.woken:
+            each.apply()
+
+
+def narrow(worker, mtu):
+    """Make the underlay silently drop larger packets to the worker, and return the largest that passes."""
+    netlink = worker.host.lab.netlink
+    netlink.execute(rt.set_mtu(rt.index_of(netlink, worker.host.name), mtu))
+    other = next(each for each in worker.host.lab.hosts if each is not worker.host)
+    headers = 48 if ":" in other.address else 28
+    with other.underlay_socket(9) as sender, worker.host.underlay_socket(9) as receiver:
+        for size in (mtu + 4, mtu):  # some kernels' bridges leave room for a VLAN tag
+            sender.sendto(bytes(size - headers), receiver.getsockname())
+        return len(receiver.recv(2000)) + headers
+
+
+@pytest.mark.parametrize("mesh", [None, frozenset()], ids=["ordinary", "ingress"])
+def test_the_receiver_reports_a_blocked_port_until_it_opens(pair, mesh):
+    one, two = pair()
+    one.apply(mesh=mesh)
+    one.drop("udp --dport 4789")
+    run(25, one, two)
+    assert (one.conditions, two.conditions) == ([], [VXLAN])
+    assert (two.reports[-1][0].kind, two.reports[-1][0].peer_node_id) == (types.CONDITION_KIND_BLOCKED, "w1")
+    one.drop("udp --dport 4789", "-D")
+    run(5, one, two)
+    assert two.conditions == []
+    assert [(each.action, each.reason[:6]) for each in two.notices] == [
+        ("path", "UDP po"),
+        ("path", "ended:"),
+    ]
+
+
+def test_silence_is_reported_unless_the_peer_is_down_or_too_old(pair):
+    one, _ = pair()
+    one.members = []
+    run(25, one)
+    assert one.conditions == [VXLAN, GOSSIP]
+    for one.down in (one.probed, frozenset()):  # a returning peer gets time, too
+        one.apply()
+        run(15, one)
+        assert one.conditions == []
+    one.restart(gossip_port=0)
+    run(30, one)
+    assert one.conditions == []
+    one.probed = frozenset()
+    one.restart()
+    with one.host.lab.capture(one.host) as frames:
+        run(30, one)
+    assert (one.conditions, PLAIN_PORT in udp_ports(frames)) == ([], False)
+
+
+def test_probes_survive_a_replaced_device_and_a_network_that_the_peer_lacks(pair):
+    one, two = pair()
+    two.run("nsenter", f"--net={two.host.datapath.network_namespace(NETWORK)}", "ip", "link", "del", "vx0")
+    two.host.run(two.host.datapath.reconcile())
+    (shared,) = one.wanted.networks
+    one.wanted = replace(one.wanted, networks=(replace(shared, index=2), replace(shared, id="other", vni=9)))
+    one.apply()
+    run(60, one, two)
+    assert one.reports == two.reports == [[]]
+
+
+def test_probes_count_only_with_the_pairs_own_secret(pair):
+    one, two = pair()
+    keys = [PairKey(SecretBytes(bytes([n]) * 32)) for n in (1, 2, 3)]
+    for second, conditions in ((keys[1], []), (keys[2], [VXLAN])):
+        for worker, own, other in ((one, keys[0], keys[1]), (two, second, keys[0])):
+            worker.wanted = replace(worker.wanted, pair_key=own)
+            worker.apply(peers=(replace(worker.peer, pair_key=other.public),))
+            worker.restart()
+        run(25, one, two)
+        assert one.conditions == conditions
+
+
+@BOTH_VERSIONS
+@pytest.mark.parametrize("encrypted", [False, pytest.param(True, marks=pytest.mark.kernel)])
+def test_the_path_mtu_is_found_kept_over_a_restart_and_raised(pair, version, encrypted):
+    one, two = pair(version, encrypted=encrypted)
+    mtu = narrow(two, 1400)
+    run(25, one, two)
+    assert one.conditions == [mtu]
+    one.restart()
+    assert one.peer.path_mtu == mtu
+    narrow(two, 1500)
+    run(25, one, two)
+    assert (one.conditions, one.peer.path_mtu) == ([], 0)
+
+
+@pytest.mark.kernel
+@BOTH_VERSIONS
+def test_the_fallback_lasts_through_restarts_and_rotations_until_esp_works(pair, version):
+    one, two = pair(version, encrypted=True)
+    one.drop("50")
+    run(9, one, two)
+    assert (one.conditions, two.conditions) == (["esp_in_udp"], [])
+    one.restart()
+    assert one.peer.fallback is Fallback.SENDING
+    mtu = narrow(two, 1400)
+    for live in (PREPARED, SWITCHED, RETIRED):
+        for each in (one, two):
+            each.apply(epochs=replace(each.wanted.networks[0].epochs, live=live))
+        run(25, one, two)
+        assert one.conditions == ["esp_in_udp", mtu]
+    one.drop("udp --dport 4500")
+    run(25, one, two)
+    assert two.conditions[:2] == ["IP protocol 50 (ESP)", "UDP port 4500"]
+    one.drop("50", "-D")
+    run(130, one, two)
+    assert one.peer.fallback is two.peer.fallback is Fallback.NONE
+
+
+@pytest.mark.kernel
+def test_no_fallback_is_prepared_for_a_restarting_peer_or_against_the_option(pair):
+    one, two = pair(encrypted=True)
+    (member,) = one.members
+    for one.members in ([member.in_state(State.SUSPECT)], [member._replace(boot=2)]):
+        run(4, one)
+    assert one.peer.fallback is Fallback.NONE
+    one.restart(may_fall_back=False)
+    two.drop("50")
+    run(25, one, two)
+    assert (one.peer.fallback, one.conditions) == (Fallback.NONE, ["IP protocol 50 (ESP)"])

@@ -1,0 +1,171 @@
+"""Both ends of a probed tunnel on a simulated underlay with loss, blocks and narrow links."""
+
+import random
+
+import pytest
+
+from swarmnet.core.network.datapath.desired import Fallback
+from swarmnet.core.network.paths.path import TICK_S, Path
+from swarmnet.core.network.paths.probe import PAYLOAD_BYTES, TAG_BYTES, decode, encode
+
+NONE, READY, SENDING = Fallback
+ESP, UDP = False, True
+pytestmark = pytest.mark.parametrize("seed", range(8))
+
+
+class End:
+    """A worker, and the underlay in the direction away from it."""
+
+    def __init__(self, rng, **options):
+        self.options = {"encrypted": True, "may_fall_back": True, "ipv6": False} | options
+        self.path = Path(**self.options, seed=rng.getrandbits(16))
+        self.interface = self.carries = 9001
+        self.drops, self.inbox, self.running = set(), [], True
+        self.changes = [self.state]
+
+    @property
+    def state(self):
+        return self.path.blocked, self.path.fallback is SENDING, self.path.mtu(self.interface)
+
+    def restart(self, rng):
+        old, new = self.path, Path(**self.options, seed=rng.getrandbits(16))
+        new.fallback, new.peer_mtu, new.search.limit = old.fallback, old.peer_mtu, old.search.limit
+        self.path, self.inbox, self.running = new, [], True
+
+
+class Pair:
+    def __init__(self, seed, loss=0.0, **options):
+        self.rng, self.loss = random.Random(seed), loss
+        self.a, self.b = End(self.rng, **options), End(self.rng, **options)
+        self.order = self.rng.sample([(self.a, self.b), (self.b, self.a)], 2)
+        self.run(10 + 1.5 * seed)
+
+    def run(self, seconds):
+        for _ in range(int(seconds / TICK_S)):
+            for end, other in self.order:
+                if end.running:
+                    self._tick(end, other)
+
+    def _tick(self, end, other):
+        has_sas = NONE not in (end.path.fallback, other.path.fallback)
+        while end.inbox:
+            end.path.receive(decode(end.inbox.pop(0)))
+        for probe in end.path.tick(end.interface, alive=True):
+            passes = probe.in_udp not in end.drops and probe.size <= end.carries
+            if passes and (has_sas or not probe.in_udp) and self.rng.random() >= self.loss:
+                other.inbox.append(bytes(TAG_BYTES) + encode(probe))
+        if end.state != end.changes[-1]:
+            end.changes.append(end.state)
+
+    @property
+    def fallbacks(self):
+        return self.a.path.fallback, self.b.path.fallback
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_loss_changes_nothing(seed, encrypted):
+    pair = Pair(seed, loss=0.1, encrypted=encrypted, may_fall_back=encrypted)
+    pair.run(1800)
+    assert pair.a.changes == pair.b.changes == [(False, False, 0)]
+
+
+@pytest.mark.parametrize("back", [READY, SENDING])
+def test_blocked_esp_falls_back_in_that_direction_and_returns(seed, back):
+    pair = Pair(seed)
+    assert pair.fallbacks == (NONE, NONE)
+    pair.a.drops, pair.b.drops = {ESP}, {ESP} if back is SENDING else set()
+    pair.run(8)
+    assert pair.fallbacks == (SENDING, back)
+    pair.loss = 0.1
+    pair.run(600)
+    pair.loss, pair.a.drops, pair.b.drops = 0, set(), set()
+    pair.run(50)
+    assert pair.fallbacks == (SENDING, back)
+    pair.run(80)
+    assert pair.fallbacks == (NONE, NONE)
+    assert len(pair.a.changes) == 3
+
+
+def test_fallback_ends_early_if_only_esp_works(seed):
+    pair = Pair(seed)
+    pair.a.drops = {ESP}
+    pair.run(30)
+    pair.a.drops = {UDP}
+    pair.run(12)
+    assert pair.fallbacks == (READY, READY)
+
+
+@pytest.mark.parametrize(("may_fall_back", "drops"), [(True, {ESP, UDP}), (False, {ESP})])
+def test_only_the_receiver_reports_a_block_until_it_ends(seed, may_fall_back, drops):
+    pair = Pair(seed, may_fall_back=may_fall_back)
+    pair.a.drops = drops
+    pair.run(22)
+    assert pair.b.path.blocked
+    pair.run(200)
+    pair.a.drops = set()
+    pair.run(3)
+    assert not pair.b.path.blocked
+    pair.run(60)
+    assert (len(pair.a.changes), len(pair.b.changes)) == (1, 3)
+
+
+@pytest.mark.parametrize("drops", [set(), {ESP}])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_stalled_or_restarted_worker_changes_no_transport_or_mtu(seed, drops, restarts):
+    pair = Pair(seed)
+    pair.a.drops, pair.b.drops, pair.a.carries = drops, drops, 1500
+    pair.run(60)
+    pair.a.changes, pair.b.changes = [pair.a.state], [pair.b.state]
+    for seconds in (1, 15, 200):
+        pair.a.running = False
+        pair.run(seconds)
+        pair.a.running = True
+        if restarts:
+            pair.a.restart(pair.rng)
+        pair.run(90)
+    assert pair.a.changes == [(False, bool(drops), 1500)]
+    assert pair.b.changes == [(blocked, bool(drops), 0) for blocked in (False, True, False)]
+
+
+@pytest.mark.parametrize("step", [1, 4])
+def test_the_mtu_follows_the_path_down_and_up(seed, step):
+    pair = Pair(seed, encrypted=step == 4)
+    sizes = pair.rng.randrange(1500, 8000), pair.rng.randrange(576, 1400), 1450, 9001
+    for pair.a.carries in sizes:
+        pair.run(25)
+        assert pair.a.state[2] == pair.a.carries % 9001 // step * step
+        pair.loss = 0.1
+        pair.run(300)
+        pair.loss = 0
+    assert (len(pair.a.changes), len(pair.b.changes)) == (5, 1)
+
+
+def test_the_mtu_follows_the_peers_interface(seed):
+    pair = Pair(seed)
+    for pair.b.interface in (1450, 9001):
+        pair.run(3)
+        assert (pair.a.state[2], pair.b.state[2]) == (pair.b.interface % 9001, 0)
+        pair.run(60)
+
+
+@pytest.mark.parametrize(("name", "values"), [("drops", ({ESP}, set())), ("carries", (1500, 9001))])
+def test_a_flapping_underlay_is_followed_ever_more_slowly(seed, name, values):
+    pair = Pair(seed)
+    for value in values * 20:
+        setattr(pair.a, name, value)
+        pair.run(80)
+    assert 3 <= len(pair.a.changes) <= 20
+
+
+def test_arbitrary_probes_keep_sizes_within_bounds(seed):
+    pair = Pair(seed)
+    assert decode(bytes(PAYLOAD_BYTES - 1)) is None
+    path = pair.a.path
+    for _ in range(500):
+        probe = decode(pair.rng.randbytes(PAYLOAD_BYTES))
+        size, mtu = pair.rng.choices([0, 1, 576, 1500, 9000, 65535], k=2)
+        path.receive(
+            probe._replace(size=0, heard_trial=path.search.trial, heard_size=size, interface_mtu=mtu)
+        )
+        assert all(encode(each) and each.size <= 9001 for each in path.tick(9001, alive=True))
+        assert 576 <= (path.mtu(9001) or 9001) <= 9001
