@@ -95,6 +95,7 @@ class StoreModeMember:
             self._keyring,
             datapath.adopt_namespace,
             _no_encryption_reason(config, address),
+            host_routes=lambda: runtime.underlay.routes,
         )
         self._parts = (self.registry, self._presence, self._keyring, self._agent)
         self._changed_event = asyncio.Event()

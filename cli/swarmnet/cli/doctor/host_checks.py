@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import os
 import shlex
 import shutil
 import socket
+import struct
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -25,10 +27,12 @@ from swarmnet.cli.lab.kernel import has_esp
 from swarmnet.core import limits
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.network.datapath.layout import endpoint_mtu
-from swarmnet.host.system import disk, libc
+from swarmnet.host.system import disk, libc, own_address
 from swarmnet.host.system.boot import is_in_memory
 
 _ETHERNET_MTU: Final = 1500
+_SIOCGIFMTU: Final = 0x8921
+_IFREQ: Final = struct.Struct("16si20x")
 _SLOW_DISK_S: Final = 0.01
 """Maximum median fsync latency. Managers sync at least once for every change."""
 _TIME_ERROR: Final = 5
@@ -133,7 +137,8 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
         yield Finding("ESP offload", message, "warning" if fix else "ok", fix)
     yield from _old_kernel(running)
     yield _ports(running)
-    yield _mtu(_underlay(), running)
+    address = _data_path(infos.get("worker"))
+    yield _mtu(_underlay(address), running, own_address.version_of(address))
     yield _clock()
     yield _disk(state_dir)
     if "worker" in running and not is_in_memory(Path(run_dir)):
@@ -289,28 +294,38 @@ def _is_free(port: _Port, version: int = 4) -> bool:
     return True
 
 
-def _underlay() -> tuple[str, int]:
-    """Return the default route's interface and its MTU, or ("", 0) if there is no default route."""
-    for line in Path("/proc/net/route").read_text().splitlines()[1:]:
-        link, destination, *_ = line.split()
-        if destination == "00000000":
-            return link, int(Path(f"/sys/class/net/{link}/mtu").read_text())
-    return "", 0
+def _data_path(worker: local_pb2.LocalInfo | None) -> str:
+    """Return the address of the worker's tunnels, or else the one that a daemon would choose, or ""."""
+    if worker is not None and worker.data_path:
+        return worker.data_path
+    try:
+        return own_address.detect("--advertise-addr")
+    except SwarmnetError:
+        return ""
 
 
-def _mtu(underlay: tuple[str, int], running: Sequence[str]) -> Finding:
+def _underlay(address: str) -> tuple[str, int]:
+    """Return the interface that has `address` and its MTU, or ("", 0) if there is none."""
+    if not (link := own_address.addresses().get(address)):
+        return "", 0
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:  # /sys may show another namespace
+        return link, _IFREQ.unpack(fcntl.ioctl(probe, _SIOCGIFMTU, _IFREQ.pack(link.encode(), 0)))[1]
+
+
+def _mtu(underlay: tuple[str, int], running: Sequence[str], ip_version: int = 4) -> Finding:
     link, mtu = underlay
     if not link and running:
-        return Finding("MTU", "no default route; the MTU of the links to the other hosts applies")
+        return Finding("MTU", "no data path address; the MTU of the links to the other hosts applies")
     if not link:
         fix = "Set this host's address with --advertise-addr."
         return Finding("MTU", "no default route, so the daemons cannot detect their address", "warning", fix)
     try:
-        tasks = f"{link} has MTU {mtu}; tasks on encrypted networks get {endpoint_mtu(mtu, encrypted=True)}"
+        largest = endpoint_mtu(mtu, encrypted=True, ip_version=ip_version)
     except FailedPrecondition as error:
         return Finding("MTU", error.message, "problem", error.hint)
     fix = f"ip link set {shlex.quote(link)} mtu {_ETHERNET_MTU}, if the path between the hosts supports it."
-    return make_finding("MTU", tasks, tasks if mtu < _ETHERNET_MTU else "", fix, "warning")
+    tasks = f"{link} has MTU {mtu}; tasks on encrypted networks get up to {largest}"
+    return Finding("MTU", tasks, "ok", fix if mtu < _ETHERNET_MTU else "")
 
 
 def _clock() -> Finding:

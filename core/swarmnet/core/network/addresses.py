@@ -106,11 +106,15 @@ def _check_free(subnet: IPNetwork, taken: Iterable[tuple[IPNetwork, str]]) -> No
 
 
 def next_subnet(
-    pools: Iterable[str], prefix_length: int, networks: Iterable[types.Network], avoid: Iterable[str] = ()
+    pools: Iterable[str],
+    prefix_length: int,
+    networks: Iterable[types.Network],
+    avoid: Iterable[str] = (),
+    routes: Iterable[str] = (),
 ) -> types.Subnet:
-    """Return the first subnet of the pools that overlaps neither `networks` nor the addresses in `avoid`."""
+    """Return the first subnet of the pools outside `networks`, `avoid` and, if possible, `routes`."""
     taken = TakenBlocks(each.cidr for network in networks for each in network.subnets)
-    return free_subnet(list(pools), prefix_length, (taken, TakenBlocks(avoid)))
+    return unrouted_subnet(list(pools), prefix_length, (taken, TakenBlocks(avoid)), HostRoutes(routes))
 
 
 def unrouted_subnet(

@@ -16,6 +16,7 @@ from tests.unit.fake_swarm import Host, make_host
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.local_pb2 import LocalInfo
 from swarmnet.cli.commands.network.connectivity import verdict
 from swarmnet.cli.doctor import host_checks
 from swarmnet.cli.doctor.findings import Finding
@@ -228,10 +229,16 @@ def test_port_in_use_by_another_program_is_reported(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(
-    ("underlay", "state"), [(("eth0", 1500), "ok"), (("eth0", 1400), "warning"), (("eth0", 600), "problem")]
+    ("underlay", "state"), [(("eth0", 1500), "ok"), (("eth0", 1400), "hint"), (("eth0", 600), "problem")]
 )
 def test_underlay_mtu_finding(underlay: tuple[str, int], state: str) -> None:
-    assert host_checks._mtu(underlay, []).state == state
+    assert host_checks._mtu(underlay, []).label == state
+
+
+def test_mtu_is_that_of_the_workers_data_path() -> None:
+    address = host_checks._data_path(LocalInfo(data_path="127.0.0.1"))
+    assert host_checks._underlay(address) == ("lo", 65536)
+    assert host_checks._mtu(("wg0", 1280), ["worker"], 6).message.endswith("up to 1176")
 
 
 def test_host_checks_run_on_this_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

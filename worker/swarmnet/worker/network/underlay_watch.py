@@ -27,14 +27,14 @@ _CPU_SHARE: Final = 0.002
 """The most of a core to spend on reading. A host with many routes is read less often."""
 
 
-def read_link(address: str) -> rt.Link | None:
+def _read_link(address: str) -> rt.Link | None:
     """Return the host's link that has `address`, or None."""
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
         found = (each.index for each in rt.list_addresses(netlink) if each.address.startswith(f"{address}/"))
         return next((rt.link_at(netlink, index) for index in found), None)
 
 
-def read_routes() -> list[str]:
+def _read_routes() -> list[str]:
     """Return the host's routes that subnets should avoid. The egress subnets move away by themselves."""
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
         while True:
@@ -45,8 +45,8 @@ def read_routes() -> list[str]:
 
 
 def _read_host(address: str) -> tuple[int, list[str]]:
-    link = read_link(address)
-    return link.mtu if link else 0, read_routes()
+    link = _read_link(address)
+    return link.mtu if link else 0, _read_routes()
 
 
 class UnderlayWatch:

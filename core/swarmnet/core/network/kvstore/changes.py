@@ -47,8 +47,10 @@ def with_network(
     network_id: str,
     underlay: Iterable[str],
     now: float,
+    *,
+    routes: Iterable[str] = (),
 ) -> shared.SharedNetworks:
-    """Return `stored` plus a new, fully allocated network, whose subnet avoids the `underlay` addresses.
+    """Return `stored` plus a new, fully allocated network, whose subnet avoids `underlay` and `routes`.
 
     Raise AlreadyExists, InvalidArgument for an overlapping subnet, or ResourceExhausted.
     """
@@ -60,7 +62,7 @@ def with_network(
     set_index(network, changed.last_network_index)
     if not network.subnets:
         pools, length = [ADDRESS_POOL], SUBNET_PREFIX_LENGTH
-        network.subnets.append(next_subnet(pools, length, stored.networks, underlay))
+        network.subnets.append(next_subnet(pools, length, stored.networks, underlay, routes))
     network.meta.version = changed.revision
     network.meta.created_at.CopyFrom(stamp(now))
     changed.networks.append(network)

@@ -49,16 +49,20 @@ class StoreModeService:
         keyring: Keyring,
         adopt_namespace: Callable[[str, int], Awaitable[None]],
         no_encryption_reason: str,
+        *,
+        host_routes: Callable[[], list[str]] = list,
     ) -> None:
         """Create the service. `no_encryption_reason` says why this host cannot encrypt; empty if it can."""
         self._registry, self._local, self._keyring = registry, endpoints, keyring
         self._adopt_namespace = adopt_namespace
+        self._host_routes = host_routes
         self._no_encryption_reason = no_encryption_reason
 
     async def create_network(self, request: control.CreateNetworkRequest) -> control.CreateNetworkResponse:
         changes.check(request, self._no_encryption_reason)
         network_id = id_of_request(request.request_id, secrets.token_bytes(16))
         underlay = [each.data_path_address for each in self._registry.cache.hosts.values()]
+        routes = self._host_routes()
 
         existing: types.Network | None = None
 
@@ -66,7 +70,7 @@ class StoreModeService:
             nonlocal existing
             existing = next((each for each in stored.networks if each.meta.id == network_id), None)
             if existing is None:
-                return changes.with_network(stored, request, network_id, underlay, time.time())
+                return changes.with_network(stored, request, network_id, underlay, time.time(), routes=routes)
             if not is_as_requested(existing, request):
                 raise reused(request.request_id)
             return None  # a retry of a request that succeeded

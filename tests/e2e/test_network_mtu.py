@@ -1,0 +1,68 @@
+"""Running tasks follow their network's MTU, and subnets avoid the hosts' routes."""
+
+import pytest
+from tests.e2e.labs import Swarm, eventually, run_cli_on, running
+
+SERVE = "service create -q --name web --mode global --network net -p 8080:80 host busybox httpd -f"
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "2") as made:
+        yield made
+
+
+@pytest.fixture
+def swarm(lab):
+    made = Swarm(lab)
+    made.clear()
+    made.ask("network create net")
+    made.ask("network create --ingress --opt encrypted=false ingress")
+    made.ask(SERVE)
+    return made
+
+
+def on(swarm, host, command):
+    ran = swarm.lab.run(host, ["sh", "-ec", command])
+    assert ran.returncode == 0, ran.stderr
+
+
+def status(swarm):
+    return " ".join(run_cli_on(swarm.lab, "m1", "status").out.split())
+
+
+def wait_for_mtus(swarm, tasks, *wanted):
+    """Wait until each task has these MTUs on its two overlay networks."""
+
+    def mtus(task):
+        links = (swarm.in_task(task, ["ip", "link", "show", each]).stdout for each in ("eth0", "eth1"))
+        return sorted(int(each.split(" mtu ")[1].split()[0]) for each in links)
+
+    eventually(lambda: [mtus(each) for each in tasks] == [sorted(wanted)] * 2, f"the MTUs are {wanted}")
+
+
+def test_running_tasks_follow_the_narrowest_host_and_an_explicit_mtu(swarm):
+    tasks = swarm.running_tasks("web")
+    on(swarm, "w2", "ip link set eth0 mtu 1400")
+    wait_for_mtus(swarm, tasks, 1350, 1350)
+    assert swarm.ask("network inspect --format {{.PathMTU}} net") == "1350\n"
+    assert "carry only 1350" in run_cli_on(swarm.lab, "m1", "network update --mtu 1400 net").err
+    eventually(lambda: "network update --mtu 1350 net" in status(swarm), "status gives the fix")
+    swarm.ask("network update --mtu 1200 net")
+    wait_for_mtus(swarm, tasks, 1200, 1350)
+    eventually(lambda: "does not fit" not in status(swarm), "the report clears")
+    swarm.ask("network update --mtu 0 net")
+    wait_for_mtus(swarm, tasks, 1350, 1350)
+    swarm.ask("connectivity test net")
+    assert "mtu.new=1200" in swarm.ask("events --since 1h --until 0s --filter network=net")
+
+
+def test_route_is_reported_while_it_is_hidden_and_new_subnets_avoid_it(swarm):
+    on(swarm, "w1", "ip route add 10.0.0.0/16 dev eth0")
+    eventually(lambda: "overlaps w1's route to 10.0.0.0/16" in status(swarm), "status reports the overlap")
+    swarm.ask("network create automatic")
+    assert swarm.rows("network ls -f name=automatic")[0]["Subnets"] == "10.1.0.0/24"
+    created = run_cli_on(swarm.lab, "m1", "network create --subnet 10.0.9.0/24 explicit")
+    assert "10.0.9.0/24 overlaps routes of w1 (10.0.0.0/16)" in created.err
+    on(swarm, "w1", "ip route del 10.0.0.0/16")
+    eventually(lambda: "overlaps" not in status(swarm), "the report clears")
