@@ -157,6 +157,10 @@ def test_a_new_cluster_has_defaults() -> None:
         (local_pb2.InitRequest(address_pools=["10.0.0.1/8"]), "has host bits set"),
         (local_pb2.InitRequest(subnet_prefix_length=31), "length 31 do not fit the address pool 10.0.0.0/8"),
         (local_pb2.InitRequest(subnet_prefix_length=7), "length 7 do not fit"),
+        (local_pb2.InitRequest(data_path_port=1023), "out of range"),
+        (local_pb2.InitRequest(data_path_port=49152), "out of range"),
+        (local_pb2.InitRequest(data_path_port=4500), "reserved for ESP in UDP"),
+        (local_pb2.InitRequest(data_path_port=20001), "reserved for encrypted networks"),
     ],
 )
 def test_invalid_cluster_options_are_rejected(request_: local_pb2.InitRequest, message: str) -> None:

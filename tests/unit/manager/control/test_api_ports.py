@@ -168,3 +168,13 @@ async def test_aliases_are_kept_only_for_attached_networks(api: Control) -> None
     wrong = [types.NetworkAliases(network="a", names=["no name"])]
     with pytest.raises(InvalidArgument, match="invalid alias name 'no name'"):
         await api.CreateService(publishing("other", networks=["a"], aliases=wrong), NO_CONTEXT)
+
+
+async def test_chosen_vxlan_port_is_used_by_networks_and_never_published(api: Control, swarm: Store) -> None:
+    local.edit(swarm.state, types.Cluster, "cluster", lambda each: setattr(each, "data_path_port", 30000))
+    await api.CreateNetwork(control.CreateNetworkRequest(name="moved"), NO_CONTEXT)
+    assert [each.port for each in swarm.state.all(types.Network) if each.name == "moved"] == [30000]
+    with pytest.raises(InvalidArgument, match="reserved for VXLAN"):
+        await api.CreateService(publishing("fixed", port(30000, protocol=UDP)), NO_CONTEXT)
+    await api.CreateService(publishing("free", port(protocol=UDP), port()), NO_CONTEXT)
+    assert await published(api, "free") == [30001, 30000]

@@ -159,7 +159,7 @@ def neighbour_quota(subnets: Sequence[str], table_sizes: Mapping[int, int]) -> R
     return RuleSet(NEIGHBOURS.rule_set, tuple(rules), tuple(sets)) if rules else None
 
 
-def host_udp_timeouts(table_size: int) -> RuleSet:
+def host_udp_timeouts(table_size: int, *, can_count: bool = True) -> RuleSet:
     """Return the rules that give UDP flows from and to sandboxes a conntrack timeout of `UDP_IDLE_H`.
 
     With the kernel's defaults (30 s unanswered, else 120 s), NAT loses late replies and moves idle clients to
@@ -167,12 +167,16 @@ def host_udp_timeouts(table_size: int) -> RuleSet:
     port, because DNS opens a flow for each query. Further flows keep the defaults.
 
     Finished flows must not fill a sandbox's quotas. Once its UDP flows take a quarter of one, new flows keep
-    the defaults, and from a half they get a brief timeout.
+    the defaults, and from a half they get a brief timeout. That needs a kernel that `can_count` flows.
     """
     flows = table_size // SHARES
     per_port = f"add @ports {{ ct original proto-dst timeout {UDP_IDLE_H}h {_rate(flows // SHARES)} }}"
     extend = f'{per_port} {_rate(flows)} ct timeout set "silent"'
-    levels = [*_levels("half", 2, flows, 'ct timeout set "brief"'), *_levels("quarter", 4, flows)]
+    levels = (
+        [*_levels("half", 2, flows, 'ct timeout set "brief"'), *_levels("quarter", 4, flows)]
+        if can_count
+        else []
+    )
     rules = (
         Rule(_BEFORE_DNAT, "accept", in_link=Not(EGRESS)),
         Rule(_BEFORE_DNAT, "accept", protocol=Not("udp")),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +16,7 @@ from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS, choose_subnets, shadowed
 from swarmnet.core.network.firewall import quotas
 from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
+from swarmnet.core.network.firewall.model import RuleSet
 from swarmnet.core.network.firewall.published_ports import with_reply_marks
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.firewall import firewall
@@ -145,17 +146,20 @@ class EgressGateway:
     async def _install_quotas(self, subnets: Sequence[str]) -> None:
         size = conntrack.table_size()
         flows = with_reply_marks(quotas.conntrack_quota(subnets, size), self._reply_marks)
-        for rules, risk in (
-            (flows, "one container can fill the conntrack table"),
-            (quotas.host_udp_timeouts(size), "idle UDP flows of containers expire after the default timeout"),
-            (quotas.nat_port_quota(), "one container can use up the NAT ports for a destination"),
-            (quotas.fragment_quota(_reassembly_limits()), "one container can fill the IP reassembly memory"),
-        ):
+        for rules, risk in self._quota_rules(flows, size):
             try:
                 current, apart = self.quotas.get(rules.name), rules is not flows
                 self.quotas[rules.name] = await firewall.update(current, rules, self.firewall, apart=apart)
             except (OSError, NotSupportedHere, firewall.CommandFailed) as error:
                 log.warning(risk, reason=str(error))
+
+    def _quota_rules(self, flows: RuleSet, size: int) -> Iterator[tuple[RuleSet, str]]:
+        """Yield each rule set with the risk of lacking it. The caller installs one before taking the next."""
+        yield flows, "one container can fill the conntrack table"
+        yield quotas.nat_port_quota(), "one container can use up the NAT ports for a destination"
+        timeouts = quotas.host_udp_timeouts(size, can_count=quotas.NAT_PORTS.rule_set in self.quotas)
+        yield timeouts, "idle UDP flows of containers expire after the default timeout"
+        yield quotas.fragment_quota(_reassembly_limits()), "one container can fill the IP reassembly memory"
 
 
 def _reassembly_limits() -> dict[int, quotas.Reassembly]:
