@@ -281,7 +281,7 @@ def handshake(port: int, version: ssl.TLSVersion) -> None:
             "the state directory /dev/null/state is not writable: Not a directory",
         ),
         (["--run-dir=/dev/null/run"], "the run directory /dev/null/run is not writable: Not a directory"),
-        (["--advertise-addr=nowhere"], "'nowhere' is not an IP address"),
+        (["--advertise-addr=nowhere"], "'nowhere' is not an IP address, nor an interface that has one"),
         (["--advertise-addr=0.0.0.0"], "other nodes cannot reach this host at 0.0.0.0"),
         (["--listen-addr=127.0.0.1:99999"], "invalid address '127.0.0.1:99999'"),
     ],
