@@ -29,7 +29,7 @@ def compare_network(
         if wanted[key] == actual or (key == "ipam" and not request.subnets):
             continue
         if key == "mtu":
-            update = f"swarmnet network update --mtu {wanted[key]} {network.name}"
+            update = f"swarmnet network update --mtu {shlex.quote(str(wanted[key]))} {network.name}"
             yield f"network {network.name} exists and differs from the file in `mtu`; run `{update}`"
             continue
         difference = (

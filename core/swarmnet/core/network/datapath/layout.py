@@ -167,7 +167,7 @@ def network_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) ->
             f"the network's MTU of {network.mtu} bytes does not fit: an underlay MTU of {underlay_mtu} "
             f"leaves {largest} for containers",
             hint="Raise the MTU of the interface that has the data-path address, or give the network "
-            f"--opt mtu={largest} or less. In a swarm: `swarmnet network update --mtu {largest} NETWORK`.",
+            f"--opt mtu={largest} or less. In a swarm, use `swarmnet network update --mtu BYTES NETWORK`.",
         )
     fits = min(deliverable_mtu(desired, network, underlay_mtu), network.path_mtu or largest)
     return network.mtu or max(least, fits)
