@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from itertools import chain, groupby, islice
-from typing import Final
 
 import structlog
 
 from swarmnet.api.v1.types_pb2 import NodeCondition
+from swarmnet.core.limits import MAX_CONDITIONS_OF_A_KIND
 from swarmnet.core.network.conditions import describe
 
 log = structlog.get_logger()
-
-MAX_OF_A_KIND: Final = 32
-"""The managers store every node's conditions, and one firewall can affect all pairs of nodes."""
 
 
 class Conditions:
@@ -34,7 +31,9 @@ class Conditions:
             chain(*self._by_source.values()), key=lambda e: (e.kind, e.mtu, e.SerializeToString())
         )
         self.current = [
-            e for _, kind in groupby(ordered, lambda e: e.kind) for e in islice(kind, MAX_OF_A_KIND)
+            e
+            for _, kind in groupby(ordered, lambda e: e.kind)
+            for e in islice(kind, MAX_CONDITIONS_OF_A_KIND)
         ]
         for advice in (describe(each, "this host") for each in self.current if each not in before):
             log.warning("condition began", condition=advice.message, fix=advice.fix)

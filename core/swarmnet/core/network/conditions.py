@@ -65,9 +65,13 @@ def describe(condition: types.NodeCondition, host: str, peer: str = "") -> Advic
         case types.CONDITION_KIND_ESP_IN_UDP:
             message = f"ESP from {host} does not reach {peer}, and is sent in UDP port {ESP_IN_UDP_PORT}"
             return Advice("paths", message, "ok", f"To save CPU, allow IP protocol 50 from {host} to {peer}.")
+        case types.CONDITION_KIND_MTU_TOO_LARGE if condition.subject == "minimum":
+            message = f"a path of {host} leaves {mtu} bytes for network {what}, below its minimum MTU"
+            return Advice("MTU", message, "warning", "Raise the underlay's MTU.")
         case types.CONDITION_KIND_MTU_TOO_LARGE:
             fix = (
-                f"Raise the underlay's MTU, or run `swarmnet network update --mtu {mtu} {shlex.quote(what)}`."
+                f"Raise the underlay's MTU, or run "
+                f"`swarmnet network update --mtu {shlex.quote(str(mtu))} {shlex.quote(what)}`."
             )
             return Advice(
                 "MTU", f"the MTU of network {what} does not fit on {host}; {mtu} would", "warning", fix
