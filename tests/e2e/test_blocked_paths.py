@@ -21,5 +21,6 @@ def test_status_names_the_blocked_port_and_direction_until_it_opens(tmp_path):
         assert status().count("does not reach") == 1
         assert lab.run("w1", ["nft", "delete table inet provider"]).returncode == 0
         eventually(lambda: "does not reach" not in status(), "the report clears")
-        events = swarm.ask("events --since 1h --until 0s --filter event=path")
-        assert [lab.host(each).address in events for each in ("w1", "w3")] == [True, False]
+        events = "events --since 1h --until 0s --filter event=path"
+        eventually(lambda: lab.host("w1").address in swarm.ask(events), "the block is recorded")
+        assert lab.host("w3").address not in swarm.ask(events)

@@ -126,7 +126,7 @@ def test_silence_is_reported_unless_the_peer_is_down_or_too_old(pair):
     one.members = []
     run(25, one)
     assert one.conditions == [VXLAN, GOSSIP]
-    for one.down in (one.probed, frozenset()):  # a returning peer gets time, too
+    for one.down in (frozenset({"w2"}), frozenset()):  # a returning peer gets time, too
         one.apply()
         run(15, one)
         assert one.conditions == []
