@@ -270,6 +270,9 @@ for pair in "$source $destination" "$destination $source"; do
     "source_private=${private[$from]}" "destination_public=$public" "pair_secret=$shared" \
     "key=${out:0:64}" "salt=${out:64}"
 done
+case_ 'esp fallback key' "secret=$secret" "scope=$network" epoch=17 "source=$from" "destination=$to" \
+  "pair_secret=$shared" "key_and_salt=$(expand "$secret" 'swarmnet/1 udp esp' 36 "$network" 17 "$from" "$to")" \
+  "pair_key_and_salt=$(expand "$secret$shared" 'swarmnet/1 udp esp pair' 36 "$network" 17 "$from" "$to")"
 for scope in gossip "$network"; do
   out=$(gossip "$secret" "$scope" 17 "$source")
   case_ 'gossip key' "secret=$secret" "scope=$scope" epoch=17 "sender=$source" "key=$out"

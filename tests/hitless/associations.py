@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Self
 from swarmnet.cli.lab.demo.wire import in_namespace
 from swarmnet.cli.lab.instance import Host, Lab
 from swarmnet.core.network.datapath.xfrm import Policy, Sa
-from swarmnet.core.network.keys.derivation import split_spi
+from swarmnet.core.network.keys.derivation import FALLBACK_BIT, split_spi
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, Netlink
 
@@ -97,7 +97,8 @@ class Monitor:
                     self._remove(host, association)
 
     def _add(self, host: str, id_: _Id) -> None:
-        if id_ in self._known[host]:
+        # A peer's silence during a restart adds fallback SAs, which belong to their native SAs' epochs.
+        if id_ in self._known[host] or _Id(id_.destination, id_.spi ^ FALLBACK_BIT) in self._known[host]:
             return
         self._known[host].add(id_)
         network, _, epoch = split_spi(id_.spi)
@@ -137,10 +138,10 @@ def _id_at(body: bytes, offset: int) -> _Id:
 
 
 def list_xfrm(lab: Lab, host: Host) -> tuple[list[Sa], list[Policy]]:
-    """Return the host's SAs, without their keys, and its policies."""
+    """Return the host's SAs, without their keys and their fallback SAs, and its policies."""
     netlink = in_namespace(lab.network_namespace(host), lambda: Netlink(NETLINK_XFRM))
     try:
-        return [sa for sa, _ in xfrm.list_sas(netlink)], xfrm.list_policies(netlink)
+        return [sa for sa, _ in xfrm.list_sas(netlink) if not sa.fallback], xfrm.list_policies(netlink)
     finally:
         netlink.close()
 

@@ -249,7 +249,7 @@ _kept_secrets = rotation.kept_secrets
         (rotation, "waiting_for", _waits_for_none, "cannot receive epoch|cannot decrypt epoch"),
         (rotation, "waiting_for", _waits_only_to_prepare, "sends to w. with an SA that it does not have"),
         (plan_module, "_secure", _policies_first, "has no SA for what it sends"),
-        (plan_module, "_outdated_sas", lambda wanted, actual: {}, r"has SAs of epochs \[.*, .*, .*, .*\]"),
+        (plan_module, "_outdated_sas", lambda *_: {}, r"has SAs of epochs \[.*, .*, .*, .*\]"),
         (rotation, "kept_secrets", _keeps_all, "secrets of .* are kept"),
         (Ledger, "begin", _from_0, "is reused under one key"),
     ],

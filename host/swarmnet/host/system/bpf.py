@@ -19,7 +19,7 @@ _LOAD: Final = 5
 _CLASSIFIER: Final = 3
 FOR_DEVICES: Final = 15
 """The program types BPF_PROG_TYPE_SCHED_CLS and BPF_PROG_TYPE_CGROUP_DEVICE."""
-_LOAD_ATTRIBUTES: Final = struct.Struct("=IIQQIIQII")
+_LOAD_ATTRIBUTES: Final = struct.Struct("=IIQQIIQII20xI")
 
 
 def call(command: int, attributes: bytes) -> tuple[int, bytes]:
@@ -30,7 +30,7 @@ def call(command: int, attributes: bytes) -> tuple[int, bytes]:
     return check(libc.syscall(number, command, buffer, len(attributes)), "bpf(2)"), buffer.raw
 
 
-def load(program: bytes, kind: int = _CLASSIFIER) -> int:
+def load(program: bytes, kind: int = _CLASSIFIER, attach_type: int = 0) -> int:
     """Load an eBPF program and return its descriptor. Raise OSError if the kernel rejects it.
 
     Once attached, the program stays loaded after the descriptor is closed.
@@ -38,7 +38,7 @@ def load(program: bytes, kind: int = _CLASSIFIER) -> int:
     code, license_ = (ctypes.create_string_buffer(each) for each in (program, b""))
     addresses = ctypes.addressof(code), ctypes.addressof(license_)
     count = len(program) // INSTRUCTION.size
-    return call(_LOAD, _LOAD_ATTRIBUTES.pack(kind, count, *addresses, 0, 0, 0, 0, 0))[0]
+    return call(_LOAD, _LOAD_ATTRIBUTES.pack(kind, count, *addresses, 0, 0, 0, 0, 0, attach_type))[0]
 
 
 @lru_cache(maxsize=256)

@@ -90,6 +90,13 @@ def test_esp_keys_of_pairs(v: dict[str, Any]) -> None:
     assert (made[:32].hex(), made[32:].hex()) == (v["key"], v["salt"])
 
 
+@each("esp fallback key")
+def test_esp_fallback_keys(v: dict[str, Any]) -> None:
+    for name, shared in (("key_and_salt", None), ("pair_key_and_salt", secret(v, "pair_secret"))):
+        made = derivation.esp_key(epoch_of(v), v["source"], v["destination"], shared, fallback=True)
+        assert made == secret(v, name)
+
+
 @each("gossip key")
 def test_gossip_keys(v: dict[str, Any]) -> None:
     assert derivation.gossip_key(epoch_of(v), v["sender"]).reveal().hex() == v["key"]

@@ -15,6 +15,7 @@ from swarmnet.cli.output.durations import ago
 from swarmnet.cli.output.printing import Listing, Row, echo, table_format_option
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import CommandGroup
+from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.tunnel_totals import sums_in
 
 _DROPPED_PLAINTEXT: Final = ("XfrmInNoPols", "XfrmInTmplMismatch", "XfrmOutPolBlock")
@@ -168,6 +169,9 @@ def verify(session: Session, network: str, format_: str) -> None:
                 f"{node.hostname} decrypts before the capture (ESP offload); using its SA counters instead.",
                 err=True,
             )
+    if any(row["Verdict"] == "not received" for row in rows):
+        hint = f"Allow IP protocol 50 or UDP port {ESP_IN_UDP_PORT} between the hosts; see `swarmnet status`."
+        echo(f"Some probes did not arrive. {hint}", err=True)
     if unresponsive or not rows or any(row["Verdict"] != "encrypted" for row in rows):
         raise SystemExit(1)
 

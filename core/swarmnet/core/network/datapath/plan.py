@@ -26,7 +26,7 @@ from swarmnet.core.network.datapath.balancing import Balancer
 from swarmnet.core.network.datapath.egress import Gateway
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.datapath.layout import VXLAN, Forward, Layout, NetworkLinks
-from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId, is_fallback
+from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId
 from swarmnet.core.network.keys.derivation import split_spi
 
 Key = TypeVar("Key")
@@ -250,9 +250,8 @@ def _retire(wanted: Layout, actual: Layout, sas: Collection[Sa]) -> Iterator[Ste
 
 def _is_kept(sa: Sa, wanted: Layout, actual: Layout) -> bool:
     """Report whether an unwanted SA is the intact fallback SA of a native SA that stays as it is."""
-    if not sa.fingerprint or not is_fallback(sa, wanted.sas):
-        return False
-    return actual.sas.get(sa.id.twin()) == wanted.sas[sa.id.twin()]
+    native = wanted.sas.get(sa.id.twin()) if sa.fallback and sa.fingerprint else None
+    return native is not None and actual.sas.get(native.id) == native
 
 
 def _outdated_sas(wanted: Layout, actual: Layout, gone: Mapping[SaId, Sa]) -> dict[SaId, Sa]:
@@ -264,14 +263,13 @@ def _outdated_sas(wanted: Layout, actual: Layout, gone: Mapping[SaId, Sa]) -> di
     if not gone:
         return {}
     epochs: dict[int, set[int]] = defaultdict(set)
-    for sas, beside in ((list(wanted.sas.values()), wanted.sas), (list(gone.values()), actual.sas)):
-        for sa in sas:
-            if not is_fallback(sa, beside):
-                epochs[sa.reqid].add(split_spi(sa.spi)[2])
+    for sa in (*wanted.sas.values(), *gone.values()):
+        if not sa.fallback:
+            epochs[sa.reqid].add(split_spi(sa.spi)[2])
     return {
         id_: sa
         for id_, sa in gone.items()
-        if len(epochs[sa.reqid]) > MAX_LIVE_EPOCHS or is_fallback(sa, wanted.sas)
+        if len(epochs[sa.reqid]) > MAX_LIVE_EPOCHS or (sa.fallback and id_.twin() in wanted.sas)
     }
 
 

@@ -18,7 +18,7 @@ names both nodes and the port, so it carries only this network's VXLAN between t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum
 from hashlib import sha256
@@ -38,6 +38,8 @@ DECRYPTED_MARK: Final = 0x1074
 """The packet mark that inbound SAs set. It avoids the bits that Kubernetes, Calico and Tailscale act on."""
 MARKED_PORTS: Final = 0x4000
 """As a policy's port: packets with DECRYPTED_MARK to the 8,192 ports from here, which include all of ours."""
+FALLBACK_SOURCE_PORT: Final = 4499
+"""The UDP source port that tells the packets of fallback SAs from an IKE daemon's at port 4500."""
 _CHEAP_GUARDS: Final = 4
 _LABEL: Final = b"swarmnet/1 fingerprint"
 _PAIRS_BETWEEN_PAUSES: Final = 16
@@ -69,9 +71,9 @@ class KeySource(IntEnum):
 class Sa:
     """A security association: one direction between two nodes in one epoch.
 
-    `encap` selects ESP in UDP. `fingerprint` identifies the key; it is empty for an SA with an unexpected
-    cipher, mode or replay window. The fields from `scope` on are not compared, and are unset in an SA read
-    from the kernel.
+    `encap` selects ESP in UDP, which a `fallback` SA sends from its own port. `fingerprint` identifies the
+    key; it is empty for an SA with an unexpected cipher, mode or replay window. The fields from `scope` on
+    are not compared, and are unset in an SA read from the kernel.
     """
 
     source: str
@@ -81,6 +83,7 @@ class Sa:
     port: int
     fingerprint: str
     encap: bool = False
+    fallback: bool = False
     scope: str = field(default="", compare=False)
     epoch: int = field(default=0, compare=False)
     outbound: bool = field(default=False, compare=False)
@@ -173,14 +176,6 @@ def has_fallback(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: i
     return all((each.number - epoch) % (2 * FALLBACK_BIT) != FALLBACK_BIT for each in network.epochs.live)
 
 
-def is_fallback(sa: Sa, sas: Mapping[SaId, Sa]) -> bool:
-    """Report whether `sa` is the fallback SA of a native SA in `sas`."""
-    if not sa.encap:
-        return False
-    native = sas.get(sa.id.twin())
-    return native is not None and not native.encap and (native.source, native.port) == (sa.source, sa.port)
-
-
 def sending_spi(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: int) -> int:
     """Return the SPI of the packets to a peer while `epoch` is current."""
     fallback = peer.fallback is Fallback.SENDING and has_fallback(desired, network, peer, epoch)
@@ -248,6 +243,7 @@ def _pair(
             network.port,
             key_fingerprint,
             encap=fallback or desired.encap or peer.encap,
+            fallback=fallback,
             scope=epoch.secret.scope,
             epoch=epoch.number,
             outbound=sender == desired.node_id,

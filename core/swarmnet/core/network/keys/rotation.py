@@ -375,13 +375,13 @@ def _epoch_past(retired: int, current: int, now: float) -> int:
     """Return a key epoch number above all that nodes can have seen before the state was rolled back.
 
     Its low bits, which are in the SPI, differ from those of `current` and of the epochs after `retired`,
-    which nodes use until the switch.
+    which nodes use until the switch. So do those of the fallback SAs, which invert the top bit.
     """
     modulus = 1 << EPOCH_BITS
     plausible = min(retired, _epoch_by_clock(now + _MAX_CLOCK_ERROR_S))
     above = (max(current, plausible, _epoch_by_clock(now)) // modulus + 2) * modulus
     number = above + (retired + MAX_LIVE_EPOCHS + 1) % modulus
-    return number + 1 if number % modulus == current % modulus else number
+    return number + 1 if (number - current) % (modulus // 2) == 0 else number
 
 
 def _wait_until_due(scope: types.KeyScope, now: float, terms: Terms) -> Step:

@@ -25,13 +25,13 @@ DESIRED = desired(NET)
 WANTED = layout(DESIRED, 1500)
 
 
-def ethernet(source: str, destination: str, protocol: int, payload: bytes) -> bytes:
+def packet(source: str, destination: str, protocol: int, payload: bytes) -> bytes:
     ends = ip_address(source).packed + ip_address(destination).packed
     if ip_address(source).version == 4:
         head = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(payload), 0, 0, 64, protocol, 0)
-        return bytes(12) + b"\x08\x00" + head + ends + payload
+        return head + ends + payload
     head = struct.pack("!IHBB", 6 << 28, len(payload), protocol, 64)
-    return bytes(12) + b"\x86\xdd" + head + ends + payload
+    return head + ends + payload
 
 
 def udp(port: int, payload: bytes) -> bytes:
@@ -53,17 +53,22 @@ def udp(port: int, payload: bytes) -> bytes:
 def test_parse_distinguishes_esp_and_plaintext(
     here: str, there: str, protocol: int, payload: bytes, seen: dict[str, int] | None
 ) -> None:
-    out = parse(ethernet(here, there, protocol, payload), outgoing=True)
-    back = parse(ethernet(there, here, protocol, payload), outgoing=False)
+    out = parse(packet(here, there, protocol, payload), outgoing=True)
+    back = parse(packet(there, here, protocol, payload), outgoing=False)
     assert out == (CapturedPacket(True, there, **seen) if seen else None)
     assert back == (CapturedPacket(False, there, **seen) if seen else None)
+
+
+def test_ciphertext_in_a_later_fragment_is_not_taken_for_a_port() -> None:
+    whole = packet("10.133.0.1", "10.133.0.2", 17, udp(20001, bytes(8)))
+    assert parse(whole[:7] + b"\xb9" + whole[8:], outgoing=True) is None
 
 
 @given(st.binary(max_size=80), st.booleans())
 def test_parse_never_raises(frame: bytes, outgoing: bool) -> None:
     parse(frame, outgoing=outgoing)
-    parse(bytes(12) + b"\x08\x00" + frame, outgoing=outgoing)
-    parse(bytes(12) + b"\x86\xdd" + frame, outgoing=outgoing)
+    parse(b"\x45" + frame, outgoing=outgoing)
+    parse(b"\x60" + frame, outgoing=outgoing)
 
 
 def use(packets: int) -> SaUse:
@@ -129,7 +134,7 @@ class SlowPeer:
     def recvfrom(self, _: int) -> tuple[bytes, tuple[str, int, int]]:
         self.now += 0.4
         ip = bytes([0x45, *bytes(8), 50, *bytes(2), 192, 0, 2, 2, 192, 0, 2, 1])
-        return bytes(12) + b"\x08\x00" + ip + struct.pack("!III", 5, 1, 0), ("eth0", 0, 0)
+        return ip + struct.pack("!III", 5, 1, 0), ("eth0", 0, 0)
 
 
 def test_capture_waits_for_a_slow_peer(monkeypatch: pytest.MonkeyPatch) -> None:

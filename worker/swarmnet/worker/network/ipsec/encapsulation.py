@@ -1,21 +1,14 @@
 """The UDP socket that makes the kernel decapsulate ESP in UDP (RFC 3948).
 
 The socket is never read; it only has to exist. A separate idle process holds it, so that traffic survives a
-worker restart. That process exits when it reads a byte from a FIFO named after the IP version, and opening
-the FIFO for writing shows whether it is alive.
+worker restart. That process exits when it reads a byte from a FIFO named after the address, and opening the
+FIFO for writing shows whether it is alive.
 
-An IKE daemon such as strongSwan needs the same port. Its socket decapsulates for every SA of the host, while
-ours would swallow its IKE messages. So ours shares the port, and is bound so that the kernel prefers any
-other socket (compute_score and udp_lib_get_port in net/ipv4/udp.c):
-
-    IPv4, port free    0.0.0.0                  among equal sockets, the one bound last wins
-    IPv4, port taken   :: for both IP versions  an IPv4 socket wins over an IPv6 one
-    IPv6               :: with SO_REUSEPORT     such a socket is put last
+A socket that only the fallback needs leaves port 4500 to other programs (steering.py).
 """
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 import select
@@ -23,7 +16,7 @@ import signal
 import socket
 import sys
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -31,8 +24,9 @@ import structlog
 
 from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.desired import Desired, Fallback, needs_encap, network_name
-from swarmnet.core.network.datapath.xfrm import Sa, SaId, is_fallback
+from swarmnet.core.network.datapath.xfrm import Sa, SaId
 from swarmnet.host.system import libc
+from swarmnet.worker.network.ipsec.steering import steer_to
 from swarmnet.worker.network.netlink.netlink import family_of
 
 log = structlog.get_logger()
@@ -47,7 +41,7 @@ _MIN_BUFFER: Final = 0
 """The receive buffer size, which the kernel rounds up. Keepalives and other non-ESP data are never read."""
 _HOLD: Final = "import os; os.chdir('/'); os.read(0, 1); os.close(1)"
 _END_MS: Final = 2_000
-"""The time to wait for the holder to exit. A suspended one may not, but a new one can share the port."""
+"""The time to wait for the holder to exit. A suspended one may not; SO_REUSEPORT lets a new one bind."""
 
 
 class Encapsulation:
@@ -68,7 +62,7 @@ class Encapsulation:
         before, self._error = self._error, ""
         try:
             if needing or _serves_fallback(desired, sas):
-                self.open(desired.address)
+                self.open(desired.address, steered=not needing)
             else:
                 self.close()
         except OSError as error:
@@ -78,28 +72,30 @@ class Encapsulation:
             return {network_name(each.id): f"cannot set up ESP in UDP: {error}" for each in needing}
         return {}
 
-    def open(self, address: str) -> None:
-        """Open the socket for `address` in the calling thread's namespace, unless it is open. Raise OSError.
+    def open(self, address: str, *, steered: bool = False) -> None:
+        """Open the socket at `address` in the calling thread's namespace, unless it is open. Raise OSError.
 
-        A previous socket, such as the one that 0.3.0 bound to the address, is closed only afterwards.
+        A `steered` one receives only the fallback's packets. It takes port 4500 only if the kernel cannot
+        steer. A previous socket is closed once the new one receives.
         """
-        pipe = self._folder / ("ipv4" if family_of(address) == socket.AF_INET else "ipv6")
+        pipe = self._folder / (f"{address}-steered" if steered else address)
         if _is_held(pipe):
             return
-        try:
-            receiver = _encapsulating(address)
-        except OSError as error:
-            where = f"UDP port {ESP_IN_UDP_PORT} of {address}"
-            raise OSError(error.errno, f"{where}: {error.strerror}") from error
-        if receiver is None:
-            return
-        with receiver:
+        with ExitStack() as stack:
+            link = None
+            if steered:
+                with suppress(OSError):  # before Linux 5.9, or bpf(2) is denied
+                    receiver = stack.enter_context(_encapsulating(address, 0))
+                    link = steer_to(receiver)
+                    stack.callback(os.close, link)
+            if link is None:
+                receiver = stack.enter_context(_encapsulating(address, ESP_IN_UDP_PORT))
             if self._gro:
                 receiver.setsockopt(socket.IPPROTO_UDP, _UDP_GRO, 1)
             self.close()
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             os.mkfifo(pipe, 0o600)
-            self._child = _spawn_holder(pipe, receiver, address)
+            self._child = _spawn_holder(pipe, receiver, address, link)
 
     def close(self) -> None:
         """Close the socket and free its port, even if a previous worker opened it."""
@@ -114,49 +110,21 @@ class Encapsulation:
 
 
 def _serves_fallback(desired: Desired, sas: Mapping[SaId, Sa]) -> bool:
-    """Report whether fallback SAs need the socket. Idle ones leave the port to a service that wants it."""
+    """Report whether fallback SAs are wanted, or idle ones remain that a peer may still send with."""
     states = {peer.fallback for each in desired.networks if each.encrypted for peer in each.peers}
-    if Fallback.SENDING in states:
-        return True
-    if Fallback.READY not in states and not (states and any(is_fallback(sa, sas) for sa in sas.values())):
-        return False
-    published = {(port.protocol, port.number) for each in desired.sandboxes for port in each.host_ports}
-    return ("udp", ESP_IN_UDP_PORT) not in published
+    return any(sa.fallback for sa in sas.values()) if states == {Fallback.NONE} else bool(states)
 
 
-def _encapsulating(address: str) -> socket.socket | None:
-    """Return a socket that yields to an IKE daemon's, or None if only the daemon's own can be used."""
-    if family_of(address) == socket.AF_INET6:
-        return _bind(socket.AF_INET6, socket.SO_REUSEADDR, socket.SO_REUSEPORT, ipv6_only=True)
+def _encapsulating(address: str, port: int) -> socket.socket:
+    receiver = socket.socket(family_of(address), socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
     try:
-        return _bind(socket.AF_INET, socket.SO_REUSEPORT)
-    except OSError as error:
-        if error.errno != errno.EADDRINUSE:
-            raise
-    try:
-        return _bind(socket.AF_INET6, socket.SO_REUSEADDR)
-    except OSError as error:
-        if error.errno != errno.EAFNOSUPPORT:
-            raise
-    _bind(socket.AF_INET, socket.SO_REUSEADDR).close()  # fails unless the owner shares the port
-    return None
-
-
-def _bind(family: int, *options: int, ipv6_only: bool = False) -> socket.socket:
-    """Bind a decapsulating wildcard socket with these options, and then let later sockets share its port."""
-    receiver = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
-    try:
-        for option in options:
-            receiver.setsockopt(socket.SOL_SOCKET, option, 1)
-        if family == socket.AF_INET6:
-            receiver.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, ipv6_only)
+        receiver.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, port != 0)
         receiver.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _MIN_BUFFER)
         receiver.setsockopt(socket.IPPROTO_UDP, _UDP_ENCAP, _ESP_IN_UDP)
-        receiver.bind(("", ESP_IN_UDP_PORT))
-        receiver.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    except OSError:
+        receiver.bind((address, port))
+    except OSError as error:
         receiver.close()
-        raise
+        raise OSError(error.errno, f"UDP port {port} of {address}: {error.strerror}") from error
     return receiver
 
 
@@ -177,8 +145,8 @@ def _end_holder(writing: int) -> None:
         ended.poll(_END_MS)
 
 
-def _spawn_holder(pipe: Path, sock: socket.socket, address: str) -> int:
-    """Start the idle process that keeps the ESP-in-UDP socket open, and return its PID.
+def _spawn_holder(pipe: Path, sock: socket.socket, address: str, link: int | None) -> int:
+    """Start the idle process that keeps the ESP-in-UDP socket and its BPF `link` open, and return its PID.
 
     The process has the FIFO and the socket when this returns. It opens the FIFO for reading and writing, so
     that it sees no end of file when other writers close it.
@@ -189,4 +157,6 @@ def _spawn_holder(pipe: Path, sock: socket.socket, address: str) -> int:
         (os.POSIX_SPAWN_OPEN, 0, str(pipe), os.O_RDWR, 0),
         (os.POSIX_SPAWN_OPEN, 2, "/dev/null", os.O_WRONLY, 0),
     ]
+    if link is not None:
+        actions.append((os.POSIX_SPAWN_DUP2, link, 3))
     return libc.spawn(command, actions)

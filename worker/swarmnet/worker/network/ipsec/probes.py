@@ -20,7 +20,7 @@ from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath import frames as bpf
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork
 from swarmnet.core.network.datapath.frames import Step
-from swarmnet.core.network.datapath.xfrm import Sa
+from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK, Sa
 from swarmnet.host.system.socket_filter import attach_filter
 from swarmnet.worker.network.ipsec.xfrm import SaUse
 from swarmnet.worker.network.netlink.netlink import family_of
@@ -40,7 +40,10 @@ _ETH_P_ALL: Final = 3
 _OUTGOING: Final = 4
 _BUFFER_BYTES: Final = 1 << 24
 _RCVBUFFORCE: Final = 33
-_IPV4, _IPV6 = b"\x08\x00", b"\x86\xdd"
+_IPV4, _IPV6 = 0x0800, 0x86DD
+_ETHER_TYPE, _MARK = 0xFFFFF000, 0xFFFFF014
+"""SKF_AD_OFF + SKF_AD_PROTOCOL and SKF_AD_MARK of linux/filter.h."""
+_INNER_FRAME: Final = 8 + 8
 _UDP, _ESP = 17, 50
 
 
@@ -115,18 +118,19 @@ def peer_probes(
     ]
 
 
-def parse(frame: bytes, *, outgoing: bool) -> CapturedPacket | None:
-    """Parse an Ethernet frame that carries ESP, ESP in UDP or UDP. Return None for any other frame."""
-    kind = frame[12:14]
-    if kind == _IPV4 and len(frame) >= 34:
-        protocol, start = frame[23], 14 + 4 * (frame[14] & 15)
-        source, destination = frame[26:30], frame[30:34]
-    elif kind == _IPV6 and len(frame) >= 54:
-        protocol, start = frame[20], 54
-        source, destination = frame[22:38], frame[38:54]
+def parse(packet: bytes, *, outgoing: bool) -> CapturedPacket | None:
+    """Parse an IP packet that carries ESP, ESP in UDP or UDP. Return None for any other packet."""
+    if len(packet) >= 20 and packet[0] >> 4 == 4:
+        if int.from_bytes(packet[6:8]) & 0x1FFF:  # a later fragment has no transport header
+            return None
+        protocol, start = packet[9], 4 * (packet[0] & 15)
+        source, destination = packet[12:16], packet[16:20]
+    elif len(packet) >= 40 and packet[0] >> 4 == 6:
+        protocol, start = packet[6], 40
+        source, destination = packet[8:24], packet[24:40]
     else:
         return None
-    body = frame[start : start + 12]
+    body = packet[start : start + 12]
     other = str(ip_address(destination if outgoing else source))
     if protocol == _ESP and len(body) >= 4:
         return CapturedPacket(outgoing, other, spi=int.from_bytes(body[:4], "big"))
@@ -171,10 +175,10 @@ def exchange(network: DesiredNetwork, address: str, interface: str) -> list[Capt
                 end = settled()
             tap.settimeout(max((due if pending else end) - now, 1e-4))
             try:
-                frame, (_, _, kind, *_) = tap.recvfrom(128)
+                data, (_, _, kind, *_) = tap.recvfrom(128)
             except TimeoutError:
                 continue
-            if (packet := parse(frame, outgoing=kind == _OUTGOING)) is not None:
+            if (packet := parse(data, outgoing=kind == _OUTGOING)) is not None:
                 seen.append(packet)
                 if packet.spi and not packet.outgoing:
                     received[packet.other] += 1
@@ -199,30 +203,42 @@ def _send(source: str, destination: tuple[str, int], datagram: bytes) -> None:
 
 
 def _capture_filter(network: DesiredNetwork) -> bytes:
-    """Return a socket filter for the network's packets, so that other traffic cannot fill the capture."""
+    """Return a socket filter for the network's packets, so that other traffic cannot fill the capture.
+
+    It omits the workers' periodic path probes if offload has decrypted them. They also travel by the
+    transport that is not in use, so they could be the only such packets, and would pass for plaintext.
+    """
     return bpf.assemble(
         (
-            Step(bpf.HALF, 12),
-            Step(bpf.EQUAL, int.from_bytes(_IPV6), "ipv6"),
-            Step(bpf.IPV4_LENGTH_TO_X, 14),
-            Step(bpf.BYTE, 23),
+            Step(bpf.WORD, _ETHER_TYPE),
+            Step(bpf.EQUAL, _IPV6, "ipv6"),
+            Step(bpf.EQUAL, _IPV4, no="skip"),
+            Step(bpf.IPV4_LENGTH_TO_X, 0),
+            Step(bpf.BYTE, 9),
             Step(bpf.GO_TO, yes="protocol"),
             "ipv6",
             Step(bpf.SET_X, 40),
-            Step(bpf.BYTE, 20),
+            Step(bpf.BYTE, 6),
             "protocol",
             Step(bpf.EQUAL, _ESP, "esp"),
             Step(bpf.EQUAL, _UDP, no="skip"),
-            Step(bpf.HALF_AT_X, 14 + 2),
-            Step(bpf.EQUAL, network.port, "keep"),
+            Step(bpf.HALF_AT_X, 2),
+            Step(bpf.EQUAL, network.port, "vxlan"),
             Step(bpf.EQUAL, ESP_IN_UDP_PORT, no="skip"),
-            Step(bpf.HALF_AT_X, 14 + 8),
+            Step(bpf.HALF_AT_X, 8),
             Step(bpf.GO_TO, yes="spi"),
             "esp",
-            Step(bpf.HALF_AT_X, 14),
+            Step(bpf.HALF_AT_X, 0),
             "spi",
             Step(bpf.AND, 0xFFF0),  # an SPI starts with the network's index
-            Step(bpf.EQUAL, network.index << 4, no="skip"),
+            Step(bpf.EQUAL, network.index << 4, "keep", "skip"),
+            "vxlan",
+            Step(bpf.WORD, _MARK),
+            Step(bpf.EQUAL, DECRYPTED_MARK, no="keep"),
+            Step(bpf.HALF_AT_X, _INNER_FRAME + 12),
+            Step(bpf.EQUAL, int.from_bytes(_FRAME[12:14]), no="keep"),
+            Step(bpf.HALF_AT_X, _INNER_FRAME + 10),  # only path probes have a node's index in the source MAC
+            Step(bpf.EQUAL, 0, no="skip"),
             "keep",
             Step(bpf.RETURN, 128),
             "skip",
@@ -233,7 +249,8 @@ def _capture_filter(network: DesiredNetwork) -> bytes:
 
 @contextmanager
 def _tap(interface: str, program: bytes) -> Iterator[socket.socket]:
-    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as tap:
+    """Capture packets from their IP header on. Interfaces such as tun and WireGuard have no link header."""
+    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as tap:
         attach_filter(tap, program)
         tap.setsockopt(socket.SOL_SOCKET, _RCVBUFFORCE, _BUFFER_BYTES)
         tap.bind((interface, _ETH_P_ALL))

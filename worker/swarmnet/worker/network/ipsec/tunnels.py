@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
 from swarmnet.core.network.datapath.layout import Layout
-from swarmnet.core.network.datapath.xfrm import Sa, SaId, guards, inbound_id, outbound_id
+from swarmnet.core.network.datapath.xfrm import (
+    Sa,
+    SaId,
+    guards,
+    inbound_id,
+    outbound_id,
+    sending_spi,
+)
 from swarmnet.core.network.keys.epochs import Role
 from swarmnet.worker.network.datapath.report import sending
 from swarmnet.worker.network.ipsec.xfrm import SaUse
@@ -20,7 +27,10 @@ _STATISTICS: Final = Path("/proc/thread-self/net/xfrm_stat")
 
 @dataclass(frozen=True, slots=True)
 class Tunnel:
-    """The pair of SAs with one peer in one epoch. `outbound` or `inbound` is None if that SA is missing."""
+    """The pair of SAs with one peer in one epoch. `outbound` or `inbound` is None if that SA is missing.
+
+    The counts include the fallback SAs, and `spis` are theirs while this node sends with them.
+    """
 
     peer: str
     epoch: int
@@ -49,7 +59,21 @@ def network_tunnels(
 ) -> tuple[NetworkTunnels, ...]:
     """Return the tunnels of each encrypted network in `desired`."""
     by_id = {sa.id: use for sa, use in uses}
+    for id_, sa in actual.sas.items():
+        if sa.fallback and id_ in by_id and id_.twin() in by_id:
+            by_id[id_.twin()] = _sum(by_id[id_.twin()], by_id.pop(id_))
     return tuple(_network(desired, each, actual, by_id) for each in desired.networks if each.encrypted)
+
+
+def _sum(native: SaUse, fallback: SaUse) -> SaUse:
+    return replace(
+        native,
+        packets=native.packets + fallback.packets,
+        octets=native.octets + fallback.octets,
+        replay_window=native.replay_window + fallback.replay_window,
+        replayed=native.replayed + fallback.replayed,
+        integrity_failed=native.integrity_failed + fallback.integrity_failed,
+    )
 
 
 def _network(
@@ -70,9 +94,9 @@ def _of_peer(
     for epoch in network.epochs.live:
         out = outbound_id(desired, network, peer, epoch.number)
         back = inbound_id(desired, network, peer, epoch.number)
-        yield Tunnel(
-            peer.node_id, epoch.number, epoch.role, (out.spi, back.spi), uses.get(out), uses.get(back)
-        )
+        is_native = sending_spi(desired, network, peer, epoch.number) == out.spi
+        spis = (out.spi, back.spi) if is_native else (out.twin().spi, back.twin().spi)
+        yield Tunnel(peer.node_id, epoch.number, epoch.role, spis, uses.get(out), uses.get(back))
 
 
 def counters(sas: Iterable[tuple[Sa, SaUse]]) -> dict[str, int]:

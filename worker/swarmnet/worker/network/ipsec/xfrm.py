@@ -28,6 +28,7 @@ from swarmnet.core.network.datapath.xfrm import (
     ANY,
     ANY_V6,
     DECRYPTED_MARK,
+    FALLBACK_SOURCE_PORT,
     MARKED_PORTS,
     Action,
     Direction,
@@ -111,6 +112,8 @@ _ESN_HEAD: Final = struct.Struct("=6I")
 _ESP_IN_UDP: Final = struct.pack("=H2s2s2x16x", 2, *2 * (struct.pack("!H", ESP_IN_UDP_PORT),))
 """xfrm_encap_tmpl: UDP_ENCAP_ESPINUDP (RFC 3948), source and destination port, no original address."""
 _ESP_IN_UDP_ATTRIBUTE: Final = attribute(_ENCAP, _ESP_IN_UDP)
+_FALLBACK: Final = _ESP_IN_UDP[:2] + struct.pack("!H", FALLBACK_SOURCE_PORT) + _ESP_IN_UDP[4:]
+_FALLBACK_ATTRIBUTE: Final = attribute(_ENCAP, _FALLBACK)
 _SA_INFO: Final = struct.Struct(
     _SELECTOR.format
     + "".join(part.lstrip("=") for part in (_ID.format, "16s64x", _CURRENT.format, _SA_TAIL.format))
@@ -202,7 +205,7 @@ def new_sa(sa: Sa, begin: int = 0) -> Message:
         sa.key.reveal(),
         _replay_state(begin if sends else 0, 0 if sa.outbound else begin),
         b"" if sends else _SETS_MARK,
-        _ESP_IN_UDP_ATTRIBUTE if sa.encap else b"",
+        _FALLBACK_ATTRIBUTE if sa.fallback else _ESP_IN_UDP_ATTRIBUTE if sa.encap else b"",
     )
     return Message(NEW_SA, b"".join(parts), CREATE | EXCL)
 
@@ -333,9 +336,19 @@ def read_sa(body: memoryview) -> tuple[Sa, SaUse] | None:
         return None
     to = _text(destination, family)
     regular = (mode, flags) == (_TRANSPORT, _FLAG_ESN) and _numbers(esn)[1] in _WINDOWS
-    known = selector[1] == to and (not encap or encap[:6] == _ESP_IN_UDP[:6])
+    fallback = bool(encap) and encap[:6] == _FALLBACK[:6]
+    known = selector[1] == to and (not encap or fallback or encap[:6] == _ESP_IN_UDP[:6])
     key_fingerprint = _fingerprint(aead) if regular and known else ""
-    sa = Sa(_text(source, family), to, number, reqid, selector[2], key_fingerprint, encap=bool(encap))
+    sa = Sa(
+        _text(source, family),
+        to,
+        number,
+        reqid,
+        selector[2],
+        key_fingerprint,
+        encap=bool(encap),
+        fallback=fallback,
+    )
     return sa, _use(fields)
 
 
