@@ -73,7 +73,7 @@ _CONTROL_NEEDS: Final = (
     *_port("udp", limits.GOSSIP_PORT, "gossip", "worker"),
 )
 _DATA_NEEDS: Final = (
-    *_port("udp", limits.ESP_IN_UDP_PORT, "ESP with --data-path-encap udp", "worker"),
+    *_port("udp", limits.ESP_IN_UDP_PORT, "ESP in UDP", "worker"),
     *_encrypted("input", "encrypted networks, after decryption", "meta"),
     *_encrypted("output", "encrypted networks, before encryption", "rt"),
     _Need(
