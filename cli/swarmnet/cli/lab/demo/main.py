@@ -13,13 +13,13 @@ import time
 from swarmnet.cli.lab.demo.attacks import INJECTION, OUTSIDERS
 from swarmnet.cli.lab.demo.screen import Screen
 from swarmnet.cli.lab.demo.stage import CheckFailed, Stage
-from swarmnet.cli.lab.demo.steps import POLICY, SETUP, UNDER_STRESS
+from swarmnet.cli.lab.demo.steps import FALLBACK, POLICY, SETUP, UNDER_STRESS
 from swarmnet.cli.lab.instance import Lab
 
 
 def main() -> int:
     """Run all steps. Return 0 if every check passed, or else 1."""
-    steps = (*SETUP, *OUTSIDERS, *UNDER_STRESS, *INJECTION, POLICY)
+    steps = (*SETUP, *OUTSIDERS, *UNDER_STRESS, *INJECTION, POLICY, FALLBACK)
     screen = Screen(len(steps))
     stage = Stage(Lab.load(), screen)
     started = time.monotonic()

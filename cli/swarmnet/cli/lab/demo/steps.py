@@ -11,6 +11,7 @@ from typing import Final
 from swarmnet.cli.lab.demo.pinger import Pinger
 from swarmnet.cli.lab.demo.stage import CheckFailed, Stage, Task, check, wait_for
 from swarmnet.cli.lab.demo.wire import MARKER, Capture
+from swarmnet.cli.lab.layouts import _drop_esp
 from swarmnet.core.ids import ID_LENGTH
 from swarmnet.core.limits import ESP_ICV_BITS, ESP_KEY_BYTES, ESP_SALT_BYTES
 
@@ -223,6 +224,27 @@ def deny_by_default(stage: Stage, facts: Facts) -> None:
     facts.append("web reaches web; second is denied by the receiving node and listed by name")
 
 
+def block_esp(stage: Stage, facts: Facts) -> None:
+    """Drop ESP on the underlay, and check that tasks connect again, through ESP in UDP."""
+    client, server = (tasks := stage.tasks("web"))[:2]
+
+    def connects() -> bool:
+        return stage.in_task(client, ["python3", "-c", _CONNECT, server.address]).returncode == 0
+
+    with Capture("/proc/self/ns/net", frozenset(host.name for host in stage.lab.hosts)) as capture:
+        _drop_esp(stage.lab.of_kind("worker"))
+        stage.screen.output("the underlay now drops IP protocol 50")
+        taken = stage.timed("esp_fallback_s", lambda: wait_for(connects, 30, "traffic does not recover"))
+        _fetch_when_ready(stage, client, server, show=True)
+    seen = capture.counts
+    check(stage.figure("esp_in_udp_packets", seen.esp_in_udp) > 0, "the capture saw no ESP in UDP")
+    check(seen.plaintext == 0, f"{seen.plaintext} plaintext packets on the underlay")
+    check(stage.tasks("web") == tasks, "a task was replaced")
+    facts.append(
+        f"the same tasks connect after {taken:.1f} s; {seen.esp_in_udp} packets in UDP, 0 in plaintext"
+    )
+
+
 def _ready(stage: Stage) -> int:
     return sum(row["Status"] == "Ready" for row in stage.rows("swarmnet node ls"))
 
@@ -252,3 +274,4 @@ UNDER_STRESS: Final[Sequence[Step]] = (
     Step("Kill the leader", kill_leader),
 )
 POLICY: Final = Step("Deny by default, allow one service, and list the flows", deny_by_default)
+FALLBACK: Final = Step("Block ESP, as some clouds do; traffic recovers as ESP in UDP", block_esp)

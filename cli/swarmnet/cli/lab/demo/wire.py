@@ -2,7 +2,10 @@
 
 Packets on the underlay are classified as:
     ESP              IP protocol 50
+    ESP in UDP       UDP to 4500
     plaintext VXLAN  UDP to 4789 or to an encrypted network's port (20000-24095), or containing the marker
+
+The workers' path probes on an unencrypted network carry no task's data, and do not count as plaintext.
 """
 
 from __future__ import annotations
@@ -17,7 +20,8 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from swarmnet.cli.lab import linux
-from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ENCRYPTED_PORT_LAST, PLAIN_VXLAN_PORT
+from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ENCRYPTED_PORT_LAST, ESP_IN_UDP_PORT, PLAIN_VXLAN_PORT
+from swarmnet.core.network.paths.probe import GROUP_MAC
 
 MARKER: Final = b"swarmnet-demo-payload"
 _ETH_P_ALL: Final = 3
@@ -25,6 +29,7 @@ _ETH_P_IP: Final = 0x0800
 _ESP: Final = 50
 _UDP: Final = 17
 _FRAME_BYTES: Final = 2048
+_INNER_FRAME: Final = 14 + 20 + 8 + 8
 _POLL_S: Final = 0.1
 _SO_RCVBUFFORCE: Final = 33  # <asm-generic/socket.h>
 _BUFFER_BYTES: Final = 8 << 20
@@ -61,14 +66,17 @@ class Counts:
     plaintext: int = 0
     marked: int = 0
     """Packets that contain the marker in plaintext."""
+    esp_in_udp: int = 0
 
     def add(self, frame: bytes) -> None:
         self.frames += 1
         protocol, port = _ip_protocol_and_port(frame)
         self.esp += protocol == _ESP
+        self.esp_in_udp += port == ESP_IN_UDP_PORT
+        is_probe = port == PLAIN_VXLAN_PORT and frame.startswith(GROUP_MAC, _INNER_FRAME)
         marked = MARKER in frame
         self.marked += marked
-        self.plaintext += marked or (protocol == _UDP and is_vxlan_port(port))
+        self.plaintext += marked or (protocol == _UDP and is_vxlan_port(port) and not is_probe)
 
 
 def is_vxlan_port(port: int) -> bool:
