@@ -180,7 +180,7 @@ def host_udp_timeouts(table_size: int, *, can_count: bool = True) -> RuleSet:
     rules = (
         Rule(_BEFORE_DNAT, "accept", in_link=Not(EGRESS)),
         Rule(_BEFORE_DNAT, "accept", protocol=Not("udp")),
-        *(each.count for each in levels),
+        *(each.detect for each in levels),
         *(each.apply for each in levels),
         Rule(_BEFORE_DNAT, "", protocol="udp", nft=extend),
         Rule(_AFTER_ROUTING, "", in_link=Not(EGRESS), out_link=EGRESS, protocol="udp", nft=extend),
@@ -190,10 +190,10 @@ def host_udp_timeouts(table_size: int, *, can_count: bool = True) -> RuleSet:
 
 
 class _Level(NamedTuple):
-    """A fill level of a quota: `count` notes the sandboxes above it, and `apply` handles their new flows."""
+    """A fill level of a quota: `detect` notes the sandboxes above it, and `apply` handles their new flows."""
 
     sets: tuple[str, str]
-    count: Rule
+    detect: Rule
     apply: Rule
 
 
