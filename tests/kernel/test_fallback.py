@@ -21,6 +21,7 @@ from tests.kernel.hosts import (
     PREPARED,
     RETIRED,
     SWITCHED,
+    TASK_PORT,
     Host,
     Lab,
     desired,
@@ -248,3 +249,12 @@ def test_capture_omits_only_path_probes_that_were_decrypted(lab: Lab) -> None:
                 sender.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
                 sender.sendto(datagram, (host.address, network.port))
             assert [silent(tap, 0.1) for _ in ("sent", "received")] == [omitted, omitted]
+
+
+def test_bulk_traffic_in_udp_survives_receive_offload(lab: Lab) -> None:
+    with connected(lab) as (one, two, (sender, receiver)):
+        run(two, "ethtool -K eth0 gro on rx-udp-gro-forwarding on")
+        switch(one, two, SENDING)
+        sender.setsockopt(socket.IPPROTO_UDP, 103, 1000)  # UDP_SEGMENT
+        sender.sendto(data := os.urandom(30_000), (task_ip(two), TASK_PORT))
+        assert b"".join(receiver.recv(2000) for _ in range(30)) == data
