@@ -78,7 +78,7 @@ def build(layout: Layout, hosts: Sequence[Host]) -> None:
         _ip(host.name, "link set lo up", *_interface("eth0", host.address))
     match layout:
         case "no-esp":
-            _drop_esp(hosts)
+            drop_esp(hosts)
         case "two-interfaces":
             _add_public_network(hosts)
         case "mixed-mtu":
@@ -90,7 +90,7 @@ def build(layout: Layout, hosts: Sequence[Host]) -> None:
                 _ip(host.name, f"route add default via {gateway}")
 
 
-def _drop_esp(hosts: Sequence[Host]) -> None:
+def drop_esp(hosts: Sequence[Host]) -> None:
     """Redirect ESP to an empty bridge. Some kernels lack tc's drop action and nftables for bridges."""
     _ip("", f"link add {_SINK} up type bridge")
     rule = f"protocol ip u32 match ip protocol 50 0xff action mirred egress redirect dev {_SINK}"

@@ -11,7 +11,7 @@ from typing import Final
 from swarmnet.cli.lab.demo.pinger import Pinger
 from swarmnet.cli.lab.demo.stage import CheckFailed, Stage, Task, check, wait_for
 from swarmnet.cli.lab.demo.wire import MARKER, Capture
-from swarmnet.cli.lab.layouts import _drop_esp
+from swarmnet.cli.lab.layouts import drop_esp
 from swarmnet.core.ids import ID_LENGTH
 from swarmnet.core.limits import ESP_ICV_BITS, ESP_KEY_BYTES, ESP_SALT_BYTES
 
@@ -232,7 +232,7 @@ def block_esp(stage: Stage, facts: Facts) -> None:
         return stage.in_task(client, ["python3", "-c", _CONNECT, server.address]).returncode == 0
 
     with Capture("/proc/self/ns/net", frozenset(host.name for host in stage.lab.hosts)) as capture:
-        _drop_esp(stage.lab.of_kind("worker"))
+        drop_esp(stage.lab.of_kind("worker"))
         stage.screen.output("the underlay now drops IP protocol 50")
         taken = stage.timed("esp_fallback_s", lambda: wait_for(connects, 30, "traffic does not recover"))
         _fetch_when_ready(stage, client, server, show=True)
