@@ -121,6 +121,25 @@ def test_the_receiver_reports_a_blocked_port_until_it_opens(pair, mesh):
     ]
 
 
+def test_a_block_stays_reported_through_a_restart_and_a_brief_absence_of_the_peer(pair):
+    one, two = pair()
+    one.drop("udp --dport 4789")
+    run(25, one, two)
+    two.restart()
+    run(1, one, two)
+    assert two.conditions == [VXLAN]
+    for absent_s, conditions in ((5, [VXLAN]), (65, [])):
+        for two.probed, seconds in ((frozenset(), absent_s), (frozenset({"w1"}), 1)):
+            two.apply()
+            run(seconds, one, two)
+        assert two.conditions == conditions
+    run(25, one, two)
+    two.restart()
+    one.drop("udp --dport 4789", "-D")
+    run(5, one, two)
+    assert two.conditions == []
+
+
 def test_silence_is_reported_unless_the_peer_is_down_or_too_old(pair):
     one, _ = pair()
     one.members = []

@@ -51,7 +51,7 @@ class Path:
         self._now = 0
         self._send_at = self._heard_at = _START_TICKS
         self._udp_heard_at = -_MAX_COUNT
-        self._has_heard = False
+        self._has_heard = self._was_blocked = False
         self._udp_only = self._heard_trial = self._heard_size = 0
         self._peer_silence = 0
         self._peer_fallen_back = False
@@ -65,6 +65,10 @@ class Path:
         mtu = min(self.search.limit or self.peer_mtu, self.peer_mtu)
         return mtu if mtu < interface_mtu else 0
 
+    def assume_blocked(self) -> None:
+        """Count as blocked until a probe arrives, because the tunnel that this one replaces was blocked."""
+        self.blocked = self._was_blocked = True
+
     def receive(self, probe: Probe) -> None:
         now = self._now
         if probe.trial != self._heard_trial:
@@ -72,6 +76,7 @@ class Path:
         if probe.size:
             self._heard_size = max(self._heard_size, probe.size)
             return
+        self._was_blocked = False
         if probe.in_udp:
             self._udp_heard_at, self._udp_only = now, min(self._udp_only + 1, _MAX_COUNT)
             is_news = self._udp_only == _UDP_ONLY_PROBES
@@ -129,7 +134,7 @@ class Path:
     def _assess(self, late: bool, alive: bool) -> None:
         now = self._now
         quiet = now - max(self._heard_at, self._udp_heard_at)
-        self.blocked = quiet >= BLOCKED_TICKS
+        self.blocked = quiet >= BLOCKED_TICKS or self._was_blocked
         self._doubt = self._doubt + 1 if late and alive else 0
         if quiet >= 2 * self._late:  # without reports, nothing shows that ESP works
             self._lost_at = now

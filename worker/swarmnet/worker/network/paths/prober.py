@@ -39,6 +39,8 @@ _SOCKET_CHECK_TICKS: Final = 2
 _MTU_CHECK_TICKS: Final = 10
 _RESTART_TICKS: Final = 10
 """The time that a restarted worker gets between its first gossip and its first probe."""
+_REMEMBER_TICKS: Final = 120
+"""The time for which a removed tunnel stays blocked. An update of a service removes tunnels briefly."""
 _MAX_PACKET_BYTES: Final = 65535
 
 _Saved = dict[str, tuple[int, int, int]]
@@ -67,7 +69,9 @@ class Prober:
         self._sockets, self._underlay_mtu, self._file = sockets, underlay_mtu, file
         self._may_fall_back, self._gossip_port = may_fall_back, gossip_port
         self._wake, self._report, self._notify = wake, report, notify
-        self._mtu, self._saved = _load(file)
+        self._mtu, self._saved, self._saved_blocked = _load(file)
+        self._was_blocked = dict.fromkeys(self._saved_blocked, _REMEMBER_TICKS)
+        """The tick until which each absent tunnel starts as blocked, by name."""
         self._address = ""
         self._inputs: object = None
         self._tunnels: dict[tuple[Peer, bool], Tunnel] = {}
@@ -124,7 +128,7 @@ class Prober:
         """Probe until cancelled."""
         with closing(self._sockets):
             while True:
-                if not self._tunnels:
+                if not (self._tunnels or self._was_blocked):
                     await self._outdated.wait()
                 await self.tick()
                 await asyncio.sleep(TICK_S)
@@ -132,6 +136,7 @@ class Prober:
     async def tick(self) -> None:
         """Read the probes that have arrived, send those that are due, and publish any changes."""
         self._ticks += 1
+        self._was_blocked = {name: until for name, until in self._was_blocked.items() if until > self._ticks}
         changed = await self._refresh()
         for payload in self._sockets.receive():
             if (sender := self._by_tag.get(payload[:TAG_BYTES])) and (probe := decode(payload)):
@@ -154,6 +159,8 @@ class Prober:
             for peer in network.peers:
                 if peer.node_id in probed:
                     shared.setdefault((peer, network.encrypted), []).append(network.id)
+        removed = (each for key, each in self._tunnels.items() if key not in shared)
+        self._was_blocked |= dict.fromkeys(self._blocked(removed), self._ticks + _REMEMBER_TICKS)
         self._tunnels = {key: self._tunnels.get(key) or self._new_tunnel(desired, *key) for key in shared}
         for key, tunnel in self._tunnels.items():
             tunnel.networks = shared[key][:_NETWORKS_PER_TUNNEL]
@@ -175,7 +182,13 @@ class Prober:
         tunnel = Tunnel(peer, encrypted, encap, path, own_tag, peer_tag)
         fallback, path.search.limit, path.peer_mtu = self._saved.get(tunnel.name, (0, 0, 0))
         path.fallback = Fallback(fallback) if falls_back else Fallback.NONE
+        if self._was_blocked.pop(tunnel.name, 0):
+            path.assume_blocked()
         return tunnel
+
+    def _blocked(self, tunnels: Iterable[Tunnel]) -> list[str]:
+        """Return the names of the tunnels that are silent although their peer is up."""
+        return [each.name for each in tunnels if each.path.blocked and each.peer.node_id not in self._excused]
 
     def _with_results(self, network: DesiredNetwork) -> DesiredNetwork:
         results = ((each, self._results.get((each.node_id, network.encrypted))) for each in network.peers)
@@ -260,10 +273,11 @@ class Prober:
             for each in self._tunnels.values()
             if (each.peer.node_id, each.encrypted) in self._results
         }
-        if saved != self._saved:
-            self._saved = saved
+        names = self._blocked(self._tunnels.values())
+        if (saved, names) != (self._saved, self._saved_blocked):
+            self._saved, self._saved_blocked = saved, names
             try:
-                replace_file(self._file, json.dumps([self._mtu, saved]).encode(), durable=False)
+                replace_file(self._file, json.dumps([self._mtu, saved, names]).encode(), durable=False)
             except OSError as error:
                 log.warning("failed to save the results of path probes", error=str(error))
 
@@ -273,10 +287,11 @@ def _notice(about: types.NodeCondition, prefix: str = "") -> NodeNotice:
     return NodeNotice(action="path", peer_node_id=about.peer_node_id, reason=reason)
 
 
-def _load(file: pathlib.Path) -> tuple[int, _Saved]:
-    """Return the saved interface MTU and results. Without a valid file, probes find them again."""
+def _load(file: pathlib.Path) -> tuple[int, _Saved, list[str]]:
+    """Return the interface MTU, results and blocked tunnels. Without a valid file, probes find them again."""
     try:
-        mtu, saved = json.loads(file.read_bytes())
-        return int(mtu), {name: (Fallback(a).value, int(b), int(c)) for name, (a, b, c) in saved.items()}
+        mtu, saved, names = json.loads(file.read_bytes())
+        results = {name: (Fallback(a).value, int(b), int(c)) for name, (a, b, c) in saved.items()}
+        return int(mtu), results, list(map(str, names))
     except (OSError, ValueError, TypeError, AttributeError):
-        return 0, {}
+        return 0, {}, []
