@@ -11,6 +11,7 @@ import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit.fake_addresses import FakeAddresses
 
+from swarmnet.core.errors import InvalidArgument
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker import command, host_address
 from swarmnet.worker.config import Config
@@ -232,3 +233,11 @@ async def test_bridge_with_only_containers_is_a_guest_bridge() -> None:
     assert is_guest_bridge("docker0", docker)
     assert not is_guest_bridge("docker0", docker | {"eth0": link(3, "eth0", master=1)})
     assert not is_guest_bridge("veth1", {"veth1": replace(docker["veth1"], master=0)})
+
+
+@pytest.mark.parametrize(
+    "local", ["--data-path-addr=eth0", "--advertise-addr=eth0", f"--advertise-addr={OLD}"]
+)
+async def test_data_path_of_mixed_ip_versions_is_refused(tmp_path: Path, local: str) -> None:
+    with pytest.raises(InvalidArgument, match=f"fd00::7 is IPv6, but .* {OLD} is not"):
+        config_of(tmp_path, local, "--data-path-advertise-addr", "fd00::7")

@@ -96,11 +96,18 @@ def choose(state_dir: Path, advertise: str, data_path: str, public: str, *, stor
         log.info("no interface has the advertised address; assuming 1:1 NAT", address=advertise)
     else:
         data_path = data_path or advertise
+    source = data_path or local.address
+    if public and source and own_address.version_of(public) != own_address.version_of(source):
+        raise InvalidArgument(
+            f"the advertised data path address {public} is IPv{own_address.version_of(public)}, but the "
+            f"local address {source} is not",
+            hint="Give --data-path-addr and --data-path-advertise-addr addresses of the same IP version.",
+        )
     given = {"advertise": advertise, "data_path": data_path, "data_path_advertise": public or data_path}
     return Chosen(
         advertise or local.address,
-        data_path or local.address,
-        public or data_path or local.address,
+        source,
+        public or source,
         frozenset(name for name, value in given.items() if not value),
         local.interface,
         bool(interface),

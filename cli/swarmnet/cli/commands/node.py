@@ -398,7 +398,7 @@ def document(found: NamedNode) -> Mapping[str, Any]:
                 "Fix": advice.fix,
             }
             for each in capabilities.conditions
-            for advice in [conditions.describe(each, node.hostname)]
+            for advice in [conditions.describe(each, node.hostname, others=node.capabilities.conditions)]
         ]
     if role_view.manager_status:
         shown["ManagerStatus"] = {

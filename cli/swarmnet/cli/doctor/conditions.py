@@ -16,10 +16,12 @@ _SHOWN: Final = 2
 def condition_findings(conditions: Iterable[tuple[NodeCondition, str, str]]) -> Iterator[Finding]:
     """Yield a finding for each (condition, host, peer), and only a count for many similar ones."""
     groups: dict[tuple[int, int], list[tuple[NodeCondition, str, str]]] = {}
+    by_host: dict[str, list[NodeCondition]] = {}
     for each in sorted(conditions, key=lambda each: each[1:]):
         groups.setdefault((each[0].kind, each[0].transport), []).append(each)
+        by_host.setdefault(each[1], []).append(each[0])
     for _, group in sorted(groups.items()):
-        shown = [describe(*each) for each in group[:_SHOWN]]
+        shown = [describe(*each, others=by_host[each[1]]) for each in group[:_SHOWN]]
         if more := len(group) - len(shown):
             rest = f"{more} more like this: see `swarmnet node inspect --pretty NODE`"
             shown[-1] = shown[-1]._replace(message=f"{shown[-1].message} ({rest})")

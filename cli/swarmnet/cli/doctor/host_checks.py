@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import local_pb2
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.channels import connect_error
 from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.connection.endpoint import Endpoint
@@ -25,6 +26,7 @@ from swarmnet.cli.doctor.findings import Finding, State, make_finding
 from swarmnet.cli.doctor.quorum import mebibytes
 from swarmnet.cli.lab.kernel import has_esp
 from swarmnet.core import limits
+from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.network.datapath.layout import endpoint_mtu
 from swarmnet.host.system import disk, libc, own_address
@@ -180,7 +182,15 @@ def _firewalled_host(
         encap="worker" in active and not _is_free(encap, version),
         ip_version=version,
         vxlan_port=infos.get("worker", local_pb2.LocalInfo()).data_path_port or limits.PLAIN_VXLAN_PORT,
+        fallback="worker" in active and _can_fall_back(infos["worker"]),
     )
+
+
+def _can_fall_back(worker: local_pb2.LocalInfo) -> bool:
+    """Report whether the worker probes its paths, and finds none that is cut for lack of ESP."""
+    probes = bool(worker.cluster_store) or worker.cluster_version >= Feature.PATH_PROBES.since
+    cut = types.CONDITION_KIND_BLOCKED, types.TRANSPORT_ESP
+    return probes and all((each.kind, each.transport) != cut for each in worker.conditions)
 
 
 def _capabilities() -> Finding:
@@ -229,7 +239,8 @@ def _udp_timeouts(works: Callable[[str], bool]) -> Iterator[Finding]:
     """Yield a hint if conntrack timeouts for idle UDP flows cannot be extended."""
     if not works(_CT_TIMEOUT_PROBE):
         wrong = "replies through published ports are dropped after a flow has been idle for 30 s to 2 min"
-        fix = "apt-get install nftables; the kernel needs nf_tables and CONFIG_NF_CONNTRACK_TIMEOUT."
+        kernel = "Use a kernel with nf_tables and CONFIG_NF_CONNTRACK_TIMEOUT."
+        fix = kernel if shutil.which("nft") else "apt-get install nftables"
         yield Finding("UDP", wrong, fix=fix)
 
 

@@ -22,7 +22,8 @@ class Host(NamedTuple):
     """The facts about a host that determine which ports it needs.
 
     `running` lists its daemons. `moved` lists default ports, such as "2377/tcp", that a daemon was configured
-    not to use. `encap` is true if the worker encapsulates ESP in UDP.
+    not to use. `encap` is true if the worker encapsulates ESP in UDP, and `fallback` if it can do so
+    when ESP is lost.
     """
 
     running: Collection[str] = ()
@@ -30,6 +31,7 @@ class Host(NamedTuple):
     encap: bool = False
     ip_version: int = 4
     vxlan_port: int = limits.PLAIN_VXLAN_PORT
+    fallback: bool = False
 
 
 class _Need(NamedTuple):
@@ -92,7 +94,10 @@ _DIRECTIONS: Final = {"input": "incoming", "output": "outgoing", "forward": "for
 def findings(host: Host) -> Iterator[Finding]:
     """Yield a finding for each chain and severity. Blocked traffic that this host does not need is a hint."""
     vxlan = tuple(_port("udp", host.vxlan_port, "plain networks", "worker"))
-    for chain in _chains(host.ip_version):
+    chains, udp = list(_chains(host.ip_version)), Packet("udp", limits.ESP_IN_UDP_PORT)
+    if any(each.hook in ("input", "output") and each.drops(udp) for each in chains):
+        host = host._replace(fallback=False)
+    for chain in chains:
         closed = [
             need
             for need in (*_CONTROL_NEEDS, *vxlan, *_DATA_NEEDS)
@@ -104,11 +109,14 @@ def findings(host: Host) -> Iterator[Finding]:
         states: tuple[State, ...] = ("problem", "warning", "ok")
         for state in states:
             if needs := [each for each in closed if _state(each, host) == state]:
-                yield Finding("firewall", _message(chain, needs, state), state, _fix(chain, needs))
+                message = _message(chain, needs, state)
+                if host.fallback and any(each.name == _ESP for each in needs):
+                    message += ": ESP falls back to UDP, except with --data-path-encap none"
+                yield Finding("firewall", message, state, _fix(chain, needs))
 
 
 def _state(need: _Need, host: Host) -> State:
-    if need.name == (_ESP if host.encap else _ESP_IN_UDP):
+    if need.name == (_ESP if host.encap else _ESP_IN_UDP) or (host.fallback and need.name == _ESP):
         return "ok"
     if not host.running:
         return "warning"

@@ -14,6 +14,7 @@ _EFFECTS: Final = {
     types.TRANSPORT_VXLAN: "unencrypted networks are cut",
     types.TRANSPORT_GOSSIP: "gossip is cut",
 }
+_ENCRYPTED: Final = frozenset({types.TRANSPORT_ESP, types.TRANSPORT_ESP_IN_UDP})
 
 
 class Advice(NamedTuple):
@@ -50,14 +51,24 @@ def subject_of(condition: types.NodeCondition) -> str:
     return f"{both}UDP port {condition.port}"
 
 
-def describe(condition: types.NodeCondition, host: str, peer: str = "") -> Advice:
-    """Describe a condition that `host` reports. `peer` is the peer's hostname, if it is known."""
+def describe(
+    condition: types.NodeCondition, host: str, peer: str = "", others: Iterable[types.NodeCondition] = ()
+) -> Advice:
+    """Describe a condition that `host` reports. `peer` is the peer's hostname, if it is known.
+
+    `others` are the host's conditions, which may show a second way to repair a path.
+    """
     peer = f"{peer} ({condition.peer_address})" if peer else condition.peer_address
     what, mtu = subject_of(condition), condition.mtu
     match condition.kind:
         case types.CONDITION_KIND_BLOCKED:
             effect = _EFFECTS.get(condition.transport, "encrypted networks are cut")
             fix = f"Allow {what} from {peer} to {host} in the hosts' firewalls and in the provider's."
+            same_path = (
+                e for e in others if (e.kind, e.peer_node_id) == (condition.kind, condition.peer_node_id)
+            )
+            if condition.transport in _ENCRYPTED and _ENCRYPTED.issubset(e.transport for e in same_path):
+                fix += f" Either ESP or UDP port {ESP_IN_UDP_PORT} is enough."
             return Advice("paths", f"{what} from {peer} does not reach {host}: {effect}", "problem", fix)
         case types.CONDITION_KIND_NARROW_PATH:
             message = f"the path from {host} to {peer} carries {mtu} bytes; automatic MTUs are lowered to fit"
@@ -71,7 +82,8 @@ def describe(condition: types.NodeCondition, host: str, peer: str = "") -> Advic
         case types.CONDITION_KIND_MTU_TOO_LARGE:
             fix = (
                 f"Raise the underlay's MTU, or run "
-                f"`swarmnet network update --mtu {shlex.quote(str(mtu))} {shlex.quote(what)}`."
+                f"`swarmnet network update --mtu {shlex.quote(str(mtu))} {shlex.quote(what)}`. "
+                "With `--mtu 0`, the MTU follows the paths."
             )
             return Advice(
                 "MTU", f"the MTU of network {what} does not fit on {host}; {mtu} would", "warning", fix

@@ -7,6 +7,7 @@ import pytest
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.doctor import swarm_health
+from swarmnet.core.network.conditions import describe
 
 BLOCKED = {"kind": "CONDITION_KIND_BLOCKED", "peer_node_id": "id1", "peer_address": "192.0.2.1"}
 
@@ -49,3 +50,16 @@ def test_a_working_fallback_is_only_a_hint():
 def test_many_similar_conditions_are_counted():
     _, last = paths(worker(1), *(worker(each, BLOCKED) for each in range(2, 9)))
     assert "5 more" in last.message
+
+
+def test_either_transport_suffices_only_if_both_are_reported_for_one_path():
+    esp = BLOCKED | {"transport": "TRANSPORT_ESP"}
+    udp = BLOCKED | {"transport": "TRANSPORT_ESP_IN_UDP", "port": 4500}
+    either = "Either ESP or UDP port 4500 is enough."
+    assert [either in each.fix for each in paths(worker(1), worker(2, esp, udp))] == [True, True]
+    assert not any(either in each.fix for each in paths(worker(1), worker(2, esp), worker(3, udp)))
+
+
+def test_an_mtu_that_does_not_fit_can_be_made_automatic():
+    condition = types.NodeCondition(kind="CONDITION_KIND_MTU_TOO_LARGE", network="net", mtu=1450)
+    assert "--mtu 0" in describe(condition, "w1").fix

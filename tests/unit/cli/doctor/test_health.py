@@ -21,6 +21,7 @@ from swarmnet.cli.commands.network.connectivity import verdict
 from swarmnet.cli.doctor import host_checks
 from swarmnet.cli.doctor.findings import Finding
 from swarmnet.cli.doctor.swarm_health import Swarm, egress, findings, host_findings, versions
+from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.core.errors import Unavailable
 
 NOW_S = sample_swarm.NOW_S
@@ -299,3 +300,19 @@ def test_egress_finding_lists_networks_with_open_egress() -> None:
     finding = egress(Swarm(raft, networks=[plain, opened]))
     assert "except on metadata" in finding.message
     assert finding.name == "egress"
+
+
+@pytest.mark.parametrize("path", [None, "/usr/sbin/nft"])
+def test_nftables_is_suggested_only_if_missing(monkeypatch: pytest.MonkeyPatch, path: str | None) -> None:
+    monkeypatch.setattr(host_checks.shutil, "which", lambda _: path)
+    (finding,) = host_checks._udp_timeouts(lambda _: False)
+    assert ("apt-get" in finding.fix) == (path is None)
+
+
+def test_the_fallback_counts_only_while_probes_find_no_cut_path() -> None:
+    worker = LocalInfo(state="active", cluster_version=V0_3)
+    assert not host_checks._firewalled_host(["worker"], {"worker": worker}).fallback
+    worker.cluster_version = V0_4
+    assert host_checks._firewalled_host(["worker"], {"worker": worker}).fallback
+    worker.conditions.add(kind="CONDITION_KIND_BLOCKED", transport="TRANSPORT_ESP")
+    assert not host_checks._firewalled_host(["worker"], {"worker": worker}).fallback

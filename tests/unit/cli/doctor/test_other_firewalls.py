@@ -135,3 +135,11 @@ def test_fixes_open_all_ports_and_warn_that_they_are_temporary() -> None:
         assert "lost at the next reload" in warning
         subprocess.run(["sh", "-ec", commands], check=True)
     assert closed() == closed(state="ok") == set()
+
+
+def test_dropped_esp_is_a_hint_while_the_fallback_can_pass() -> None:
+    host = Host(["worker"], fallback=True)
+    load(table("ip protocol esp drop"))
+    assert (closed(host), closed(host, "ok")) == (set(), {ESP})
+    load(table("udp dport 4500 drop", family="ip"))
+    assert closed(host) == {ESP}

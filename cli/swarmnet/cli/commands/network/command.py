@@ -33,9 +33,10 @@ from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import parse_pairs
 from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
 from swarmnet.cli.parsing.groups import CommandGroup
-from swarmnet.core.errors import FailedPrecondition, NotFound, SwarmnetError
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH, STACK_LABEL
-from swarmnet.core.limits import MAX_TASK_MTU, NETWORK_REMOVAL_S
+from swarmnet.core.limits import MAX_TASK_MTU, MIN_TASK_MTU, NETWORK_REMOVAL_S
+from swarmnet.core.network.datapath.layout import largest_mtu
 from swarmnet.core.network.host_routes import reported_routes
 from swarmnet.core.network.ipam import check_families, check_scope, match_options
 from swarmnet.core.network.policy import Mode, attached_rules, mode_of, parse_rule, to_label
@@ -179,9 +180,9 @@ def create(
 )
 @click.option(
     "--mtu",
-    type=click.IntRange(0, MAX_TASK_MTU),
+    type=int,
     metavar="BYTES",
-    help="Set the tasks' MTU; 0 follows the narrowest path.",
+    help=f"Set the tasks' MTU, {MIN_TASK_MTU} to {MAX_TASK_MTU}; 0 follows the narrowest path.",
 )
 @click.pass_obj
 def update(
@@ -199,6 +200,11 @@ def update(
     Example:
       swarmnet network update --policy learn back
     """
+    if mtu and not MIN_TASK_MTU <= mtu <= MAX_TASK_MTU:
+        raise InvalidArgument(
+            f"the MTU of network {ref} cannot be {mtu}",
+            hint=f"Give a number of bytes from {MIN_TASK_MTU} to {MAX_TASK_MTU}, or 0 for an automatic MTU.",
+        )
     request = control_pb2.UpdateNetworkRequest(ref=ref, policy=policy or "", mtu=mtu)
     if added or removed:
         found = session.manager.GetNetwork(control_pb2.GetRequest(ref=ref))
@@ -214,7 +220,27 @@ def update(
     echo(ref)
     if 0 < updated.path_mtu < updated.mtu:
         echo(f"Warning: the paths of network {updated.name} carry only {updated.path_mtu} bytes.", err=True)
+    elif mtu:
+        with suppress(SwarmnetError):  # the network was updated anyway
+            _warn_about_interfaces(session, updated)
     _warn_about_plain_policy(updated)
+
+
+def _warn_about_interfaces(session: Session, network: types.Network) -> None:
+    """Warn about the workers whose interface is too small for the network's explicit MTU."""
+    small: dict[str, int] = {}
+    for node in (each.node for each in session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes):
+        if node.state != types.NODE_STATE_DOWN and (underlay := node.capabilities.underlay_mtu):
+            version = 6 if ":" in node.data_path_address else 4
+            fits = largest_mtu(underlay, version, encrypted=network.encrypted, encap=node.data_path_udp)
+            if fits < network.mtu:
+                small[node.hostname] = fits
+    if small:
+        echo(
+            f"Warning: an MTU of {network.mtu} does not fit on {shorten(', '.join(sorted(small)))}; "
+            f"{min(small.values())} would. With --mtu 0, the MTU follows the paths.",
+            err=True,
+        )
 
 
 def _changed_rules(network: types.Network, added: Iterable[str], removed: Iterable[str]) -> str:
