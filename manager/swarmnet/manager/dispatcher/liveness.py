@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import islice
 from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -19,7 +21,9 @@ Changes: TypeAlias = Callable[[], "Sequence[Event] | None"]
 """Returns the node changes since the last call, or None if some were lost and all nodes must be read."""
 
 _PROCESSING_RECHECK_S: Final = 0.5
-"""The delay before rechecking a silent node whose last message is still being processed."""
+"""The delay before rechecking a silent node whose last message is still being processed, or that an
+outage excuses.
+"""
 
 FIND_LEADER_S: Final = 15.0
 """The most time that a worker needs to find a new leader: 8 s to notice that its manager's host is silent, 3
@@ -31,6 +35,24 @@ STORM_RECONNECTS: Final = 10
 _STORM_BEATS: Final = 2
 STORM_S_PER_WORKER: Final = 0.1
 """The most that a reconnect storm extends a heartbeat timeout, per worker in the swarm."""
+_OUTAGE_BEATS: Final = 1.5
+"""Every connected worker is heard within this many heartbeat periods."""
+_OUTAGE_LIMIT_S: Final = 300.0
+
+
+@dataclass(frozen=True)
+class _Outage:
+    """A silence of all workers at once, which suggests that the leader's own link has failed.
+
+    Marking them down would gain nothing, since no worker could receive their tasks or new keys.
+    """
+
+    heard_from: float
+    """Workers that were last heard before this time had failed already."""
+    until: float
+
+    def excuses(self, last_contact: float, now: float) -> bool:
+        return last_contact >= self.heard_from and now < self.until
 
 
 class Liveness:
@@ -42,6 +64,8 @@ class Liveness:
     A new leader leaves all nodes as they are, since most reconnect within moments. A node becomes unknown
     after one silent heartbeat period, and down three periods after it must have found this leader. Any
     contact makes it ready again, even if its session began while it was being marked unknown.
+
+    Workers that all fall silent together are unknown instead of down, until they have had time to return.
     """
 
     def __init__(self) -> None:
@@ -60,6 +84,7 @@ class Liveness:
         self._unknown: set[str] = set()
         """Nodes whose stored state is unknown."""
         self._processing: Counter[str] = Counter()
+        self._outage: _Outage | None = None
 
     def begin(self, changes: Changes | None = None) -> None:
         """Forget all workers' heartbeats on becoming leader. Without `changes`, each pass reads all nodes."""
@@ -70,13 +95,32 @@ class Liveness:
         self._never_seen.clear()
         self._stranded.clear()
         self._unknown.clear()
+        self._outage = None
 
     def record_contact(self, node_id: str, now: float) -> None:
         """Record that the node sent a message in its session."""
+        self._detect_outage(now)
         self._timeout.record_contact(self._last_contact.pop(node_id, None), now)
         self._never_seen.pop(node_id, None)
         self._stranded.pop(node_id, None)
         self._last_contact[node_id] = now
+
+    def _detect_outage(self, now: float) -> None:
+        """Begin or extend an outage if no worker is heard, and the last two fell silent together."""
+        if self._timeout.is_shortening(now):
+            return
+        quiet_s = _OUTAGE_BEATS * self._timeout.period_s
+        match list(islice(reversed(self._last_contact.values()), 2)):
+            case [last, previous] if last - previous < quiet_s < now - last:
+                self._outage = _Outage(last - quiet_s, min(now + FIND_LEADER_S, last + _OUTAGE_LIMIT_S))
+
+    def _is_excused(self, node_id: str, now: float) -> bool:
+        last = self._last_contact.get(node_id)
+        return last is not None and self._outage is not None and self._outage.excuses(last, now)
+
+    def _is_heard(self, node_id: str, now: float) -> bool:
+        last = self._last_contact.get(node_id)
+        return last is not None and now < last + self._timeout.limit_s
 
     @contextmanager
     def processing(self, node_id: str) -> Iterator[None]:
@@ -94,6 +138,7 @@ class Liveness:
         self._timeout.adopt(heartbeat_period_s(cluster), now)
         self._adopt_reconnect_limit(reconnect_limit_s(cluster), now)
         self._catch_up(transaction, now)
+        self._detect_outage(now)
         updates = _NodeUpdates(transaction)
         dues = [
             self._mark_down(updates, self._last_contact, now),
@@ -103,9 +148,7 @@ class Liveness:
         dues.append(self._mark_unknown(updates, cluster, now))
         if cluster is not None and cluster.stranded and not self._never_seen:
             _end_stranding(transaction, cluster)
-        updates.all(
-            [each for each in self._unknown if each in self._last_contact], types.NODE_STATE_READY, ""
-        )
+        updates.all([each for each in self._unknown if self._is_heard(each, now)], types.NODE_STATE_READY, "")
         return min((each for each in dues if each is not None), default=None)
 
     def _adopt_reconnect_limit(self, limit_s: float, now: float) -> None:
@@ -156,7 +199,10 @@ class Liveness:
             self._track(node_id, updates.transaction.peek(types.Node, node_id), now)
         due = [each for each in due if each in silent]
         why = f"no heartbeat for {self._timeout.limit_s + finding_s:g} s"
-        updates.all([each for each in due if each not in self._processing], types.NODE_STATE_DOWN, why)
+        overdue = [each for each in due if each not in self._processing]
+        updates.all([each for each in overdue if not self._is_excused(each, now)], types.NODE_STATE_DOWN, why)
+        excused = [each for each in overdue if self._is_excused(each, now) and each not in self._unknown]
+        updates.all(excused, types.NODE_STATE_UNKNOWN, "no heartbeat since the leader lost all workers")
         return now + _PROCESSING_RECHECK_S if due else next_at
 
     def _mark_unknown(self, updates: _NodeUpdates, cluster: types.Cluster | None, now: float) -> float | None:
@@ -256,6 +302,10 @@ class HeartbeatTimeout:
             all_know_at = now + self.period_s
             self._lenient_until = max(self._lenient_until, all_know_at + HEARTBEATS_MISSED_DOWN * period_s)
         self.period_s = period_s
+
+    def is_shortening(self, now: float) -> bool:
+        """Report whether workers may still be silent because they keep to a longer, earlier period."""
+        return now < self._lenient_until
 
     def record_contact(self, last: float | None, now: float) -> None:
         """Count a worker's message as a reconnect if its previous one, at `last`, is old or unknown."""

@@ -154,11 +154,12 @@ async def test_a_silent_node_is_down_after_three_heartbeats(bench: Bench) -> Non
     silent, talking = bench.worker(1), bench.worker(2)
     await silent.until(lambda a: True)
     await talking.until(lambda a: True)
-    bench.now += 14
-    reported = asyncio.Event()
-    bench.service.acks.on_change = reported.set
-    talking.acknowledge()
-    await reported.wait()
+    for _ in range(2):
+        bench.now += 7
+        reported = asyncio.Event()
+        bench.service.acks.on_change = reported.set
+        talking.acknowledge()
+        await reported.wait()
     bench.now += 2
     await bench.edit(types.Node, "node-w3", lambda n: n.labels.update(wake="loop"))
     await bench.until(lambda: bench.node(1).state == types.NODE_STATE_DOWN)

@@ -247,3 +247,40 @@ def test_worker_confirmed_after_a_restore_gets_the_reconnect_limit() -> None:
         local.settle(state, liveness.plan, now=now)
     assert in_state(state, DOWN) == set()
     assert next(iter(state.all(types.Node))).stranded
+
+
+def beating(node_id: str, first: int, last: int, every: int = 5) -> list[tuple[float, str]]:
+    return [(float(at), node_id) for at in range(first, last + 1, every)]
+
+
+@pytest.mark.parametrize("back", [24, 50, 290])
+def test_outage_of_the_leaders_link_marks_only_dead_workers_down(back: int) -> None:
+    state, end = swarm(3), back + 40
+    beats = beating("node-w1", 4, 14) + beating("node-w2", 0, 10) + beating("node-w3", 2, 12)
+    beats += beating("node-w1", back, end) + beating("node-w2", back + 6, end)
+    assert replay(state, Liveness(), beats, end) == {"node-w3": pytest.approx(back + 15, abs=0.5)}
+    assert in_state(state, READY) == {"node-w1", "node-w2"}
+
+
+@pytest.mark.parametrize(("until", "wanted"), [(20, UNKNOWN), (301, UNKNOWN), (302, DOWN)])
+def test_workers_that_all_fall_silent_are_unknown_for_five_minutes(
+    until: int, wanted: types.NodeState.ValueType
+) -> None:
+    state = swarm(2)
+    replay(state, Liveness(), [(1.0, "node-w1"), (2.0, "node-w2")], until)
+    assert in_state(state, wanted) == {"node-w1", "node-w2"}
+
+
+@pytest.mark.parametrize(("every", "latest"), [(5, 16), (8, 26), (14, 32)])
+def test_surviving_worker_cannot_keep_dead_ones_up(every: int, latest: int) -> None:
+    beats = [(1.0, "node-w1"), (1.0, "node-w2"), *beating("node-w3", 2, 60, every)]
+    down = replay(swarm(3), Liveness(), beats, 60)
+    assert down.keys() == {"node-w1", "node-w2"}
+    assert max(down.values()) <= latest
+
+
+def test_shorter_heartbeat_period_is_not_mistaken_for_an_outage() -> None:
+    state, liveness = swarm(2), Liveness()
+    replay(state, liveness, [(0.0, "node-w1"), (0.0, "node-w2")], 0.0)
+    set_period(state, 1)
+    assert replay(state, liveness, beating("node-w2", 5, 30, 1), 30) == {"node-w1": PERIOD_S + 3}
