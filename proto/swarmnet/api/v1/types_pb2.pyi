@@ -45,7 +45,7 @@ class _NodeState:
 class _NodeStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeState.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     NODE_STATE_UNKNOWN: _NodeState.ValueType  # 0
-    """no contact for one heartbeat period since a new leader started"""
+    """no contact since a new leader started, or since all workers fell silent"""
     NODE_STATE_READY: _NodeState.ValueType  # 1
     NODE_STATE_DOWN: _NodeState.ValueType  # 2
     """silent for three heartbeats"""
@@ -53,7 +53,7 @@ class _NodeStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeState.V
 class NodeState(_NodeState, metaclass=_NodeStateEnumTypeWrapper): ...
 
 NODE_STATE_UNKNOWN: NodeState.ValueType  # 0
-"""no contact for one heartbeat period since a new leader started"""
+"""no contact since a new leader started, or since all workers fell silent"""
 NODE_STATE_READY: NodeState.ValueType  # 1
 NODE_STATE_DOWN: NodeState.ValueType  # 2
 """silent for three heartbeats"""
