@@ -47,6 +47,9 @@ class Feature(Enum):
     PATH_PROBES = V0_4, Needs.ALL_NODES, "workers probe their tunnels, and fall back to ESP in UDP"
     NETWORK_MTU = V0_4, Needs.ALL_NODES, "changing a network's MTU, by command or to fit its paths"
     DATA_PATH_PORT = V0_4, Needs.ALL_NODES, "another VXLAN port than 4789"
+    EGRESS_RULES = V0_4, Needs.ALL_NODES, "egress policy"
+    PORT_SOURCES = V0_4, Needs.ALL_NODES, "source CIDRs on a published port"
+    STACK_SOURCES = V0_4, Needs.ALL_NODES, "a stack as a rule's source"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
         self.since = since

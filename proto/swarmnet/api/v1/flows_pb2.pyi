@@ -49,15 +49,22 @@ class FlowsQuestion(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NETWORK_ID_FIELD_NUMBER: _builtins.int
+    EGRESS_OF_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
+    """empty = only egress flows"""
+    @_builtins.property
+    def egress_of(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the names of services whose egress flows are wanted too"""
+
     def __init__(
         self,
         *,
         network_id: _builtins.str = ...,
+        egress_of: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["network_id", b"network_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["egress_of", b"egress_of", "network_id", b"network_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -100,6 +107,7 @@ class Flow(_message.Message):
     VERDICT_FIELD_NUMBER: _builtins.int
     PACKETS_FIELD_NUMBER: _builtins.int
     LAST_SEEN_FIELD_NUMBER: _builtins.int
+    EGRESS_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     """a service's name, "@attached", or "@unknown" """
     destination: _builtins.str
@@ -109,6 +117,8 @@ class Flow(_message.Message):
     """destination port; 0 unless TCP or UDP"""
     verdict: Global___Verdict.ValueType
     packets: _builtins.int
+    egress: _builtins.bool
+    """The flow leaves the overlay networks. `destination` is then an IP address, or the DNS name that the task resolved to it."""
     @_builtins.property
     def last_seen(self) -> _timestamp_pb2.Timestamp:
         """by the counting node's clock"""
@@ -123,10 +133,11 @@ class Flow(_message.Message):
         verdict: Global___Verdict.ValueType = ...,
         packets: _builtins.int = ...,
         last_seen: _timestamp_pb2.Timestamp | None = ...,
+        egress: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["last_seen", b"last_seen"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "last_seen", b"last_seen", "packets", b"packets", "port", b"port", "protocol", b"protocol", "source", b"source", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "egress", b"egress", "last_seen", b"last_seen", "packets", b"packets", "port", b"port", "protocol", b"protocol", "source", b"source", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

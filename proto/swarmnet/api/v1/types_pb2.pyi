@@ -1934,6 +1934,38 @@ class FileReference(_message.Message):
 Global___FileReference: _TypeAlias = FileReference  # noqa: Y015
 
 @_typing.final
+class EgressRule(_message.Message):
+    """Allows a service's tasks to connect to a destination outside their overlay networks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    FIRST_PORT_FIELD_NUMBER: _builtins.int
+    LAST_PORT_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """An IP address, a CIDR, a DNS name, or "*.DOMAIN" for all names below a domain."""
+    protocol: Global___RuleProtocol.ValueType
+    first_port: _builtins.int
+    """as in AllowRule"""
+    last_port: _builtins.int
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        protocol: Global___RuleProtocol.ValueType = ...,
+        first_port: _builtins.int = ...,
+        last_port: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "first_port", b"first_port", "last_port", b"last_port", "protocol", b"protocol"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EgressRule: _TypeAlias = EgressRule  # noqa: Y015
+
+@_typing.final
 class PublishedPort(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1943,6 +1975,7 @@ class PublishedPort(_message.Message):
     MODE_FIELD_NUMBER: _builtins.int
     HOST_IP_FIELD_NUMBER: _builtins.int
     KEEP_CLIENT_ADDRESS_FIELD_NUMBER: _builtins.int
+    ALLOW_FROM_FIELD_NUMBER: _builtins.int
     published: _builtins.int
     """0 in a request = the managers choose one"""
     target: _builtins.int
@@ -1952,6 +1985,10 @@ class PublishedPort(_message.Message):
     """The host address to publish on, or a CIDR that selects each node's own addresses; empty = all addresses."""
     keep_client_address: _builtins.bool
     """ingress mode: tasks see the client's address, not the routing mesh's"""
+    @_builtins.property
+    def allow_from(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the CIDRs of the clients that may connect; empty = all. Since 0.4.0"""
+
     def __init__(
         self,
         *,
@@ -1961,10 +1998,11 @@ class PublishedPort(_message.Message):
         mode: Global___PublishMode.ValueType = ...,
         host_ip: _builtins.str = ...,
         keep_client_address: _builtins.bool = ...,
+        allow_from: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_ip", b"host_ip", "keep_client_address", b"keep_client_address", "mode", b"mode", "protocol", b"protocol", "published", b"published", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "host_ip", b"host_ip", "keep_client_address", b"keep_client_address", "mode", b"mode", "protocol", b"protocol", "published", b"published", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2204,6 +2242,8 @@ class ServiceSpec(_message.Message):
     SENT_FIELD_NUMBER: _builtins.int
     OPEN_STDIN_FIELD_NUMBER: _builtins.int
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
+    ALLOW_TO_FIELD_NUMBER: _builtins.int
+    EGRESS_POLICY_FIELD_NUMBER: _builtins.int
     PLATFORMS_FIELD_NUMBER: _builtins.int
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -2244,6 +2284,8 @@ class ServiceSpec(_message.Message):
     """-1000 to 1000; higher is killed first when the host runs out of memory"""
     open_stdin: _builtins.bool
     """containers only: keep stdin open, without input"""
+    egress_policy: _builtins.str
+    """"off", "learn" or "enforce"; empty = enforce if `allow_to` has rules, else off"""
     image_digest: _builtins.str
     """Set by the managers: the digest that the image's tag had in its registry, which all tasks run. Empty for a
     loaded image.
@@ -2337,6 +2379,10 @@ class ServiceSpec(_message.Message):
         """The connections that the service accepts on networks with a policy. Changing them replaces no tasks."""
 
     @_builtins.property
+    def allow_to(self) -> _containers.RepeatedCompositeFieldContainer[Global___EgressRule]:
+        """The connections that the service may open to the outside. Changing them replaces no tasks. Since 0.4.0."""
+
+    @_builtins.property
     def platforms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """OS/ARCHITECTURE, e.g. linux/amd64, of which a node must match one; an empty part matches any"""
 
@@ -2391,12 +2437,14 @@ class ServiceSpec(_message.Message):
         sent: Global___SentFields | None = ...,
         open_stdin: _builtins.bool = ...,
         allow_from: _abc.Iterable[Global___AllowRule] | None = ...,
+        allow_to: _abc.Iterable[Global___EgressRule] | None = ...,
+        egress_policy: _builtins.str = ...,
         platforms: _abc.Iterable[_builtins.str] | None = ...,
         image_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["dns", b"dns", "endpoint", b"endpoint", "health", b"health", "limits", b"limits", "log_driver", b"log_driver", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "allow_to", b"allow_to", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "egress_policy", b"egress_policy", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
