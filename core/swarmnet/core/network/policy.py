@@ -30,6 +30,9 @@ LABEL: Final = "swarmnet.allow-from"
 """The service label that holds the rules in stack files and in the Docker API."""
 ANY_SERVICE: Final = "*"
 ATTACHED: Final = "@attached"
+OWN_STACK: Final = "@stack"
+"""In LABEL, the source that stands for all services of the label's stack."""
+_STACK_SUFFIX: Final = "_*"
 UNKNOWN: Final = "@unknown"
 """The name, in flows, of an address without a known endpoint. No rule matches it."""
 MAX_RULES: Final = 1024
@@ -41,15 +44,15 @@ PROTOCOLS: Final = {
 }
 _PROTOCOL_NAMES: Final = {value: name for name, value in PROTOCOLS.items()}
 _MAX_PORT: Final = 65535
-_RULE: Final = (
-    r"(?ai)(?P<source>@?[^:@]+)"
+PORTS_PATTERN: Final = (
     r"(?::(?:(?P<protocol>tcp|udp|icmp)"
     r"|(?P<first>[1-9]\d{0,4})(?:-(?P<last>[1-9]\d{0,4}))?(?:/(?P<transport>tcp|udp))?))?"
-    r"(?:@(?P<network>.+))?"
 )
+"""The optional `:PORTS` of a rule. See `read_ports`."""
+_RULE: Final = rf"(?ai)(?P<source>@?[^:@]+){PORTS_PATTERN}(?:@(?P<network>.+))?"
 _SYNTAX: Final = (
     "Write SOURCE[:PORTS][@NETWORK], e.g. api:5432, api:8000-8099/udp, api:icmp or '*:80@front'. "
-    f"The source is a service, {ANY_SERVICE} or {ATTACHED}."
+    f"The source is a service, STACK{_STACK_SUFFIX}, {ANY_SERVICE} or {ATTACHED}."
 )
 
 
@@ -76,47 +79,71 @@ def rules_on(rules: Iterable[types.AllowRule], network_name: str) -> list[types.
     return [rule for rule in rules if rule.network in ("", network_name)]
 
 
-def port_range(rule: types.AllowRule) -> tuple[int, int]:
+def port_range(rule: types.AllowRule | types.EgressRule) -> tuple[int, int]:
     """Return the first and last destination port that the rule allows."""
     return (rule.first_port, rule.last_port or rule.first_port) if rule.first_port else (0, _MAX_PORT)
 
 
-def selects(rule: types.AllowRule, source: str) -> bool:
-    """Report whether the rule applies to a source: a service's name in any case, ATTACHED or UNKNOWN."""
-    if rule.source == ANY_SERVICE:
+def covers(rule: types.AllowRule | types.EgressRule, protocol: int, port: int) -> bool:
+    """Report whether the rule includes this protocol and destination port."""
+    first, last = port_range(rule)
+    has_protocol = protocol in _PROTOCOL_NAMES and rule.protocol in (types.RULE_PROTOCOL_ANY, protocol)
+    return has_protocol and first <= port <= last
+
+
+def stack_source(stack: str) -> str:
+    """Return the source that selects all services of a stack."""
+    return stack + _STACK_SUFFIX
+
+
+def source_stack(source: str) -> str:
+    """Return the stack that a rule's source selects, or "" for any other kind of source."""
+    return source.removesuffix(_STACK_SUFFIX) if source.endswith(_STACK_SUFFIX) else ""
+
+
+def selects(rule: types.AllowRule, source: str, stack: str = "") -> bool:
+    """Report whether the rule applies to a source: a service's name in any case, ATTACHED or UNKNOWN.
+
+    `stack` is the service's stack label. Its case matters, as it does in the stack commands.
+    """
+    if rule.source in (ANY_SERVICE, stack_source(stack)):
         return source not in (ATTACHED, UNKNOWN)
     return rule.source.lower() == source.lower()
 
 
 def allowing_rule(
-    rules: Iterable[types.AllowRule], source: str, protocol: int, port: int
+    rules: Iterable[types.AllowRule], source: str, protocol: int, port: int, stack: str = ""
 ) -> types.AllowRule | None:
     """Return the first of the destination's rules that allows a new connection, or None if it is denied."""
-    for rule in rules if protocol in _PROTOCOL_NAMES else ():
-        first, last = port_range(rule)
-        has_protocol = rule.protocol in (types.RULE_PROTOCOL_ANY, protocol)
-        if selects(rule, source) and has_protocol and first <= port <= last:
-            return rule
-    return None
+    return next((e for e in rules if selects(e, source, stack) and covers(e, protocol, port)), None)
 
 
 def check_rule(rule: types.AllowRule) -> None:
     """Raise InvalidArgument if the rule's names, protocol or ports are invalid."""
-    if rule.source not in (ANY_SERVICE, ATTACHED):
+    if rule.source == OWN_STACK:
+        raise InvalidArgument(
+            f"the source {OWN_STACK} works only in a stack file", hint="Name the stack, e.g. 'shop_*'."
+        )
+    if stack := source_stack(rule.source):
+        check_name(stack, "source stack")
+    elif rule.source not in (ANY_SERVICE, ATTACHED):
         check_name(rule.source, "source service")
     if rule.network:
         check_name(rule.network, "network")
+    check_ports(rule, format_rule(rule))
+
+
+def check_ports(rule: types.AllowRule | types.EgressRule, text: str) -> None:
+    """Raise InvalidArgument, quoting the rule's `text`, if its protocol or ports are invalid."""
     if rule.protocol not in types.RuleProtocol.values():
-        raise InvalidArgument(f"the rule for {rule.source} has an unknown protocol", hint=_SYNTAX)
+        raise InvalidArgument(f"rule {text} has an unknown protocol", hint="Use TCP, UDP, ICMP or ANY.")
     if not rule.first_port and not rule.last_port:
         return
     if rule.protocol not in (types.RULE_PROTOCOL_TCP, types.RULE_PROTOCOL_UDP):
-        raise InvalidArgument(
-            f"the rule for {rule.source} has ports but is not for TCP or UDP", hint="Set its protocol."
-        )
+        raise InvalidArgument(f"rule {text} has ports but is not for TCP or UDP", hint="Set its protocol.")
     if not 1 <= rule.first_port <= (rule.last_port or rule.first_port) <= _MAX_PORT:
         raise InvalidArgument(
-            f"invalid ports in rule {format_rule(rule)}: they are out of range or in descending order",
+            f"invalid ports in rule {text}: they are out of range or in descending order",
             hint=f"Use 1 to {_MAX_PORT}, the lower port first.",
         )
 
@@ -134,16 +161,19 @@ def parse_rule(text: str, qualify: Callable[[str], str] = str) -> types.AllowRul
     """Parse SOURCE[:PORTS][@NETWORK], or raise InvalidArgument. `qualify` maps service and network names."""
     if (match := re.fullmatch(_RULE, text)) is None:
         raise InvalidArgument(f"cannot parse {text!r}", hint=_SYNTAX)
-    protocol = match["protocol"] or match["transport"] or ("tcp" if match["first"] else "")
     rule = types.AllowRule(
-        source=_rename(match["source"], qualify),
-        protocol=PROTOCOLS.get(protocol.lower(), types.RULE_PROTOCOL_ANY),
-        first_port=int(match["first"] or 0),
-        last_port=int(match["last"] or 0),
-        network=_rename(match["network"] or "", qualify),
+        source=_rename(match["source"], qualify), network=_rename(match["network"] or "", qualify)
     )
+    read_ports(rule, match)
     check_rule(rule)
     return rule
+
+
+def read_ports(rule: types.AllowRule | types.EgressRule, match: re.Match[str]) -> None:
+    """Set the rule's protocol and ports from a match of PORTS_PATTERN."""
+    protocol = match["protocol"] or match["transport"] or ("tcp" if match["first"] else "")
+    rule.protocol = PROTOCOLS.get(protocol.lower(), types.RULE_PROTOCOL_ANY)
+    rule.first_port, rule.last_port = int(match["first"] or 0), int(match["last"] or 0)
 
 
 def parse_rules(texts: Sequence[str], qualify: Callable[[str], str] = str) -> list[types.AllowRule]:
@@ -157,12 +187,12 @@ def parse_rules(texts: Sequence[str], qualify: Callable[[str], str] = str) -> li
 
 
 @contextmanager
-def at_position(position: int) -> Iterator[None]:
+def at_position(position: int, kind: str = "policy") -> Iterator[None]:
     """Prefix an InvalidArgument raised in the block with the position of the rule that caused it."""
     try:
         yield
     except InvalidArgument as error:
-        raise InvalidArgument(f"policy rule {position}: {error.message}", hint=error.hint) from None
+        raise InvalidArgument(f"{kind} rule {position}: {error.message}", hint=error.hint) from None
 
 
 def format_ports(protocol: types.RuleProtocol.ValueType, first: int, last: int = 0) -> str:
@@ -182,10 +212,17 @@ def from_label(text: str, stack: str) -> list[types.AllowRule]:
     """Parse the value of LABEL: rules separated by commas or white space.
 
     In a stack, `api` names the stack's own service or network, and `/api` one outside it. A name's meaning
-    never depends on which services exist.
+    never depends on which services exist. Stacks do not nest, so `shop_*` and `/shop_*` are the same.
     """
-    prefix, words = stack and f"{stack}_", text.replace(",", " ").split()
-    return parse_rules(words, lambda name: name[1:] or name if name[0] == "/" else prefix + name)
+
+    def qualify(name: str) -> str:
+        if name[0] == "/":
+            return name[1:] or name
+        if not stack or source_stack(name):
+            return name
+        return stack_source(stack) if name == OWN_STACK else f"{stack}_{name}"
+
+    return parse_rules(text.replace(",", " ").split(), qualify)
 
 
 def to_label(rules: Iterable[types.AllowRule], stack: str) -> str:
@@ -193,6 +230,8 @@ def to_label(rules: Iterable[types.AllowRule], stack: str) -> str:
     prefix = stack and f"{stack}_"
 
     def shorten(name: str) -> str:
+        if stack and (selected := source_stack(name)):
+            return OWN_STACK if selected == stack else f"/{name}"
         return name.removeprefix(prefix) if name.startswith(prefix) and name != prefix else f"/{name}"
 
     return ", ".join(format_rule(rule, shorten) for rule in rules)
