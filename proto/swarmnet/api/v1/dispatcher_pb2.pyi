@@ -256,6 +256,7 @@ class Hello(_message.Message):
     SPOKEN_FIELD_NUMBER: _builtins.int
     LEDGER_FIELD_NUMBER: _builtins.int
     PROOF_FIELD_NUMBER: _builtins.int
+    DELTAS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     gossip_address: _builtins.str
     """host:port"""
@@ -279,6 +280,8 @@ class Hello(_message.Message):
     """number of changes to the worker's ledger of used keys"""
     proof: _builtins.bytes
     """key_offer, signed with the signing key (core/identity/session_proof.py)"""
+    deltas: _builtins.bool
+    """the worker understands `delta` and `leaving` in assignments; since 0.4.0"""
     @_builtins.property
     def capabilities(self) -> _types_pb2.NodeCapabilities: ...
     def __init__(
@@ -296,10 +299,11 @@ class Hello(_message.Message):
         spoken: _builtins.int = ...,
         ledger: _builtins.int = ...,
         proof: _builtins.bytes = ...,
+        deltas: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "gossip_address", b"gossip_address", "hostname", b"hostname", "key_offer", b"key_offer", "ledger", b"ledger", "life", b"life", "pair_key", b"pair_key", "proof", b"proof", "signing_key", b"signing_key", "spoken", b"spoken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "deltas", b"deltas", "gossip_address", b"gossip_address", "hostname", b"hostname", "key_offer", b"key_offer", "ledger", b"ledger", "life", b"life", "pair_key", b"pair_key", "proof", b"proof", "signing_key", b"signing_key", "spoken", b"spoken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -935,6 +939,9 @@ class Assignment(_message.Message):
     ROOT_CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
+    DELTA_FIELD_NUMBER: _builtins.int
+    REMOVED_TASKS_FIELD_NUMBER: _builtins.int
+    REMOVED_ENDED_TASKS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
@@ -959,6 +966,8 @@ class Assignment(_message.Message):
     """as in Cluster"""
     cluster_version: _builtins.int
     """as in Cluster"""
+    delta: _builtins.bool
+    """`tasks` and `ended_tasks` have only what is new or changed since this session's previous assignment"""
     @_builtins.property
     def more_endpoint_public_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """also trusted, while that key is being replaced"""
@@ -994,6 +1003,14 @@ class Assignment(_message.Message):
     def ended_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """ended tasks that the managers still list; the worker keeps only their logs"""
 
+    @_builtins.property
+    def removed_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with `delta`: the ids that have left `tasks`"""
+
+    @_builtins.property
+    def removed_ended_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with `delta`: the ids that have left `ended_tasks`"""
+
     def __init__(
         self,
         *,
@@ -1018,10 +1035,13 @@ class Assignment(_message.Message):
         root_certificate_pem: _builtins.str = ...,
         data_path_port: _builtins.int = ...,
         cluster_version: _builtins.int = ...,
+        delta: _builtins.bool = ...,
+        removed_tasks: _abc.Iterable[_builtins.str] | None = ...,
+        removed_ended_tasks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "heartbeat_period_ms", b"heartbeat_period_ms", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "put_back", b"put_back", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "heartbeat_period_ms", b"heartbeat_period_ms", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "put_back", b"put_back", "removed_ended_tasks", b"removed_ended_tasks", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1083,7 +1103,9 @@ class AssignedTask(_message.Message):
     SERVICE_NAME_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     @_builtins.property
-    def task(self) -> _types_pb2.Task: ...
+    def task(self) -> _types_pb2.Task:
+        """with its service's current egress rules, egress mode and host port sources"""
+
     def __init__(
         self,
         *,
@@ -1106,8 +1128,14 @@ class AssignedNetwork(_message.Message):
     PEERS_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
     UNCHANGED_FIELD_NUMBER: _builtins.int
+    DELTA_FIELD_NUMBER: _builtins.int
+    REMOVED_PEERS_FIELD_NUMBER: _builtins.int
+    REMOVED_SERVICES_FIELD_NUMBER: _builtins.int
+    ENCODED_SERVICES_FIELD_NUMBER: _builtins.int
     unchanged: _builtins.bool
     """same as in this session's previous assignment; only the network's id is set"""
+    delta: _builtins.bool
+    """`peers`, their `service_marks` and `services` have only what is new or changed since this session's previous assignment"""
     @_builtins.property
     def network(self) -> _types_pb2.Network: ...
     @_builtins.property
@@ -1118,6 +1146,18 @@ class AssignedNetwork(_message.Message):
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___NetworkService]:
         """the services on the network; a task's id identifies its service (core/ids.py)"""
 
+    @_builtins.property
+    def removed_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with `delta`: node ids"""
+
+    @_builtins.property
+    def removed_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with `delta`: service ids"""
+
+    @_builtins.property
+    def encoded_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Never sent. A worker keeps `services` here, each encoded, because bytes are much cheaper to copy and compare."""
+
     def __init__(
         self,
         *,
@@ -1125,10 +1165,14 @@ class AssignedNetwork(_message.Message):
         peers: _abc.Iterable[Global___NetworkPeer] | None = ...,
         services: _abc.Iterable[Global___NetworkService] | None = ...,
         unchanged: _builtins.bool = ...,
+        delta: _builtins.bool = ...,
+        removed_peers: _abc.Iterable[_builtins.str] | None = ...,
+        removed_services: _abc.Iterable[_builtins.str] | None = ...,
+        encoded_services: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["network", b"network"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["network", b"network", "peers", b"peers", "services", b"services", "unchanged", b"unchanged"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "encoded_services", b"encoded_services", "network", b"network", "peers", b"peers", "removed_peers", b"removed_peers", "removed_services", b"removed_services", "services", b"services", "unchanged", b"unchanged"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1146,12 +1190,15 @@ class NetworkService(_message.Message):
     PREFER_LOCAL_FIELD_NUMBER: _builtins.int
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
     STACK_FIELD_NUMBER: _builtins.int
+    LEAVING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     prefer_local: _builtins.bool
     """as in EndpointSpec"""
     stack: _builtins.str
     """its stack, whose tasks prefer it when several services share a name"""
+    leaving: _builtins.bool
+    """It was removed or has left this network, but still has tasks here. It counts only for policy, not for DNS or balancing."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1177,10 +1224,11 @@ class NetworkService(_message.Message):
         prefer_local: _builtins.bool = ...,
         allow_from: _abc.Iterable[_types_pb2.AllowRule] | None = ...,
         stack: _builtins.str = ...,
+        leaving: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "allow_from", b"allow_from", "id", b"id", "name", b"name", "ports", b"ports", "prefer_local", b"prefer_local", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "allow_from", b"allow_from", "id", b"id", "leaving", b"leaving", "name", b"name", "ports", b"ports", "prefer_local", b"prefer_local", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1197,6 +1245,7 @@ class NetworkPeer(_message.Message):
     PAIR_KEY_FIELD_NUMBER: _builtins.int
     SERVICE_MARKS_FIELD_NUMBER: _builtins.int
     DOWN_FIELD_NUMBER: _builtins.int
+    REMOVED_MARKS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
     data_path_address: _builtins.str
@@ -1211,6 +1260,10 @@ class NetworkPeer(_message.Message):
         An endpoint's signature does not expire, so it proves a service's identity only together with this list.
         """
 
+    @_builtins.property
+    def removed_marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """in a delta: those that have left `service_marks`"""
+
     def __init__(
         self,
         *,
@@ -1221,10 +1274,11 @@ class NetworkPeer(_message.Message):
         pair_key: _builtins.bytes = ...,
         service_marks: _abc.Iterable[_builtins.str] | None = ...,
         down: _builtins.bool = ...,
+        removed_marks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "down", b"down", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key", "service_marks", b"service_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "down", b"down", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key", "removed_marks", b"removed_marks", "service_marks", b"service_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -73,8 +73,8 @@ class DispatcherServicer:
 
     def Session(self, request_iterator, context):
         """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
-        after each change. Every Assignment is the node's complete desired state, so a lost or late one does no
-        harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
+        after each change. The first is the node's complete desired state, and later ones may omit what is unchanged.
+        FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
         pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -39,8 +39,8 @@ class DispatcherStub:
     def __new__(cls, channel: _aio.Channel) -> DispatcherAsyncStub: ...
     Session: _grpc.StreamStreamMultiCallable[_dispatcher_pb2.WorkerMessage, _dispatcher_pb2.ManagerMessage]
     """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
-    after each change. Every Assignment is the node's complete desired state, so a lost or late one does no
-    harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
+    after each change. The first is the node's complete desired state, and later ones may omit what is unchanged.
+    FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
     pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
     """
     Attach: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]
@@ -71,8 +71,8 @@ class DispatcherAsyncStub(DispatcherStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Session: _aio.StreamStreamMultiCallable[_dispatcher_pb2.WorkerMessage, _dispatcher_pb2.ManagerMessage]  # type: ignore[assignment]
     """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
-    after each change. Every Assignment is the node's complete desired state, so a lost or late one does no
-    harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
+    after each change. The first is the node's complete desired state, and later ones may omit what is unchanged.
+    FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
     pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
     """
     Attach: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]  # type: ignore[assignment]
@@ -106,8 +106,8 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_dispatcher_pb2.ManagerMessage], _abc.AsyncIterator[_dispatcher_pb2.ManagerMessage]]:
         """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
-        after each change. Every Assignment is the node's complete desired state, so a lost or late one does no
-        harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
+        after each change. The first is the node's complete desired state, and later ones may omit what is unchanged.
+        FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
         pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
         """
 
