@@ -322,6 +322,7 @@ def answers() -> Mapping[str, list[Any]]:
         "ListVolumes": [control.ListVolumesResponse(volumes=VOLUMES, warnings=[f"node w2: {_NO_SESSION}"])],
         "ListImages": [control.ListImagesResponse(images=IMAGES, warnings=[f"node w2: {_NO_SESSION}"])],
         "GetVolume": [_by_ref("volume", [("", each.name, each) for each in VOLUMES])],
+        "ConfirmPolicy": [control.ConfirmPolicyResponse()],
         "ListFlows": [control.ListFlowsResponse(flows=[FLOW])],
         "GetTaskUsage": [partial(_usage, count(1))],
         "GetInfo": [local.LocalInfo(version="1.2.3", role=types.ROLE_MANAGER, state="active", node_id=M1,

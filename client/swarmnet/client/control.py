@@ -149,6 +149,7 @@ class Control:
     UpdateNetwork = Rpc(control.UpdateNetworkRequest, types.Network)
     ListFlows = Rpc(control.GetRequest, control.ListFlowsResponse)
     CheckPolicy = Rpc(control.CheckPolicyRequest, control.CheckPolicyResponse)
+    ConfirmPolicy = Rpc(control.ConfirmPolicyRequest, control.ConfirmPolicyResponse)
     RemoveNetwork = Rpc(control.GetRequest, control.RemoveResponse)
     AttachNetwork = Rpc(control.AttachNetworkRequest, control.RemoveResponse)
     CreateConfig = Rpc(control.CreateConfigRequest, control.CreateConfigResponse)

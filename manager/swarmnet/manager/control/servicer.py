@@ -11,6 +11,7 @@ from swarmnet.manager.control.events import EventHandlers
 from swarmnet.manager.control.keys import KeyHandlers
 from swarmnet.manager.control.locking import LockHandlers
 from swarmnet.manager.control.networks import NetworkHandlers
+from swarmnet.manager.control.node_queries.confirmation import ConfirmationHandlers
 from swarmnet.manager.control.node_queries.encryption import EncryptionHandlers
 from swarmnet.manager.control.node_queries.execution import ExecutionHandlers
 from swarmnet.manager.control.node_queries.health import HealthHandlers
@@ -34,6 +35,7 @@ class Control(
     NodeHandlers,
     NetworkHandlers,
     PolicyHandlers,
+    ConfirmationHandlers,
     ConfigHandlers,
     SecretHandlers,
     ServiceHandlers,

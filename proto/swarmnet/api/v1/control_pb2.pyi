@@ -1274,6 +1274,79 @@ class PolicyVerdict(_message.Message):
 Global___PolicyVerdict: _TypeAlias = PolicyVerdict  # noqa: Y015
 
 @_typing.final
+class ConfirmPolicyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICES_FIELD_NUMBER: _builtins.int
+    NETWORKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """names or ids; at least one service or network"""
+
+    @_builtins.property
+    def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        services: _abc.Iterable[_builtins.str] | None = ...,
+        networks: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["networks", b"networks", "services", b"services"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmPolicyRequest: _TypeAlias = ConfirmPolicyRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmPolicyResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def unconfirmed(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnconfirmedNode]: ...
+    def __init__(
+        self,
+        *,
+        unconfirmed: _abc.Iterable[Global___UnconfirmedNode] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["unconfirmed", b"unconfirmed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmPolicyResponse: _TypeAlias = ConfirmPolicyResponse  # noqa: Y015
+
+@_typing.final
+class UnconfirmedNode(_message.Message):
+    """a node that may still apply an earlier policy"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    hostname: _builtins.str
+    reason: _builtins.str
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        hostname: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "node_id", b"node_id", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnconfirmedNode: _TypeAlias = UnconfirmedNode  # noqa: Y015
+
+@_typing.final
 class CreateNetworkResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1755,6 +1828,7 @@ class ServiceView(_message.Message):
     RUNNING_FIELD_NUMBER: _builtins.int
     COMPLETED_FIELD_NUMBER: _builtins.int
     HINTS_FIELD_NUMBER: _builtins.int
+    ACCESS_CHANGES_FIELD_NUMBER: _builtins.int
     desired: _builtins.int
     """the number of tasks that should be running now"""
     running: _builtins.int
@@ -1766,6 +1840,12 @@ class ServiceView(_message.Message):
     def hints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the distinct hints of its tasks, as in ListTasksResponse"""
 
+    @_builtins.property
+    def access_changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only from UpdateService and RollbackService: how the call changed rules, the egress mode or who can reach
+        a published port, in sentences. ConfirmPolicy waits for these changes. Since 0.4.0.
+        """
+
     def __init__(
         self,
         *,
@@ -1774,10 +1854,11 @@ class ServiceView(_message.Message):
         running: _builtins.int = ...,
         completed: _builtins.int = ...,
         hints: _abc.Iterable[_builtins.str] | None = ...,
+        access_changes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed", b"completed", "desired", b"desired", "hints", b"hints", "running", b"running", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "running", b"running", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -163,6 +163,11 @@ class ControlStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyResponse.FromString,
                 _registered_method=True)
+        self.ConfirmPolicy = channel.unary_unary(
+                '/swarmnet.api.v1.Control/ConfirmPolicy',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyResponse.FromString,
+                _registered_method=True)
         self.RemoveNetwork = channel.unary_unary(
                 '/swarmnet.api.v1.Control/RemoveNetwork',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
@@ -599,6 +604,14 @@ class ControlServicer:
 
     def CheckPolicy(self, request, context):
         """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ConfirmPolicy(self, request, context):
+        """Waits until every node concerned has the current rules, modes and port sources of these services and
+        networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1102,6 +1115,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.CheckPolicy,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyResponse.SerializeToString,
+            ),
+            'ConfirmPolicy': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmPolicy,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyResponse.SerializeToString,
             ),
             'RemoveNetwork': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveNetwork,
@@ -1949,6 +1967,33 @@ class Control:
             '/swarmnet.api.v1.Control/CheckPolicy',
             swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_control__pb2.CheckPolicyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmPolicy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/ConfirmPolicy',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -139,6 +139,10 @@ class ControlStub:
     """
     CheckPolicy: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckPolicyRequest, _control_pb2.CheckPolicyResponse]
     """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic."""
+    ConfirmPolicy: _grpc.UnaryUnaryMultiCallable[_control_pb2.ConfirmPolicyRequest, _control_pb2.ConfirmPolicyResponse]
+    """Waits until every node concerned has the current rules, modes and port sources of these services and
+    networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
+    """
     RemoveNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]
     """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
     call's deadline, or 8 seconds without one.
@@ -425,6 +429,10 @@ class ControlAsyncStub(ControlStub):
     """
     CheckPolicy: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckPolicyRequest, _control_pb2.CheckPolicyResponse]  # type: ignore[assignment]
     """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic."""
+    ConfirmPolicy: _aio.UnaryUnaryMultiCallable[_control_pb2.ConfirmPolicyRequest, _control_pb2.ConfirmPolicyResponse]  # type: ignore[assignment]
+    """Waits until every node concerned has the current rules, modes and port sources of these services and
+    networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
+    """
     RemoveNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
     """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
     call's deadline, or 8 seconds without one.
@@ -840,6 +848,16 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.CheckPolicyResponse, _abc.Awaitable[_control_pb2.CheckPolicyResponse]]:
         """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic."""
+
+    @_abc_1.abstractmethod
+    def ConfirmPolicy(
+        self,
+        request: _control_pb2.ConfirmPolicyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ConfirmPolicyResponse, _abc.Awaitable[_control_pb2.ConfirmPolicyResponse]]:
+        """Waits until every node concerned has the current rules, modes and port sources of these services and
+        networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
+        """
 
     @_abc_1.abstractmethod
     def RemoveNetwork(

@@ -579,6 +579,7 @@ class Question(_message.Message):
     REACH_FIELD_NUMBER: _builtins.int
     HOPS_FIELD_NUMBER: _builtins.int
     FLOWS_FIELD_NUMBER: _builtins.int
+    APPLIED_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """copied into the Answer"""
     @_builtins.property
@@ -605,6 +606,8 @@ class Question(_message.Message):
     def hops(self) -> _health_pb2.HopsQuestion: ...
     @_builtins.property
     def flows(self) -> _flows_pb2.FlowsQuestion: ...
+    @_builtins.property
+    def applied(self) -> Global___AppliedQuestion: ...
     def __init__(
         self,
         *,
@@ -621,12 +624,13 @@ class Question(_message.Message):
         reach: _health_pb2.ReachQuestion | None = ...,
         hops: _health_pb2.HopsQuestion | None = ...,
         flows: _flows_pb2.FlowsQuestion | None = ...,
+        applied: Global___AppliedQuestion | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_question: _TypeAlias = _typing.Literal["encryption", "probe", "logs", "execution", "usage", "volumes", "images", "exec", "health", "reach", "hops", "flows"]  # noqa: Y015
+    _WhichOneofReturnType_question: _TypeAlias = _typing.Literal["encryption", "probe", "logs", "execution", "usage", "volumes", "images", "exec", "health", "reach", "hops", "flows", "applied"]  # noqa: Y015
     _WhichOneofArgType_question: _TypeAlias = _typing.Literal["question", b"question"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_question) -> _WhichOneofReturnType_question | None: ...
 
@@ -698,6 +702,34 @@ class Answer(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Answer: _TypeAlias = Answer  # noqa: Y015
+
+@_typing.final
+class AppliedQuestion(_message.Message):
+    """Asks whether the assignment that precedes this question is in the kernel, for these networks and the tasks
+    of these services. The answer is empty once it is, or has the kernel's error. Since 0.4.0.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORK_IDS_FIELD_NUMBER: _builtins.int
+    SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def network_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        network_ids: _abc.Iterable[_builtins.str] | None = ...,
+        service_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["network_ids", b"network_ids", "service_ids", b"service_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AppliedQuestion: _TypeAlias = AppliedQuestion  # noqa: Y015
 
 @_typing.final
 class ExecutionQuestion(_message.Message):
