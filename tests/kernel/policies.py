@@ -81,18 +81,22 @@ def make_rules(count: int) -> Rules:
     return rules
 
 
+def stack_of(service: str) -> str:
+    return service.rpartition("_")[0]
+
+
 def make_policy(tasks: Iterable[Task], rules: Rules, mode: str = "enforce") -> NetworkPolicy | None:
     """Return the policy that the managers would assign."""
     assigned = dispatcher.AssignedNetwork()
     assigned.network.name, assigned.network.options[OPTION] = NETWORK_NAME, mode
     for name, texts in rules.items():
-        assigned.services.add(id=_mark(name), name=name, allow_from=parse_rules(texts))
+        assigned.services.add(id=_mark(name), name=name, stack=stack_of(name), allow_from=parse_rules(texts))
     marks: dict[str, set[str]] = {}
     for task in tasks:
         marks.setdefault(task.host.name, set()).add(_mark(task.service))
     for node, each in marks.items():
         assigned.peers.add(node_id=node, service_marks=each)
-    return policy_of(assigned)
+    return policy_of(assigned, tuple(each.SerializeToString() for each in assigned.services))
 
 
 def state_of(

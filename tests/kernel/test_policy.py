@@ -19,7 +19,7 @@ import pytest
 from structlog.testing import capture_logs
 from tests.attack import packets
 from tests.kernel.hosts import NETWORK, Lab
-from tests.kernel.policies import NETWORK_NAME, Rules, Task, deploy, make_policy, state_of
+from tests.kernel.policies import NETWORK_NAME, Rules, Task, deploy, make_policy, stack_of, state_of
 
 from swarmnet.api.v1.flows_pb2 import Verdict
 from swarmnet.core.network import policy
@@ -130,14 +130,15 @@ def nft(task: Task, command: str) -> str:
     return subprocess.check_output(["nsenter", namespace, "nft", command], text=True)
 
 
-SERVICES: Final = ("Api", "db", "plumless", "buckeroo")
+SERVICES: Final = ("Shop_Api", "shop_old_db", "shop_plumless", "shop_buckeroo")
 """The last two names have the same CRC-32."""
+STACKS: Final = ("shop_*", "Shop_*", "shop_old_*")
 EDGES: Final = (2, 80, 255, 256, 4095, 8200, 50000, 65534)
 _client_ports: Final = count(33000)
 
 
 def random_rule(rng: random.Random) -> str:
-    source = rng.choice((*SERVICES, "aPI", "absent", "*", policy.ATTACHED))
+    source = rng.choice((*SERVICES, *STACKS, "shop_aPI", "absent", "*", policy.ATTACHED))
     (first, last), transport = sorted(rng.sample(EDGES, 2)), rng.choice(("tcp", "udp"))
     ports = ("", ":icmp", f":{transport}", *(f":{first}/{transport}", f":{first}-{last}/{transport}") * 2)
     return source + rng.choice(ports) + rng.choice(("", "", "", f"@{NETWORK_NAME}", "@other"))
@@ -146,7 +147,9 @@ def random_rule(rng: random.Random) -> str:
 def model(rules: Rules, source: Task, to: Task, protocol: str, port: int) -> bool:
     name = source.service if source.service in (*rules, policy.ATTACHED) else policy.UNKNOWN
     own = policy.rules_on(policy.parse_rules(rules.get(to.service, ())), NETWORK_NAME)
-    return policy.allowing_rule(own, name, policy.PROTOCOLS.get(protocol, 0), port) is not None
+    return (
+        policy.allowing_rule(own, name, policy.PROTOCOLS.get(protocol, 0), port, stack_of(name)) is not None
+    )
 
 
 def compare_with_model(

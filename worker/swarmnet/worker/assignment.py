@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
-from itertools import chain
 from typing import Final
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature
+from swarmnet.core.differences import removed_and_added
 from swarmnet.core.ids import service_mark
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
@@ -35,25 +35,49 @@ from swarmnet.worker.orchestrator.reconciler import AssignedTask, TaskAssignment
 _PROTOCOLS: Final = {types.PORT_PROTOCOL_TCP: "tcp", types.PORT_PROTOCOL_UDP: "udp"}
 
 
-class GroupCache:
-    """The endpoint groups of the last assignment, so that an unchanged service keeps its object."""
+class _Services:
+    """One network's services. An unchanged one keeps its objects, and no Python code runs for it."""
 
     def __init__(self) -> None:
-        self._known: dict[bytes, EndpointGroup] = {}
+        self.encoded: tuple[bytes, ...] = ()
+        self.groups: tuple[EndpointGroup, ...] = ()
+        self._interned: dict[bytes, bytes] = {}
+        self._groups: dict[bytes, EndpointGroup] = {}
 
-    def convert(self, networks: Iterable[dispatcher.AssignedNetwork]) -> list[tuple[EndpointGroup, ...]]:
-        """Return each network's services as endpoint groups, and evict all others from the cache."""
-        encoded = [[each.SerializeToString() for each in network.services] for network in networks]
-        self._known = {each: self._known.get(each) or _group(each) for each in chain.from_iterable(encoded)}
-        return [tuple(map(self._known.__getitem__, each)) for each in encoded]
+    def update(self, assigned: dispatcher.AssignedNetwork) -> None:
+        listed = (*assigned.encoded_services[:], *(each.SerializeToString() for each in assigned.services))
+        if listed == self.encoded:
+            return
+        encoded = tuple(map(self._interned.setdefault, listed, listed))
+        removed, added = removed_and_added(self.encoded, encoded)
+        for each in added:
+            if not (service := dispatcher.NetworkService.FromString(each)).leaving:
+                self._groups[each] = _group(service)
+        for each in removed:
+            self._groups.pop(self._interned.pop(each), None)
+        self.encoded, self.groups = encoded, tuple(filter(None, map(self._groups.get, encoded)))
+
+
+class GroupCache:
+    """The services of the last assignment, by network."""
+
+    def __init__(self) -> None:
+        self._known: dict[str, _Services] = {}
+
+    def convert(self, networks: Iterable[dispatcher.AssignedNetwork]) -> dict[str, AssignedNetwork]:
+        """Return the networks by id, and evict all others from the cache."""
+        by_id = {each.network.meta.id: each for each in networks}
+        self._known = {id_: self._known.get(id_) or _Services() for id_ in by_id}
+        for id_, services in self._known.items():
+            services.update(by_id[id_])
+        return {id_: _network(by_id[id_], services) for id_, services in self._known.items()}
 
 
 def split_assignment(
     assignment: dispatcher.Assignment, cache: GroupCache | None = None
 ) -> tuple[NetworkAssignment, TaskAssignment]:
     """Convert a dispatcher Assignment into the inputs of the network reconciler and the task reconciler."""
-    grouped = zip(assignment.networks, (cache or GroupCache()).convert(assignment.networks), strict=True)
-    networks = {each.network.meta.id: _network(each, groups) for each, groups in grouped}
+    networks = (cache or GroupCache()).convert(assignment.networks)
     ingress_ports = {
         group.id: group.ports for each in networks.values() if each.network.ingress for group in each.groups
     }
@@ -93,16 +117,16 @@ def split_assignment(
     return network, tasks
 
 
-def _network(assigned: dispatcher.AssignedNetwork, groups: tuple[EndpointGroup, ...]) -> AssignedNetwork:
+def _network(assigned: dispatcher.AssignedNetwork, services: _Services) -> AssignedNetwork:
     peers = (
         Peer(each.node_id, each.node_index, each.data_path_address, each.data_path_udp, each.pair_key)
         for each in assigned.peers
     )
-    return AssignedNetwork(assigned.network, tuple(peers), groups, policy_of(assigned))
+    policy = policy_of(assigned, services.encoded)
+    return AssignedNetwork(assigned.network, tuple(peers), services.groups, policy)
 
 
-def _group(encoded: bytes) -> EndpointGroup:
-    service = dispatcher.NetworkService.FromString(encoded)
+def _group(service: dispatcher.NetworkService) -> EndpointGroup:
     return EndpointGroup(
         service.id,
         service.name,

@@ -10,6 +10,8 @@ from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.balancing import MeshPort, VirtualIp, keep_positions
 from swarmnet.core.network.dns_names import EndpointGroup, Zone, select_backends
 from swarmnet.core.network.endpoints import Endpoint, with_ipv6
+from swarmnet.core.network.enforcement.rules import NetworkPolicy, PeerMarks, changed_marks
+from swarmnet.core.network.policy import Mode
 
 
 class NetworkGroups:
@@ -28,6 +30,8 @@ class NetworkGroups:
         self._virtuals: dict[str, list[VirtualIp]] = {}
         self._ports: dict[str, list[MeshPort]] = {}
         self._outdated_names: set[str] = set()
+        self._peer_marks: PeerMarks | None = None
+        """None unless a policy is enforced."""
 
     def update(
         self,
@@ -35,10 +39,17 @@ class NetworkGroups:
         local: Sequence[Endpoint],
         remote: Sequence[Endpoint],
         unconfirmed: Sequence[Endpoint],
+        policy: NetworkPolicy | None = None,
     ) -> None:
         """Bring `virtuals` and `ports` up to date. `unconfirmed` endpoints are on silent nodes."""
         changed = self._groups.update(groups) | self._local.update(local)
         changed |= self._remote.update(remote) | self._unconfirmed.update(unconfirmed)
+        before = self._peer_marks
+        self._peer_marks = policy.peer_marks if policy and policy.mode is Mode.ENFORCE else None
+        if before is not None and self._peer_marks is not None:
+            changed |= changed_marks(before, self._peer_marks)
+        elif before is not self._peer_marks:
+            changed.update(map(_mark, chain(remote, unconfirmed)))
         self._outdated_names |= changed
         if sum(map(self._balance, sorted(changed))):
             self.virtuals = tuple(chain.from_iterable(self._virtuals.values()))
@@ -47,18 +58,27 @@ class NetworkGroups:
     def update_zone(self) -> None:
         """Write the changed groups' DNS records to `zone`, which the DNS thread is already serving."""
         for mark in sorted(self._outdated_names):
-            self.zone.update(mark, self._group(mark), self._confirmed(mark), self._unconfirmed[mark])
+            self.zone.update(mark, self._group(mark), self._confirmed(mark), self._silent(mark))
         self._outdated_names.clear()
 
     def has_serving(self, mark: str) -> bool:
         """Report whether a group has an endpoint that accepts new connections."""
-        return any(each.serving for each in (*self._confirmed(mark), *self._unconfirmed[mark]))
+        return any(each.serving for each in (*self._confirmed(mark), *self._silent(mark)))
 
     def _group(self, mark: str) -> EndpointGroup | None:
         return next(iter(self._groups[mark]), None)
 
     def _confirmed(self, mark: str) -> tuple[Endpoint, ...]:
-        return self._local[mark] + self._remote[mark]
+        return self._local[mark] + self._identified(mark, self._remote[mark])
+
+    def _silent(self, mark: str) -> tuple[Endpoint, ...]:
+        return self._identified(mark, self._unconfirmed[mark])
+
+    def _identified(self, mark: str, remote: tuple[Endpoint, ...]) -> tuple[Endpoint, ...]:
+        """Leave out the endpoints that only gossip has announced, whose packets the policy would drop."""
+        if self._peer_marks is None:
+            return remote
+        return tuple(each for each in remote if mark in self._peer_marks.get(each.node_id, ()))
 
     def _balance(self, mark: str) -> bool:
         """Recompute a group's virtual IPs, mesh ports and their backends. Report whether any changed."""
@@ -79,7 +99,7 @@ class NetworkGroups:
     def _select(self, mark: str, *, prefer_local: bool) -> dict[int, tuple[str, ...]]:
         local = self._local[mark]
         confirmed = local if prefer_local and any(each.serving for each in local) else self._confirmed(mark)
-        candidates = with_ipv6(confirmed, self._subnets), with_ipv6(self._unconfirmed[mark], self._subnets)
+        candidates = with_ipv6(confirmed, self._subnets), with_ipv6(self._silent(mark), self._subnets)
         selected, before = select_backends(*candidates).get(mark, ()), self._backends.get(mark, {})
         return {
             version: keep_positions(

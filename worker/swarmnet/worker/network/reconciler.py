@@ -342,7 +342,7 @@ class NetworkReconciler:
             subnets = tuple(subnet.cidr for subnet in each.network.subnets)
             groups[id_] = self._groups.of(id_, each.network.name, subnets)
             remote = self._remote.confirmed(id_), self._remote.unconfirmed(id_, now)
-            groups[id_].update(each.groups, self._announcer.local(id_), *remote)
+            groups[id_].update(each.groups, self._announcer.local(id_), *remote, each.policy)
         return groups
 
     async def _update_dns(

@@ -6,13 +6,15 @@ blocks, so a packet costs one lookup for each block size in use, however many ru
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.differences import removed_and_added
 from swarmnet.core.ids import NO_SERVICE, service_mark
 from swarmnet.core.network.policy import (
     ANY_SERVICE,
@@ -23,10 +25,17 @@ from swarmnet.core.network.policy import (
     mode_of,
     port_range,
     rules_on,
+    source_stack,
+    stack_source,
 )
+
+T = TypeVar("T")
+PeerMarks = Mapping[str, frozenset[str]]
+_Services = dict[str, dispatcher.NetworkService]
 
 UNKNOWN_IDENTITY: Final = 0
 ATTACHED_IDENTITY: Final = 1
+_RESERVED: Final = {UNKNOWN_IDENTITY: UNKNOWN, ATTACHED_IDENTITY: ATTACHED}
 ALL_PORTS: Final = 16
 BLOCK_BITS: Final = (0, ALL_PORTS, 4, 8, 12)
 """The sizes of port blocks as powers of two, the most common first."""
@@ -46,15 +55,22 @@ class NetworkPolicy:
     network_name: str
     services: tuple[bytes, ...]
     """Serialized NetworkService messages. They compare quickly, and keep no assignment's keys in memory."""
-    peer_marks: Mapping[str, frozenset[str]]
+    peer_marks: PeerMarks
     """The marks (`service_mark`) of the services that each other node runs now, by node ID."""
 
 
-def policy_of(assigned: dispatcher.AssignedNetwork) -> NetworkPolicy | None:
-    """Return an assigned network's policy, or None if it is off."""
+def changed_marks(before: PeerMarks, after: PeerMarks) -> set[str]:
+    """Return the marks of the services that some node has started or stopped running."""
+    changed, none = set[str](), frozenset[str]()
+    for node in () if before is after else before.keys() | after.keys():
+        changed |= before.get(node, none) ^ after.get(node, none)
+    return changed
+
+
+def policy_of(assigned: dispatcher.AssignedNetwork, services: tuple[bytes, ...]) -> NetworkPolicy | None:
+    """Return an assigned network's policy, given its serialized services, or None if it is off."""
     if (mode := mode_of(assigned.network.options)) is Mode.OFF:
         return None
-    services = tuple(each.SerializeToString() for each in assigned.services)
     if rules := attached_rules(assigned.network):
         attached = dispatcher.NetworkService(id=NO_SERVICE, name=ATTACHED, allow_from=rules)
         services += (attached.SerializeToString(),)
@@ -76,13 +92,40 @@ class Key(NamedTuple):
     port: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Rules:
-    """A compiled policy: identities by service mark, names by identity, and the allowed connections."""
+class Changes(NamedTuple):
+    """The effect of a new policy: keys, and the marks of the services whose identity changed."""
 
-    identities: Mapping[str, int]
-    names: Mapping[int, str]
-    keys: frozenset[Key]
+    removed: frozenset[Key]
+    added: frozenset[Key]
+    marks: set[str]
+
+
+class _Grant(NamedTuple):
+    """A rule without its source."""
+
+    destination: int
+    protocol: int
+    first_port: int
+    last_port: int
+
+
+class Rules:
+    """A compiled policy: identities by service mark, names by identity, and the allowed connections.
+
+    The keys are a join of rules and services on the selector, which is a rule's normalized source. An
+    update joins only the rows that changed. A rule whose source is not on the network has no effect.
+    """
+
+    def __init__(self) -> None:
+        self.identities = {NO_SERVICE: ATTACHED_IDENTITY}
+        self.names = dict(_RESERVED)
+        self.keys = Counter[Key]()
+        """The number of rules that need each key."""
+        self._encoded: tuple[bytes, ...] = ()
+        self._services: dict[str, bytes] = {}
+        self._has_collision = False
+        self._sources: dict[str, set[int | None]] = {ANY_SERVICE: {None}, ATTACHED: {ATTACHED_IDENTITY}}
+        self._grants: dict[str, set[_Grant]] = {}
 
     def identity_of(self, endpoint_id: str) -> int:
         return self.identities.get(service_mark(endpoint_id), UNKNOWN_IDENTITY)
@@ -93,43 +136,114 @@ class Rules:
         sources = (source, None) if source > ATTACHED_IDENTITY else (source,)
         return any(Key(each, destination, ALL_PORTS, 1) in self.keys for each in sources)
 
+    def update(self, policy: NetworkPolicy) -> Changes:
+        """Compile the services that differ from the previous policy, which was of the same network."""
+        removed, added = map(set, removed_and_added(self._encoded, policy.services))
+        self._encoded = policy.services
+        old, new = _by_mark(removed - added), _by_mark(added - removed)
+        moves = self._moves(old, new)
+        displaced = _by_mark(self._services[mark] for mark in moves.keys() - old.keys() - new.keys())
+        old_sources, old_grants = self._rows(old | displaced, policy.network_name)
+        self._store(old | displaced, new | displaced, moves)
+        sources, grants = self._rows(new | displaced, policy.network_name)
+        lost = Counter(self._toggle(old_sources - sources, old_grants - grants))
+        gained = Counter(self._toggle(sources - old_sources, grants - old_grants))
+        added_keys = frozenset(key for key in gained if key not in self.keys)
+        self.keys.update(gained)
+        self.keys.subtract(lost)
+        removed_keys = frozenset(key for key in lost if not self.keys[key])
+        for key in removed_keys:
+            del self.keys[key]
+        return Changes(removed_keys, added_keys, set(moves))
+
+    def _moves(self, old: _Services, new: _Services) -> dict[str, int]:
+        """Return the identities that change, by mark. That of a removed service becomes unknown.
+
+        They depend only on the present services, so a restarted worker can read what the kernel recorded.
+        """
+        before, after = ({(of[mark].name, mark) for mark in of.keys() - {NO_SERVICE}} for of in (old, new))
+        if before == after:
+            return {}
+        wanted = {mark: _hash(name) for name, mark in after - before}
+        if self._has_collision or len({e for e in wanted.values() if e not in self.names}) < len(wanted):
+            known = {(self.names[each], mark) for mark, each in self.identities.items() if mark != NO_SERVICE}
+            wanted = _assign_identities(services := known - before | after)
+            self._has_collision = any(wanted[mark] != _hash(name) for name, mark in services)
+        gone = {mark: UNKNOWN_IDENTITY for _, mark in before if mark not in new}
+        return gone | {mark: each for mark, each in wanted.items() if each != self.identities.get(mark)}
+
+    def _store(self, old: _Services, new: _Services, moves: Mapping[str, int]) -> None:
+        identities = {mark: moves.get(mark) or self.identities[mark] for mark in new.keys() - {NO_SERVICE}}
+        for mark in old.keys() - {NO_SERVICE}:
+            del self._services[mark], self.names[self.identities.pop(mark)]
+        for mark, identity in identities.items():
+            self._services[mark] = new[mark].SerializeToString()
+            self.identities[mark], self.names[identity] = identity, new[mark].name
+
+    def _rows(self, of: _Services, network: str) -> tuple[set[tuple[str, int]], set[tuple[str, _Grant]]]:
+        """Return the services as sources, and their rules, each with its selector."""
+        sources, grants = set(), set()
+        for mark, service in of.items():
+            identity = self.identities[mark]
+            if mark != NO_SERVICE:
+                sources.add((service.name.lower(), identity))
+            if service.stack:
+                sources.add((stack_source(service.stack), identity))
+            for rule in rules_on(service.allow_from, network):
+                selector = rule.source if source_stack(rule.source) else rule.source.lower()
+                grants.add((selector, _Grant(identity, rule.protocol, *port_range(rule))))
+        return sources, grants
+
+    def _toggle(self, sources: set[tuple[str, int]], grants: set[tuple[str, _Grant]]) -> Iterator[Key]:
+        """Remove rows that are all present, or add rows that are all new. Yield the keys that they make."""
+        for selector, identity in sources:
+            _toggle_in(self._sources, selector, identity)
+            for grant in self._grants.get(selector, ()):
+                yield from _keys(identity, grant)
+        for selector, grant in grants:
+            _toggle_in(self._grants, selector, grant)
+            for source in self._sources.get(selector, ()):
+                yield from _keys(source, grant)
+
 
 def compile_rules(policy: NetworkPolicy) -> Rules:
-    """Compile a policy. A rule whose source is not on the network has no effect."""
-    services = [dispatcher.NetworkService.FromString(each) for each in policy.services]
-    names = _assign_identities(each.name for each in services)
-    by_name = {name: identity for identity, name in names.items()}
-    sources: dict[str, list[int | None]] = {ANY_SERVICE: [None]}
-    for name in by_name.keys() - {UNKNOWN}:
-        sources.setdefault(name.lower(), []).append(by_name[name])
-    keys = frozenset(
-        key
-        for service in services
-        for rule in rules_on(service.allow_from, policy.network_name)
-        for source in sources.get(rule.source.lower(), ())
-        for key in _keys(rule, source, by_name[service.name])
-    )
-    identities = {service_mark(each.id): by_name[each.name] for each in services}
-    return Rules(identities | {NO_SERVICE: ATTACHED_IDENTITY}, names, keys)
+    rules = Rules()
+    rules.update(policy)
+    return rules
 
 
-def _assign_identities(service_names: Iterable[str]) -> dict[int, str]:
-    """Return names by identity. A name keeps its identity across restarts, unless its hash collides."""
-    names = {UNKNOWN_IDENTITY: UNKNOWN, ATTACHED_IDENTITY: ATTACHED}
-    for name in sorted(set(service_names) - {ATTACHED}):
-        identity = crc32(name.encode()) >> 1
-        while identity in names:
+def _by_mark(encoded: Iterable[bytes]) -> _Services:
+    return {service_mark(each.id): each for each in map(dispatcher.NetworkService.FromString, encoded)}
+
+
+def _toggle_in(index: dict[str, set[T]], selector: str, item: T) -> None:
+    index.setdefault(selector, set()).symmetric_difference_update({item})
+    if not index[selector]:
+        del index[selector]
+
+
+def _hash(name: str) -> int:
+    return crc32(name.encode()) >> 1
+
+
+def _assign_identities(names_and_marks: Iterable[tuple[str, str]]) -> dict[str, int]:
+    """Return distinct identities by mark, also for a removed service and its successor of the same name."""
+    identities, taken = {}, set(_RESERVED)
+    for name, mark in sorted(names_and_marks):
+        identity = _hash(name)
+        while identity in taken:
             identity += 1
-        names[identity] = name
-    return names
+        taken.add(identity)
+        identities[mark] = identity
+    return identities
 
 
-def _keys(rule: types.AllowRule, source: int | None, destination: int) -> Iterator[Key]:
-    yield Key(source, destination)
+def _keys(source: int | None, grant: _Grant) -> Iterator[Key]:
+    yield Key(source, grant.destination)
     for number, protocol in IP_PROTOCOLS.items():
-        if rule.protocol in (types.RULE_PROTOCOL_ANY, protocol):
-            for port, bits in port_blocks(*port_range(rule)):
-                yield Key(source, destination, bits, number, port)
+        if grant.protocol in (types.RULE_PROTOCOL_ANY, protocol):
+            for port, bits in port_blocks(grant.first_port, grant.last_port):
+                yield Key(source, grant.destination, bits, number, port)
 
 
 def port_blocks(first: int, last: int) -> Iterator[tuple[int, int]]:

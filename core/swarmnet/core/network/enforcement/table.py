@@ -6,9 +6,10 @@ identity is revoked before the forwarding entry or port changes, and the new one
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from swarmnet.core.differences import changed_keys, removed_and_added
+from swarmnet.core.differences import Index, changed_keys, removed_and_added
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.desired import (
     DesiredNetwork,
@@ -20,7 +21,7 @@ from swarmnet.core.network.datapath.desired import (
 from swarmnet.core.network.datapath.layout import Forward, Layout
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.enforcement import ruleset
-from swarmnet.core.network.enforcement.rules import NetworkPolicy, Rules, compile_rules
+from swarmnet.core.network.enforcement.rules import Key, NetworkPolicy, Rules, changed_marks
 from swarmnet.core.network.enforcement.ruleset import Member
 from swarmnet.core.network.policy import Mode
 
@@ -32,7 +33,9 @@ class PolicyTable:
     """
 
     def __init__(self, set_names: Iterable[str] = ()) -> None:
-        self.rules = Rules({}, {}, frozenset())
+        self.rules = Rules()
+        self._shapes = Counter[Key]()
+        """The number of keys of each `_shape`."""
         self._policy = NetworkPolicy(Mode.OFF, "", (), {})
         self._chains: object = None
         self._leftovers = ruleset.sandboxes_in(set_names)
@@ -40,6 +43,7 @@ class PolicyTable:
         self._vteps: dict[str, str] = {}
         self._endpoints: tuple[Endpoint, ...] = ()
         self._remote: dict[str, Endpoint] = {}
+        self._by_mark = Index[Endpoint, str](lambda each: service_mark(each.id))
         self._local: dict[str, str] = {}
         """Sandbox IDs by MAC."""
         self._members: dict[str, Member] = {}
@@ -79,8 +83,8 @@ class PolicyTable:
     def copy_commands(self) -> Iterator[str]:
         """Yield the nft commands that create the table's present contents from nothing."""
         yield from ruleset.reset()
-        yield from ruleset.change_keys(frozenset(), self.rules.keys)
-        yield from ruleset.chains(self._policy.mode, ruleset.used_lookups(self.rules.keys))
+        yield from ruleset.change_keys(frozenset(), frozenset(self.rules.keys))
+        yield from ruleset.chains(self._policy.mode, ruleset.used_lookups(self._shapes))
         for sandbox in {each.sandbox for each in self._members.values()} - {""}:
             yield from ruleset.add_sandbox(sandbox)
         yield from ruleset.change_members({}, self._members)
@@ -91,21 +95,21 @@ class PolicyTable:
             return
         if before.mode is Mode.OFF:
             yield from ruleset.reset()
-        if policy.peer_marks != before.peer_marks:
-            nodes = {node for node, _ in policy.peer_marks.items() ^ before.peer_marks.items()}
-            self._pending.update(mac for mac, each in self._remote.items() if each.node_id in nodes)
-        if (policy.mode, policy.services) == (before.mode, before.services):
-            return
-        old, self.rules = self.rules, compile_rules(policy)
-        if not old.identities.items() <= self.rules.identities.items():
-            self._pending.update(self._members)
-        yield from ruleset.change_keys(old.keys, self.rules.keys)
-        if (chains := (policy.mode, ruleset.used_lookups(self.rules.keys))) != self._chains:
+        removed, added, marks = self.rules.update(policy)
+        if marks:
+            self._pending.update(mac for mac, id_ in self._local.items() if service_mark(id_) in marks)
+        for mark in marks | changed_marks(before.peer_marks, policy.peer_marks):
+            self._pending.update(each.mac for each in self._by_mark[mark])
+        yield from ruleset.change_keys(removed, added)
+        self._shapes += Counter(map(_shape, added))
+        self._shapes -= Counter(map(_shape, removed))
+        if (chains := (policy.mode, ruleset.used_lookups(self._shapes))) != self._chains:
             self._chains = chains
             yield from ruleset.chains(*chains)
 
     def _update_owners(self, network: DesiredNetwork, sandboxes: Iterable[DesiredSandbox]) -> None:
         removed, added = removed_and_added(self._endpoints, network.endpoints)
+        self._by_mark.update(network.endpoints)
         for endpoint in removed:
             if self._remote.get(endpoint.mac) is endpoint:
                 del self._remote[endpoint.mac]
@@ -144,3 +148,8 @@ class PolicyTable:
     def _is_running(self, endpoint: Endpoint) -> bool:
         """Report whether the managers list the endpoint's service on its node. Signatures do not expire."""
         return service_mark(endpoint.id) in self._policy.peer_marks.get(endpoint.node_id, ())
+
+
+def _shape(key: Key) -> Key:
+    """Return a key that stands for all those that the kernel finds with the same lookup."""
+    return Key(None if key.source is None else 0, 0, key.bits)
