@@ -9,6 +9,7 @@ from typing import Final, Literal
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.network.port_sources import parse_sources
 from swarmnet.core.text.quantities import size_bytes
 
 _PROTOCOLS: Final = {"tcp": types.PORT_PROTOCOL_TCP, "udp": types.PORT_PROTOCOL_UDP}
@@ -139,12 +140,20 @@ def parse_file(text: str) -> types.FileReference:
     return reference
 
 
-def parse_port(text: str) -> types.PublishedPort:
-    """Parse `[[ADDRESS:]8080:]80[/udp]`, or fields as in `published=8080,target=80,mode=host`."""
+def parse_port(text: str, defaults: types.PublishedPort | None = None) -> types.PublishedPort:
+    """Parse `[[ADDRESS:]8080:]80[/udp]`, or fields as in `published=8080,target=80,mode=host`.
+
+    The mode, address and options that the text omits are those of `defaults`.
+    """
+    old = defaults or types.PublishedPort()
+    sources: list[str] = []
     if "=" in text:
-        fields = _fields(
-            text,
-            "--publish",
+        parts = split_csv(text, f"--publish {text!r}")
+        repeated = [each for each in parts if each.partition("=")[0].strip().lower() == "from"]
+        sources = [each.partition("=")[2].strip() for each in repeated]
+        fields = parse_fields(
+            (each for each in parts if each not in repeated),
+            f"--publish {text!r}",
             ("published", "target", "protocol", "mode", "host-ip", "host_ip", "client-address"),
             "--publish published=8080,target=80,mode=host",
         )
@@ -159,15 +168,23 @@ def parse_port(text: str) -> types.PublishedPort:
     target_port = parse_number(fields.get("target", "0"), "target port", 10, 65535)
     if not target_port:
         raise InvalidArgument(f"invalid --publish {text!r}: target is required", hint="Write 8080:80.")
+    try:
+        allow_from = [] if sources == ["any"] else parse_sources(sources or old.allow_from)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"--publish {text!r}: {error.message}", hint=error.hint) from None
+    host_ip = fields.get("host-ip") or fields.get("host_ip") or old.host_ip
+    mode = "host" if old.mode == types.PUBLISH_MODE_HOST else "ingress"
+    client_address = "keep" if old.keep_client_address else "default"
     return types.PublishedPort(
         published=parse_number(fields.get("published", "0"), "published port", 10, 65535),
         target=target_port,
         protocol=parse_choice(fields, "protocol", _PROTOCOLS, "tcp"),  # type: ignore[arg-type]
-        mode=parse_choice(fields, "mode", _PUBLISHED, "ingress"),  # type: ignore[arg-type]
-        host_ip=(fields.get("host-ip") or fields.get("host_ip", "")).removeprefix("[").removesuffix("]"),
+        mode=parse_choice(fields, "mode", _PUBLISHED, mode),  # type: ignore[arg-type]
+        host_ip="" if host_ip == "any" else host_ip.removeprefix("[").removesuffix("]"),
         keep_client_address=bool(
-            parse_choice(fields, "client-address", {"default": 0, "keep": 1}, "default")
+            parse_choice(fields, "client-address", {"default": 0, "keep": 1}, client_address)
         ),
+        allow_from=allow_from,
     )
 
 

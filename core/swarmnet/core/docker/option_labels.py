@@ -4,6 +4,7 @@
     swarmnet.endpoint-locality      prefer-node
     swarmnet.host-ip                8080=127.0.0.1, 53/udp=10.0.0.0/8       or one address for all ports
     swarmnet.keep-client-address    443, 53/udp                             or true for all ingress ports
+    swarmnet.publish-from           8080=10.0.0.0/8, 8080=fd00::/8          or CIDRs for all ports
 
 Docker's clients drop fields that they do not know but resend labels, so their updates keep these options.
 """
@@ -18,10 +19,12 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import policy
+from swarmnet.core.network.port_sources import parse_sources
 
 LOCALITY: Final = "swarmnet.endpoint-locality"
 HOST_IP: Final = "swarmnet.host-ip"
 KEEP_CLIENT_ADDRESS: Final = "swarmnet.keep-client-address"
+PUBLISH_FROM: Final = "swarmnet.publish-from"
 _PREFER_NODE: Final = "prefer-node"
 
 
@@ -57,6 +60,7 @@ def labels_with_options(spec: types.ServiceSpec) -> dict[str, str]:
         LOCALITY: _PREFER_NODE if spec.endpoint.prefer_local else "",
         HOST_IP: ", ".join(f"{port_name(each)}={each.host_ip}" for each in ports if each.host_ip),
         KEEP_CLIENT_ADDRESS: ", ".join(port_name(each) for each in ports if each.keep_client_address),
+        PUBLISH_FROM: ", ".join(f"{port_name(each)}={cidr}" for each in ports for cidr in each.allow_from),
     }
     return dict(sorted({**spec.labels, **{name: text for name, text in options.items() if text}}.items()))
 
@@ -100,6 +104,16 @@ def _read_kept_addresses(spec: types.ServiceSpec, text: str) -> None:
             port.keep_client_address = True
 
 
+def _read_sources(spec: types.ServiceSpec, text: str) -> None:
+    by_name = _ports_by_name(spec)
+    # An unset variable in a stack file must not open the port, so an empty label is an invalid source.
+    entries = [each.rpartition("=") for each in _entries(text) or [""]]
+    parse_sources(source for _, _, source in entries)
+    for name, equals, source in entries:
+        for port in _find_ports(by_name, name) if equals else spec.endpoint.ports:
+            port.allow_from.extend(parse_sources([source]))
+
+
 def _entries(text: str) -> list[str]:
     return list(dict.fromkeys(re.findall(r"[^,\s]+", text)))
 
@@ -125,5 +139,6 @@ OPTION_LABELS: Final[Mapping[str, Callable[[types.ServiceSpec, str], None]]] = {
     LOCALITY: _read_locality,
     HOST_IP: _read_host_ips,
     KEEP_CLIENT_ADDRESS: _read_kept_addresses,
+    PUBLISH_FROM: _read_sources,
 }
 """For each label, the function that sets its option in a spec."""

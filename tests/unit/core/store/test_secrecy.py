@@ -59,7 +59,7 @@ PUBLIC = {
     "Meta": "id version created_at updated_at",
     "Subnet": "cidr gateway ip_range aux_addresses",
     "NetworkSpec": "name driver options subnets labels internal attachable ingress details",
-    "PublishedPort": "published target protocol mode host_ip keep_client_address",
+    "PublishedPort": "published target protocol mode host_ip keep_client_address allow_from",
     "AllowRule": "source protocol first_port last_port network",
 }
 """The fields that read-only clients see. A secret field has `[debug_redact = true]` in its .proto instead."""

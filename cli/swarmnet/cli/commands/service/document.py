@@ -99,7 +99,12 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("Endpoint Locality", "prefer-node" if spec.endpoint.prefer_local else ""),
         (
             "Ports",
-            [port_text(e) + " client-address=keep" * e.keep_client_address for e in spec.endpoint.ports],
+            [
+                port_text(e)
+                + " client-address=keep" * e.keep_client_address
+                + "".join(f" from={cidr}" for cidr in e.allow_from)
+                for e in spec.endpoint.ports
+            ],
         ),
     ]
     return [(heading, value) for heading, value in lines if value]

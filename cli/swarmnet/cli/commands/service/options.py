@@ -460,7 +460,7 @@ COLLECTIONS: Final[Sequence[Collection]] = (
                policy.parse_rules, policy.format_rule, is_named=_is_rule_named),
     Collection("publish", "endpoint.ports", "PORT",
                "Publish [ADDRESS:]8080:80[/udp], or published=8080,target=80 with any of mode=host, "
-               "host-ip=CIDR and client-address=keep.",
+               "host-ip=CIDR, from=CIDR (repeatable) and client-address=keep.",
                list, str, "-p", change_ports),
 )  # fmt: skip
 

@@ -14,10 +14,11 @@ from swarmnet.core.errors import InvalidArgument
 _RANGE: Final = re.compile(r"(?<!\d)(\d{1,5})-(\d{1,5})(?!\d)")
 
 
-def parse_ports(text: str) -> list[types.PublishedPort]:
+def parse_ports(text: str, existing: Sequence[types.PublishedPort] = ()) -> list[types.PublishedPort]:
     """Parse `[[ADDRESS:]8080:]80[/udp]`, or fields as in `published=8080,target=80,mode=host`.
 
     Each number may be a range, as in `9000-9001:80-81`. A published range may map to a single target port.
+    A port that replaces one of `existing` keeps the options that the text omits.
     """
     text = text.removeprefix(":")  # docker's syntax for an empty host address
     lengths = {int(last) + 1 - int(first) for first, last in _RANGE.findall(text)} or {1}
@@ -26,13 +27,20 @@ def parse_ports(text: str) -> list[types.PublishedPort]:
             f"invalid --publish {text!r}: the port ranges are reversed or differ in length",
             hint="Write 9000-9001:80-81.",
         )
-    ports = [parse_port(_RANGE.sub(partial(_step, step), text)) for step in range(*lengths)]
+    ports = [_parse_change(_RANGE.sub(partial(_step, step), text), existing) for step in range(*lengths)]
     if ports[0].published and len({port.published for port in ports}) < len(ports):
         raise InvalidArgument(
             f"invalid --publish {text!r}: one published port cannot map to several target ports",
             hint="Publish a range of the same length: 9000-9001:80-81.",
         )
     return ports
+
+
+def _parse_change(text: str, existing: Sequence[types.PublishedPort]) -> types.PublishedPort:
+    port = parse_port(text)
+    key = _published_key if port.published else _target_key
+    old = next((each for each in reversed(existing) if key(each) == key(port)), None)
+    return port if old is None else parse_port(text, old)
 
 
 def _step(step: int, match: re.Match[str]) -> str:
@@ -43,7 +51,7 @@ def _step(step: int, match: re.Match[str]) -> str:
 def change_ports(spec: types.ServiceSpec, added: Iterable[str], removed: Iterable[str]) -> None:
     """Remove and then add published ports in the spec. Raise InvalidArgument if a removal matches nothing.
 
-    Adding a port that is already published replaces its target and options.
+    Adding a port that is already published changes its target and the options that are given.
     """
     ports = list(spec.endpoint.ports)
     for text in removed:
@@ -57,14 +65,16 @@ def change_ports(spec: types.ServiceSpec, added: Iterable[str], removed: Iterabl
                 else "It publishes none.",
             )
         ports = [port for port in ports if port not in matched]
-    new = [port for text in added for port in parse_ports(text)]
+    new = [port for text in added for port in parse_ports(text, ports)]
     kept = [port for port in ports if _published_key(port) not in set(map(_published_key, new))]
     by_target = {_target_key(port): port for port in kept}
     for port in new:
         if port.published or _target_key(port) not in by_target:
             kept.append(port)
         else:  # a port without a published number reuses an existing mapping
-            by_target[_target_key(port)].MergeFrom(port)
+            old = by_target[_target_key(port)]
+            port.published = old.published
+            old.CopyFrom(port)
     del spec.endpoint.ports[:]
     spec.endpoint.ports.extend(kept)
 
@@ -76,6 +86,7 @@ def _matching_ports(text: str, ports: Sequence[types.PublishedPort]) -> list[typ
         mode = wanted.mode if "mode=" in text.lower() else None
         same = [port for port in ports if port.protocol == wanted.protocol and mode in (None, port.mode)]
         same = [port for port in same if wanted.host_ip in ("", port.host_ip)]
+        same = [port for port in same if set(wanted.allow_from) in (set(), set(port.allow_from))]
         same_target = [port for port in same if port.target == wanted.target]
         if wanted.published:
             matching += [port for port in same_target if port.published == wanted.published]

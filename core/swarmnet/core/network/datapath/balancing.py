@@ -62,6 +62,8 @@ class HostPort:
     target: int
     host_ip: str = ""
     keep_client_address: bool = False
+    allow_from: tuple[str, ...] = ()
+    """The CIDRs of the clients that may connect; empty means all."""
 
 
 class ReturnPath(NamedTuple):

@@ -16,6 +16,8 @@ from swarmnet.core.network.firewall.model import Dnat, Not, Rule, SetMark, Unsup
 _MAX_CHAIN_NAME: Final = 28
 BLOCKED_LIST: Final = "swarmnet-full"
 """The prefix of the address lists of `Rule.over_flows`, by which its rules are recognised."""
+COUNTED: Final = ".counted"
+"""The suffix of the comment of a "counter drop" in a chain without a hook, by which its counter is found."""
 _STATES: Final = ("invalid", "new", "related", "established", "dnat")
 """In the order that iptables-save prints."""
 
@@ -30,15 +32,17 @@ class Line(NamedTuple):
 
 def render(rules: Iterable[Rule], version: int, comment: str = "") -> Iterator[Line]:
     """Yield the iptables rules for one IP version, each tagged with `comment`. Raise Unsupported."""
-    tag = f"-m comment --comment {comment}" if comment else ""
     for rule in rules:
-        if not rule.chain.hook:
+        if not (rule.chain.hook or comment):
             raise Unsupported("cannot render an iptables rule for a chain without a netfilter hook")
         if rule.ip_version() in (0, version):
             parts = [
                 _MATCHES[name](rule, value) for name, value in model.require_supported(rule, _MATCHES).items()
             ]
-            for words in product([rule.chain.hook.upper()], *parts, [tag], [_target(rule, version)]):
+            suffix = COUNTED if rule.action == "counter drop" and not rule.chain.hook else ""
+            tag = f"-m comment --comment {comment}{suffix}" if comment else ""
+            chain = rule.chain.hook.upper() or f"{comment}.{rule.chain.name}"
+            for words in product([chain], *parts, [tag], [_target(rule, version, comment)]):
                 yield Line(rule.chain.table, " ".join(filter(None, words)), rule.last)
 
 
@@ -57,10 +61,14 @@ def render_set(rule_set: model.RuleSet, version: int) -> Iterator[Line]:
         yield from lines
 
 
-def _target(rule: Rule, version: int) -> str:
+def _target(rule: Rule, version: int, rule_set: str) -> str:
     match rule.action:
         case "accept" | "drop" | "masquerade" as verdict:
             return f"-j {verdict.upper()}"
+        case "return" if not rule.chain.hook:
+            return "-j RETURN"
+        case model.Chain() as chain if rule_set:
+            return f"-j {rule_set}.{chain.name}"
         case "counter drop":  # every rule has a counter
             return "-j DROP"
         case "reject" if rule.chain.table == "filter":
@@ -89,6 +97,11 @@ def _port(rule: Rule, ports: int | range | tuple[int, ...]) -> list[str]:
 def _state(_: Rule, states: Values | Not) -> list[str]:
     names = ",".join(sorted(values_of(states), key=_STATES.index)).upper()
     return [f"-m conntrack {'! ' * isinstance(states, Not)}--ctstate {names}"]
+
+
+def _original_source(rule: Rule, subnets: Values) -> list[str]:
+    one_address = "/32" if rule.version == 4 else "/128"
+    return [f"-m conntrack --ctorigsrc {each.removesuffix(one_address)}" for each in values_of(subnets)]
 
 
 def _ipsec(rule: Rule, protection: str) -> list[str]:
@@ -132,6 +145,8 @@ _MATCHES: Final[Mapping[str, Callable[[Rule, Any], list[str]]]] = {
     "state": _state,
     "direction": lambda rule, way: [f"{'' if rule.state else '-m conntrack '}--ctdir {way.upper()}"],
     "original_destination": lambda _, address: [f"-m conntrack --ctorigdst {address}"],
+    "original_source": _original_source,
+    "forwarded": lambda _, to: [f"-m conntrack --ctreplsrc {to[1]} --ctorigdstport {to[0]}"],
     "port": _port,
     "ipsec": _ipsec,
     "non_root": lambda *_: ["-m owner --uid-owner 1-4294967294"],

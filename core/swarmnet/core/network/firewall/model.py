@@ -101,6 +101,10 @@ class Rule(NamedTuple):
     """The conntrack state: invalid, new, established, related, or (only within `Not`) dnat."""
     original_destination: str | None = None
     """The address to which the connection was opened, before DNAT."""
+    original_source: Values | None = None
+    """The address that opened the connection. It needs `version`."""
+    forwarded: tuple[int, str] | None = None
+    """The port to which the connection was opened, and the subnet that answers it. It needs `version`."""
     direction: Literal["original", "reply"] | None = None
     ipsec: Literal["none", "transport"] | None = None
     """The IPsec protection that the packet arrived with or, at the output hook, will leave with."""

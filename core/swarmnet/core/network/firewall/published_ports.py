@@ -2,6 +2,10 @@
 
 The host can also reach its published ports at 127.0.0.1. That needs route_localnet on the egress bridge, so a
 rule stops sandboxes from connecting to loopback addresses.
+
+A port with sources is translated only for them, so no flush can open it. Filters drop and count the other
+clients' packets, also in connections that an earlier list admitted. The host's own processes are exempt: they
+can reach every sandbox directly.
 """
 
 from __future__ import annotations
@@ -24,7 +28,11 @@ from swarmnet.core.network.firewall.model import (
     SetMark,
     version_of,
 )
+from swarmnet.core.network.port_sources import EVERYONE, merged
 
+RULE_SET: Final = "swarmnet-ports"
+_FORWARD: Final = Chain("forward", "mangle", MANGLE)
+"""In iptables, the filter table may accept a packet before these rules see it."""
 _AFTER_OTHERS: Final = -80
 """The first DNAT rule wins. Most programs use the priority -100, firewalld -90."""
 
@@ -39,14 +47,20 @@ class PortForward:
     target: int
     host_ip: str = ""
     """The address or subnet that limits the host's addresses; empty means all."""
+    allow_from: tuple[str, ...] = ()
+    """The CIDRs of the clients that may connect; empty means all."""
 
 
 def port_rules(
-    forwards: Sequence[PortForward], subnets: Sequence[str], before: Sequence[PortForward] = ()
+    forwards: Sequence[PortForward],
+    subnets: Sequence[str],
+    before: Sequence[PortForward] = (),
+    relayed: Sequence[PortForward] = (),
 ) -> RuleSet:
     """Return the rules that publish `forwards`, for the egress `subnets`.
 
-    `before` lists the ports that may already be published, by untagged rules of release 0.1.0.
+    `before` lists the ports that may already be published, by untagged rules of release 0.1.0. `relayed` lists
+    those for which the worker accepts IPv6 clients itself.
     """
     # Connections from the host and from its sandboxes are masqueraded so that replies return to the host.
     nat = Chain("postrouting", "nat", SRCNAT)
@@ -58,10 +72,11 @@ def port_rules(
             destination=LOOPBACK,
             state=Not(("established", "related")),
         ),
+        *_source_filters(forwards, subnets, relayed),
         *_translations(forwards),
         *(Rule(nat, "masquerade", source=each, out_link=EGRESS) for each in (LOOPBACK, *subnets)),
     )
-    return RuleSet("swarmnet-ports", rules, keep_table=True, replaces=tuple(_translations(before)))
+    return RuleSet(RULE_SET, rules, keep_table=True, replaces=tuple(_translations(before)))
 
 
 def with_reply_marks(rule_set: RuleSet, marks: Mapping[str, int]) -> RuleSet:
@@ -89,12 +104,58 @@ def _translations(forwards: Iterable[PortForward]) -> Iterator[Rule]:
                 destination = str(subnet)
             if subnet.is_loopback:
                 del chains[0]  # a neighbour could send packets to a loopback address
+        sources = _sources(each, version_of(each.address))
         for chain in chains:
+            source = sources if chain.hook == "prerouting" else None
+            if source == ():
+                continue
             yield Rule(
                 chain,
                 Dnat((each.address,), each.target),
+                source=source,
                 destination=destination,
                 to_local=True,
                 protocol=each.protocol,
                 port=each.number,
             )
+
+
+def _sources(forward: PortForward, version: int) -> tuple[str, ...] | None:
+    """Return the CIDRs of a port's clients of one IP version, or None if it admits them all."""
+    if not forward.allow_from:
+        return None
+    sources = merged(forward.allow_from, version)
+    return None if sources == (EVERYONE[version],) else sources
+
+
+def _source_filters(
+    forwards: Iterable[PortForward], subnets: Sequence[str], relayed: Iterable[PortForward]
+) -> Iterator[Rule]:
+    """Yield the rules that drop unlisted clients. Ports with the same sources share the chains that check."""
+    checks: dict[tuple[str, int, tuple[str, ...]], Chain] = {}
+    jumps: dict[Rule, None] = {}
+    for port, version in (*((e, version_of(e.address)) for e in forwards), *((e, 6) for e in relayed)):
+        if (sources := _sources(port, version)) is not None:
+            for rule in _packets_of(port, version, subnets):
+                new = Chain("", rule.chain.table, name=f"from{len(checks)}")
+                jumps[rule._replace(action=checks.setdefault((new.table, version, sources), new))] = None
+    for (_, version, sources), check in checks.items():
+        if sources:
+            yield Rule(check, "return", version=version, original_source=sources)
+        yield Rule(check, "counter drop", version=version)
+    yield from jumps
+
+
+def _packets_of(port: PortForward, version: int, subnets: Sequence[str]) -> Iterator[Rule]:
+    """Yield rules without an action that match a port's translated packets, and those left to the host."""
+    base = Rule(_FORWARD, "", version=version, protocol=port.protocol)
+    yield from (base._replace(forwarded=(port.number, e)) for e in subnets if version_of(e) == version)
+    own = host_subnet(port.host_ip or EVERYONE[version])
+    if own.version == version:
+        yield base._replace(
+            chain=Chain("input"),
+            in_link=Not("lo"),
+            destination=str(own) if own.prefixlen else None,
+            port=port.number,
+            direction="original",
+        )

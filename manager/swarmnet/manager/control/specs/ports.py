@@ -18,6 +18,7 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceEx
 from swarmnet.core.limits import PUBLISHED_PORT_FIRST, PUBLISHED_PORT_LAST
 from swarmnet.core.network.datapath.ports import host_subnet, reserved_port_use
 from swarmnet.core.network.networks import ENCRYPTED
+from swarmnet.core.network.port_sources import parse_sources
 from swarmnet.core.orchestrator.references import References, port_entry, services_using
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control.context import new_id
@@ -29,6 +30,8 @@ _MESH_COMMAND: Final = ("sleep", "infinity")
 """The command of a routing mesh task, which only needs to keep its network namespace alive."""
 MAX_PORTS: Final = 500
 """The port limit per service. Each port uses a file descriptor on every worker, which has about 1,000."""
+MAX_SOURCES: Final = 1024
+"""The limit for the sources of all ports of a service. Each is a firewall rule on every worker."""
 _DYNAMIC_PORTS: Final = range(PUBLISHED_PORT_FIRST, PUBLISHED_PORT_LAST + 1)
 
 
@@ -50,6 +53,7 @@ def resolve_ports(transaction: Transaction, service_id: str, spec: types.Service
             f"{len(spec.endpoint.ports)} published ports are above the limit of {MAX_PORTS} per service",
             hint="Publish fewer ports: every worker must listen on each of them.",
         )
+    _normalize_sources(spec)
     for port in spec.endpoint.ports:
         _check_options(transaction, port, spec, mesh)
     given = [port for port in spec.endpoint.ports if port.published]
@@ -102,6 +106,21 @@ def _reserved_use(transaction: Transaction, port: types.PublishedPort) -> str:
     # The VXLAN port never changes, so the cluster object need not become a precondition.
     vxlan_port = next((each.data_path_port for each in transaction.scan(types.Cluster)), 0)
     return reserved_port_use(_protocol(port), port.published, vxlan_port)
+
+
+def _normalize_sources(spec: types.ServiceSpec) -> None:
+    """Rewrite the sources of the spec's ports as canonical CIDRs. Raise InvalidArgument."""
+    if (count := sum(len(port.allow_from) for port in spec.endpoint.ports)) > MAX_SOURCES:
+        raise InvalidArgument(
+            f"{count} sources of published ports are above the limit of {MAX_SOURCES} per service",
+            hint="Use larger subnets or fewer ports: a source counts once for each port.",
+        )
+    for port in spec.endpoint.ports:
+        try:
+            port.allow_from[:] = parse_sources(port.allow_from)
+        except InvalidArgument as error:
+            name = f"{port.published or port.target}/{_protocol(port)}"
+            raise InvalidArgument(f"port {name}: {error.message}", hint=error.hint) from None
 
 
 def _check_options(

@@ -31,6 +31,8 @@ def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
         each.host_ip or each.keep_client_address for each in spec.endpoint.ports
     ):
         require_feature(transaction, Feature.ROUTING_OPTIONS)
+    if any(each.allow_from for each in spec.endpoint.ports):
+        require_feature(transaction, Feature.PORT_SOURCES)
     if _has_new_placement_keys(spec):
         require_feature(transaction, Feature.PLACEMENT_KEYS)
 

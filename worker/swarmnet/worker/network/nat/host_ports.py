@@ -57,8 +57,8 @@ class HostPorts:
         self._memory = memory
         self._run = run
         self._known = _load(memory)
-        self._done: tuple[tuple[PortForward, ...], tuple[str, ...]] | None = None
-        """The forwards and egress subnets last installed by this process, or None."""
+        self._done: tuple[tuple[PortForward, ...], tuple[str, ...], list[PortForward]] | None = None
+        """The forwards, egress subnets and relayed ports last installed by this process, or None."""
         self._reported: dict[Port, str] = {}
         self._ipv6_conflicts: frozenset[Port] = frozenset()
         self._foreign_nat: tuple[AbstractSet[Port], AbstractSet[Port]] | None = None
@@ -75,8 +75,8 @@ class HostPorts:
         self._report_ipv6_conflicts(frozenset(map(_port, conflicts)))
         forwards = tuple(sorted(each for each in allowed if each not in conflicts))
         try:
-            await self._publish(forwards, gateway, frozenset(chain.from_iterable(egress.values())))
             await self._relays.update(forwards)
+            await self._publish(forwards, gateway, frozenset(chain.from_iterable(egress.values())))
         except (OSError, CommandFailed, NotSupportedHere) as error:
             reason = f"ports not published: {error}"
             self.unpublished = {each.id: reason for each in desired.sandboxes if each.host_ports}
@@ -175,7 +175,8 @@ class HostPorts:
 
         The ports are saved to disk first, so that a worker that restarts after a crash can unpublish them.
         """
-        if self._done != (forwards, gateway.subnets) and (forwards or self._memory.exists()):
+        wanted = forwards, gateway.subnets, self._relays.with_sources()
+        if self._done != wanted and (forwards or self._memory.exists()):
             either = {*self._known, *forwards}
             replace_file(self._memory, _encode(either), durable=False)
             await self._program(forwards, gateway)
@@ -191,10 +192,10 @@ class HostPorts:
             log.info("published ports", ports=[f"{each.number}/{each.protocol}" for each in forwards])
             if forwards:
                 _set_route_localnet(True)  # the rule that blocks it for sandboxes is now installed
-        self._known, self._done = forwards, (forwards, gateway.subnets)
+        self._known, self._done = forwards, wanted
 
     async def _program(self, forwards: tuple[PortForward, ...], gateway: EgressGateway) -> None:
-        rules = port_rules(forwards, gateway.subnets, before=self._known)
+        rules = port_rules(forwards, gateway.subnets, before=self._known, relayed=self._relays.with_sources())
         if not forwards:
             _set_route_localnet(False)
         self.firewall = await update(self.firewall, rules, gateway.firewall)
@@ -221,7 +222,9 @@ def _wanted(desired: Desired, egress: Mapping[str, Sequence[str]]) -> Iterator[P
     for sandbox in desired.sandboxes:
         for address in egress.get(sandbox.id, ()):
             for port in sandbox.host_ports:
-                yield PortForward(port.protocol, port.number, address, port.target, port.host_ip)
+                yield PortForward(
+                    port.protocol, port.number, address, port.target, port.host_ip, port.allow_from
+                )
 
 
 def _is_gone(address: str, subnets: Iterable[IPv4Network | IPv6Network], sandboxes: AbstractSet[str]) -> bool:
@@ -264,5 +267,5 @@ def _load(memory: Path) -> tuple[PortForward, ...]:
 
 
 def _encode(forwards: Iterable[PortForward]) -> bytes:
-    """Encode the forwards, without an empty `host_ip`, which releases up to 0.2.0 cannot read."""
-    return json.dumps([astuple(each)[: None if each.host_ip else -1] for each in forwards]).encode()
+    """Encode the forwards, without what releases cannot read: sources (0.3.0), an empty `host_ip` (0.2.0)."""
+    return json.dumps([astuple(each)[: 5 if each.host_ip else 4] for each in forwards]).encode()

@@ -16,6 +16,7 @@ import structlog
 
 from swarmnet.core.network.datapath.ports import host_subnet, is_published_on
 from swarmnet.core.network.firewall.published_ports import PortForward
+from swarmnet.core.network.port_sources import admits
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.network.nat.egress import HAS_IPV6
 
@@ -42,6 +43,10 @@ class Relays:
         protocol, number = port
         return protocol == "tcp" and number in self._relays
 
+    def with_sources(self) -> list[PortForward]:
+        """Return the relayed ports that admit only some clients."""
+        return sorted(each.forward for each in self._relays.values() if each.forward.allow_from)
+
     async def update(self, forwards: Iterable[PortForward]) -> None:
         """Relay the TCP ports that are published on IPv6, unless a host process already listens on them."""
         ports = {
@@ -51,7 +56,7 @@ class Relays:
         }
         for number, relay in list(self._relays.items()):
             if number in ports and ports[number].host_ip == relay.forward.host_ip:
-                relay.forward = ports[number]
+                await relay.change(ports[number])
             else:
                 await self._relays.pop(number).close()
         self._taken.intersection_update(ports)
@@ -73,7 +78,7 @@ class _Relay:
     def __init__(self, forward: PortForward) -> None:
         self.forward = forward
         self._server: asyncio.Server | None = None
-        self._connections: set[asyncio.Task[None]] = set()
+        self._connections: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
 
     async def open(self) -> None:
         """Start listening. Raise OSError if the port is in use."""
@@ -89,6 +94,20 @@ class _Relay:
             raise
         self._server = await asyncio.start_server(self._serve, sock=listener, limit=_CHUNK_BYTES)
 
+    async def change(self, forward: PortForward) -> None:
+        """Use `forward` for new connections, and end those whose client it does not admit."""
+        before, self.forward = self.forward, forward
+        if before.allow_from != forward.allow_from:
+            denied = {task: each for task, each in self._connections.items() if not self._admits(each)}
+            for each in denied.values():
+                each.transport.abort()
+            await cancel_and_wait(*denied)
+
+    def _admits(self, client: asyncio.StreamWriter) -> bool:
+        """Check a client's address. The firewall does too, but the listener outlasts a flush."""
+        own, peer = client.get_extra_info("sockname"), client.get_extra_info("peername")
+        return peer is not None and (peer[0] in (own[0], "::1") or admits(self.forward.allow_from, peer[0]))
+
     async def close(self) -> None:
         if self._server is not None:
             self._server.close()
@@ -97,16 +116,16 @@ class _Relay:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self._connections.add(task)
+        self._connections[task] = writer
         try:
             is_published = is_published_on(self.forward.host_ip, writer.get_extra_info("sockname")[0])
-            if is_published and len(self._connections) <= _MAX_CONNECTIONS:
+            if is_published and self._admits(writer) and len(self._connections) <= _MAX_CONNECTIONS:
                 await _proxy(reader, writer, self.forward)
         except* OSError:
             writer.transport.abort()  # one side failed, so reset the other
         finally:
             writer.close()
-            self._connections.remove(task)
+            del self._connections[task]
 
 
 async def _proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, to: PortForward) -> None:
