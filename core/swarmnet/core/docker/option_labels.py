@@ -1,6 +1,8 @@
 """The service labels that carry swarmnet's own options through Docker's API and stack files.
 
     swarmnet.allow-from             api:5432, *:80@front
+    swarmnet.allow-to               example.com:443, 10.0.0.0/8
+    swarmnet.egress-policy          learn
     swarmnet.endpoint-locality      prefer-node
     swarmnet.host-ip                8080=127.0.0.1, 53/udp=10.0.0.0/8       or one address for all ports
     swarmnet.keep-client-address    443, 53/udp                             or true for all ingress ports
@@ -18,7 +20,7 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.core.network import policy
+from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.port_sources import parse_sources
 
 LOCALITY: Final = "swarmnet.endpoint-locality"
@@ -57,6 +59,8 @@ def labels_with_options(spec: types.ServiceSpec) -> dict[str, str]:
     ports = spec.endpoint.ports
     options = {
         policy.LABEL: policy.to_label(spec.allow_from, spec.labels.get(STACK_LABEL, "")),
+        egress_policy.LABEL: egress_policy.to_label(spec.allow_to),
+        egress_policy.MODE_LABEL: spec.egress_policy,
         LOCALITY: _PREFER_NODE if spec.endpoint.prefer_local else "",
         HOST_IP: ", ".join(f"{port_name(each)}={each.host_ip}" for each in ports if each.host_ip),
         KEEP_CLIENT_ADDRESS: ", ".join(port_name(each) for each in ports if each.keep_client_address),
@@ -73,6 +77,16 @@ def port_name(port: types.PublishedPort) -> str:
 
 def _read_rules(spec: types.ServiceSpec, text: str) -> None:
     spec.allow_from.extend(policy.from_label(text, spec.labels.get(STACK_LABEL, "")))
+
+
+def _read_egress_rules(spec: types.ServiceSpec, text: str) -> None:
+    spec.allow_to.extend(egress_policy.from_label(text))
+    if not spec.allow_to and not spec.egress_policy:  # an unset variable must not allow everything
+        spec.egress_policy = policy.Mode.ENFORCE.value
+
+
+def _read_egress_mode(spec: types.ServiceSpec, text: str) -> None:
+    spec.egress_policy = egress_policy.parse_mode(text.lower()).value
 
 
 def _read_locality(spec: types.ServiceSpec, text: str) -> None:
@@ -136,6 +150,8 @@ def _find_ports(by_name: Mapping[str, list[types.PublishedPort]], name: str) -> 
 
 OPTION_LABELS: Final[Mapping[str, Callable[[types.ServiceSpec, str], None]]] = {
     policy.LABEL: _read_rules,
+    egress_policy.LABEL: _read_egress_rules,
+    egress_policy.MODE_LABEL: _read_egress_mode,
     LOCALITY: _read_locality,
     HOST_IP: _read_host_ips,
     KEEP_CLIENT_ADDRESS: _read_kept_addresses,

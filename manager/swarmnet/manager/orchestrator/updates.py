@@ -107,6 +107,8 @@ _SERVICE_FIELDS: Final = (
     "endpoint",
     "aliases",
     "allow_from",
+    "allow_to",
+    "egress_policy",
     "registry_auth",
     "as_given",
     "sent",

@@ -1202,9 +1202,9 @@ class CheckPolicyRequest(_message.Message):
     PROTOCOL_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
     source: _builtins.str
-    """a service, or "@attached" """
+    """a service, "@attached", or a client's IP address"""
     destination: _builtins.str
-    """likewise"""
+    """a service, "@attached", an IP address, or a DNS name with a dot"""
     protocol: _types_pb2.RuleProtocol.ValueType
     """TCP, UDP or ICMP"""
     port: _builtins.int
@@ -1226,23 +1226,84 @@ Global___CheckPolicyRequest: _TypeAlias = CheckPolicyRequest  # noqa: Y015
 
 @_typing.final
 class CheckPolicyResponse(_message.Message):
+    """The connection works if any verdict in either list is not DENIED."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     VERDICTS_FIELD_NUMBER: _builtins.int
+    OTHER_PATHS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___PolicyVerdict]: ...
+    def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___PolicyVerdict]:
+        """one for each network that the ends share"""
+
+    @_builtins.property
+    def other_paths(self) -> _containers.RepeatedCompositeFieldContainer[Global___PathVerdict]:
+        """since 0.4.0"""
+
     def __init__(
         self,
         *,
         verdicts: _abc.Iterable[Global___PolicyVerdict] | None = ...,
+        other_paths: _abc.Iterable[Global___PathVerdict] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["other_paths", b"other_paths", "verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CheckPolicyResponse: _TypeAlias = CheckPolicyResponse  # noqa: Y015
+
+@_typing.final
+class PathVerdict(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[PathVerdict._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: PathVerdict._Kind.ValueType  # 0
+        KIND_EGRESS: PathVerdict._Kind.ValueType  # 1
+        KIND_PUBLISHED_PORT: PathVerdict._Kind.ValueType  # 2
+        KIND_SELF: PathVerdict._Kind.ValueType  # 3
+        """a service calls its own name, and no rule allows that"""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: PathVerdict.Kind.ValueType  # 0
+    KIND_EGRESS: PathVerdict.Kind.ValueType  # 1
+    KIND_PUBLISHED_PORT: PathVerdict.Kind.ValueType  # 2
+    KIND_SELF: PathVerdict.Kind.ValueType  # 3
+    """a service calls its own name, and no rule allows that"""
+
+    KIND_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    kind: Global___PathVerdict.Kind.ValueType
+    verdict: _flows_pb2.Verdict.ValueType
+    reason: _builtins.str
+    """for display; the wording may change"""
+    @_builtins.property
+    def port(self) -> _types_pb2.PublishedPort:
+        """for KIND_PUBLISHED_PORT"""
+
+    def __init__(
+        self,
+        *,
+        kind: Global___PathVerdict.Kind.ValueType = ...,
+        verdict: _flows_pb2.Verdict.ValueType = ...,
+        reason: _builtins.str = ...,
+        port: _types_pb2.PublishedPort | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["port", b"port"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "port", b"port", "reason", b"reason", "verdict", b"verdict"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PathVerdict: _TypeAlias = PathVerdict  # noqa: Y015
 
 @_typing.final
 class PolicyVerdict(_message.Message):

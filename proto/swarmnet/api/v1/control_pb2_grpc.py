@@ -603,7 +603,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CheckPolicy(self, request, context):
-        """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic.
+        """Returns the verdict that a connection would get on each path between its ends. Sends no traffic.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

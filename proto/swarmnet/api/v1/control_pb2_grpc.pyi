@@ -138,7 +138,7 @@ class ControlStub:
     adds a warning. Fails with FAILED_PRECONDITION if the network's policy is off.
     """
     CheckPolicy: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckPolicyRequest, _control_pb2.CheckPolicyResponse]
-    """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic."""
+    """Returns the verdict that a connection would get on each path between its ends. Sends no traffic."""
     ConfirmPolicy: _grpc.UnaryUnaryMultiCallable[_control_pb2.ConfirmPolicyRequest, _control_pb2.ConfirmPolicyResponse]
     """Waits until every node concerned has the current rules, modes and port sources of these services and
     networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
@@ -428,7 +428,7 @@ class ControlAsyncStub(ControlStub):
     adds a warning. Fails with FAILED_PRECONDITION if the network's policy is off.
     """
     CheckPolicy: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckPolicyRequest, _control_pb2.CheckPolicyResponse]  # type: ignore[assignment]
-    """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic."""
+    """Returns the verdict that a connection would get on each path between its ends. Sends no traffic."""
     ConfirmPolicy: _aio.UnaryUnaryMultiCallable[_control_pb2.ConfirmPolicyRequest, _control_pb2.ConfirmPolicyResponse]  # type: ignore[assignment]
     """Waits until every node concerned has the current rules, modes and port sources of these services and
     networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
@@ -847,7 +847,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.CheckPolicyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.CheckPolicyResponse, _abc.Awaitable[_control_pb2.CheckPolicyResponse]]:
-        """Returns the verdict that a connection would get on each network that its ends share. Sends no traffic."""
+        """Returns the verdict that a connection would get on each path between its ends. Sends no traffic."""
 
     @_abc_1.abstractmethod
     def ConfirmPolicy(

@@ -19,6 +19,7 @@ from swarmnet.core.docker.service_document import (
     policy_document,
     spec_document,
 )
+from swarmnet.core.network import egress_policy
 from swarmnet.core.network.policy import format_rule
 from swarmnet.core.orchestrator.modes import is_job, max_concurrent, mode_name
 
@@ -95,6 +96,8 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("Reservations", _resource_lines(spec.reservations)),
         ("Networks", [networks.get(each, each) for each in spec.networks]),
         ("Allow From", [format_rule(rule) for rule in spec.allow_from]),
+        ("Allow To", [egress_policy.format_rule(rule) for rule in spec.allow_to]),
+        ("Egress Policy", egress_policy.mode_of(spec).value if spec.allow_to else spec.egress_policy),
         ("Endpoint Mode", enum_name(types.EndpointMode, spec.endpoint.mode, "ENDPOINT_MODE_")),
         ("Endpoint Locality", "prefer-node" if spec.endpoint.prefer_local else ""),
         (

@@ -31,7 +31,7 @@ from swarmnet.cli.parsing.values import (
     parse_ulimit,
 )
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network import policy
+from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.orchestrator.attached import RUN_SPEC_FIELDS
 from swarmnet.core.orchestrator.generic_resources import parse_wanted
 from swarmnet.core.orchestrator.modes import endless_job_error, is_job
@@ -68,7 +68,7 @@ class Setting(NamedTuple):
     metavar: str
     help: str
     parse: Callable[[str, str], Any] = _text
-    choices: Mapping[str, int] | None = None
+    choices: Mapping[str, int | str] | None = None
     short: str = ""
 
     @property
@@ -389,6 +389,14 @@ SETTINGS: Final[Sequence[Setting]] = (
         "Balance over all tasks, or over those on the client's node if it has any.  [default: any]",
         choices={"any": False, "prefer-node": True},
     ),
+    Setting(
+        "--egress-policy",
+        "egress_policy",
+        "",
+        "Ignore, record or drop connections to the outside that no rule allows.  "
+        "[default: enforce with --allow-to, else off]",
+        choices={each.value: each.value for each in policy.Mode},
+    ),
 )
 
 
@@ -408,6 +416,11 @@ def _is_rule_named(rule: types.AllowRule, text: str) -> bool:
     """Report whether `text` is this policy rule, or its source alone."""
     named = policy.format_rule(policy.parse_rule(text)).lower()
     return named in (rule.source.lower(), policy.format_rule(rule).lower())
+
+
+def _is_egress_rule_named(rule: types.EgressRule, text: str) -> bool:
+    """Report whether `text` is this egress rule, or its destination alone."""
+    return egress_policy.parse_rule(text) in (rule, types.EgressRule(destination=rule.destination))
 
 
 def _reserve_generic(spec: types.ServiceSpec, added: Sequence[str], removed: Sequence[str]) -> None:
@@ -456,8 +469,11 @@ COLLECTIONS: Final[Sequence[Collection]] = (
     Collection("generic-resource", "reservations.generic", "KIND=NUMBER",
                "Reserve generic resources, e.g. gpu=1.", list, change=_reserve_generic),
     Collection("allow-from", "allow_from", "SOURCE[:PORTS]",
-               "Allow connections on networks with a policy, e.g. api:5432 or '*:53/udp'.",
+               "Allow connections on networks with a policy, e.g. api:5432, 'shop_*' or '*:53/udp'.",
                policy.parse_rules, policy.format_rule, is_named=_is_rule_named),
+    Collection("allow-to", "allow_to", "DESTINATION[:PORTS]",
+               "Allow connections to the outside and deny all others, e.g. example.com:443 or 10.0.0.0/8.",
+               egress_policy.parse_rules, egress_policy.format_rule, is_named=_is_egress_rule_named),
     Collection("publish", "endpoint.ports", "PORT",
                "Publish [ADDRESS:]8080:80[/udp], or published=8080,target=80 with any of mode=host, "
                "host-ip=CIDR, from=CIDR (repeatable) and client-address=keep.",
@@ -600,7 +616,7 @@ def _move(capabilities: Iterable[str], out: MutableSequence[str], into: MutableS
 
 def apply_collections(spec: types.ServiceSpec, given: Mapping[str, Any]) -> list[str]:
     """Apply the repeatable options in `given` to the spec. Return a warning for each unmatched removal."""
-    missing = []
+    missing, had_egress_rules = [], bool(spec.allow_to)
     for option in COLLECTIONS:
         added = given.get(parameter_name(option.name)) or given.get(parameter_name(option.name, "add")) or ()
         gone = option.apply(spec, added, given.get(parameter_name(option.name, "rm")) or ())
@@ -608,6 +624,8 @@ def apply_collections(spec: types.ServiceSpec, given: Mapping[str, Any]) -> list
         if option.name == "network":
             _drop_aliases(spec, given.get(parameter_name(option.name, "rm")) or ())
             spec.aliases.extend(parsed for text in added if (parsed := parse_network(text)).names)
+    if had_egress_rules and not spec.allow_to and not spec.egress_policy:
+        spec.egress_policy = policy.Mode.ENFORCE.value  # without rules, the default would allow everything
     return missing
 
 

@@ -20,6 +20,7 @@ from swarmnet.api.v1.health_pb2 import (
     NodeHops,
 )
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import policy
 from swarmnet.core.network.addresses import bare
 from swarmnet.core.network.datapath.ports import is_published_on
@@ -131,7 +132,7 @@ def _hops(
         if not is_mesh:  # the ingress network has no DNS names
             yield _hop(start, HOP_KIND_NAME, service.spec.name, vips)
         for port in (each for each in ports if each in forwarded or not is_mesh):
-            start.task_id = _allowed_client(clients, network, service, port)
+            start.task_id = _allowed_client(state, clients, network, service, port)
             if not start.task_id:
                 yield Hop(error=f"port {port} on network {network.name} is denied by policy")
                 continue
@@ -160,15 +161,17 @@ def _host_addresses(node: types.Node | None, port: types.PublishedPort) -> list[
 
 
 def _allowed_client(
-    clients: Iterable[types.Task], network: types.Network, service: types.Service, port: int
+    state: State, clients: Iterable[types.Task], network: types.Network, service: types.Service, port: int
 ) -> str:
     """Return the ID of the first task that the policy lets connect to the service's TCP port, or ""."""
     is_open = policy.mode_of(network.options) is policy.Mode.OFF
     rules = policy.rules_on(service.spec.allow_from, network.name)
     for task in clients:
         source = task.spec.name if task.service_id else policy.ATTACHED
+        owner = state.get(types.Service, task.service_id)
+        stack = owner.spec.labels.get(STACK_LABEL, "") if owner else ""
         # Also in learn mode, where a test connection without a rule would become a suggested rule.
-        if is_open or policy.allowing_rule(rules, source, types.RULE_PROTOCOL_TCP, port):
+        if is_open or policy.allowing_rule(rules, source, types.RULE_PROTOCOL_TCP, port, stack):
             return task.meta.id
     return ""
 

@@ -27,6 +27,9 @@ def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
     _check(transaction, _newer_options(transaction, spec))
     if spec.allow_from:
         require_feature(transaction, Feature.NETWORK_POLICY)
+    _check_sources(transaction, spec.allow_from)
+    if spec.allow_to or spec.egress_policy:
+        require_feature(transaction, Feature.EGRESS_RULES)
     if spec.endpoint.prefer_local or any(
         each.host_ip or each.keep_client_address for each in spec.endpoint.ports
     ):
@@ -35,6 +38,11 @@ def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
         require_feature(transaction, Feature.PORT_SOURCES)
     if _has_new_placement_keys(spec):
         require_feature(transaction, Feature.PLACEMENT_KEYS)
+
+
+def _check_sources(transaction: Transaction, rules: Iterable[types.AllowRule]) -> None:
+    if any(policy.source_stack(rule.source) for rule in rules):
+        require_feature(transaction, Feature.STACK_SOURCES)
 
 
 def _has_new_placement_keys(spec: types.ServiceSpec) -> bool:
@@ -58,6 +66,7 @@ def check_managers_of_network(transaction: Transaction, network: types.Network) 
     """Raise FailedPrecondition if the network has an option that an older node would ignore."""
     if policy.mode_of(network.options) is not policy.Mode.OFF or policy.RULES_OPTION in network.options:
         require_feature(transaction, Feature.NETWORK_POLICY)
+    _check_sources(transaction, policy.attached_rules(network))
     if any(
         allocatable_range(each) != allocatable_range(types.Subnet(cidr=each.cidr)) for each in network.subnets
     ):

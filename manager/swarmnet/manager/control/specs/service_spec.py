@@ -14,6 +14,7 @@ from swarmnet.core.docker.option_labels import OPTION_LABELS
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_REPLICAS, RESTART_DELAY_S, STOP_GRACE_PERIOD_S, UPDATE_MONITOR_S
+from swarmnet.core.network import egress_policy
 from swarmnet.core.orchestrator.modes import MODES, REPLICATED, is_job
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.manager.control.specs.task_spec import (
@@ -44,9 +45,11 @@ def validated_spec(spec: types.ServiceSpec) -> types.ServiceSpec:
     if labels := sorted(OPTION_LABELS.keys() & out.labels.keys()):
         raise InvalidArgument(
             f"the label {labels[0]} works only in stack files and in the Docker API",
-            hint="Use --allow-from, --endpoint-locality or --publish, or their fields in ServiceSpec.",
+            hint="Use --allow-from, --allow-to, --egress-policy, --endpoint-locality or --publish, "
+            "or their fields in ServiceSpec.",
         )
     _check_mode(out)
+    egress_policy.normalize(out)
     _check_environment(out.env)
     parse_constraints(out.constraints)
     for preference in out.placement_preferences:
