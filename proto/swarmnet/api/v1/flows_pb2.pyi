@@ -76,19 +76,33 @@ class NodeFlows(_message.Message):
 
     FLOWS_FIELD_NUMBER: _builtins.int
     SKIPPED_PACKETS_FIELD_NUMBER: _builtins.int
+    ARCHIVED_FIELD_NUMBER: _builtins.int
+    UNSAVED_FIELD_NUMBER: _builtins.int
+    LOST_AT_FIELD_NUMBER: _builtins.int
     skipped_packets: _builtins.int
     """not counted in any flow, because a limit was reached"""
+    archived: _builtins.bool
+    """the node keeps flows after their tasks have ended; false before 0.4.0"""
+    unsaved: _builtins.bool
+    """it cannot write them to its disk"""
     @_builtins.property
     def flows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Flow]: ...
+    @_builtins.property
+    def lost_at(self) -> _timestamp_pb2.Timestamp:
+        """the last time that it found flows to be lost"""
+
     def __init__(
         self,
         *,
         flows: _abc.Iterable[Global___Flow] | None = ...,
         skipped_packets: _builtins.int = ...,
+        archived: _builtins.bool = ...,
+        unsaved: _builtins.bool = ...,
+        lost_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lost_at", b"lost_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["flows", b"flows", "skipped_packets", b"skipped_packets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "flows", b"flows", "lost_at", b"lost_at", "skipped_packets", b"skipped_packets", "unsaved", b"unsaved"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -45,7 +45,7 @@ class Kernel(Protocol):
     async def counters(self) -> dict[str, int]: ...
     async def tunnels(self) -> tuple[NetworkTunnels, ...]: ...
     async def probe(self, network_id: str) -> list[PeerProbes]: ...
-    async def flows(self, network_id: str) -> NodeFlows: ...
+    async def flows(self, network_id: str, egress_of: Sequence[str]) -> NodeFlows: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ async def _dispatch(
         probed = await kernel.probe(question.probe.network_id)
         reply.probes.CopyFrom(encryption.NodeProbes(peers=[_probes(each) for each in probed]))
     elif question.HasField("flows"):
-        reply.flows.CopyFrom(await kernel.flows(question.flows.network_id))
+        reply.flows.CopyFrom(await kernel.flows(question.flows.network_id, question.flows.egress_of))
     elif question.HasField("exec"):
         await handlers.begin_exec(question.exec)
     elif question.HasField("health"):

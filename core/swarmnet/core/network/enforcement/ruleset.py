@@ -29,6 +29,8 @@ REMOVE: Final = (f"add table {_TABLE}", f"delete table {_TABLE}")
 
 VERDICTS: Final = ("allowed", "denied", "would_deny")
 """The names of the sets that record flows, and of the counters of their packets."""
+REFUSED: Final = "refused"
+"""The set that records denied packets that belong to no flow, such as fragments, by their two ends."""
 SKIPPED: Final = "skipped"
 """The counter of packets whose flow did not fit into its set."""
 MAX_FLOWS: Final = 4096
@@ -110,8 +112,9 @@ def reset() -> Iterator[str]:
     lookups = (("set", each.name, each.fields(*_FLOW_TYPE.split(" . "))) for each in _LOOKUPS)
     for kind, name, type_ in (*_MEMBER_SETS, *lookups):
         yield from (f"add {kind} {_TABLE} {name} {{ type {type_}; }}", f"flush {kind} {_TABLE} {name}")
-    for name in VERDICTS:
-        yield _dynamic_set(name, _FLOW_TYPE, MAX_FLOWS, f"timeout {FLOW_TIMEOUT_S}s; gc-interval 1m")
+    for name in (*VERDICTS, REFUSED):
+        type_ = "mark . classid" if name == REFUSED else _FLOW_TYPE
+        yield _dynamic_set(name, type_, MAX_FLOWS, f"timeout {FLOW_TIMEOUT_S}s; gc-interval 1m")
     yield from (f"add counter {_TABLE} {name}" for name in (*VERDICTS, SKIPPED))
 
 
@@ -190,7 +193,7 @@ def chains(mode: Mode, lookups: Collection[_Lookup]) -> Iterator[str]:
         {
             "forward": _FORWARD,
             "check_related": [*(f"{each.match()} goto deliver" for each in pairs), "goto refuse"],
-            **_tcp_chains(each for each in lookups if each.bits is not None),
+            **_tcp_chains(mode, (each for each in lookups if each.bits is not None)),
             **_udp_chains(mode, requests, replies),
             **_icmp_chains(requests, replies),
             **_verdict_chains(mode),
@@ -230,7 +233,7 @@ def _accept_tcp(lookup: _Lookup) -> str:
     return f"{lookup.match()} goto {'allow_tcp_range' if lookup.bits else 'allow'}"
 
 
-def _tcp_chains(lookups: Iterable[_Lookup]) -> dict[str, list[str]]:
+def _tcp_chains(mode: Mode, lookups: Iterable[_Lookup]) -> dict[str, list[str]]:
     return {
         # A fragment at offset 8 would carry the flags past the check of the first one (RFC 1858).
         "check_fragment": [
@@ -242,7 +245,8 @@ def _tcp_chains(lookups: Iterable[_Lookup]) -> dict[str, list[str]]:
             "tcp flags & (syn | ack) == syn goto deny",
             # Record connections that were opened before the policy changed.
             f"tcp sport >= {_FIRST_EPHEMERAL_PORT} tcp dport < {_FIRST_EPHEMERAL_PORT} goto deny",
-            "goto refuse",
+            # Either end may be the server, so a port would suggest a wrong rule.
+            "goto deliver" if mode is Mode.LEARN else "goto deny_portless",
         ],
         "allow_tcp_range": [
             f"tcp dport >= {_FIRST_EPHEMERAL_PORT} tcp flags & (syn | ack) != syn goto deliver",
@@ -302,12 +306,20 @@ def _icmp_chains(requests: Iterable[_Lookup], replies: Iterable[_Lookup]) -> dic
     }
 
 
+_REFUSE: Final = (
+    # Every IPv6 interface sends these by itself.
+    "icmpv6 type { nd-router-solicit, mld-listener-report, mld-listener-done, mld2-listener-report } drop",
+    f"counter name denied update @{REFUSED} {{ meta mark . meta priority counter }} drop",
+    f"counter name {SKIPPED} drop",
+)
+
+
 def _verdict_chains(mode: Mode) -> dict[str, list[str]]:
     """Return the chains that record a packet once: on the node that drops it, or else on the receiver's."""
     learning = mode is Mode.LEARN
     denial = ("would_deny", "accept") if learning else ("denied", "drop")
     # The mark and priority must not reach the underlay's routing. A veth clears them by itself.
-    rules = {"deliver": [f"{_CLEAR} accept"], "refuse": ["goto deliver" if learning else "drop"]}
+    rules = {"deliver": [f"{_CLEAR} accept"], "refuse": ["goto deliver"] if learning else list(_REFUSE)}
     for chain, (name, action) in (("allow", ("allowed", "accept")), ("deny", denial)):
         for suffix, port in (("", "th dport"), ("_portless", "th dport & 0")):
             flow = f"meta mark . meta priority . meta l4proto . {port}"

@@ -68,6 +68,7 @@ from swarmnet.worker.network.overlay import classifiers
 from swarmnet.worker.network.overlay.links import Links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.overlay.neighbours import limit_settings, raise_neighbour_limits
+from swarmnet.worker.network.policy.archive import FlowArchive
 from swarmnet.worker.network.policy.enforcer import Enforcer, can_enforce
 
 log = structlog.get_logger()
@@ -103,8 +104,11 @@ class Datapath:
         self._offload = Offload(wanted=offload)
         self._namespaces = Namespaces(run_dir / "netns")
         self._repairs = Repairs()
+        self._flow_archive = FlowArchive(state_dir / "flows")
         self._enforcer = Enforcer(
-            self._namespaces, partial(self._repairs.add, what="network policy reinstalled")
+            self._namespaces,
+            self._flow_archive,
+            partial(self._repairs.add, what="network policy reinstalled"),
         )
         self._balancers = Balancers(self._namespaces)
         self._quota_counters = QuotaCounters(self._namespaces)
@@ -229,9 +233,9 @@ class Datapath:
         """Report whether this host can enforce network policy. Only the first call tests it."""
         return await self._run(can_enforce)
 
-    async def flows(self, network_id: str) -> NodeFlows:
-        """Return the flows that a network's policy has recorded on this node."""
-        return await self._run(self._enforcer.flows, network_id)
+    async def flows(self, network_id: str, egress_of: Sequence[str] = ()) -> NodeFlows:
+        """Return this node's flows on a network, and the egress flows of the named services."""
+        return await self._run(self._flows, network_id, egress_of)
 
     async def quota_drops(self) -> Counts | None:
         """Return the kernel's counts of packets that quotas dropped, or None before the first `apply`."""
@@ -432,6 +436,7 @@ class Datapath:
             with suppress(OSError):
                 stop_record.save(self._stop_record, self._kernel.read(), self._namespaces)
         self._enforcer.close()
+        self._flow_archive.flush()
         self._balancers.close()
         self._namespaces.close()
         for each in self._sockets:
@@ -446,7 +451,7 @@ class Datapath:
             return Report(repairs=repairs.take(()))
         self._actual = None
         found = self._apply(desired, [], restoring=True)
-        self._enforcer.trim_flows()
+        self._enforcer.collect_flows()
         return replace(found, repairs=self._repairs.take(desired.networks, self._failures))
 
     def _restore_settings(self, repairs: Repairs) -> bool:
@@ -620,6 +625,10 @@ class Datapath:
             lost_keys=lost,
         )
 
+    def _flows(self, network_id: str, egress_of: Sequence[str]) -> NodeFlows:
+        self._enforcer.refresh_flows(network_id)
+        return self._flow_archive.answer(network_id, egress_of)
+
     def _quota_drops(self) -> Counts | None:
         if self._programmed is None:
             return None
@@ -640,6 +649,9 @@ class Datapath:
         actual = self._kernel.read()
         failures = self._kernel.execute(plan(Layout(), actual), actual, {})
         self._encapsulation.close()
+        for scope in self._flow_archive.scopes():
+            self._flow_archive.discard(scope)
+        self._flow_archive.flush()
         return failures
 
 

@@ -6,13 +6,12 @@ import errno
 import time
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Final
 
 import structlog
 
-from swarmnet.api.v1.flows_pb2 import NodeFlows
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, network_name
 from swarmnet.core.network.datapath.layout import Layout
@@ -23,7 +22,8 @@ from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.firewall.tables import Tables
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces, in_temporary_namespace
-from swarmnet.worker.network.policy import flows
+from swarmnet.worker.network.policy import connections, flows
+from swarmnet.worker.network.policy.archive import EGRESS_SCOPE, FlowArchive
 
 log = structlog.get_logger()
 
@@ -52,6 +52,8 @@ class _Installed:
     inode: int
     in_kernel: Tables
     skipped: int = 0
+    names: dict[int, str] = field(default_factory=dict)
+    """The identities since flows were last collected. A job can come and go in that time."""
 
 
 class Enforcer:
@@ -60,7 +62,9 @@ class Enforcer:
     `on_drift` is called with the name of a network whose table another program has changed.
     """
 
-    def __init__(self, namespaces: Namespaces, on_drift: Callable[[str], None]) -> None:
+    def __init__(self, namespaces: Namespaces, archive: FlowArchive, on_drift: Callable[[str], None]) -> None:
+        self._archive = archive
+        self._has_updated = False
         self._on_drift = on_drift
         self._namespaces = namespaces
         self._installed: dict[str, _Installed] = {}
@@ -74,8 +78,12 @@ class Enforcer:
         """
         ids, self._failures = {each.id for each in desired.networks}, {}
         self._without_table &= ids
+        if not self._has_updated:
+            self._has_updated = True
+            for id_ in self._archive.scopes() - ids - {EGRESS_SCOPE}:
+                self._collect_leftover(id_)
         for id_ in self._installed.keys() - ids:
-            self._forget(id_)
+            self._forget(id_, is_final=True)
         for network in desired.networks:
             try:
                 if network.policy is not None:
@@ -91,23 +99,25 @@ class Enforcer:
                 raise
         return self._failures
 
-    def trim_flows(self) -> None:
-        """Make room in the flow sets that are full."""
+    def collect_flows(self) -> None:
+        """Copy all flows to the archive, and make room in the flow sets that are full."""
+        self._archive.maintain(self._installed)
         for id_, each in self._installed.items():
+            self._collect(id_)
             with suppress(OSError):  # a flow expired meanwhile; the next call tries again
                 skipped = flows.read_counters(each.netlink).get(ruleset.SKIPPED, 0)
                 if skipped != each.skipped and self._matches(id_):
                     flows.make_room(each.netlink)
                     each.skipped = skipped
                     each.in_kernel.mark_correct()
+                    self._collect(id_)  # an evicted flow counts from zero again
 
-    def flows(self, network_id: str) -> NodeFlows:
-        """Return a network's recorded flows. Raise FailedPrecondition if its table could not be installed."""
+    def refresh_flows(self, network_id: str) -> None:
+        """Copy a network's flows to the archive. Raise FailedPrecondition if its table is not installed."""
         if failure := self._failures.get(network_name(network_id)):
             raise FailedPrecondition(failure, hint=NODE_NEEDS)
-        if (installed := self._installed.get(network_id)) is None:
-            return NodeFlows()
-        return flows.read_flows(installed.netlink, installed.table.rules.names, time.time())
+        if network_id in self._installed:
+            self._collect(network_id)
 
     def counters(self) -> dict[str, dict[str, int]]:
         """Return the packet counters of each table, by network ID."""
@@ -123,8 +133,8 @@ class Enforcer:
         if network.id in self._installed and not self._matches(network.id):
             self._on_drift(name)
             self._forget(network.id)
-        if is_new := network.id not in self._installed:
-            self._open(network.id)
+        is_new = network.id not in self._installed
+        is_first_table = is_new and not self._open(network.id)
         installed = self._installed[network.id]
         if commands := installed.table.update(*state):
             with self._namespaces.entered(name):
@@ -134,19 +144,58 @@ class Enforcer:
                     log.warning(
                         "replacing a policy table that rejected a change", network=name, reason=str(error)
                     )
+                    self._collect(network.id, is_final=True)
+                    self._count_from_zero(network.id)
                     installed.table = PolicyTable()
                     _run((*ruleset.REMOVE, *installed.table.update(*state)))
             if is_new:
                 installed.in_kernel.remove_stray_chains()
             installed.in_kernel.mark_correct()
+            installed.names.update(installed.table.rules.names)
+        if is_first_table:
+            self._count_from_zero(network.id)
+            found = connections.without_rule(
+                self._namespaces, network, desired.sandboxes, installed.table.rules
+            )
+            self._archive.add(network.id, found)
+        if is_new:
+            self._collect(network.id)
 
-    def _open(self, network_id: str) -> None:
+    def _collect(self, network_id: str, *, is_final: bool = False) -> None:
+        """Copy a table's flows to the archive. `is_final` means that the table is about to be deleted."""
+        installed = self._installed[network_id]
+        current = installed.table.rules.names
+        # If the table is gone, `_count_from_zero` records the loss.
+        with suppress(OSError), self._archive.editing(network_id) as history:
+            names = {**history.names, **installed.names, **current}
+            found = flows.read_flows(installed.netlink, names, time.time())
+            history.observe(found, flows.read_counters(installed.netlink).get(ruleset.SKIPPED, 0))
+            history.names, installed.names = {} if is_final else dict(current), {}
+
+    def _collect_leftover(self, network_id: str) -> None:
+        """Collect the flows of a network that this node left while its worker was down."""
+        with suppress(OSError):
+            if self._namespaces.exists(network_name(network_id)):
+                self._open(network_id)
+                self._forget(network_id, is_final=True)
+        self._count_from_zero(network_id)
+
+    def _count_from_zero(self, network_id: str) -> None:
+        """Note that a network's previous table is gone, and whether its last flows went with it."""
+        with self._archive.editing(network_id) as history:
+            if history.names:
+                history.lost_at = int(time.time())
+            history.counted, history.names = {}, {}
+
+    def _open(self, network_id: str) -> bool:
+        """Open a network's namespace, and report whether it has a table."""
         self._forget(network_id)
         self._namespaces.create(name := network_name(network_id))
         with self._namespaces.entered(name):
-            table, inode = PolicyTable(_set_names()), self._namespaces.path(name).stat().st_ino
+            table, inode = PolicyTable(sets := _set_names()), self._namespaces.path(name).stat().st_ino
             netlink = Netlink(NETLINK_NETFILTER)
             self._installed[network_id] = _Installed(table, netlink, inode, Tables(netlink))
+        return bool(sets)
 
     def _matches(self, network_id: str) -> bool:
         installed = self._installed[network_id]
@@ -163,10 +212,12 @@ class Enforcer:
             with self._namespaces.entered(name):
                 if _set_names():
                     _run(ruleset.REMOVE)
+        self._archive.discard(network_id)
         self._without_table.add(network_id)
 
-    def _forget(self, network_id: str) -> None:
+    def _forget(self, network_id: str, *, is_final: bool = False) -> None:
         if network_id in self._installed:
+            self._collect(network_id, is_final=is_final)
             self._installed.pop(network_id).netlink.close()
 
 

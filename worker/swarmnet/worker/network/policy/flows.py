@@ -1,7 +1,4 @@
-"""The flows and counters that a policy table has recorded, read by netlink (linux/netfilter/nf_tables.h).
-
-They are stored only in the kernel, so they survive restarts and cost the worker nothing until they are read.
-"""
+"""A policy table's recorded flows and counters, read by netlink (linux/netfilter/nf_tables.h)."""
 
 from __future__ import annotations
 
@@ -13,7 +10,8 @@ from typing import Final, NamedTuple
 from swarmnet.api.v1 import flows_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.enforcement.rules import IP_PROTOCOLS
-from swarmnet.core.network.enforcement.ruleset import FLOW_TIMEOUT_S, MAX_FLOWS, SKIPPED, TABLE_NAME, VERDICTS
+from swarmnet.core.network.enforcement.ruleset import FLOW_TIMEOUT_S, MAX_FLOWS, REFUSED, TABLE_NAME, VERDICTS
+from swarmnet.core.network.policy import UNKNOWN
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.worker.network.netlink.netlink import Netlink, attributes, string, text, walk
 from swarmnet.worker.network.netlink.nft_sets import BRIDGE, NftSet, commit
@@ -25,7 +23,11 @@ _NAME, _ELEMENTS, _OBJECT_DATA, _EXPRESSION_DATA, _PACKETS = 2, 3, 4, 2, 2
 _READ_ELEMENT: Final = Reader(struct.Struct("="), 1, 5, 7)
 """NFTA_SET_ELEM_KEY, EXPIRATION and EXPR."""
 _KEY: Final = struct.Struct("=IIB3x2s2x")
-"""The identities of source and destination, the IP protocol and the port."""
+"""The identities of source and destination, the IP protocol and the port. REFUSED has only the first two."""
+_VERDICT_OF: Final = {
+    **{name: flows_pb2.Verdict.Value(f"VERDICT_{name.upper()}") for name in VERDICTS},
+    REFUSED: flows_pb2.VERDICT_DENIED,
+}
 
 
 class _Record(NamedTuple):
@@ -45,27 +47,22 @@ def read_counters(netlink: Netlink) -> dict[str, int]:
     return {string(each, _NAME): _packets(each[_OBJECT_DATA]) for each in counters}
 
 
-def read_flows(netlink: Netlink, names: Mapping[int, str], now: float) -> flows_pb2.NodeFlows:
-    """Return the flows between the identities in `names`. `now` is the Unix time."""
-    answer = flows_pb2.NodeFlows(skipped_packets=read_counters(netlink).get(SKIPPED, 0))
-    for verdict in VERDICTS:
-        merged: dict[object, flows_pb2.Flow] = {}  # ICMP and ICMPv6 are one flow
-        for record in _records(netlink, verdict):
-            source, destination, number, port = _KEY.unpack(record.key)
-            if source not in names or destination not in names:
-                continue
-            protocol = IP_PROTOCOLS.get(number, types.RULE_PROTOCOL_ANY)
-            if (key := (source, destination, protocol, port)) not in merged:
-                merged[key] = answer.flows.add(
-                    source=names[source],
-                    destination=names[destination],
-                    protocol=protocol,
-                    port=int.from_bytes(port, "big"),
-                    verdict=flows_pb2.Verdict.Value(f"VERDICT_{verdict.upper()}"),
-                    last_seen=stamp(now - record.age_s),
-                )
-            merged[key].packets += record.packets
-    return answer
+def read_flows(netlink: Netlink, names: Mapping[int, str], now: float) -> dict[bytes, flows_pb2.Flow]:
+    """Return the flows by set and key. `names` are by identity, and `now` is the Unix time."""
+    found = {}
+    for name in _VERDICT_OF.keys() & set_names(netlink):  # a previous release's table has fewer
+        for record in _records(netlink, name):
+            source, destination, number, port = _KEY.unpack(record.key.ljust(_KEY.size, b"\0"))
+            found[name.encode() + record.key] = flows_pb2.Flow(
+                source=names.get(source, UNKNOWN),
+                destination=names.get(destination, UNKNOWN),
+                protocol=IP_PROTOCOLS.get(number, types.RULE_PROTOCOL_ANY),
+                port=int.from_bytes(port, "big"),
+                verdict=_VERDICT_OF[name],
+                packets=record.packets,
+                last_seen=stamp(now - record.age_s),
+            )
+    return found
 
 
 def make_room(netlink: Netlink) -> None:
@@ -73,12 +70,12 @@ def make_room(netlink: Netlink) -> None:
 
     So a port scan by one service cannot hide the flows of the others for long.
     """
-    for verdict in VERDICTS:
+    for verdict in _VERDICT_OF:
         if len(records := _records(netlink, verdict)) < MAX_FLOWS:
             continue
-        counts, ranks = Counter[int](), {}
+        counts, ranks = Counter[bytes](), {}
         for record in records:
-            source = _KEY.unpack(record.key)[0]
+            source = record.key[:4]
             counts[source] += 1
             ranks[record.key] = counts[source]
         evicted = sorted(ranks, key=ranks.__getitem__)[-MAX_FLOWS // 4 :]
