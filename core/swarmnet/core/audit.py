@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
-from swarmnet.core.network import policy
+from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.entitlement import entitled, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
@@ -246,7 +246,28 @@ def _service_changed(old: types.Service, new: types.Service) -> Mapping[str, str
     if old.spec.allow_from != new.spec.allow_from:
         attributes["allow-from.old"] = policy.to_label(old.spec.allow_from, "")
         attributes["allow-from.new"] = policy.to_label(new.spec.allow_from, "")
-    return None if old.spec == new.spec and not attributes else attributes
+    if old.spec == new.spec:
+        return attributes or None
+    before, after = _outside_access(old.spec), _outside_access(new.spec)
+    for name, value in after.items():
+        if value != before[name]:
+            attributes |= {f"{name}.old": before[name], f"{name}.new": value}
+    return attributes
+
+
+def _outside_access(spec: types.ServiceSpec) -> dict[str, str]:
+    """Return a service's egress rules, egress mode and port sources as event attributes."""
+    sources = [
+        f"{port.published or port.target}/{_short_name(types.PortProtocol, port.protocol)}={source}"
+        for port in spec.endpoint.ports
+        for source in port.allow_from
+    ]
+    return {
+        "allow-to": egress_policy.to_label(spec.allow_to),
+        # Not parsed: applying a command must not fail.
+        "egress-policy": spec.egress_policy or ("enforce" if spec.allow_to else "off"),
+        "publish-from": ", ".join(sources),
+    }
 
 
 def _labels_changed(

@@ -15,7 +15,8 @@ from typing import Final, Protocol
 import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
-from swarmnet.core.errors import SwarmnetError, one_line
+from swarmnet.core.errors import FailedPrecondition, SwarmnetError, one_line
+from swarmnet.core.ids import service_mark
 from swarmnet.worker.assignment import GroupCache, split_assignment
 from swarmnet.worker.network.interface import NetworkAssignment, NetworkStatus, Sandbox
 from swarmnet.worker.network.reconciler import NetworkReconciler
@@ -59,6 +60,10 @@ class Agent:
         self._wake = asyncio.Event()
         self._retry_s = 0.0
         self._resumed: TaskAssignment | None = None
+        self._next_pass = asyncio.Event()
+        """Set at the end of the next pass to begin."""
+        self._failures: Mapping[str, str] | None = None
+        """The last pass's errors by network and sandbox id, or None if it was aborted."""
         self.last_error = ""
         """A summary of the errors of the last pass; empty if the node matches its assignment."""
 
@@ -90,6 +95,20 @@ class Agent:
         await self._network.replace_keys()
         self._wake.set()
 
+    async def confirm(self, question: dispatcher.AppliedQuestion) -> None:
+        """Wait for a pass on the newest assignment.
+
+        Raise FailedPrecondition if it failed for one of the question's networks or services.
+        """
+        self._wake.set()
+        await self._next_pass.wait()
+        if self._failures is None:
+            raise FailedPrecondition(self.last_error or "this node has no assignment yet")
+        marks = set(map(service_mark, question.service_ids))
+        for id_, error in self._failures.items():
+            if id_ in question.network_ids or service_mark(id_) in marks:
+                raise FailedPrecondition(error)
+
     async def run(self) -> None:
         """Reconcile the node whenever requested or due, retrying errors with backoff. Never returns."""
         clock = asyncio.get_running_loop().time
@@ -100,11 +119,13 @@ class Agent:
                     await self._wake.wait()
             self._wake.clear()
             now = clock()
+            this_pass, self._next_pass = self._next_pass, asyncio.Event()
             try:
                 error = await self.reconcile(now)
             except Exception as exception:  # tasks and traffic continue
-                error = self._report_failure(exception)
+                error, self._failures = self._report_failure(exception), None
             self.last_error = error
+            this_pass.set()
             self._retry_s = min(self._retry_s * 2 or _FIRST_RETRY_S, _LONGEST_RETRY_S) if error else 0
             retry_at = clock() + self._retry_s if error else None
             times = retry_at, self._network.next_deadline(now), self._tasks.next_deadline(now)
@@ -127,6 +148,7 @@ class Agent:
         status = await self._network.reconcile(networks, self._sandboxes(tasks), now)
         self._tasks.reconcile(tasks, status, now)
         self._report_status(tasks, status)
+        self._failures = status.failures
         return status.error
 
     def _sandboxes(self, tasks: TaskAssignment) -> list[Sandbox]:

@@ -352,6 +352,7 @@ class Membership:
             self.executor.read_usage,
             self.executor.manage_volumes,
             self.executor.image_service.manage,
+            self._agent.confirm,
         )
         return await node_queries.answer(question, self._datapath, handlers)
 

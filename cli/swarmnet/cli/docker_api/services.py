@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from aiohttp import web
@@ -26,7 +26,10 @@ from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.read_only import without_placeholders
 from swarmnet.core.docker.service_request import choice, service_request
 from swarmnet.core.docker.services import FILTERS, service_document
-from swarmnet.core.errors import NotFound
+from swarmnet.core.errors import NotFound, SwarmnetError
+from swarmnet.core.ids import STACK_LABEL
+from swarmnet.core.network import policy
+from swarmnet.core.network.access_changes import describe_failed_confirmation, describe_unconfirmed
 
 ROUTES: Final = web.RouteTableDef()
 _ROLLBACKS: Final = {"": False, "none": False, "previous": True}
@@ -79,8 +82,8 @@ async def update_service(request: web.Request) -> web.Response:
     swarm, ref, version = gateway_of(request).swarm, request.match_info["ref"], version_of(request, "service")
     wants_previous_auth = choice(_AUTH_SOURCES, request.query.get("registryAuthFrom", ""), "registryAuthFrom")
     if choice(_ROLLBACKS, request.query.get("rollback", ""), "rollback"):
-        await swarm.RollbackService(control.GetRequest(ref=ref, version=version))
-        return json_response({"Warnings": None})
+        view = await swarm.RollbackService(control.GetRequest(ref=ref, version=version))
+        return json_response({"Warnings": [*view.access_changes, *await _confirm(request, view)] or None})
     parsed, auth = service_request(await body_of(request)), _auth(request)
     wanted = control.UpdateServiceRequest(
         ref=ref, spec=parsed.spec, as_given=parsed.as_given, version=version, registry_auth=auth
@@ -92,7 +95,39 @@ async def update_service(request: web.Request) -> web.Response:
     warnings = [*map(with_docker_commands, done.warnings), *parsed.warnings]
     if wants_previous_auth and auth is None:
         warnings.append("registryAuthFrom has no effect: the service keeps its current registry credentials")
+    warnings += [*await _kept_modes(request, done.service), *await _confirm(request, done.service)]
     return json_response({"Warnings": warnings or None})
+
+
+async def _confirm(request: web.Request, view: control.ServiceView) -> list[str]:
+    """Wait for the nodes to apply a change of access, and return warnings about those that do not."""
+    if not view.access_changes:
+        return []
+    wanted = control.ConfirmPolicyRequest(services=[view.service.meta.id])
+    try:
+        return describe_unconfirmed(await gateway_of(request).swarm.ConfirmPolicy(wanted))
+    except SwarmnetError as error:
+        return [describe_failed_confirmation(error)]
+
+
+async def _kept_modes(request: web.Request, view: control.ServiceView) -> list[str]:
+    """Warn that a stack's networks keep their policy: always while they learn, else if access changed.
+
+    `docker stack deploy` sends nothing about an existing network, so the mode in its file is unknown.
+    """
+    spec = view.service.spec
+    reported = {policy.Mode.LEARN, policy.Mode.ENFORCE} if view.access_changes else {policy.Mode.LEARN}
+    if (stack := spec.labels.get(STACK_LABEL)) and spec.networks:
+        with suppress(SwarmnetError):  # the service was updated anyway
+            found = await gateway_of(request).swarm.ListNetworks(control.ListRequest(names=spec.networks))
+            return [
+                f"network {each.name} keeps its policy ({mode}), which Docker's client cannot change: "
+                f"use `swarmnet network update --policy MODE {each.name}`"
+                for each in found.networks
+                if each.labels.get(STACK_LABEL) == stack
+                and (mode := policy.mode_of(each.options)) in reported
+            ]
+    return []
 
 
 @contextmanager

@@ -89,7 +89,7 @@ def _port_changes(
 
 
 def _number(port: types.PublishedPort) -> str:
-    return f"{port.published or port.target}/{'udp' if port.protocol == types.PROTOCOL_UDP else 'tcp'}"
+    return f"{port.published or port.target}/{'udp' if port.protocol == types.PORT_PROTOCOL_UDP else 'tcp'}"
 
 
 def _reach(port: types.PublishedPort) -> str:

@@ -8,6 +8,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
+from swarmnet.core.network.access_changes import describe_service_changes
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job, max_concurrent
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import name_entry, services_using
@@ -118,11 +119,14 @@ class ServiceHandlers(HandlerGroup):
         image = Lookup(before.image_digest)
         if request.resolve_image or spec.image != before.image:
             image = await self._resolver.look_up(self._store.state, request, before)
+        changes: list[str] = []
 
         def decide(transaction: Transaction) -> types.Service:
             service = transaction.edit(lookup.service(transaction, request.ref))
             if first := first_applied(self._store.state, call, service):  # a retry of an applied update
                 check_same_credentials(transaction, service.spec, request, first)
+                if service.HasField("previous_spec"):
+                    changes[:] = describe_service_changes(service.previous_spec, service.spec)
             else:
                 check_version(service, request.version, f"service {service.spec.name}")
                 _check_immutable_fields(service, spec)
@@ -137,15 +141,20 @@ class ServiceHandlers(HandlerGroup):
                 check_host_tasks(spec, service.spec)
                 if (spec.image, spec.health) != (service.spec.image, service.spec.health):
                     check_host_health_options(spec)  # an unchanged check may date from 0.1.0
+                changes[:] = describe_service_changes(service.spec, spec)
                 if _apply_spec(service, spec, seconds(self._store.now())):
                     transaction.put(service)
             return service
 
         service = await self._commit_change(decide, call)
         warnings = [*image.warnings(service.spec), *warnings_of(Transaction(self._store.state), service.spec)]
-        return control.UpdateServiceResponse(service=self._service_view(service), warnings=warnings)
+        view = self._service_view(service)
+        view.access_changes.extend(changes)
+        return control.UpdateServiceResponse(service=view, warnings=[*changes, *warnings])
 
     async def RollbackService(self, request: control.GetRequest, context: object) -> control.ServiceView:
+        changes: list[str] = []
+
         def decide(transaction: Transaction) -> types.Service:
             service = transaction.edit(lookup.service(transaction, request.ref))
             check_version(service, request.version, f"service {service.spec.name}")
@@ -164,10 +173,13 @@ class ServiceHandlers(HandlerGroup):
             prepare_rollback(transaction, service, now)
             updates.roll_back(service, now, "manually requested rollback")
             service.previous_spec.CopyFrom(left)
+            changes[:] = describe_service_changes(left, service.spec, rollback=True)
             transaction.put(service)
             return service
 
-        return self._service_view(await self._commit_change(decide))
+        view = self._service_view(await self._commit_change(decide))
+        view.access_changes.extend(changes)
+        return view
 
     async def RemoveService(self, request: control.GetRequest, context: object) -> control.RemoveResponse:
         def decide(transaction: Transaction) -> control.RemoveResponse:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from itertools import count
 from typing import Final
 
@@ -19,9 +19,15 @@ _QUESTIONS_PER_TURN: Final = 16
 
 
 class NodeQueries:
-    """Sends questions over the open `sessions`, which are keyed by node id. Late answers are dropped."""
+    """Sends questions over the open `sessions`, which are keyed by node id. Late answers are dropped.
 
-    def __init__(self, sessions: Mapping[str, WorkerSession]) -> None:
+    `flush` queues a node's current assignment, which must precede a question about it.
+    """
+
+    def __init__(
+        self, sessions: Mapping[str, WorkerSession], flush: Callable[[str], Awaitable[None]] | None = None
+    ) -> None:
+        self._flush = flush
         self._sessions = sessions
         self._ids = count(1)
         self._turns = Turns(_QUESTIONS_PER_TURN)
@@ -52,8 +58,10 @@ class NodeQueries:
         key = node_id, asked.id
         self._waiting[key] = asyncio.get_running_loop().create_future()
         try:
-            session.ask(asked)
             async with asyncio.timeout(NODE_QUERY_TIMEOUT_S):
+                if self._flush is not None and asked.HasField("applied"):
+                    await self._flush(node_id)
+                session.ask(asked)
                 return await self._waiting[key]
         except TimeoutError:
             return dispatcher.Answer(error=_TIMED_OUT)

@@ -81,12 +81,18 @@ class Pusher:
         self._next: dict[str, None] = {}
         """Nodes for the next round. Those in `_first` had a change of their own tasks."""
         self._worked_s = 0.0
+        self._awaited: dict[str, asyncio.Event] = {}
 
     def push_to(self, node_id: str) -> None:
         """Queue an assignment for a node that has opened a new session."""
         self._waiting[node_id] = None
         if self._changes is not None:
             self._changes.wake()
+
+    async def flush(self, node_id: str) -> None:
+        """Wait until the node's session has queued an assignment with all changes committed so far."""
+        self.push_to(node_id)
+        await self._awaited.setdefault(node_id, asyncio.Event()).wait()
 
     async def run(self) -> None:
         with self._store.subscribe(*KINDS) as self._changes:
@@ -150,6 +156,8 @@ class Pusher:
                 self._urgent.pop(node_id, None)
                 self._waiting.pop(node_id, None)
                 parts += self._push(node_id, assignments)
+                if (awaited := self._awaited.pop(node_id, None)) is not None:
+                    awaited.set()
                 if now() >= began + SLICE_S or parts >= _PUSHED_PARTS:
                     break
         self._worked_s += now() - began

@@ -91,7 +91,8 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._store = store
         self._monotonic = monotonic
         self._sessions: dict[str, WorkerSession] = {}
-        self.queries = NodeQueries(self._sessions)
+        self._pusher = Pusher(store, managers, self._sessions, self._forget)
+        self.queries = NodeQueries(self._sessions, self._pusher.flush)
         self.exec_sessions = ExecSessions(self.queries.ask, self._is_worker)
         self._subscriptions = ExitStack()
         """The subscriptions to node changes, open while this manager is the leader."""
@@ -101,7 +102,6 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._watch = Loop("liveness", store, dispatcher_liveness.KINDS, self._plan_nodes, monotonic)
         self.admission = Admission(store.state, monotonic, self._watch.wake)
         self._statuses = Statuses(store.state)
-        self._pusher = Pusher(store, managers, self._sessions, self._forget)
         self._refusal: SwarmnetError | None = None
         self._writer = Loop("task status", store, (types.Task, types.NetworkEndpoint), self._statuses.plan)
 

@@ -99,13 +99,14 @@ class WorkerSession:
             self._wake.clear()
             if self._closed:
                 break
+            due = len(self._questions)  # later ones must not overtake an assignment offered meanwhile
             if self._unsent and self._newest is not None:
                 self._unsent = False
                 newest = self._newest
                 for blob in self._unsent_blobs(newest.base):
                     yield blob
                 yield self._next_assignment(newest)
-            while self._questions:
+            for _ in range(due):
                 yield dispatcher.ManagerMessage(question=self._questions.popleft())
         if self._removed is not None:
             yield dispatcher.ManagerMessage(removed=self._removed)

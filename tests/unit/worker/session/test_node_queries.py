@@ -34,7 +34,7 @@ async def test_handler_error_becomes_the_answer(error: Exception, message: str) 
     async def fail(*_: object) -> Any:
         raise error
 
-    handlers = node_queries.QueryHandlers(*[fail] * 9)
+    handlers = node_queries.QueryHandlers(*[fail] * 10)
     kernel: Any = None
     question = dispatcher.Question(id=7, execution=dispatcher.ExecutionQuestion(task_id="t"))
     assert await node_queries.answer(question, kernel, handlers) == dispatcher.Answer(id=7, error=message)
@@ -48,7 +48,7 @@ async def test_stuck_query_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     kernel: Any = None
     question = dispatcher.Question(id=7, usage=UsageQuestion(task_ids=["t"]))
     async with asyncio.timeout(TIMEOUT_S):
-        answer = await node_queries.answer(question, kernel, node_queries.QueryHandlers(*[hang] * 9))
+        answer = await node_queries.answer(question, kernel, node_queries.QueryHandlers(*[hang] * 10))
     assert answer == dispatcher.Answer(id=7, error="this node could not answer within 0.01 s")
 
 

@@ -137,6 +137,8 @@ class NetworkStatus:
     keys: dispatcher.KeyReport
     error: str
     """The first errors of the reconciliation; empty if the node matches its assignment."""
+    failures: Mapping[str, str] = field(default_factory=dict)
+    """The error of each network and sandbox that may differ from its assignment, by id."""
 
 
 class SandboxRunner(Protocol):

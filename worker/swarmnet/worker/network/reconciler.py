@@ -380,7 +380,10 @@ class NetworkReconciler:
         self._epoch_pair_keys.add_to(keys)
         statuses = {each.id: self._sandbox_status(assignment, each, report, error) for each in sandboxes}
         self._namespaces.keep_only(statuses)
-        return NetworkStatus(statuses, keys, error or _summarize(assignment, report, self._retired.error))
+        failures = {id_: each.error for id_, each in report.networks.items() if each.error}
+        failures |= {id_: each.error or error for id_, each in statuses.items() if each.error or error}
+        summary = error or _summarize(assignment, report, self._retired.error)
+        return NetworkStatus(statuses, keys, summary, failures)
 
     def _sandbox_status(
         self, assignment: NetworkAssignment, sandbox: Sandbox, report: Report, pass_error: str

@@ -14,6 +14,7 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network import cluster_store as shared
 from swarmnet.cli.commands.network.configure import configure
+from swarmnet.cli.commands.network.confirmation import confirm_policy
 from swarmnet.cli.commands.network.document import attachments, document
 from swarmnet.cli.commands.network.flows import flows
 from swarmnet.cli.connection.session import Session
@@ -224,6 +225,8 @@ def update(
         with suppress(SwarmnetError):  # the network was updated anyway
             _warn_about_interfaces(session, updated)
     _warn_about_plain_policy(updated)
+    if policy or added or removed:
+        confirm_policy(session.manager, networks=[updated.meta.id])
 
 
 def _warn_about_interfaces(session: Session, network: types.Network) -> None:

@@ -11,6 +11,7 @@ import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.network.confirmation import confirm_policy
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.cli.commands.service.logs import logs
 from swarmnet.cli.commands.service.options import (
@@ -152,6 +153,8 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
     Example:
       swarmnet service update --image my-image:2 --update-order start-first web
     """
+    from swarmnet.core.network.access_changes import is_addition
+
     if given.pop("rollback"):
         if any(value not in (None, (), False) for value in given.values()):
             raise InvalidArgument(
@@ -161,9 +164,13 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
         return
     changed = session.manager.UpdateService(_update_request(session, name, given))
     echo(name)
-    _warn(changed.warnings)
+    view = changed.service
+    _warn(each for each in changed.warnings if not is_addition(each, view.service.spec.name))
     if not detach:
-        _converge(session, Convergence.of_update(changed.service.service), quiet=quiet)
+        # A repeated command changes nothing, but must not report success before the first has taken effect.
+        sets_policy = any(value for key, value in given.items() if key.startswith(("allow_", "egress_")))
+        confirm = sets_policy or bool(view.access_changes)
+        _converge(session, Convergence.of_update(view.service), quiet=quiet, confirm=confirm)
 
 
 def _update_request(
@@ -222,8 +229,10 @@ def _roll_back(session: Session, name: str, *, detach: bool, quiet: bool) -> Non
     request = control_pb2.GetRequest(ref=name)
     view = session.manager.RollbackService(request)
     echo(name)
+    _warn(view.access_changes)
     if not detach:
-        _converge(session, Convergence(view.service.meta.id, update=True, back=True), quiet=quiet)
+        convergence = Convergence(view.service.meta.id, update=True, back=True)
+        _converge(session, convergence, quiet=quiet, confirm=bool(view.access_changes))
 
 
 def _warn(warnings: Iterable[str]) -> None:
@@ -238,10 +247,14 @@ def _name_for(image: str) -> str:
     return f"{letters[:40] or 'service'}-{os.urandom(3).hex()}"
 
 
-def _converge(session: Session, convergence: Convergence, *, quiet: bool) -> None:
-    """Wait for the service to converge. After Ctrl-C the operation continues in the background."""
+def _converge(session: Session, convergence: Convergence, *, quiet: bool, confirm: bool = False) -> None:
+    """Wait for the service to converge and, with `confirm`, for the nodes to apply its policy.
+
+    After Ctrl-C the operation continues in the background.
+    """
     out, stable_s = None if quiet else sys.stdout, 0 if convergence.watched else STABLE_S
     try:
+        applied = not confirm or confirm_policy(session.manager, services=[convergence.service_id])
         follow(session.manager, convergence, out, stable_s)
     except KeyboardInterrupt:
         echo(
@@ -250,7 +263,7 @@ def _converge(session: Session, convergence: Convergence, *, quiet: bool) -> Non
             err=True,
         )
         raise
-    if not quiet:
+    if applied and not quiet:
         echo(f"verify: Service {convergence.service_id} converged")
 
 

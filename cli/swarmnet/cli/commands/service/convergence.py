@@ -40,6 +40,7 @@ class Convergence:
         self.watched, self._back = update, back
         """`watched` is true during a rolling update, in which the managers monitor new tasks themselves."""
         self._service = types.Service()
+        self._requested: types.ServiceSpec | None = None
         self._desired = 0
         self._tasks: dict[str, types.Task] = {}
         self._reason = ""
@@ -57,7 +58,9 @@ class Convergence:
 
         A change that replaces no tasks starts no rolling update, so an earlier update's result is ignored.
         """
-        return cls(service.meta.id, update=service.update_status.state in _IN_PROGRESS)
+        convergence = cls(service.meta.id, update=service.update_status.state in _IN_PROGRESS)
+        convergence._requested = service.spec
+        return convergence
 
     def load(self, manager: Manager) -> None:
         view = manager.GetService(control_pb2.GetRequest(ref=self.service_id))
@@ -111,19 +114,27 @@ class Convergence:
         if status.state in (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_PAUSED):
             what = "rollback" if status.state == types.UPDATE_STATE_ROLLBACK_PAUSED else "update"
             raise FailedPrecondition(
-                f"service {what} paused: {status.message}",
+                f"service {what} paused: {status.message}{self._undone()}",
                 hint=f"Run `swarmnet service ps {name}` to see why. Resume with `swarmnet service update "
                 f"{name}`, "
                 f"or revert with `swarmnet service rollback {name}`.",
             )
         if status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED and not self._back:
             raise FailedPrecondition(
-                f"service rolled back: {self._reason or status.message}",
+                f"service rolled back: {self._reason or status.message}{self._undone()}",
                 hint=f"Run `swarmnet service ps {name}` to see why.",
             )
         if status.state == types.UPDATE_STATE_ROLLBACK_STARTED:
             self._reason = status.message
         return status.state in _IN_PROGRESS
+
+    def _undone(self) -> str:
+        """Return the changes of access that an automatic rollback made, as the end of a message."""
+        from swarmnet.core.network.access_changes import describe_service_changes
+
+        spec = self._service.spec
+        changes = describe_service_changes(self._requested or spec, spec, rollback=True)
+        return "".join(f"; {each}" for each in changes)
 
     def lines(self, *, bars: bool) -> list[str]:
         if self._consistent:

@@ -69,11 +69,15 @@ def deploy(session: Session, *, files: tuple[str, ...], prune: bool, with_regist
         prune=prune,
         resolve_image=resolve_image == "always",
     )
-    deployed = Deployment(session.manager, Plan(name, stack_), options).run()
+    deployment = Deployment(session.manager, Plan(name, stack_), options)
+    deployed = deployment.run()
+    applied = deployment.confirm()
     if not detach:
         from swarmnet.cli.commands.stack.progress import wait_for_stack
 
         wait_for_stack(session.manager, name, deployed, quiet=quiet)
+        if applied and not quiet:
+            echo(f"verify: Stack {name} converged")
 
 
 @stack.command()

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.network.confirmation import confirm_policy
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo
@@ -22,6 +23,7 @@ from swarmnet.core.errors import InvalidArgument, NotAManager, NotFound, NotSupp
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.limits import NETWORK_REMOVAL_S, PIPELINE_CALL_BYTES
 from swarmnet.core.network import policy
+from swarmnet.core.network.access_changes import describe_network_changes
 from swarmnet.core.network.networks import check_request
 from swarmnet.core.orchestrator.mounts import check_options
 
@@ -61,6 +63,8 @@ class Deployment:
         self._warnings = list(plan.warnings())
         self._obsolete_warnings: Sequence[str] = ()
         self._blob_bytes = 0
+        self._changed_services: list[str] = []
+        self._changed_networks: list[str] = []
 
     def run(self) -> dict[str, Convergence]:
         """Check all changes, then make them. Return the progress of each service, by name."""
@@ -81,6 +85,10 @@ class Deployment:
         for step in last:
             self._apply(step)
         return progress
+
+    def confirm(self) -> bool:
+        """Wait for the nodes to apply the policy that `run` changed. Report whether all have."""
+        return confirm_policy(self._manager, services=self._changed_services, networks=self._changed_networks)
 
     def _check(self, steps: Sequence[_Step]) -> None:
         """Have the managers check the steps. Large secrets and configs go first, each in its own message."""
@@ -111,6 +119,10 @@ class Deployment:
         for warning in getattr(response, "warnings", ()):
             if warning not in self._obsolete_warnings:
                 echo(f"Warning: {warning}", err=True)
+        if step.kind == "update_network":
+            self._changed_networks.append(step.request.ref)
+        elif step.kind == "update_service" and response.service.access_changes:
+            self._changed_services.append(step.request.ref)
         return response
 
     def _prune(
@@ -143,6 +155,9 @@ class Deployment:
             rules = request.options.get(policy.RULES_OPTION, "")
             is_own = network.labels.get(STACK_LABEL) == self._plan.name
             if rules != network.options.get(policy.RULES_OPTION, "") and is_own:
+                self._warnings += describe_network_changes(
+                    network.name, policy.attached_rules(network), policy.from_label(rules, self._plan.name)
+                )
                 update = control.UpdateNetworkRequest(ref=network.name, allow_from=rules)
                 yield _Step("update_network", update, f"Updating network {network.name} (rules)")
 

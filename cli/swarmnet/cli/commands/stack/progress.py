@@ -32,8 +32,6 @@ def wait_for_stack(manager: Manager, stack: str, services: Mapping[str, Converge
         echo("Operation continuing in background.", err=True)
         raise
     progress.check(stack)
-    if not quiet:
-        echo(f"verify: Stack {stack} converged")
 
 
 @dataclass

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import policy
+from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.networks import ENCRYPTED
 from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.store.state import Transaction
@@ -27,10 +27,14 @@ def _rule_warnings(
             f"the rules of service {spec.name} restrict nothing until one of its networks has a policy: "
             "`swarmnet network update --policy enforce NETWORK`"
         )
+    if spec.allow_to and egress_policy.mode_of(spec) is policy.Mode.OFF:
+        yield f"the allow-to rules of service {spec.name} restrict nothing, because its egress policy is off"
     for source in sorted(
         {rule.source for rule in spec.allow_from} - {policy.ANY_SERVICE, policy.ATTACHED, spec.name}
     ):
-        if not any(services_using(transaction, "name", name_entry(source))):
+        if not policy.source_stack(source) and not any(
+            services_using(transaction, "name", name_entry(source))
+        ):
             yield f"a rule of service {spec.name} names service {source}, which does not exist yet"
 
 
