@@ -1,6 +1,6 @@
-"""Benchmark of network policy: its cost to traffic, to an endpoint change, and the delay of a rule change.
+"""Benchmark of network policy: its cost to traffic, the cost of a change, and the delay of a rule change.
 
-    python -m bench.policy [--rules 1000]
+    python -m bench.policy [--rules 1000] [--services 1000]
 
 Traffic crosses an unencrypted network between two hosts, where policy has the largest share of the cost. One
 thread sends and receives, and the networks with and without a policy take turns.
@@ -23,6 +23,7 @@ from typing import Final
 import grpc
 import structlog
 from bench.datapath_traffic import Flow, stream, take_turns
+from bench.policy_changes import measure_changes
 from bench.report import Report, Target, new_parser, parse, reporting
 from tests.e2e.labs import Swarm, address, run_dir, running, sandbox_namespace
 from tests.kernel.hosts import Lab
@@ -161,19 +162,22 @@ def measure_rule_change(report: Report, folder: Path, rules: int) -> None:
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--rules", type=int, default=1000)
-    parser.add_argument("--only", choices=("kernel", "cluster"))
-    options = parse(parser, rules=10)
+    parser.add_argument("--services", type=int, default=1000)
+    parser.add_argument("--only", choices=("kernel", "cluster", "changes"))
+    options = parse(parser, rules=10, services=10)
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
     )
     with reporting("policy", smoke=options.smoke) as report, tempfile.TemporaryDirectory() as folder:
-        if options.only != "cluster":
+        if options.only in (None, "kernel"):
             with closing(Lab(Path(folder))) as lab:
                 measure_traffic(report, lab, options.rules)
                 measure_endpoint_change(report, lab, options.rules)
-        if options.only != "kernel":
+        if options.only in (None, "cluster"):
             measure_rule_change(report, Path(folder, "logs"), options.rules)
+        if options.only in (None, "changes"):
+            measure_changes(report, Path(folder, "changes"), options.services)
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ FIGURES: Final = {
     "logs": 6,
     "loops": 4,
     "overlays": 6,
-    "policy": 4,
+    "policy": 10,
     "probes": 2,
     "raft": 17,
     "scale": 7,
