@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import AsyncIterator, Callable
 
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.keys.key_chain import Opener
+from swarmnet.core.network.assignment_deltas import Merger
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 
@@ -29,7 +28,7 @@ class ObedientWorker:
         self.latest = dispatcher.Assignment()
         self.received: list[dispatcher.Assignment] = []
         self.removed = ""
-        self._opener = Opener(secrets.token_bytes(32))
+        self._merger = Merger()
         self._obeys = obeys
         self._outgoing: asyncio.Queue[dispatcher.WorkerMessage | None] = asyncio.Queue()
         self._questions: asyncio.Queue[dispatcher.Question] = asyncio.Queue()
@@ -37,6 +36,7 @@ class ObedientWorker:
         self._service = service
         fields: dict[str, object] = {
             "hostname": name,
+            "deltas": True,
             "gossip_address": f"192.0.2.{index}:7946",
             "data_path_address": f"192.0.2.{index}",
             "capabilities": types.NodeCapabilities(esp=True, images=["host"]),
@@ -88,7 +88,7 @@ class ObedientWorker:
                 self._questions.put_nowait(message.question)
                 continue
             async with self._changed:
-                self._opener.fill_unchanged(message.assignment.networks)
+                self._merger.complete(message.assignment)
                 self.latest = message.assignment
                 self.received.append(message.assignment)
                 self._changed.notify_all()

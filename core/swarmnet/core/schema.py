@@ -14,6 +14,7 @@ from swarmnet.core.identity.clients import client_conflict_keys
 from swarmnet.core.network.addresses import TakenAddresses
 from swarmnet.core.network.index import EndpointIndex, endpoint_conflict_keys
 from swarmnet.core.network.numbering import Numbering
+from swarmnet.core.orchestrator.last_rules import LastRules
 from swarmnet.core.orchestrator.placement import Placement, node_conflict_keys
 from swarmnet.core.orchestrator.references import References, service_conflict_keys
 from swarmnet.core.orchestrator.task_endpoints import (
@@ -30,6 +31,7 @@ SCHEMA: Final = Schema(
         Numbering: {"network": Numbering.replace_network, "node": Numbering.replace_node},
         References: {"service": References.replace},
         Placement: {"task": Placement.replace, "endpoint": Placement.replace_attachment},
+        LastRules: {"service": LastRules.replace_service, "task": LastRules.replace_task},
         EndpointIndex: {
             "network": EndpointIndex.replace_network,
             "task": index_task,
@@ -51,7 +53,7 @@ SCHEMA: Final = Schema(
         "scope_secrets": client_conflict_keys,
     },
     audit=Audit,
-    saved={"addresses": TakenAddresses},
+    saved={"addresses": TakenAddresses, "last_rules": LastRules},
 )
 ENDPOINT_KINDS: Final = (types.Task, types.NetworkEndpoint)
 """The kinds of objects that have endpoints. A loop that follows the endpoint index subscribes to them."""

@@ -14,6 +14,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.generic_resources import variables
+from swarmnet.core.orchestrator.last_rules import update_rules
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.templates import (
     as_bytes,
@@ -30,7 +31,7 @@ from swarmnet.core.store.state import State
 class AssignedTasks:
     """A cache of encoded tasks, so that one new task does not re-encode all tasks of its node.
 
-    The caller drops a task when the task, its service's name or its node changes.
+    The caller drops a task when the task, its service's `task_rules` or its node changes.
     """
 
     def __init__(self, state: State) -> None:
@@ -56,12 +57,12 @@ class AssignedTasks:
             _fill(alone.tasks.add(), self._state, task)
             self._made.setdefault(node_id, {})[task_id] = alone.SerializeToString()
 
-    def encoded(self, node_id: str) -> bytes:
-        """Return an encoded Assignment with all tasks of the node, ordered by id."""
+    def encoded(self, node_id: str) -> dict[str, bytes]:
+        """Return an encoded Assignment for each task of the node, keyed and ordered by id."""
         for task_id in self.missing(node_id):
             self.make(node_id, task_id)
         ids = sorted(self._state.get_index(Placement).tasks_on(node_id))
-        return b"".join([self._made[node_id][each] for each in ids])
+        return {each: self._made[node_id][each] for each in ids}
 
     def are_alike(self, one: types.Task, other: types.Task) -> bool:
         """Report whether two versions of a task are identical in the form that is sent to the worker."""
@@ -78,6 +79,7 @@ def _fill(assigned: dispatcher.AssignedTask, state: State, task: types.Task) -> 
     sent = assigned.task
     sent.CopyFrom(task)
     fill_task(state, sent)
+    update_rules(state, sent)
     sent.state = types.TASK_STATE_ASSIGNED
     for reported in ("message", "exit_code", "container_id", "state_at", "started_at", "kept"):
         sent.ClearField(reported)

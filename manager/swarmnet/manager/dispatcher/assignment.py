@@ -21,8 +21,8 @@ from swarmnet.core.network.entitlement import entitled, holders, may_hold_networ
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.orchestrator import contents
+from swarmnet.core.orchestrator.last_rules import task_rules
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
-from swarmnet.core.orchestrator.references import References
 from swarmnet.core.orchestrator.task_table import as_task_change
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Event, Object, State
@@ -30,6 +30,7 @@ from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.roots import trusted_roots
 from swarmnet.manager.cluster.roles import is_being_promoted
 from swarmnet.manager.dispatcher.assigned_tasks import AssignedTasks, filled_blobs
+from swarmnet.manager.dispatcher.network_view import NetworkView, Peer
 from swarmnet.manager.dispatcher.service_names import ServiceNames
 from swarmnet.manager.dispatcher.workers import Workers
 from swarmnet.manager.network.endpoint_keys import Vouchers
@@ -61,7 +62,9 @@ class NodeAssignment:
 
     keys: SecretBytes
     base: dispatcher.Assignment
-    networks: Mapping[str, dispatcher.AssignedNetwork] = field(default_factory=dict)
+    networks: Mapping[str, NetworkView] = field(default_factory=dict)
+    tasks: Mapping[str, bytes] = field(default_factory=dict, compare=False, repr=False)
+    """The tasks of `base` by id, each as an encoded Assignment."""
 
 
 class _Common(NamedTuple):
@@ -80,7 +83,7 @@ class _Cached(NamedTuple):
 
     scopes: tuple[str, ...]
     """Ids of the scopes whose keys the node holds."""
-    networks: Mapping[str, dispatcher.AssignedNetwork]
+    networks: Mapping[str, NetworkView]
 
 
 class Assignments:
@@ -89,17 +92,17 @@ class Assignments:
     def __init__(self, state: State, managers: Sequence[dispatcher.ManagerAddress]) -> None:
         self._state = state
         self.managers = managers
-        self._networks: dict[str, dispatcher.AssignedNetwork | None] = {}
-        self._marks: dict[str, dict[str, set[str]]] = {}
-        """The service marks in the cached networks that have a policy, by network and node."""
+        self._networks: dict[str, NetworkView | None] = {}
+        self._marks: dict[str, dict[str, frozenset[str]]] = {}
+        """The service marks on the networks that have a policy, by network and node."""
         self._keys: dict[str, SecretBytes] = {}
         self._cached: dict[str, _Cached] = {}
-        self._bases: dict[str, dispatcher.Assignment] = {}
+        self._bases: dict[str, tuple[dispatcher.Assignment, dict[str, bytes]]] = {}
         """Both are keyed by node id. A rotation invalidates neither, and a change of a network no base."""
         self._unprepared: dict[str, list[Callable[[], object]]] = {}
         """The steps that `prepare` has left, by node."""
         self._tasks = AssignedTasks(state)
-        self._names = ServiceNames(state.get_index(References))
+        self._names = ServiceNames(state)
         self._workers = Workers(state.all(types.Node))
         self._endpoints_version = state.get_index(EndpointIndex).version
         self._seeds: dict[str, list[dispatcher.GossipPeer]] = {}
@@ -149,10 +152,11 @@ class Assignments:
         for network_id in network_ids:
             sent = self._marks.get(network_id, {}).get(changed.node_id)
             if sent is not None and sent != self._marks_of(network_id, changed.node_id):
+                del self._marks[network_id][changed.node_id]
                 yield from self._invalidate_network(network_id)
 
-    def _marks_of(self, network_id: str, node_id: str) -> set[str]:
-        return set(map(service_mark, self._state.get_index(EndpointIndex).ids_on(network_id, node_id)))
+    def _marks_of(self, network_id: str, node_id: str) -> frozenset[str]:
+        return frozenset(map(service_mark, self._state.get_index(EndpointIndex).ids_on(network_id, node_id)))
 
     def _note_key(self, event: Event) -> frozenset[str]:
         """Handle a key scope's change. Return the nodes entitled to its keys, if the keys changed."""
@@ -168,11 +172,12 @@ class Assignments:
             view = as_task_change(event)
             return {changed.node_id, *(self._note(view) if view.kind is types.Task else ())}
         if event.kind is types.Network:
+            if event.new is None:
+                self._marks.pop(changed.meta.id, None)
+                self._names.forget(changed.meta.id)
             return self._invalidate_network(changed.meta.id)
         if event.kind is types.Service:
-            return self._note_service(
-                cast("types.Service | None", event.old), cast("types.Service | None", event.new)
-            )
+            return self._note_service(event)
         if event.kind is types.Task:
             return self._note_task(cast("types.Task | None", event.old), cast("types.Task | None", event.new))
         return self._note_node(changed.meta.id, cast("types.Node | None", event.new))
@@ -188,7 +193,6 @@ class Assignments:
     def _invalidate_network(self, network_id: str) -> set[str]:
         """Invalidate the cached network, and return the ids of the nodes on it."""
         self._networks.pop(network_id, None)
-        self._marks.pop(network_id, None)
         return set(self._state.get_index(EndpointIndex).nodes_on(network_id))
 
     def _invalidate_bases(self, node_ids: Iterable[str]) -> None:
@@ -216,15 +220,18 @@ class Assignments:
                 node_ids |= self._invalidate_network(network_id)
         return node_ids
 
-    def _note_service(self, old: types.Service | None, new: types.Service | None) -> Collection[str]:
-        """Handle a service's change. Return the nodes on networks where its names, IPs or ports changed."""
+    def _note_service(self, event: Event) -> Collection[str]:
+        """Handle a service's change. Return the nodes whose networks or tasks carry what changed."""
+        old, new = cast("types.Service | None", event.old), cast("types.Service | None", event.new)
+        service_id = _changed(event).meta.id
         node_ids: set[str] = set()
-        for network_id in self._names.replace(old, new):
-            node_ids |= self._invalidate_network(network_id)
-        if node_ids and old is not None:  # assigned tasks carry the service's name
-            tasks = self._state.get_index(Placement).tasks_of(old.meta.id).values()
+        if old is None or new is None or task_rules(old.spec) != task_rules(new.spec):
+            tasks = list(filter(is_on_node, self._state.get_index(Placement).tasks_of(service_id).values()))
+            node_ids = {each.node_id for each in tasks}
             self._tasks.forget(tasks)
-            self._invalidate_bases(each.node_id for each in tasks)
+            self._invalidate_bases(node_ids)
+        for network_id in self._names.replace(service_id, old, new):
+            node_ids |= self._invalidate_network(network_id)
         return node_ids
 
     def _note_task(self, old: types.Task | None, new: types.Task | None) -> Collection[str]:
@@ -272,12 +279,14 @@ class Assignments:
             networks = ((scope, self._network(scope)) for scope in scopes)
             existing = {network_id: each for network_id, each in networks if each is not None}
             cached = self._cached[node.meta.id] = _Cached(scopes, existing)
-        if (base := self._bases.get(node.meta.id)) is None:
-            base = self._bases[node.meta.id] = self._base(node)
+        if node.meta.id not in self._bases:
+            tasks = {} if is_lost(node) else self._tasks.encoded(node.meta.id)
+            self._bases[node.meta.id] = self._base(node, tasks.values()), tasks
+        base, tasks = self._bases[node.meta.id]
         keys = SecretBytes(b"".join(self._keys_of(scope).reveal() for scope in cached.scopes))
-        return NodeAssignment(keys, base, cached.networks)
+        return NodeAssignment(keys, base, cached.networks, tasks)
 
-    def _base(self, node: types.Node) -> dispatcher.Assignment:
+    def _base(self, node: types.Node, encoded_tasks: Iterable[bytes]) -> dispatcher.Assignment:
         node_id = node.meta.id
         tasks = self._state.get_index(Placement).tasks_on(node_id)
         base = dispatcher.Assignment(
@@ -296,7 +305,7 @@ class Assignments:
             data_path_port=self._common.data_path_port,
         )
         if not is_lost(node):
-            base.MergeFromString(self._tasks.encoded(node_id))
+            base.MergeFromString(b"".join(encoded_tasks))
             base.blobs.extend(self._blobs(tasks[each] for each in sorted(tasks)))
         return base
 
@@ -331,22 +340,25 @@ class Assignments:
             ]
         return seeds
 
-    def _network(self, network_id: str) -> dispatcher.AssignedNetwork | None:
+    def _network(self, network_id: str) -> NetworkView | None:
         """Return the network's assignment entry, with all nodes that hold its keys as peers; None if gone."""
         if network_id not in self._networks:
             self._networks[network_id] = self._with_all_holders(network_id)
         return self._networks[network_id]
 
-    def _with_all_holders(self, network_id: str) -> dispatcher.AssignedNetwork | None:
+    def _with_all_holders(self, network_id: str) -> NetworkView | None:
         if (network := self._state.get(types.Network, network_id)) is None:
             return None
-        peers = list(map(_peer, sorted(holders(self._state, network_id), key=lambda node: node.index)))
+        nodes = {e.meta.id: e for e in sorted(holders(self._state, network_id), key=lambda node: node.index)}
+        known, marks = self._marks.pop(network_id, {}), {}
         if policy.mode_of(network.options) is not policy.Mode.OFF:
-            marks = self._marks[network_id] = {}
-            for peer in peers:
-                marks[peer.node_id] = self._marks_of(network_id, peer.node_id)
-                peer.service_marks.extend(sorted(marks[peer.node_id]))
-        return dispatcher.AssignedNetwork(network=network, peers=peers, services=self._names.on(network_id))
+            marks = {id_: known.get(id_) or self._marks_of(network_id, id_) for id_ in nodes}
+            self._marks[network_id] = marks
+        peers = {
+            id_: Peer(_peer(node).SerializeToString(), marks.get(id_, frozenset()))
+            for id_, node in nodes.items()
+        }
+        return NetworkView(network, peers, self._names.on(network_id), self._names.leaving(network_id, marks))
 
     def _keys_of(self, scope_id: str) -> SecretBytes:
         """Return a key scope's keys as an encoded Keys message. Such messages can be concatenated."""

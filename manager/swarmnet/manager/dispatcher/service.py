@@ -163,7 +163,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
                 check_hello(hello)
                 check_admission(Transaction(self._store.state), node_id, hello)
                 check_confirmed(self._store.state.get(types.Node, node_id))
-                session = WorkerSession(node_id, hello.key_offer)
+                session = WorkerSession(node_id, hello.key_offer, deltas=hello.deltas)
                 await admitted.enter_async_context(self.admission.admit(session, hello))
                 self.acks.forget(node_id)
                 registered = await self._register(node_id, hello, put_back=session.put_back > 0)

@@ -6,7 +6,8 @@ import asyncio
 import secrets
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterator
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final, TypeVar
 
@@ -14,7 +15,9 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.core.network.keys.key_chain import KeyOffer
+from swarmnet.core.secret import SecretBytes
 from swarmnet.manager.dispatcher.assignment import NodeAssignment
+from swarmnet.manager.dispatcher.network_view import changed_ids
 
 ErrorT = TypeVar("ErrorT", bound=Exception)
 _UNSENT_QUESTIONS: Final = 256
@@ -42,11 +45,12 @@ class WorkerSession:
     """The outgoing messages of one worker's session.
 
     Assignments are complete, so only the newest is queued, however slow the worker is. `key_offer` is the
-    worker's public key for this session; an invalid one raises InvalidArgument.
+    worker's public key for this session; an invalid one raises InvalidArgument. `deltas` is as in Hello.
     """
 
-    def __init__(self, node_id: str, key_offer: bytes = b"") -> None:
+    def __init__(self, node_id: str, key_offer: bytes = b"", *, deltas: bool = False) -> None:
         self.node_id = node_id
+        self._deltas = deltas
         self.put_back = 0
         """The value of Assignment.put_back."""
         self._offer = KeyOffer(secrets.token_bytes(32))
@@ -57,8 +61,7 @@ class WorkerSession:
                 f"the worker's session public key ({len(key_offer)} bytes) is invalid: {error}"
             ) from None
         self._newest: NodeAssignment | None = None
-        self._sent_networks: Mapping[str, dispatcher.AssignedNetwork] = {}
-        """The networks of the assignment that was sent last, by id."""
+        self._sent: NodeAssignment | None = None
         self._sent_blobs: set[str] = set()
         """Ids of the blobs that were sent to the worker."""
         self._questions: deque[dispatcher.Question] = deque(maxlen=_UNSENT_QUESTIONS)
@@ -134,10 +137,9 @@ class WorkerSession:
 
     def _next_assignment(self, newest: NodeAssignment) -> dispatcher.ManagerMessage:
         self._sequence += 1
-        message = message_of(
-            newest, self._sent_networks, self._chain.seal if self._chain is not None else None
-        )
-        self._sent_networks = newest.networks
+        seal = self._chain.seal if self._chain is not None else None
+        message = message_of(newest, self._sent, seal, deltas=self._deltas)
+        self._sent = replace(newest, keys=SecretBytes(b""))
         message.assignment.sequence = self._sequence
         message.assignment.put_back = self.put_back
         if self._chain is not None:
@@ -149,22 +151,25 @@ class WorkerSession:
 
 def message_of(
     newest: NodeAssignment,
-    known: Mapping[str, dispatcher.AssignedNetwork] | None = None,
+    known: NodeAssignment | None = None,
     seal: Callable[[bytes], bytes] | None = None,
+    *,
+    deltas: bool = False,
 ) -> dispatcher.ManagerMessage:
     """Build a worker's assignment message. Networks equal to those in `known` are only marked unchanged.
 
-    `seal` encrypts the keys; without it they are in plaintext.
+    With `deltas`, unchanged tasks, services and peers are omitted too. `seal` encrypts the keys; without it
+    they are in plaintext.
     """
-    message, before, unchanged = dispatcher.ManagerMessage(), known or {}, []
+    message, before, unchanged = dispatcher.ManagerMessage(), known.networks if known else {}, []
     assignment = message.assignment
-    assignment.CopyFrom(newest.base)
+    assignment.CopyFrom(_base_delta(known, newest) if known and deltas else newest.base)
     for network_id, network in newest.networks.items():
         if (sent := before.get(network_id)) is network or sent == network:
             unchanged.append(_unchanged(network_id))
         else:
             assigned = assignment.networks.add()
-            assigned.CopyFrom(network)
+            assigned.MergeFromString(network.encoded(sent) if deltas else network.without_leaving.encoded())
             _remove_peer(assigned, newest.base.node_index)
     assignment.MergeFromString(b"".join(unchanged))
     if seal is None:
@@ -172,6 +177,19 @@ def message_of(
     else:
         assignment.sealed_keys = seal(newest.keys.reveal())
     return message
+
+
+def _base_delta(old: NodeAssignment, new: NodeAssignment) -> dispatcher.Assignment:
+    """Return the new base with only the tasks that differ from the old one's."""
+    fields = {f.name: value for f, value in new.base.ListFields() if f.name not in ("tasks", "ended_tasks")}
+    delta = dispatcher.Assignment(**fields, delta=True)
+    if new.base is not old.base:
+        delta.MergeFromString(b"".join([new.tasks[id_] for id_ in changed_ids(old.tasks, new.tasks)]))
+        delta.removed_tasks.extend(old.tasks.keys() - new.tasks.keys())
+        ended = set(old.base.ended_tasks)
+        delta.ended_tasks.extend([each for each in new.base.ended_tasks if each not in ended])
+        delta.removed_ended_tasks.extend(ended.difference(new.base.ended_tasks))
+    return delta
 
 
 @lru_cache(maxsize=10_000)

@@ -202,7 +202,7 @@ def test_new_service_rebuilds_only_its_network() -> None:
     local.put(state, local.service("db", networks=["net-n1"]))
     assert assignments.note([Event(types.Service, None, state.get(types.Service, "svc-db"))]) == {"node-w2"}
     after = assignments.of(node)
-    assert "db" in [each.name for each in after.networks["net-n1"].services]
+    assert "svc-db" in after.networks["net-n1"].services
     assert after.base is before.base
 
 

@@ -16,6 +16,7 @@ from swarmnet.core.network.keys.key_chain import Opener
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.manager.dispatcher.assignment import Assignments, NodeAssignment
+from swarmnet.manager.dispatcher.network_view import NetworkView, Peer
 from swarmnet.manager.dispatcher.session import WorkerSession
 from swarmnet.manager.orchestrator import allocator, scheduler
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator
@@ -65,17 +66,21 @@ async def test_network_is_sent_again_only_after_a_change() -> None:
     known = ""
     for name, is_sent in (("a", True), ("a", False), ("b", True), ("b", False)):
         network = types.Network(meta=types.Meta(id="n"), name=name)
-        peers = [dispatcher.NetworkPeer(node_index=index) for index in (1, 2, 3)]
+        peers = {
+            f"w{n}": Peer(dispatcher.NetworkPeer(node_id=f"w{n}", node_index=n).SerializeToString())
+            for n in (1, 2, 3)
+        }
         own = dispatcher.Assignment(node_index=2, node_id=known)  # something else that changes each time
-        networks = {"n": dispatcher.AssignedNetwork(network=network, peers=peers)}
+        networks = {"n": NetworkView(network, peers)}
         session.offer(NodeAssignment(NO_KEYS, own, networks))
         known += "x"
         assignment = (await anext(messages)).assignment
         assert bool(assignment.networks[0].network.name) == is_sent
         (assigned,) = opener.opened(assignment).networks
         assert (assigned.network.name, [each.node_index for each in assigned.peers]) == (name, [1, 3])
-    with pytest.raises(Internal, match="was never sent"):
-        Opener(bytes(32)).fill_unchanged([dispatcher.AssignedNetwork(network=network, unchanged=True)])
+    for partial in ({"unchanged": True}, {"delta": True}):
+        with pytest.raises(Internal, match="was never sent"):
+            Opener(bytes(32)).opened(dispatcher.Assignment(networks=[{"network": network, **partial}]))
 
 
 async def test_worker_without_a_key_offer_gets_no_blobs() -> None:

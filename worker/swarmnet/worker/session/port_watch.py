@@ -15,6 +15,7 @@ import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.assignment_deltas import services_of
 from swarmnet.worker.network.interface import SandboxRunner
 from swarmnet.worker.network.netlink.listeners import Listener, listeners
 
@@ -102,7 +103,7 @@ def published_ports(assignment: dispatcher.Assignment) -> dict[str, tuple[types.
         service.id: service.ports
         for assigned in assignment.networks
         if assigned.network.ingress
-        for service in assigned.services
+        for service in services_of(assigned)
     }
     published = {}
     for task in (each.task for each in assignment.tasks):

@@ -237,7 +237,7 @@ class Session:
             opener, stream = Opener(secrets.token_bytes(32)), Outgoing(self._state, self._answer)
             hello = self._hello()
             hello.key_offer, hello.proof = opener.public, self._sign(proof_message(opener.public))
-            hello.capabilities.cluster_version = CURRENT
+            hello.capabilities.cluster_version, hello.deltas = CURRENT, True
             hello.life, hello.spoken = self._life, self._state.spoken
             call = preserve_status(
                 dispatcher_pb2_grpc.DispatcherStub(channel).Session(stream.messages(hello))

@@ -13,7 +13,6 @@ TLS has already authenticated both sides.
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Final, TypeVar
 
 from cryptography.exceptions import InvalidTag
@@ -24,6 +23,7 @@ from google.protobuf.message import DecodeError
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.errors import Internal
 from swarmnet.core.hkdf import hkdf
+from swarmnet.core.network.assignment_deltas import Merger
 from swarmnet.core.secret import SecretBytes
 
 MessageT = TypeVar("MessageT", dispatcher.Keys, dispatcher.AssignedBlob)
@@ -91,7 +91,7 @@ class Opener:
         self._offer: KeyOffer | None = offer
         self._chain: KeyChain | None = None
         self._blobs: dict[str, bytes] = {}
-        self._networks: dict[str, dispatcher.AssignedNetwork] = {}
+        self._merger = Merger()
 
     def take(self, sealed: dispatcher.SealedBlob) -> None:
         """Decrypt a secret or config and keep it for later assignments. Raise Internal if that fails."""
@@ -100,12 +100,12 @@ class Opener:
         self._blobs[blob.id] = blob.data
 
     def opened(self, assignment: dispatcher.Assignment) -> dispatcher.Assignment:
-        """Fill in the assignment's decrypted keys, secrets, configs and unchanged networks, and return it.
+        """Fill in the assignment's decrypted keys, secrets, configs and unchanged parts, and return it.
 
         Raise Internal if that fails; the dispatcher session is then unusable.
         """
         self._accept_offer(assignment.key_offer)
-        self.fill_unchanged(assignment.networks)
+        self._merger.complete(assignment)
         if assignment.sealed_keys:
             what = f"keys of assignment {assignment.sequence}"
             assignment.keys.extend(self._open(assignment.sealed_keys, dispatcher.Keys, what).scopes)
@@ -113,17 +113,6 @@ class Opener:
         for blob in assignment.blobs:
             blob.data = self._blobs.get(blob.id, b"")
         return assignment
-
-    def fill_unchanged(self, networks: Collection[dispatcher.AssignedNetwork]) -> None:
-        """Replace each network marked `unchanged` with its content from the previous assignment."""
-        for assigned in networks:
-            if assigned.unchanged:
-                if (known := self._networks.get(assigned.network.meta.id)) is None:
-                    raise Internal(
-                        f"network {assigned.network.meta.id} is marked as unchanged, but was never sent"
-                    )
-                assigned.CopyFrom(known)
-        self._networks = {each.network.meta.id: each for each in networks}
 
     def _accept_offer(self, offer: bytes) -> None:
         if self._offer is not None and offer:
