@@ -17,6 +17,7 @@ from tests.unit.stand_in_manager import WORKER
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.datapath.balancing import MeshPort
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.dns_names import View
@@ -279,6 +280,34 @@ async def test_a_task_gets_its_network_first_and_then_starts(bench: Bench) -> No
     assert (spec.name, spec.namespace) == ("web.1", Path("/run/netns", TASK))
     assert statuses[TASK].state == types.TASK_STATE_RUNNING
     assert {each.scope: each.sending for each in report.scopes} == {"gossip": 1, NET: 1}
+
+
+async def test_confirmation_waits_for_the_newest_assignment(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    apply, began = bench.kernel.apply, asyncio.Event()
+
+    async def slowly(desired: Desired) -> Report:
+        began.set()
+        for _ in range(5):
+            await asyncio.sleep(0)
+        return await apply(desired)
+
+    monkeypatch.setattr(bench.kernel, "apply", slowly)
+    bench.agent.assign(assigned())
+    await began.wait()
+    bench.agent.assign(assigned(task(NET)))
+    await bench.agent.confirm(dispatcher.AppliedQuestion(network_ids=[NET]))
+    assert [each.id for each in bench.kernel.desired[-1].networks] == [NET]
+
+
+@pytest.mark.parametrize(("kind", "id_"), [("network_ids", NET), ("service_ids", TASK)])
+async def test_confirmation_fails_only_for_what_the_kernel_refused(bench: Bench, kind: str, id_: str) -> None:
+    await bench.after(assigned(task(NET)))
+    bench.kernel.failures[id_] = "no memory"
+    await bench.agent.confirm(dispatcher.AppliedQuestion(**{kind: ["other"]}))
+    with pytest.raises(FailedPrecondition, match="no memory"):
+        await bench.agent.confirm(dispatcher.AppliedQuestion(**{kind: [id_]}))
 
 
 def record_calls(monkeypatch: pytest.MonkeyPatch, calls: list[str], target: object, *methods: str) -> None:

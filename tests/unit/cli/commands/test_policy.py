@@ -105,7 +105,7 @@ def test_changes_are_audited_and_replace_no_task(run, swarm):
     assert "later, which does not exist yet" in warnings
     assert "restrict nothing" in warnings
     run("network update --policy learn front")
-    assert run("service update -d --allow-from-rm later db").err == ""
+    assert run("service update -d --allow-from-rm later db").err.endswith("rule later:81\n")
     assert run("policy ls").out.split()[5:] == ["front", "learn", "web", "db", "80/tcp"]
     assert swarm.state.get(types.Service, "svc-db").spec_version == version
     audited = [dict(each.attributes) for each in swarm.state.all(types.Event)]

@@ -222,7 +222,9 @@ def test_policy_is_enforced_after_the_rules_and_lifted_before(host: Host, swarm:
     path.write_text(FILE.replace("  db:", rules).replace("{encrypted", "{policy: enforce, encrypted"))
     enforced = deploy(host)
     assert enforced.out.endswith("Updating network shop_back (policy: enforce)\n")
-    assert ["shop_typo" in each for each in enforced.err.splitlines()] == [True]
+    gained, missing = enforced.err.splitlines()
+    assert "gains the allow-from rules" in gained
+    assert "shop_typo, which does not exist" in missing
     path.write_text(FILE)
     assert "keeps its policy (enforce)" in deploy(host).err
     path.write_text(FILE.replace("{encrypted", "{policy: off, encrypted"))

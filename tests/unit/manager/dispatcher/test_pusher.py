@@ -11,11 +11,13 @@ from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import assigned
 
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.dispatcher import pusher as dispatcher_pusher
 from swarmnet.manager.dispatcher.assignment import Assignments, NodeAssignment
+from swarmnet.manager.dispatcher.node_queries import NodeQueries
 from swarmnet.manager.dispatcher.pusher import Pusher
 from swarmnet.manager.dispatcher.session import WorkerSession
 from swarmnet.manager.store import Store
@@ -68,6 +70,21 @@ def _remove_the_last(transaction: Transaction) -> None:
     last = transaction.get(types.Task, f"t-{NODES[-1]}")
     assert last is not None
     transaction.remove(last)
+
+
+async def test_question_about_a_change_follows_its_assignment() -> None:
+    store, sessions = Bench().store, {NODES[-1]: WorkerSession(NODES[-1])}
+    pusher, messages = Pusher(store, lambda: (), sessions, lambda _: None), sessions[NODES[-1]].messages()
+    question = dispatcher.Question(applied=dispatcher.AppliedQuestion())
+    async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
+        running = group.create_task(pusher.run())
+        assert (await anext(messages)).assignment.tasks
+        await store.transact(_remove_the_last)
+        asking = group.create_task(NodeQueries(sessions, pusher.flush).ask(sessions, question))
+        kinds = [(await anext(messages)).WhichOneof("message") for _ in range(2)]
+        running.cancel()
+        asking.cancel()
+    assert kinds == ["assignment", "question"]
 
 
 async def test_new_task_overtakes_a_round_of_peer_updates(
