@@ -161,5 +161,10 @@ def _task(
 
 def _port(port: types.PublishedPort) -> HostPort:
     return HostPort(
-        _PROTOCOLS[port.protocol], port.published, port.target, port.host_ip, port.keep_client_address
+        _PROTOCOLS[port.protocol],
+        port.published,
+        port.target,
+        port.host_ip,
+        port.keep_client_address,
+        tuple(port.allow_from),
     )

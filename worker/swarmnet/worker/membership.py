@@ -370,6 +370,7 @@ class Membership:
             policy=await self._datapath.policy_counters(),
             dns_limits=dict(self._runtime.resolvers.limit_hits),
             quota_drops=dict(self._runtime.quotas.totals),
+            port_denials=self._runtime.quotas.port_denials,
         )
 
     async def _health(self) -> health.NodeHealth:

@@ -40,6 +40,7 @@ class MemberReading:
     """The packet counters of each network that has a policy, by network ID."""
     dns_limits: Mapping[str, int] = field(default_factory=dict)
     quota_drops: Mapping[str, int] = field(default_factory=dict)
+    port_denials: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +102,8 @@ def _member_metrics(member: MemberReading) -> Iterator[Metric]:
     drops = {(name,): count for name, count in member.quota_drops.items()}
     help_ = "Packets of tasks that a quota dropped."
     yield labelled(CounterMetricFamily, "swarmnet_quota_dropped_packets", help_, ("quota",), drops)
+    help_ = "Packets dropped because their client is not among a published port's sources."
+    yield CounterMetricFamily("swarmnet_port_denied_packets", help_, member.port_denials)
     yield from _tunnel_metrics(member.tunnels)
     yield from _policy_metrics(member.policy)
 

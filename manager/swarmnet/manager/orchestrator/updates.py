@@ -93,6 +93,8 @@ def task_template(spec: types.ServiceSpec) -> types.ServiceSpec:
         out.ClearField(name)
     if ports:
         out.endpoint.ports.extend(ports)
+        for port in out.endpoint.ports:
+            port.ClearField("allow_from")  # workers get the service's current sources
     return out
 
 

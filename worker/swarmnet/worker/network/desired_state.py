@@ -85,4 +85,7 @@ def _ports_to_mesh(assignment: NetworkAssignment) -> Iterator[HostPort]:
     """Yield the host's ports that lead to the mesh sandbox, which receives each under the same number."""
     for assigned in assignment.networks.values():
         for group in assigned.groups if assigned.network.ingress else ():
-            yield from (HostPort(e.protocol, e.number, e.number, e.host_ip) for e in group.ports)
+            yield from (
+                HostPort(e.protocol, e.number, e.number, e.host_ip, allow_from=e.allow_from)
+                for e in group.ports
+            )

@@ -59,8 +59,8 @@ def port_rules(
 ) -> RuleSet:
     """Return the rules that publish `forwards`, for the egress `subnets`.
 
-    `before` lists the ports that may already be published, by untagged rules of release 0.1.0. `relayed` lists
-    those for which the worker accepts IPv6 clients itself.
+    `before` lists the ports that may already be published, by untagged rules of release 0.1.0. `relayed`
+    lists those for which the worker accepts IPv6 clients itself.
     """
     # Connections from the host and from its sandboxes are masqueraded so that replies return to the host.
     nat = Chain("postrouting", "nat", SRCNAT)

@@ -1,4 +1,4 @@
-"""Counting and reporting of the packets that quotas drop (core/network/firewall/quotas.py)."""
+"""Counting and reporting of the packets that quotas and the sources of published ports drop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from swarmnet.api.v1.types_pb2 import CONDITION_KIND_QUOTA, NodeCondition
-from swarmnet.core.network.firewall.iptables import BLOCKED_LIST
+from swarmnet.core.network.firewall.iptables import BLOCKED_LIST, COUNTED
+from swarmnet.core.network.firewall.published_ports import RULE_SET
 from swarmnet.core.network.firewall.quotas import CONNTRACK, FRAGMENTS, NAT_PORTS, NEIGHBOURS, QUOTAS, Quota
 from swarmnet.worker.network.firewall import tables, xtables
 from swarmnet.worker.network.netlink.netlink import AF_INET, AF_INET6, NETLINK_NETFILTER, Netlink
@@ -20,6 +21,9 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 _PERIOD_S: Final = 5
 HOLD_S: Final = 300
 """A condition outlasts the last drop by this long, because each change is a write to the managers' store."""
+PORT_SOURCES: Final = "port-sources"
+"""The name under which packets of unlisted clients are counted. They are no fault, so raise no condition."""
+_DENIED: Final = (RULE_SET + COUNTED).encode()
 Counts = dict[tuple[str, str], int]
 """The kernel's counters by quota and sandbox ("" for the host). Reinstalling a rule resets its counter."""
 
@@ -34,15 +38,20 @@ class QuotaCounters:
 
     def read(self, sandboxes: Mapping[str, object]) -> Counts:
         """Read the counters of the host and of `sandboxes`, whose values change when one is rebuilt."""
-        counts = {(each.name, ""): 0 for each in (CONNTRACK, NAT_PORTS, FRAGMENTS)}
+        counts = {(each.name, ""): 0 for each in (CONNTRACK, NAT_PORTS, FRAGMENTS)} | {(PORT_SOURCES, ""): 0}
         with suppress(OSError):
-            counts[CONNTRACK.name, ""] = sum(_legacy_counts())
+            counts[CONNTRACK.name, ""] = sum(_legacy_counts("mangle", BLOCKED_LIST.encode()))
+            for table in ("filter", "mangle"):
+                counts[PORT_SOURCES, ""] += sum(_legacy_counts(table, _DENIED))
         with suppress(OSError), _netfilter() as netlink:  # the kernel may lack nftables
             for each in (CONNTRACK, NAT_PORTS, FRAGMENTS):
                 counts[each.name, ""] += sum(_counts(netlink, each))
             for family in (AF_INET, AF_INET6):  # iptables-nft
                 found = tables.packet_counts(netlink, family, "mangle", BLOCKED_LIST.encode())
                 counts[CONNTRACK.name, ""] += sum(found)
+                for table in ("filter", "mangle"):
+                    counts[PORT_SOURCES, ""] += sum(tables.packet_counts(netlink, family, table, _DENIED))
+            counts[PORT_SOURCES, ""] += sum(tables.packet_counts(netlink, INET, RULE_SET))
         self._unlimited = {name: e for name, e in self._unlimited.items() if sandboxes.get(name) == e}
         for name in sandboxes.keys() - self._unlimited.keys():
             with suppress(OSError), self._namespaces.entered(name), _netfilter() as netlink:
@@ -65,6 +74,7 @@ class QuotaWatch:
         self._last: Counts | None = None
         self._dropped_at: dict[str, float] = {}
         self.totals = {each.name: 0 for each in QUOTAS}
+        self.port_denials = 0
 
     async def run(self) -> None:
         while True:
@@ -77,7 +87,10 @@ class QuotaWatch:
             last, self._last = counts if self._last is None else self._last, counts
             for (quota, place), count in counts.items():
                 before = last.get((quota, place), 0)
-                if added := count - before if count >= before else count:
+                added = count - before if count >= before else count
+                if quota == PORT_SOURCES:
+                    self.port_denials += added
+                elif added:
                     self.totals[quota] += added
                     self._dropped_at[quota] = now
         recent = sorted(quota for quota, at in self._dropped_at.items() if now - at < HOLD_S)
@@ -97,8 +110,8 @@ def _counts(netlink: Netlink, quota: Quota) -> list[int]:
     return tables.packet_counts(netlink, INET, quota.rule_set)
 
 
-def _legacy_counts() -> Iterator[int]:
+def _legacy_counts(table: str, only: bytes) -> Iterator[int]:
     for family in (xtables.IPV4, xtables.IPV6):
-        for entry in family.entries("mangle") if "mangle" in family.used_tables() else ():
-            if BLOCKED_LIST.encode() in entry:
+        for entry in family.entries(table) if table in family.used_tables() else ():
+            if only in entry:
                 yield int.from_bytes(entry[family.volatile][-16:-8], sys.byteorder)  # struct xt_counters
