@@ -19,8 +19,10 @@ from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.datapath.desired import Desired, network_name
 from swarmnet.core.network.datapath.ingress import MAX_MESH_TASKS
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
+from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import balancers
+from swarmnet.worker.network.nat.nftables_nat import NftablesNat
 from swarmnet.worker.network.netlink.netlink import family_of
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
@@ -258,3 +260,61 @@ def test_task_sees_the_clients_address_through_any_node(swarm: Swarm, egress: bo
             accepted.sendall(b"in progress")
             assert stream.recv(100) == b"in progress"
     assert sources_seen(swarm, swarm.two.address) == {task_ip(swarm.two, MESH)}
+
+
+def assert_one_port_reaches_both(swarm: Swarm, nodes: list[str], client_address: str, port: int) -> None:
+    """Assert that flows from one client port to both nodes each get their own replies, over TCP and UDP."""
+    wildcard = "::" if ":" in client_address else "0.0.0.0"
+    for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+        with ExitStack() as stack:
+            server = stack.enter_context(bound(swarm.one, SHOP, wildcard, TASK_PORT, kind))
+            flows = []
+            for node in nodes:
+                with swarm.client.lab.namespaces.entered(swarm.client.name):
+                    client = stack.enter_context(socket.socket(family_of(node), kind))
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                client.settimeout(TIMEOUT_S)
+                client.bind((client_address, port))
+                client.connect((node, PUBLISHED))
+                client.send(b"request")
+                end, peer = server.accept() if kind == socket.SOCK_STREAM else (server, server.recvfrom(9)[1])
+                flows.append((node.encode(), client, stack.enter_context(end), peer))
+            for text, client, end, peer in flows:
+                end.sendto(text, peer)
+                assert (client.recv(100), peer[0]) == (text, client_address)
+
+
+@pytest.mark.parametrize("swarm", ["nftables", "iptables"], indirect=True)
+def test_kept_client_may_use_one_source_port_for_two_nodes(swarm: Swarm) -> None:
+    hosts = swarm.one, swarm.two
+    for host in hosts:
+        assert host.apply(keeping_addresses(wanted(swarm, host), egress=True)).sandboxes == {}
+    nodes = [each.address for each in hosts]
+    assert_one_port_reaches_both(swarm, nodes, swarm.client.address, 20000)
+    damage = "nft delete table inet swarmnet-zones" if swarm.translates_ipv6 else "iptables-legacy -t raw -F"
+    with in_task(swarm.one, SHOP):
+        subprocess.run(damage.split(), check=True)
+    assert swarm.one.run(swarm.one.datapath.reconcile()).repairs
+    assert_one_port_reaches_both(swarm, nodes, swarm.client.address, 20001)
+    if swarm.translates_ipv6:
+        assert_one_port_reaches_both(swarm, list(map(add_ipv6, hosts)), add_ipv6(swarm.client), 20002)
+
+
+@pytest.mark.parametrize("swarm", ["nftables", "iptables"], indirect=True)
+def test_kept_connection_survives_an_upgrade_to_zones(swarm: Swarm) -> None:
+    one = swarm.one
+    state = keeping_addresses(wanted(swarm, one), egress=True)
+    with pytest.MonkeyPatch.context() as release:
+        release.setattr(XtablesNat, "_install_zones", lambda *_: None)
+        release.setattr(NftablesNat, "_run_with_zones", lambda _, text, *__, **___: libnftables.run(text))
+        one.apply(state)
+    with (
+        bound(one, SHOP, "0.0.0.0", TASK_PORT, socket.SOCK_STREAM) as server,
+        swarm.client.here(lambda: socket.create_connection((one.address, PUBLISHED), TIMEOUT_S)) as client,
+        server.accept()[0] as accepted,
+    ):
+        one.restart()
+        assert one.apply(state).sandboxes == {}
+        accepted.settimeout(TIMEOUT_S)
+        client.sendall(b"in progress")
+        assert accepted.recv(100) == b"in progress"

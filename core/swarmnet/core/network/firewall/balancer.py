@@ -6,11 +6,12 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
-from swarmnet.core.network.datapath.balancing import INGRESS_LINK, Balancer
+from swarmnet.core.network.datapath.balancing import INGRESS_LINK, Balancer, ReturnPath
 from swarmnet.core.network.firewall.backend_maps import BackendMap
 from swarmnet.core.network.firewall.model import (
     DSTNAT,
     MANGLE,
+    RAW,
     SRCNAT,
     Chain,
     Dnat,
@@ -57,6 +58,21 @@ RETURN_MARKS: Final = RuleSet(
     keep_table=True,
 )
 """Rules that give each reply the mark of its request (datapath/return_path.py)."""
+ZONE_TABLE: Final = "swarmnet-zones"
+
+
+def zone_rules(path: ReturnPath) -> RuleSet:
+    """Return the rules that track the kept clients of each mesh sandbox in a conntrack zone of their own.
+
+    A client may use one source port towards two nodes. The kernel then sees two connections, and gives the
+    second another port. Masqueraded connections are exempt: they cannot collide, and may predate these rules.
+    """
+    chain = Chain("prerouting", "raw", RAW)
+    subnets = (*map(subnet_of, path.ingress.addresses), *path.ingress.routes)
+    # ICMP is not exempt, because the mesh's errors about a kept connection belong to its zone.
+    exempt = (Rule(chain, "accept", source=e, protocol=kind) for e in subnets for kind in ("tcp", "udp"))
+    rules = Rule(chain, "accept", mark=0), *exempt, Rule(chain, "zone from mark")
+    return RuleSet(ZONE_TABLE, rules, keep_table=True)
 
 
 def map_rules(balancer: Balancer, capacities: Mapping[BackendMap, int]) -> RuleSet:

@@ -15,7 +15,7 @@ Backend: TypeAlias = Literal["nftables", "iptables"]
 Values: TypeAlias = str | tuple[str, ...]
 """One value, or several of which any matches."""
 
-MANGLE, DSTNAT, FILTER, SRCNAT = -150, -100, 0, 100
+RAW, MANGLE, DSTNAT, FILTER, SRCNAT = -300, -150, -100, 0, 100
 """The standard netfilter hook priorities."""
 PROTOCOL_NUMBERS: Final = {"icmp": 1, "tcp": 6, "udp": 17, "esp": 50, "icmpv6": 58}
 VXLAN_FLAGS: Final = 0x08000000
@@ -36,7 +36,7 @@ class Chain(NamedTuple):
     """
 
     hook: Literal["prerouting", "input", "forward", "output", "postrouting", ""]
-    table: Literal["filter", "mangle", "nat"] = "filter"
+    table: Literal["filter", "mangle", "nat", "raw"] = "filter"
     priority: int = FILTER
     name: str = ""
 
@@ -64,8 +64,11 @@ class SetMark:
     mask: int
 
 
-CopyMark: TypeAlias = Literal["save mark", "restore mark"]
-"""Copy the packet's mark to its connection, or a marked connection's mark to the packet."""
+CopyMark: TypeAlias = Literal["save mark", "restore mark", "zone from mark"]
+"""Copy the packet's mark to its connection, or a marked connection's mark to the packet.
+
+"zone from mark" makes the mark's low 16 bits the conntrack zone of the connection's original direction.
+"""
 Action: TypeAlias = (
     Literal["accept", "drop", "counter drop", "reject", "return", "masquerade", ""]
     | CopyMark

@@ -105,6 +105,8 @@ def _action(rule: Rule) -> list[str]:
             return ["ct mark set meta mark"]
         case "restore mark":
             return ["ct mark != 0 meta mark set ct mark"]
+        case "zone from mark":  # nft cannot narrow the mark, so read its origin: the end of the source MAC
+            return ["ct original zone set @ll,80,16"]
         case SetMark(value):
             return [f"meta mark set {value:#x}"]
         case model.Chain() as chain:

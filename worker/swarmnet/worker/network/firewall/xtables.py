@@ -17,8 +17,10 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmnet.core.network.datapath.balancing import Balancer, Change
-from swarmnet.core.network.firewall.balancer import MARKER, RETURN_MARKS, list_rules
+import structlog
+
+from swarmnet.core.network.datapath.balancing import Balancer, Change, ReturnPath
+from swarmnet.core.network.firewall.balancer import MARKER, RETURN_MARKS, list_rules, zone_rules
 from swarmnet.core.network.firewall.model import (
     PROTOCOL_NUMBERS,
     Action,
@@ -29,6 +31,8 @@ from swarmnet.core.network.firewall.model import (
     require_supported,
 )
 from swarmnet.host.system.libc import check, libc
+
+log = structlog.get_logger()
 
 _REPLACE, _INFO, _ENTRIES = 64, 64, 65
 _HOOKS: Final = {"nat": (0, 1, 3, 4), "raw": (0, 3), "mangle": (0, 1, 2, 3, 4)}
@@ -55,6 +59,8 @@ _CONNMARK: Final = {
     "restore mark": struct.pack("=IIIB3x", 0, _ALL_BITS, 0, 2),
 }
 """struct xt_connmark_tginfo1. Restoring clears no bit, so an unmarked connection keeps its packets' marks."""
+_ZONE_FROM_MARK: Final = struct.pack("=H70x", 1 << 2 | 1 << 4)
+"""struct xt_ct_target_info_v1, with the flags XT_CT_ZONE_DIR_ORIG and XT_CT_ZONE_MARK."""
 _NAME_BYTES: Final = 30
 _MATCHES: Final = {
     "in_link": str,
@@ -131,8 +137,20 @@ class XtablesNat:
     def install(self, balancer: Balancer, everything: Change) -> None:
         with self._entered():
             self._written = {"nat": replace("nat", _encode_balancer(balancer), MARKER)}
-            if balancer.has_return_path:
+            if (path := balancer.return_path) is not None and path.ports:
+                self._install_zones(path)
                 self._written["mangle"] = replace("mangle", encode(RETURN_MARKS.rules))
+
+    def _install_zones(self, path: ReturnPath) -> None:
+        tables = IPV4.used_tables()
+        if "mangle" in tables and "raw" not in tables:
+            return  # zones would break the open connections that release 0.3.0 tracked without them
+        try:
+            self._written["raw"] = replace(
+                "raw", encode(e for e in zone_rules(path).rules if e.ip_version() != 6)
+            )
+        except OSError as error:
+            _warn_without_zones(str(error))
 
     def update(self, before: Balancer, after: Balancer, change: Change) -> None:
         self.install(after, change)  # a table can only be replaced as a whole
@@ -155,6 +173,12 @@ class XtablesNat:
 
     def close(self) -> None:
         pass
+
+
+@lru_cache(maxsize=1)
+def _warn_without_zones(reason: str) -> None:
+    """Warn once, although each change of a balancer tries again."""
+    log.warning("kept client addresses can collide between nodes", reason=reason)
 
 
 @lru_cache(maxsize=8)
@@ -189,7 +213,7 @@ def replace(name: str, rules: Mapping[int, Sequence[bytes]], chain: str = "") ->
 
 
 def encode(rules: Iterable[Rule]) -> dict[int, list[bytes]]:
-    """Return IPv4 nat or mangle rules as ipt_entry structures, by hook. Raise Unsupported for others."""
+    """Return IPv4 nat, mangle or raw rules as ipt_entry structures, by hook. Raise Unsupported for others."""
     entries: dict[int, list[bytes]] = {}
     for rule in rules:
         matches = require_supported(rule, _MATCHES)
@@ -214,6 +238,8 @@ def _targets(action: Action) -> Iterator[tuple[bytes, bytes]]:
             yield b"", _extension("MARK", struct.pack("=II", value, mask), 2)
         case "save mark" | "restore mark":
             yield b"", _extension("CONNMARK", _CONNMARK[action], 1)
+        case "zone from mark":
+            yield b"", _extension("CT", _ZONE_FROM_MARK, 2)
         case "accept" | "drop":
             yield b"", _verdict(_ACCEPT if action == "accept" else _DROP)
         case _:

@@ -11,6 +11,8 @@ from contextlib import AbstractContextManager
 from functools import lru_cache
 from typing import Final
 
+import structlog
+
 from swarmnet.core.network.datapath.balancing import Balancer, Change
 from swarmnet.core.network.firewall import backend_maps
 from swarmnet.core.network.firewall.backend_maps import BackendMap
@@ -19,7 +21,9 @@ from swarmnet.core.network.firewall.balancer import (
     TABLE,
     UDP_COUNTER,
     UDP_COUNTER_NAME,
+    ZONE_TABLE,
     map_rules,
+    zone_rules,
 )
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.core.network.firewall.quotas import sandbox_udp_timeouts
@@ -37,6 +41,10 @@ from swarmnet.worker.network.netlink.netlink import (
     text,
 )
 
+log = structlog.get_logger()
+
+_ZONED: Final = "zoned"
+"""An empty chain beside the return marks, which tells a deleted zone table from one that never existed."""
 _GET_CHAIN, _GET_SET, _GET_OBJECT = (10 << 8 | each for each in (4, 10, 19))
 _INET: Final = struct.pack("=BBH", nft_sets.INET, 0, 0)
 _TABLE_NAME, _SET_NAME, _CHAIN_NAME = 1, 2, 3
@@ -62,11 +70,14 @@ class NftablesNat:
         self._capacities: dict[BackendMap, int] = {}
         self._tables = Tables(self._netlink)
         self._udp_timeouts = sandbox_udp_timeouts(conntrack.table_size())
+        self._uses_zones = True
 
     def install(self, balancer: Balancer, everything: Change) -> None:
         needed, elements = _encode(everything)
         self._capacities = dict(needed)
         tables = {string(each, _TABLE_NAME) for each in self._list(_GET_CHAIN)}
+        # Release 0.3.0 tracked kept connections without zones. Adding zones would break the open ones.
+        self._uses_zones = RETURN_MARKS.name not in tables or ZONE_TABLE in tables or _ZONED in self.names()
         with self._entered():
             try:
                 if TABLE in tables:  # its rules are in use until the new ones have their backends
@@ -91,7 +102,7 @@ class NftablesNat:
         if grown or _rule_inputs(before) != _rule_inputs(after):
             self._capacities |= grown
             with self._entered():
-                run(self._rules(after))
+                self._run_with_zones(self._rules(after), after)
             self._tables.count_write()
         if elements:
             nft_sets.commit(self._netlink, elements)
@@ -132,9 +143,26 @@ class NftablesNat:
         """Replace the rules in the calling thread's namespace, with those for UDP timeouts if possible."""
         commands = self._rules(balancer, recreate=recreate)
         try:
-            run(commands + transaction(self._udp_timeouts, recreate=recreate))
+            timeouts = transaction(self._udp_timeouts, recreate=recreate)
+            self._run_with_zones(commands + timeouts, balancer, recreate=recreate)
         except OSError:  # the kernel lacks them, or NAT too, which the next call shows
+            self._run_with_zones(commands, balancer, recreate=recreate)
+
+    def _run_with_zones(self, commands: str, balancer: Balancer, *, recreate: bool = False) -> None:
+        """Run `commands` in one transaction with the zone rules, if the balancer needs and can have them."""
+        path = balancer.return_path
+        if path is None or not (path.ports and self._uses_zones):
             run(commands)
+            return
+        zones = transaction(zone_rules(path), recreate=recreate)
+        try:
+            run(f"{commands}{zones}add chain inet {RETURN_MARKS.name} {_ZONED}\n")
+        except OSError as error:
+            if _ZONED in self.names():
+                raise  # the kernel has zones, so the cause is another
+            run(commands)
+            self._uses_zones = False
+            log.warning("kept client addresses can collide between nodes", reason=str(error))
 
     def _named_sets(self) -> list[nft_sets.NftSet]:
         names = (string(each, _SET_NAME) for each in self._list(_GET_SET, TABLE))
