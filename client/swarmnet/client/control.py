@@ -147,6 +147,7 @@ class Control:
     ListNetworks = Rpc(control.ListRequest, control.ListNetworksResponse)
     GetNetwork = Rpc(control.GetRequest, types.Network)
     UpdateNetwork = Rpc(control.UpdateNetworkRequest, types.Network)
+    ListServiceFlows = Rpc(control.GetRequest, control.ListFlowsResponse)
     ListFlows = Rpc(control.GetRequest, control.ListFlowsResponse)
     CheckPolicy = Rpc(control.CheckPolicyRequest, control.CheckPolicyResponse)
     ConfirmPolicy = Rpc(control.ConfirmPolicyRequest, control.ConfirmPolicyResponse)

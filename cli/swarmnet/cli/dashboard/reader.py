@@ -29,6 +29,8 @@ from swarmnet.core.network.policy import Mode, mode_of
 _RAFT_S: Final = 2.0
 _TUNNELS_S: Final = 4.0
 _FLOWS_S: Final = 3.0
+_FLOW_QUERIES_PER_S: Final = 100
+"""For each network, the leader asks every worker."""
 _CHANGES_S: Final = 0.2
 _ROTATION_S: Final = 0.5
 """Polling interval during a key rotation. The watch does not report which nodes it is waiting for."""
@@ -190,7 +192,8 @@ class Reader:
 
     async def _poll_flows(self) -> None:
         while True:
-            await self._poll_once("flows", self._fetch_flows, _FLOWS_S)
+            queries = len(self._snapshot.flows) * len(self._snapshot.swarm.nodes)
+            await self._poll_once("flows", self._fetch_flows, max(_FLOWS_S, queries / _FLOW_QUERIES_PER_S))
 
     async def _fetch_flows(self) -> None:
         flows = {

@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
-
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
-from swarmnet.core.ids import check_name
 from swarmnet.core.network import policy
-from swarmnet.core.network.entitlement import holders
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.networks import check_policy_applies, set_mtu
 from swarmnet.core.orchestrator.attached import attached_spec
@@ -22,10 +16,6 @@ from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.specs.releases import check_managers_of_network, require_feature
 from swarmnet.manager.control.specs.sent_specs import export_network
-from swarmnet.manager.loops.slices import in_slices
-
-MAX_FLOWS: Final = 10_000
-"""The number of flows in one response."""
 
 
 class PolicyHandlers(HandlerGroup):
@@ -76,27 +66,6 @@ class PolicyHandlers(HandlerGroup):
                 response.verdicts.append(_verdict(network, rule))
         return response
 
-    async def ListFlows(self, request: control.GetRequest, context: object) -> control.ListFlowsResponse:
-        state = self._store.state
-        network = lookup.network(state, request.ref)
-        if policy.mode_of(network.options) is policy.Mode.OFF:
-            raise FailedPrecondition(
-                f"network {network.name} records no flows, because its policy is off",
-                hint=f"Run `swarmnet network update --policy learn {network.name}`, which blocks nothing.",
-            )
-        nodes = sorted(holders(state, network.meta.id), key=lambda node: node.hostname)
-        question = dispatcher.Question(flows=flows.FlowsQuestion(network_id=network.meta.id))
-        answers = await self._context.ask([node.meta.id for node in nodes], question)
-        totals: dict[tuple[str, str, int, int, int], flows.Flow] = {}
-        warnings = []
-        async for node in in_slices(nodes):
-            answer = answers[node.meta.id]
-            if answer.error:
-                warnings.append(f"the flows to node {node.hostname} are missing: {answer.error}")
-            if skipped := answer.flows.skipped_packets + _add_flows(totals, answer.flows.flows):
-                warnings.append(f"{skipped} packets to node {node.hostname} are not listed: too many flows")
-        return control.ListFlowsResponse(flows=[totals[key] for key in sorted(totals)], warnings=warnings)
-
 
 def _spec_of(state: State, ref: str) -> types.ServiceSpec:
     """Return a service's spec, or the one that stands for attached containers."""
@@ -113,31 +82,6 @@ def _verdict(network: types.Network, rule: types.AllowRule | None) -> control.Po
     return control.PolicyVerdict(
         network=network.name, verdict=default if rule is None else flows.VERDICT_ALLOWED, rule=rule
     )
-
-
-def _add_flows(
-    totals: dict[tuple[str, str, int, int, int], flows.Flow], reported: Iterable[flows.Flow]
-) -> int:
-    """Add one node's flows to the totals, and return the number of packets that were left out."""
-    skipped = 0
-    for flow in reported:
-        key = flow.destination, flow.source, flow.protocol, flow.port, flow.verdict
-        if not _is_valid(flow) or (key not in totals and len(totals) >= MAX_FLOWS):
-            skipped += flow.packets
-        elif (total := totals.setdefault(key, flow)) is not flow:
-            total.packets = min(total.packets + flow.packets, (1 << 64) - 1)
-            total.last_seen.seconds = max(total.last_seen.seconds, flow.last_seen.seconds)
-    return skipped
-
-
-def _is_valid(flow: flows.Flow) -> bool:
-    """Report whether a worker's flow is safe to print, and to turn into a suggested rule."""
-    try:
-        for name in {flow.source, flow.destination} - {policy.ATTACHED, policy.UNKNOWN}:
-            check_name(name, "service")
-    except InvalidArgument:
-        return False
-    return flow.port < 1 << 16 and 0 <= flow.last_seen.seconds < 1 << 35 and 0 <= flow.last_seen.nanos < 10**9
 
 
 def _check_nodes_enforce(transaction: Transaction, network: types.Network) -> None:

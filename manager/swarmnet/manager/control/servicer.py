@@ -14,6 +14,7 @@ from swarmnet.manager.control.networks import NetworkHandlers
 from swarmnet.manager.control.node_queries.confirmation import ConfirmationHandlers
 from swarmnet.manager.control.node_queries.encryption import EncryptionHandlers
 from swarmnet.manager.control.node_queries.execution import ExecutionHandlers
+from swarmnet.manager.control.node_queries.flows import FlowHandlers
 from swarmnet.manager.control.node_queries.health import HealthHandlers
 from swarmnet.manager.control.node_queries.images import ImageHandlers
 from swarmnet.manager.control.node_queries.logs import LogHandlers
@@ -35,6 +36,7 @@ class Control(
     NodeHandlers,
     NetworkHandlers,
     PolicyHandlers,
+    FlowHandlers,
     ConfirmationHandlers,
     ConfigHandlers,
     SecretHandlers,

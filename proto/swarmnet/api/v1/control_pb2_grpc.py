@@ -153,6 +153,11 @@ class ControlStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateNetworkRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_types__pb2.Network.FromString,
                 _registered_method=True)
+        self.ListServiceFlows = channel.unary_unary(
+                '/swarmnet.api.v1.Control/ListServiceFlows',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ListFlowsResponse.FromString,
+                _registered_method=True)
         self.ListFlows = channel.unary_unary(
                 '/swarmnet.api.v1.Control/ListFlows',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
@@ -594,9 +599,17 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListServiceFlows(self, request, context):
+        """Queries the workers for a service's egress flows, with warnings as in ListFlows. Fails with FAILED_PRECONDITION
+        if its egress policy is off.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListFlows(self, request, context):
-        """Queries a network's nodes for its recent flows. Each node that does not respond, or has skipped packets,
-        adds a warning. Fails with FAILED_PRECONDITION if the network's policy is off.
+        """Queries the workers for a network's flows and the egress flows of its services. Each warning is a reason why
+        flows may be missing. Fails with FAILED_PRECONDITION if neither the network nor such a service has a policy.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1105,6 +1118,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.UpdateNetwork,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateNetworkRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_types__pb2.Network.SerializeToString,
+            ),
+            'ListServiceFlows': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListServiceFlows,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ListFlowsResponse.SerializeToString,
             ),
             'ListFlows': grpc.unary_unary_rpc_method_handler(
                     servicer.ListFlows,
@@ -1913,6 +1931,33 @@ class Control:
             '/swarmnet.api.v1.Control/UpdateNetwork',
             swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateNetworkRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_types__pb2.Network.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListServiceFlows(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/ListServiceFlows',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ListFlowsResponse.FromString,
             options,
             channel_credentials,
             insecure,

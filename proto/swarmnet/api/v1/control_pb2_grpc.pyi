@@ -133,9 +133,13 @@ class ControlStub:
     Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
     version 0.3 or if a node on the network cannot enforce policy.
     """
+    ListServiceFlows: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ListFlowsResponse]
+    """Queries the workers for a service's egress flows, with warnings as in ListFlows. Fails with FAILED_PRECONDITION
+    if its egress policy is off.
+    """
     ListFlows: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ListFlowsResponse]
-    """Queries a network's nodes for its recent flows. Each node that does not respond, or has skipped packets,
-    adds a warning. Fails with FAILED_PRECONDITION if the network's policy is off.
+    """Queries the workers for a network's flows and the egress flows of its services. Each warning is a reason why
+    flows may be missing. Fails with FAILED_PRECONDITION if neither the network nor such a service has a policy.
     """
     CheckPolicy: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckPolicyRequest, _control_pb2.CheckPolicyResponse]
     """Returns the verdict that a connection would get on each path between its ends. Sends no traffic."""
@@ -423,9 +427,13 @@ class ControlAsyncStub(ControlStub):
     Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
     version 0.3 or if a node on the network cannot enforce policy.
     """
+    ListServiceFlows: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ListFlowsResponse]  # type: ignore[assignment]
+    """Queries the workers for a service's egress flows, with warnings as in ListFlows. Fails with FAILED_PRECONDITION
+    if its egress policy is off.
+    """
     ListFlows: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ListFlowsResponse]  # type: ignore[assignment]
-    """Queries a network's nodes for its recent flows. Each node that does not respond, or has skipped packets,
-    adds a warning. Fails with FAILED_PRECONDITION if the network's policy is off.
+    """Queries the workers for a network's flows and the egress flows of its services. Each warning is a reason why
+    flows may be missing. Fails with FAILED_PRECONDITION if neither the network nor such a service has a policy.
     """
     CheckPolicy: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckPolicyRequest, _control_pb2.CheckPolicyResponse]  # type: ignore[assignment]
     """Returns the verdict that a connection would get on each path between its ends. Sends no traffic."""
@@ -832,13 +840,23 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
+    def ListServiceFlows(
+        self,
+        request: _control_pb2.GetRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListFlowsResponse, _abc.Awaitable[_control_pb2.ListFlowsResponse]]:
+        """Queries the workers for a service's egress flows, with warnings as in ListFlows. Fails with FAILED_PRECONDITION
+        if its egress policy is off.
+        """
+
+    @_abc_1.abstractmethod
     def ListFlows(
         self,
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListFlowsResponse, _abc.Awaitable[_control_pb2.ListFlowsResponse]]:
-        """Queries a network's nodes for its recent flows. Each node that does not respond, or has skipped packets,
-        adds a warning. Fails with FAILED_PRECONDITION if the network's policy is off.
+        """Queries the workers for a network's flows and the egress flows of its services. Each warning is a reason why
+        flows may be missing. Fails with FAILED_PRECONDITION if neither the network nor such a service has a policy.
         """
 
     @_abc_1.abstractmethod

@@ -30,6 +30,7 @@ FLOWS: Final = Listing(
         "Packets": "PACKETS",
         "LastSeen": "LAST SEEN",
         "LastSeenAt": "LAST SEEN AT",
+        "Kind": "KIND",
     },
     shown=("Source", "Destination", "Port", "Verdict", "Packets", "LastSeen"),
 )
@@ -37,18 +38,28 @@ _FOLLOW_FORMAT: Final = (
     "{{.LastSeenAt}} {{.Source}} -> {{.Destination}} {{.Port}} {{.Verdict}} packets={{.Packets}}"
 )
 _PERIOD_S: Final = 1.0
+service_option: Final = click.option(
+    "--service",
+    metavar="SERVICE",
+    shell_complete=names.services,
+    help="Use this service's egress flows instead of a network's flows.",
+)
 
 
 @click.command(cls=DockerCommand)
-@click.argument("network", shell_complete=names.networks)
+@click.argument("network", required=False, shell_complete=names.networks)
+@service_option
 @click.option("--denied", is_flag=True, help="Only list flows that no rule allowed.")
 @click.option("-f", "--follow", is_flag=True, help="Print a flow again whenever it has new packets.")
 @table_format_option
 @click.pass_obj
-def flows(session: Session, network: str, *, denied: bool, follow: bool, format_: str) -> None:
+def flows(
+    session: Session, network: str | None, *, service: str | None, denied: bool, follow: bool, format_: str
+) -> None:
     """List the flows between the services of a network, allowed or denied.
 
-    The network's policy must be learn or enforce.
+    The network's policy must be learn or enforce. The egress flows of its services are included if their
+    egress policy is.
 
     \b
     Example:
@@ -56,7 +67,7 @@ def flows(session: Session, network: str, *, denied: bool, follow: bool, format_
     """
     previous = control_pb2.ListFlowsResponse()
     while True:
-        current = session.manager.ListFlows(control_pb2.GetRequest(ref=network))
+        current = fetch_flows(session, network, service)
         for warning in current.warnings:
             if warning not in previous.warnings:
                 echo(f"Warning: {warning}", err=True)
@@ -76,9 +87,17 @@ def flows(session: Session, network: str, *, denied: bool, follow: bool, format_
         time.sleep(_PERIOD_S)
 
 
+def fetch_flows(session: Session, network: str | None, service: str | None) -> control_pb2.ListFlowsResponse:
+    if (network is None) == (service is None):
+        raise click.UsageError("Give either NETWORK or --service.", click.get_current_context())
+    if service is None:
+        return session.manager.ListFlows(control_pb2.GetRequest(ref=network or ""))
+    return session.manager.ListServiceFlows(control_pb2.GetRequest(ref=service))
+
+
 def _counted(flow: flows_pb2.Flow) -> tuple[object, ...]:
     """Return a value that identifies the flow and changes with its packet count."""
-    return flow.source, flow.destination, flow.protocol, flow.port, flow.verdict, flow.packets
+    return flow.egress, flow.source, flow.destination, flow.protocol, flow.port, flow.verdict, flow.packets
 
 
 def flow_row(flow: flows_pb2.Flow) -> Row:
@@ -90,4 +109,5 @@ def flow_row(flow: flows_pb2.Flow) -> Row:
         "Packets": str(flow.packets),
         "LastSeen": ago(flow.last_seen),
         "LastSeenAt": rfc3339(flow.last_seen),
+        "Kind": "egress" if flow.egress else "network",
     }

@@ -297,6 +297,8 @@ class Datapath:
         """
         failures = await self._run(self._remove_all)
         if not comes_back:
+            await self._run(self._flow_archive.clear)
+        if not comes_back:
             await self._run(self._ledger.erase)
         await self._ports.remove(self._gateway)
         await self._run(lambda: stop_forwarding(self._sockets[0], self._non_forwarding))
@@ -649,9 +651,6 @@ class Datapath:
         actual = self._kernel.read()
         failures = self._kernel.execute(plan(Layout(), actual), actual, {})
         self._encapsulation.close()
-        for scope in self._flow_archive.scopes():
-            self._flow_archive.discard(scope)
-        self._flow_archive.flush()
         return failures
 
 

@@ -91,6 +91,11 @@ class FlowArchive:
             self._loaded[scope] = FlowHistory()
             self._save(scope)
 
+    def clear(self) -> None:
+        for scope in self.scopes():
+            self.discard(scope)
+        self.flush()
+
     def maintain(self, network_ids: Collection[str]) -> None:
         """Save what is due or has failed. Unload networks other than these, and delete the oldest."""
         self._check_writes()

@@ -1,0 +1,147 @@
+"""The flows that policies have recorded. Every worker is asked, since flows stay where their tasks ran."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import flows_pb2 as flows
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.ids import check_name
+from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.enforcement.flow_history import FlowKey, key_of
+from swarmnet.core.network.enforcement.ruleset import FLOW_TIMEOUT_S
+from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.network.policy import Mode
+from swarmnet.manager.control import lookup
+from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.loops.slices import in_slices
+
+MAX_FLOWS: Final = 10_000
+"""The number of flows in one response."""
+_TIMES: Final = range(1 << 35)
+
+
+class FlowHandlers(HandlerGroup):
+    async def ListFlows(self, request: control.GetRequest, context: object) -> control.ListFlowsResponse:
+        state = self._store.state
+        network = lookup.network(state, request.ref)
+        mode = policy.mode_of(network.options)
+        egress = _egress_modes(e for e in state.all(types.Service) if network.meta.id in e.spec.networks)
+        if mode is Mode.OFF and not egress:
+            raise FailedPrecondition(
+                f"network {network.name} records no flows, because its policy is off",
+                hint=f"Run `swarmnet network update --policy learn {network.name}`, which blocks nothing.",
+            )
+        response = await self._gather_flows(network.meta, mode, egress)
+        if mode is Mode.OFF:
+            response.warnings.append(f"only egress flows are listed: the policy of {network.name} is off")
+        return response
+
+    async def ListServiceFlows(
+        self, request: control.GetRequest, context: object
+    ) -> control.ListFlowsResponse:
+        service = lookup.service(self._store.state, request.ref)
+        if not (egress := _egress_modes([service])):
+            name = service.spec.name
+            raise FailedPrecondition(
+                f"service {name} records no egress flows, because its egress policy is off",
+                hint=f"Run `swarmnet service update --egress-policy learn {name}`, which blocks nothing.",
+            )
+        return await self._gather_flows(service.meta, Mode.OFF, egress)
+
+    async def _gather_flows(
+        self, subject: types.Meta, mode: Mode, egress: Mapping[str, Mode]
+    ) -> control.ListFlowsResponse:
+        """Sum the egress flows of services and, unless `mode` is off, the flows of the network `subject`."""
+        state, network_id = self._store.state, "" if mode is Mode.OFF else subject.id
+        present = entitled(state, network_id)
+        nodes = [
+            each
+            for each in state.all(types.Node)
+            if each.meta.id in present
+            or (
+                each.role == types.ROLE_WORKER
+                and (egress or policy.NODE_FEATURE in each.capabilities.features)
+            )
+        ]
+        question = dispatcher.Question(flows=flows.FlowsQuestion(network_id=network_id, egress_of=egress))
+        answers = await self._context.ask([node.meta.id for node in nodes], question)
+        learning, recent = Mode.LEARN in (mode, *egress.values()), int(time.time()) - FLOW_TIMEOUT_S
+        since = max(subject.created_at.seconds, 0 if learning else recent)
+
+        def is_listed(flow: flows.Flow) -> bool:
+            own = egress.get(flow.source, Mode.OFF) if flow.egress else mode
+            is_outdated = flow.verdict == flows.VERDICT_WOULD_DENY and flow.last_seen.seconds < recent
+            return own is Mode.LEARN or (own is Mode.ENFORCE and not is_outdated)
+
+        totals: dict[FlowKey, flows.Flow] = {}
+        warnings: list[str] = []
+        async for node in in_slices(sorted(nodes, key=lambda node: node.hostname)):
+            answer = answers[node.meta.id]
+            warnings += _gaps(node.hostname, answer, mode, since)
+            omitted = _add_flows(totals, filter(is_listed, answer.flows.flows))
+            if skipped := answer.flows.skipped_packets + omitted:
+                warnings.append(f"{skipped} packets to node {node.hostname} are not listed: too many flows")
+        if learning:
+            warnings += _removals(state.all(types.Event), since)
+        return control.ListFlowsResponse(flows=[totals[key] for key in sorted(totals)], warnings=warnings)
+
+
+def _egress_modes(services: Iterable[types.Service]) -> dict[str, Mode]:
+    """Return the modes of the services that record egress flows, by name."""
+    modes = {each.spec.name: egress_policy.mode_of(each.spec) for each in services}
+    return {name: mode for name, mode in modes.items() if mode is not Mode.OFF}
+
+
+def _gaps(node: str, answer: dispatcher.Answer, mode: Mode, since: int) -> Iterator[str]:
+    if answer.error:
+        yield f"the flows to node {node} are missing: {answer.error}"
+    elif mode is Mode.LEARN and not answer.flows.archived:
+        yield f"node {node} forgets flows after 24 hours, and when its tasks end: upgrade it to 0.4.0"
+    if answer.flows.unsaved:
+        yield f"node {node} cannot save flows, so a restart may lose them: check its disk"
+    if since < (lost_at := answer.flows.lost_at.seconds) and lost_at in _TIMES:
+        yield f"node {node} may have lost flows before {_time(lost_at)}, by a reboot or damaged records"
+
+
+def _removals(events: Iterable[types.Event], since: int) -> Iterator[str]:
+    """Yield a warning if the audit log shows that a node was removed after `since`."""
+    removals = (e for e in events if e.type == types.EVENT_TYPE_NODE and e.action == "remove")
+    if (last := max((each.meta.created_at.seconds for each in removals), default=-1)) >= since:
+        yield f"any flows of removed nodes are missing; the last was removed at {_time(last)}"
+
+
+def _time(seconds: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
+
+
+def _add_flows(totals: dict[FlowKey, flows.Flow], reported: Iterable[flows.Flow]) -> int:
+    """Add one node's flows to the totals, and return the number of packets that were left out."""
+    skipped = 0
+    for flow in reported:
+        key = key_of(flow)
+        if not _is_valid(flow) or (key not in totals and len(totals) >= MAX_FLOWS):
+            skipped += flow.packets or 1
+        elif (total := totals.setdefault(key, flow)) is not flow:
+            total.packets = min(total.packets + flow.packets, (1 << 64) - 1)
+            total.last_seen.seconds = max(total.last_seen.seconds, flow.last_seen.seconds)
+    return skipped
+
+
+def _is_valid(flow: flows.Flow) -> bool:
+    """Report whether a worker's flow is safe to print, and to turn into a suggested rule."""
+    try:
+        if flow.egress:
+            egress_policy.check_rule(types.EgressRule(destination=flow.destination))
+        else:
+            for name in {flow.source, flow.destination} - {policy.ATTACHED, policy.UNKNOWN}:
+                check_name(name, "service")
+    except InvalidArgument:
+        return False
+    is_single = not {"*", "/"}.intersection(flow.destination) and flow.port < 1 << 16
+    return is_single and flow.last_seen.seconds in _TIMES and 0 <= flow.last_seen.nanos < 10**9
