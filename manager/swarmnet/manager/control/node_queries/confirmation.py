@@ -74,10 +74,15 @@ def _question(state: State, request: control.ConfirmPolicyRequest) -> dispatcher
 
 
 def _nodes_concerned(state: State, question: dispatcher.AppliedQuestion) -> set[str]:
-    """Return the tasks' nodes and all nodes on the networks, because senders check rules too."""
+    """Return the tasks' nodes and all nodes on the networks, because senders check rules too.
+
+    Workers that are down count as well: they may still run tasks that the managers have given up.
+    """
+    workers = (each for each in state.all(types.Node) if each.role == types.ROLE_WORKER)
+    down = {each.meta.id for each in workers if each.state == types.NODE_STATE_DOWN}
     endpoints = state.get_index(EndpointIndex)
     on_networks = {node_id for id_ in question.network_ids for node_id in endpoints.nodes_on(id_)}
-    return on_networks | {task.node_id for task in _tasks(state, question.service_ids)}
+    return down | on_networks | {task.node_id for task in _tasks(state, question.service_ids)}
 
 
 def _tasks(state: State, service_ids: Iterable[str]) -> list[types.Task]:

@@ -1,0 +1,132 @@
+"""Commands say how access changed, and which nodes have not applied that."""
+
+import pytest
+from tests.unit import local_raft as local
+from tests.unit.cli.commands import test_policy
+from tests.unit.docker_gateway import serving
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.service.convergence import Convergence
+from swarmnet.core.compat.version import CURRENT
+from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.ids import STACK_LABEL
+from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.access_changes import describe_service_changes
+from swarmnet.manager.control.node_queries import confirmation
+
+swarm, answers, run = test_policy.swarm, test_policy.answers, test_policy.run
+W2_IS_LATE = "Warning: node w2 may still apply an earlier policy: "
+
+
+@pytest.fixture(autouse=True)
+def no_retries(monkeypatch):
+    monkeypatch.setattr(confirmation, "RETRY_FOR_S", 0.0)
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [
+        ("network policy: No space", "network policy: No space"),
+        ("this node's swarmnet-worker does not know that question", "workers before 0.4.0 cannot confirm"),
+    ],
+)
+def test_mode_change_and_check_name_the_nodes_that_do_not_confirm(run, answers, error, reason):
+    assert "earlier policy" not in run("network update --policy learn front").err
+    answers["node-w2"].error = error
+    assert W2_IS_LATE + reason in run("network update --policy enforce front").err
+    assert W2_IS_LATE + reason in run("policy check web db:80", 2).err
+
+
+def test_down_node_is_named_although_its_tasks_were_given_up(run, swarm, answers):
+    local.edit(swarm.state, types.Node, "node-w2", lambda n: setattr(n, "state", types.NODE_STATE_DOWN))
+    local.edit(swarm.state, types.Task, "t2", lambda t: setattr(t, "state", types.TASK_STATE_ORPHANED))
+    answers["node-w2"].error = "it has no session with the managers"
+    assert W2_IS_LATE + "it is down" in run("network update --policy enforce front").err
+
+
+def test_rollback_names_the_rule_that_it_restores(run):
+    assert "gains" not in run("service update -d --allow-from-add web:80 db").err
+    run("service update -d --allow-from-rm web:80 db")
+    assert run("service rollback -d db").err == "Warning: service db regains the allow-from rule web:80\n"
+
+
+def test_deploy_names_removed_rules_and_late_nodes(run, swarm, answers, tmp_path):
+    local.set_version(swarm.state, CURRENT)
+    file = tmp_path / "shop.yml"
+    file.write_text(
+        "services: {api: {image: host, command: sleep 9, networks: [front]}}\n"
+        "networks: {front: {external: true}}"
+    )
+    deploy = f"stack deploy -c {file} shop"
+    run("network update --policy enforce front")
+    run(deploy)
+    run("service update -d --allow-from-add web:80 --allow-to-add example.com:443 shop_api")
+    answers["node-w2"].error = "no answer"
+    assert run(deploy).err.splitlines() == [
+        "Warning: service shop_api loses the allow-from rule web:80",
+        "Warning: service shop_api loses the allow-to rule example.com:443",
+        "Warning: service shop_api changes its egress policy from enforce to off",
+        W2_IS_LATE + "no answer",
+    ]
+    assert run(deploy).err == ""
+
+
+async def test_docker_clients_hear_of_rules_and_kept_modes(swarm):
+    labels = {STACK_LABEL: "shop"}
+    task = {"ContainerSpec": {"Image": "host", "Args": ["true"]}, "Networks": [{"Target": "back"}]}
+    spec = {"Name": "shop_db", "Labels": labels, "TaskTemplate": task}
+    async with serving(swarm) as docker:
+
+        async def update(**query):
+            version = (await docker.get("/services/shop_db")).body["Version"]["Index"]
+            done = await docker.post("/services/shop_db/update", spec, version=str(version), **query)
+            return done.body["Warnings"]
+
+        network = {"Name": "back", "Driver": "overlay", "Labels": labels, "Options": {"policy": "learn"}}
+        await docker.post("/networks/create", network)
+        await docker.post("/services/create", spec | {"Labels": labels | {policy.LABEL: "/web:80"}})
+        lost, kept = await update()
+        assert lost == "service shop_db loses the allow-from rule web:80"
+        assert kept.startswith("network back keeps its policy (learn)")
+        assert await update(rollback="previous") == ["service shop_db regains the allow-from rule web:80"]
+
+
+def test_automatic_rollback_names_the_rules_that_it_restores():
+    service = local.service("db", 1, [])
+    service.update_status.state = types.UPDATE_STATE_UPDATING
+    convergence, event = Convergence.of_update(service), control.WatchEvent(index=1, service=service)
+    event.service.meta.version += 1
+    event.service.update_status.state = types.UPDATE_STATE_ROLLBACK_COMPLETED
+    event.service.spec.allow_from.append(policy.parse_rule("web:80"))
+    convergence.apply_event(event)
+    with pytest.raises(FailedPrecondition, match="service db regains the allow-from rule web:80"):
+        convergence.done()
+
+
+def test_events_record_egress_rules_and_port_sources(swarm):
+    def restrict(service):
+        service.spec.allow_to.append(egress_policy.parse_rule("example.com:443"))
+        service.spec.endpoint.ports.add(published=80, target=80, allow_from=["10.0.0.0/8"])
+
+    local.edit(swarm.state, types.Service, "svc-db", restrict)
+    assert {pair for each in swarm.state.all(types.Event) for pair in each.attributes.items()} >= {
+        ("allow-to.new", "example.com:443"),
+        ("egress-policy.new", "enforce"),
+        ("publish-from.new", "80/tcp=10.0.0.0/8"),
+    }
+
+
+@pytest.mark.parametrize(
+    ("change", "reach"),
+    [
+        ({"target": 81}, ""),
+        ({"host_ip": ""}, "8080/tcp on all addresses for 10.0.0.0/8"),
+        ({"published": 9090, "allow_from": []}, "9090/tcp on 10.0.0.1 for all clients"),
+    ],
+)
+def test_widened_port_is_described(change, reach):
+    port = {"published": 8080, "target": 80, "host_ip": "10.0.0.1", "allow_from": ["10.0.0.0/8"]}
+    specs = (types.ServiceSpec(name="web", endpoint={"ports": [each]}) for each in (port, port | change))
+    expected = f"service web now publishes port {reach}; it was on 10.0.0.1 for 10.0.0.0/8"
+    assert describe_service_changes(*specs) == ([expected] if reach else [])
