@@ -60,6 +60,7 @@ def through_hosts(
     destination: types.ServiceSpec,
     protocol: _Protocol,
     target: int,
+    *,
     hosts: Sequence[str],
 ) -> Iterator[PathVerdict]:
     """Judge a service's connection to each published port that leads to the `target` port.

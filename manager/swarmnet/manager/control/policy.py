@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
-from swarmnet.core.network import policy
+from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.enforcement import egress
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.networks import check_policy_applies, set_mtu
-from swarmnet.core.orchestrator.attached import attached_spec
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
+from swarmnet.manager.control.policy_check import check_connection
 from swarmnet.manager.control.specs.releases import check_managers_of_network, require_feature
 from swarmnet.manager.control.specs.sent_specs import export_network
 
@@ -53,35 +54,7 @@ class PolicyHandlers(HandlerGroup):
     async def CheckPolicy(
         self, request: control.CheckPolicyRequest, context: object
     ) -> control.CheckPolicyResponse:
-        ports = range(1) if request.protocol == types.RULE_PROTOCOL_ICMP else range(1, 1 << 16)
-        if request.protocol not in policy.PROTOCOLS.values() or request.port not in ports:
-            raise InvalidArgument("cannot check this connection", hint="Give one TCP or UDP port, or ICMP.")
-        state = self._store.state
-        destination, source = _spec_of(state, request.destination), _spec_of(state, request.source)
-        response = control.CheckPolicyResponse()
-        for network in (lookup.network(state, each) for each in destination.networks):
-            if network.meta.id in source.networks and not network.ingress:
-                rules = policy.rules_on(destination.allow_from, network.name)
-                rule = policy.allowing_rule(rules, source.name, request.protocol, request.port)
-                response.verdicts.append(_verdict(network, rule))
-        return response
-
-
-def _spec_of(state: State, ref: str) -> types.ServiceSpec:
-    """Return a service's spec, or the one that stands for attached containers."""
-    if ref == policy.ATTACHED:
-        return attached_spec(state.all(types.Network))
-    return lookup.service(state, ref).spec
-
-
-def _verdict(network: types.Network, rule: types.AllowRule | None) -> control.PolicyVerdict:
-    mode = policy.mode_of(network.options)
-    if mode is policy.Mode.OFF:
-        return control.PolicyVerdict(network=network.name, verdict=flows.VERDICT_ALLOWED)
-    default = flows.VERDICT_DENIED if mode is policy.Mode.ENFORCE else flows.VERDICT_WOULD_DENY
-    return control.PolicyVerdict(
-        network=network.name, verdict=default if rule is None else flows.VERDICT_ALLOWED, rule=rule
-    )
+        return check_connection(self._store.state, request)
 
 
 def _check_nodes_enforce(transaction: Transaction, network: types.Network) -> None:
@@ -92,6 +65,22 @@ def _check_nodes_enforce(transaction: Transaction, network: types.Network) -> No
             raise FailedPrecondition(
                 f"node {node.hostname} is on network {network.name} and cannot enforce policy",
                 hint=f"{policy.NODE_NEEDS} Or move its tasks: "
+                f"`swarmnet node update --availability drain {node_id}`.",
+            )
+
+
+def check_nodes_confine(state: State, service: types.Service, spec: types.ServiceSpec) -> None:
+    """Raise FailedPrecondition if `spec` turns on egress policy for a task whose node cannot enforce it."""
+    if egress_policy.mode_of(spec) in (policy.Mode.OFF, egress_policy.mode_of(service.spec)):
+        return
+    tasks = state.get_index(Placement).tasks_of(service.meta.id).values()
+    live = (each for each in tasks if max(each.state, each.desired_state) <= types.TASK_STATE_RUNNING)
+    for node_id in sorted({each.node_id for each in live}):
+        node = state.peek(types.Node, node_id)
+        if node is not None and egress.NODE_FEATURE not in node.capabilities.features:
+            raise FailedPrecondition(
+                f"node {node.hostname} runs service {spec.name} and cannot enforce egress policy",
+                hint=f"{egress.NODE_NEEDS} Or move its tasks: "
                 f"`swarmnet node update --availability drain {node_id}`.",
             )
 

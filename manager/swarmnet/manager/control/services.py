@@ -20,7 +20,7 @@ from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.keys import missed_key_hint
 from swarmnet.manager.control.paging import list_page
-from swarmnet.manager.control.policy import check_rules
+from swarmnet.manager.control.policy import check_nodes_confine, check_rules
 from swarmnet.manager.control.specs.image_digests import Lookup, Resolver
 from swarmnet.manager.control.specs.ports import keep_allocated_ports, resolve_ports
 from swarmnet.manager.control.specs.registry_auth import check_same_credentials, store_credentials
@@ -133,6 +133,7 @@ class ServiceHandlers(HandlerGroup):
                 _resolve_references(transaction, spec)
                 check_templates(transaction, spec, service.spec)
                 check_managers(transaction, spec)
+                check_nodes_confine(self._store.state, service, spec)
                 keep_allocated_ports(spec, service.spec)
                 resolve_ports(transaction, service.meta.id, spec, seconds(self._store.now()))
                 store_credentials(transaction, spec, service.spec, request)
