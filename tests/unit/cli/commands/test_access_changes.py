@@ -20,7 +20,8 @@ W2_IS_LATE = "Warning: node w2 may still apply an earlier policy: "
 
 
 @pytest.fixture(autouse=True)
-def no_retries(monkeypatch):
+def ready_workers_asked_once(monkeypatch, swarm):
+    local.edit(swarm.state, types.Node, "node-w2", lambda n: setattr(n, "state", types.NODE_STATE_READY))
     monkeypatch.setattr(confirmation, "RETRY_FOR_S", 0.0)
 
 
@@ -46,9 +47,11 @@ def test_down_node_is_named_although_its_tasks_were_given_up(run, swarm, answers
 
 
 def test_rollback_names_the_rule_that_it_restores(run):
-    assert "gains" not in run("service update -d --allow-from-add web:80 db").err
-    run("service update -d --allow-from-rm web:80 db")
-    assert run("service rollback -d db").err == "Warning: service db regains the allow-from rule web:80\n"
+    run("service create -d --name api --network front host true")
+    run("network update --policy learn front")
+    assert "gains" not in run("service update -d --allow-from-add web:80 api").err
+    run("service update -d --allow-from-rm web:80 api")
+    assert run("service rollback -d api").err == "Warning: service api regains the allow-from rule web:80\n"
 
 
 def test_deploy_names_removed_rules_and_late_nodes(run, swarm, answers, tmp_path):

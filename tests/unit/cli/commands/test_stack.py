@@ -222,7 +222,8 @@ def test_policy_is_enforced_after_the_rules_and_lifted_before(host: Host, swarm:
     path.write_text(FILE.replace("  db:", rules).replace("{encrypted", "{policy: enforce, encrypted"))
     enforced = deploy(host)
     assert enforced.out.endswith("Updating network shop_back (policy: enforce)\n")
-    gained, missing = enforced.err.splitlines()
+    gained, missing, unconfirmed = enforced.err.splitlines()
+    assert "node w2 may still apply an earlier policy: it is down" in unconfirmed
     assert "gains the allow-from rules" in gained
     assert "shop_typo, which does not exist" in missing
     path.write_text(FILE)
