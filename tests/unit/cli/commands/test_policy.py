@@ -95,7 +95,7 @@ def test_check_follows_the_rules(run, swarm, rule, allowed, denied):
     for each in allowed:
         assert run(f"policy check {each}").out.startswith("allowed on front: db has the rule")
     for each in denied:
-        assert run(f"policy check {each}", 2).out.startswith("denied on front")
+        assert run(f"policy check {each}@front", 2).out.startswith("denied on front")
 
 
 def test_changes_are_audited_and_replace_no_task(run, swarm):
