@@ -174,6 +174,46 @@ def test_suggested_rules_allow_only_the_recorded_flows(run, answers):
     assert run("policy suggest front").out == "swarmnet service update --allow-from-add web:80 db\n"
 
 
+def test_suggestions_include_former_nodes_and_removed_jobs(run, swarm, answers):
+    run("network update --policy learn front")
+    local.commit(swarm.state, lambda transaction: transaction.delete(types.Task, "t2"))
+    report(answers["node-w2"], "nightly", 80)
+    assert run("policy suggest front").out == "swarmnet service update --allow-from-add nightly:80 db\n"
+    run("network update --policy enforce front")
+    assert "nightly" not in run("network flows front").out  # last seen in 1970
+
+
+def test_suggest_says_why_flows_may_be_missing(run, swarm, answers):
+    run("network update --policy learn front")
+    one, two = (each.flows for each in answers.values())
+    one.archived = two.archived = True
+    assert run("policy suggest front").err == "No rules to add.\n"
+    one.archived, two.unsaved, two.lost_at.seconds = False, True, 1 << 33
+    warnings = run("policy suggest front").err
+    for text in ("w1 forgets", "w2 cannot save", "w2 may have lost", "may be incomplete"):
+        assert text in warnings
+    run("node rm --force w2")
+    assert "flows of removed nodes are missing" in run("policy suggest front").err
+
+
+@pytest.mark.parametrize("subject", ["front", "--service db"])
+def test_egress_rules_are_suggested_for_single_destinations(run, swarm, answers, subject):
+    assert "policy is off" in run(f"policy suggest {subject}", 1).err
+    spec = types.ServiceSpec(egress_policy="learn", allow_to=[types.EgressRule(destination="10.0.0.0/8")])
+    local.edit(swarm.state, types.Service, "svc-db", lambda service: service.spec.MergeFrom(spec))
+    for destination in ("example.com", "fd00::1", "10.1.1.1", "*.com", "0.0.0.0/0", "a b"):
+        report(answers["node-w1"], "db", 443)
+        answers["node-w1"].flows.flows[-1].MergeFrom(flows.Flow(destination=destination, egress=True))
+    assert run(f"policy suggest {subject}").out == (
+        "swarmnet service update --allow-to-add example.com:443 --allow-to-add '[fd00::1]:443' db\n"
+    )
+    stack = yaml.safe_load(run(f"policy suggest --format stack {subject}").out)
+    assert stack["services"]["db"]["deploy"]["labels"] == {
+        "swarmnet.allow-to": "10.0.0.0/8, example.com:443, [fd00::1]:443",
+        "swarmnet.egress-policy": "learn",
+    }
+
+
 def test_connectivity_test_reports_denied_paths_without_failing(run):
     run("network update --policy enforce front")
     assert (
