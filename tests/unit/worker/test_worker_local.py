@@ -71,6 +71,12 @@ class QuietKernel(Kernel):
     offload = ""
     ledger_number = 0
 
+    def admit_resolved(self, sandbox_id: str, pairs: object) -> None:
+        return None
+
+    async def can_enforce_egress(self) -> bool:
+        return False
+
     async def can_enforce_policy(self) -> bool:
         return False
 

@@ -18,6 +18,7 @@ from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Peer
 from swarmnet.core.network.dns_names import EndpointGroup
+from swarmnet.core.network.enforcement.egress import egress_policy_of
 from swarmnet.core.network.enforcement.rules import policy_of
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.task_display import task_name
@@ -153,6 +154,7 @@ def _task(
         name=task_name(assigned.service_name, task.slot, task.node_id),
         host_ports=tuple(_port(each) for each in spec.endpoint.ports if each.mode == types.PUBLISH_MODE_HOST),
         is_mesh=spec.mesh,
+        egress_policy=egress_policy_of(assigned.service_name, spec),
         ingress_ports=frozenset((each.protocol, each.target) for each in published),
         client_ports=frozenset((e.protocol, e.target) for e in published if e.keep_client_address),
     )

@@ -19,6 +19,7 @@ from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import UNKNOWN
 from swarmnet.core.network import policy
+from swarmnet.core.network.enforcement import egress
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.generic_resources import parse_owned
@@ -183,6 +184,8 @@ class Membership:
         await self._runtime.adopt()
         if await self._datapath.can_enforce_policy():
             self._features.append(policy.NODE_FEATURE)
+        if await self._datapath.can_enforce_egress():
+            self._features.append(egress.NODE_FEATURE)
         await self._promotion.refresh()  # reports the node's capabilities, so it must follow the other probes
         await self._gossip.start()
         if (saved := self._saved.load()) is not None:

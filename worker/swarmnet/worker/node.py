@@ -395,6 +395,7 @@ class Worker:
             await datapath.start()
             await datapath.prepare()
             await datapath.can_enforce_policy()
+            await datapath.can_enforce_egress()
         except (SwarmnetError, OSError) as error:
             await datapath.close()
             log.warning("failed to prepare the data path; joining will retry", error=str(error))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -50,6 +51,8 @@ class Datapath(Kernel, node_queries.Kernel, Protocol):
     def offload(self) -> str: ...
     def network_namespace(self, network_id: str) -> Path: ...
     async def can_enforce_policy(self) -> bool: ...
+    async def can_enforce_egress(self) -> bool: ...
+    def admit_resolved(self, sandbox_id: str, pairs: Iterable[tuple[str, str]]) -> Future[None] | None: ...
     async def quota_drops(self) -> Counts | None: ...
     async def policy_counters(self) -> dict[str, dict[str, int]]: ...
     async def start(self) -> Capability: ...
@@ -87,7 +90,9 @@ class Runtime:
             config.state_dir, ask, executors.statuses, executors.read_container, executors.wait_until_unused
         )
         self._query_sockets = QuerySockets(datapath.run_in_sandbox)
-        self.resolvers = Resolvers(self._query_sockets.sockets, HostFiles(config.resolv_conf), config.names)
+        self.resolvers = Resolvers(
+            self._query_sockets.sockets, HostFiles(config.resolv_conf), config.names, datapath.admit_resolved
+        )
         sweep = Sweeper().schedule
         self.underlay = UnderlayWatch(
             config.data_path, partial(self.conditions.set, "underlay"), self._changed

@@ -179,14 +179,19 @@ def with_name(query: Query, name: str) -> Query:
 
 def alias_response(query: Query, target: Query, response: bytes) -> bytes:
     """Answer an address query with a CNAME to `target`'s name and the addresses in `target`'s `response`."""
-    owner, size = query.end + _RECORD.size, 4 if query.type == A else 16
-    try:
-        found = [data for type_, data in _answers(response, target.end) if type_ == query.type]
-    except (IndexError, struct.error):
-        found = []
-    records = [_record(query.type, data, owner) for data in found if len(data) == size]
+    owner = query.end + _RECORD.size
+    records = [_record(query.type, data, owner) for data in addresses_in(target, response)]
     answer = next(query.responses(records, _record(_CNAME, encode_name(target.name))))
     return bytes([answer[0] | response[2] & _TRUNCATED >> 8]) + answer[1:]
+
+
+def addresses_in(query: Query, response: bytes) -> list[bytes]:
+    """Return the packed addresses in the response to an address query; none if it is malformed."""
+    wanted = (AAAA, 16) if query.type == AAAA else (A, 4)
+    try:
+        return [data for type_, data in _answers(response, query.end) if (type_, len(data)) == wanted]
+    except (IndexError, struct.error):
+        return []
 
 
 def _answers(response: bytes, at: int) -> Iterator[tuple[int, bytes]]:

@@ -126,7 +126,7 @@ def _is_blocked(wanted: types.EgressRule, networks: Iterable[types.Network], vxl
     if any(has_open_egress(each.options) for each in networks):
         return False
     address = egress_policy.network_of(wanted.destination)
-    if address and (address.is_link_local or any(address[0] in ip_network(e) for e in firewall._METADATA)):
+    if address and (address.is_link_local or any(address[0] in ip_network(e) for e in firewall.METADATA)):
         return True
     return port in DAEMON_PORTS.get(protocol, ())
 

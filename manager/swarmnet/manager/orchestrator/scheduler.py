@@ -309,7 +309,10 @@ class _Pass:
     def _requirements_of(self, task: types.Task, group: TaskGroup) -> Requirements:
         if group not in self._requirements:
             networks = (self._transaction.peek(types.Network, each) for each in task.spec.networks)
-            self._requirements[group] = Requirements.of(task, self._usage, list(filter(None, networks)))
+            service = self._transaction.peek(types.Service, task.service_id)
+            self._requirements[group] = Requirements.of(
+                task, self._usage, list(filter(None, networks)), service
+            )
         return self._requirements[group]
 
     def _find_candidates(self, needs: Requirements) -> _Candidates:

@@ -9,7 +9,8 @@ from functools import partial
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import policy
+from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.enforcement import egress
 from swarmnet.core.orchestrator import generic_resources
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.image_names import untagged
@@ -43,9 +44,17 @@ class Requirements:
     memory_bytes: int
     host_ports: AbstractSet[tuple[int, int]]
     features: AbstractSet[str]
+    has_egress_policy: bool
 
     @classmethod
-    def of(cls, task: types.Task, usage: Usage, networks: Sequence[types.Network]) -> Requirements:
+    def of(
+        cls,
+        task: types.Task,
+        usage: Usage,
+        networks: Sequence[types.Network],
+        service: types.Service | None = None,
+    ) -> Requirements:
+        """Return a task's requirements. Its egress policy is the current one of its `service`."""
         spec = task.spec
         constraints = parse_constraints(spec.constraints)
         reserved = spec.reservations
@@ -59,6 +68,7 @@ class Requirements:
             reserved.memory_bytes,
             host_ports(task),
             required_features(spec),
+            egress_policy.mode_of(service.spec if service else spec) is not policy.Mode.OFF,
         )
 
     @property
@@ -70,7 +80,8 @@ class Requirements:
         """The requirements that do not depend on a node's load, as a cache key for the filter results."""
         spec = self.task.spec
         placement = tuple(spec.constraints), tuple(spec.platforms), spec.image_digest
-        return self.encrypted, self.has_policy, self.image, spec.mesh, self.features, placement
+        policies = self.has_policy, self.has_egress_policy
+        return self.encrypted, policies, self.image, spec.mesh, self.features, placement
 
     @property
     def needs_room(self) -> bool:
@@ -207,6 +218,12 @@ POLICY: Final = Filter(
     lambda needs, node: not needs.has_policy or policy.NODE_FEATURE in node.capabilities.features,
     lambda _, nodes: f"{_count(nodes)} unable to enforce policy: {_format_nodes(nodes)}. {policy.NODE_NEEDS}",
 )
+EGRESS_POLICY: Final = Filter(
+    lambda needs, node: not needs.has_egress_policy or egress.NODE_FEATURE in node.capabilities.features,
+    lambda _, nodes: (
+        f"{_count(nodes)} unable to enforce egress rules: {_format_nodes(nodes)}. {egress.NODE_NEEDS}"
+    ),
+)
 IMAGE: Final = Filter(
     lambda needs, node: (
         bool(needs.task.spec.image_digest)
@@ -259,6 +276,7 @@ FIXED: Final = (
     PLATFORM,
     ESP,
     POLICY,
+    EGRESS_POLICY,
     FEATURES,
     IMAGE,
 )

@@ -76,6 +76,7 @@ def desired_sandboxes(
                 ingress_ports=sandbox.ingress_ports,
                 client_ports=sandbox.client_ports,
                 foreign=sandbox.foreign,
+                egress_policy=sandbox.egress_policy,
             )
         )
     return tuple(desired)

@@ -20,6 +20,7 @@ from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import ForeignNamespace, LocalEndpoint, Peer
 from swarmnet.core.network.dns_names import EndpointGroup
+from swarmnet.core.network.enforcement.egress import EgressPolicy
 from swarmnet.core.network.enforcement.rules import NetworkPolicy
 from swarmnet.core.network.keys.epochs import Epochs
 
@@ -59,6 +60,7 @@ class Sandbox:
     """A name besides the hostname that resolves to the sandbox inside it."""
     foreign: ForeignNamespace | None = None
     """An existing namespace to use instead of a new one."""
+    egress_policy: EgressPolicy | None = None
 
 
 @dataclass(frozen=True, slots=True)

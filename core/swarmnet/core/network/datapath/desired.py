@@ -13,6 +13,7 @@ from typing import Final
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.enforcement.egress import EgressPolicy
 from swarmnet.core.network.enforcement.rules import NetworkPolicy
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -87,6 +88,7 @@ class DesiredSandbox:
     ingress_ports   the (protocol, port) pairs at which the routing mesh may reach this sandbox
     client_ports    those of them at which it sees the clients' own addresses
     foreign         an existing namespace to use instead of a new one
+    egress_policy   the rules for connections through the egress interface
     """
 
     id: str
@@ -100,6 +102,7 @@ class DesiredSandbox:
     ingress_ports: frozenset[tuple[str, int]] = frozenset()
     client_ports: frozenset[tuple[str, int]] = frozenset()
     foreign: ForeignNamespace | None = None
+    egress_policy: EgressPolicy | None = None
 
 
 @dataclass(frozen=True, slots=True)

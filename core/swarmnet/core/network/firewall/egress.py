@@ -18,7 +18,7 @@ from swarmnet.core.network.datapath.gate import ADMITTED, MARK_MASK
 from swarmnet.core.network.datapath.ports import DAEMON_PORTS, closed_vxlan_ports
 from swarmnet.core.network.firewall.model import SRCNAT, Chain, Not, Rule, RuleSet, SetMark, version_of
 
-_METADATA: Final = (
+METADATA: Final = (
     *("169.254.0.0/16", "100.100.100.200", "168.63.129.16", "192.0.0.192"),
     *("fd00:ec2::/32", "fd20:ce::254", "fd00:c1::a9fe:a9fe", "fd00:100::100:200", "fd00:42::42"),
     "fd00:a9fe:a9fe::1",
@@ -112,7 +112,7 @@ def _restrict(base: Rule, open_range: str = "") -> Iterator[Rule]:
     """
     versions = (version_of(open_range),) if open_range else (4, 6)
     closed = base._replace(source=Not(open_range)) if open_range else base
-    yield from (closed._replace(destination=each) for each in _METADATA if version_of(each) in versions)
+    yield from (closed._replace(destination=each) for each in METADATA if version_of(each) in versions)
     if 6 in versions:  # only the host is on this link; neighbour discovery needs ICMPv6
         yield base._replace(destination="fe80::/10", protocol=Not("icmpv6"))
     yield from (closed._replace(protocol=protocol, port=ports) for protocol, ports in DAEMON_PORTS.items())

@@ -11,8 +11,8 @@ settings are then restored in place (settings.py). `reconcile` reports what any 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -68,7 +68,8 @@ from swarmnet.worker.network.overlay import classifiers
 from swarmnet.worker.network.overlay.links import Links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.overlay.neighbours import limit_settings, raise_neighbour_limits
-from swarmnet.worker.network.policy.archive import FlowArchive
+from swarmnet.worker.network.policy.archive import EGRESS_SCOPE, FlowArchive
+from swarmnet.worker.network.policy.egress import EgressEnforcer, can_enforce_egress
 from swarmnet.worker.network.policy.enforcer import Enforcer, can_enforce
 
 log = structlog.get_logger()
@@ -109,6 +110,12 @@ class Datapath:
             self._namespaces,
             self._flow_archive,
             partial(self._repairs.add, what="network policy reinstalled"),
+        )
+        self._egress_rules = EgressEnforcer(
+            self._namespaces,
+            run_dir / "egress",
+            partial(self._repairs.add, what="egress policy reinstalled"),
+            partial(self._flow_archive.add, EGRESS_SCOPE),
         )
         self._balancers = Balancers(self._namespaces)
         self._quota_counters = QuotaCounters(self._namespaces)
@@ -232,6 +239,18 @@ class Datapath:
     async def can_enforce_policy(self) -> bool:
         """Report whether this host can enforce network policy. Only the first call tests it."""
         return await self._run(can_enforce)
+
+    async def can_enforce_egress(self) -> bool:
+        """Report whether this host can enforce egress rules. Only the first call tests it."""
+        return await self._run(can_enforce_egress)
+
+    def admit_resolved(self, sandbox_id: str, pairs: Iterable[tuple[str, str]]) -> Future[None] | None:
+        """Apply a sandbox's egress rules to the (name, address) pairs of a DNS answer, from any thread.
+
+        Return what the answer must wait for, if anything.
+        """
+        new = self._egress_rules.unknown(name := sandbox_name(sandbox_id), pairs)
+        return self._writer.submit(self._egress_rules.admit, name, new) if new else None
 
     async def flows(self, network_id: str, egress_of: Sequence[str] = ()) -> NodeFlows:
         """Return this node's flows on a network, and the egress flows of the named services."""
@@ -398,6 +417,7 @@ class Datapath:
     def _open(self) -> None:
         raise_neighbour_limits()
         self._namespaces.clean()
+        self._egress_rules.resume()
         underlay = Netlink(NETLINK_ROUTE)
         self._sockets.append(underlay)
         self._ledger = self._open_ledger()
@@ -438,6 +458,8 @@ class Datapath:
             with suppress(OSError):
                 stop_record.save(self._stop_record, self._kernel.read(), self._namespaces)
         self._enforcer.close()
+        self._egress_rules.collect()
+        self._egress_rules.close()
         self._flow_archive.flush()
         self._balancers.close()
         self._namespaces.close()
@@ -454,6 +476,7 @@ class Datapath:
         self._actual = None
         found = self._apply(desired, [], restoring=True)
         self._enforcer.collect_flows()
+        self._egress_rules.collect()
         return replace(found, repairs=self._repairs.take(desired.networks, self._failures))
 
     def _restore_settings(self, repairs: Repairs) -> bool:
@@ -528,12 +551,15 @@ class Datapath:
             internal = tuple(replace(each, egress=False) for each in allowed.sandboxes)
             wanted = self._layouts.of(replace(allowed, sandboxes=internal), mtu)
         is_first = self._programmed is None
+        unenforced = self._egress_rules.release(desired.sandboxes)
         failures = self._converge(wanted, allowed, planned, held)
         # Without a stop record, a first difference may be the work of a killed worker or a previous release.
         repairs = Repairs() if is_first and not self._follows_stop else self._repairs
         if (is_first or restoring) and self._restore_settings(repairs) and failures:
             failures = self._converge(wanted, allowed, [], held)  # a wrong setting can make steps fail
-        return self._report(desired, wanted, refused | no_address | failures | offline)
+        built = self._cached_layout().sandboxes
+        unenforced |= self._egress_rules.enforce(desired.sandboxes, built, verify=restoring)
+        return self._report(desired, wanted, unenforced | refused | no_address | failures | offline)
 
     def _restore_guards(self, desired: Desired) -> None:
         """Restore only the policies that block the existing networks' plaintext. They need no layout."""
@@ -629,6 +655,7 @@ class Datapath:
 
     def _flows(self, network_id: str, egress_of: Sequence[str]) -> NodeFlows:
         self._enforcer.refresh_flows(network_id)
+        self._egress_rules.collect()
         return self._flow_archive.answer(network_id, egress_of)
 
     def _quota_drops(self) -> Counts | None:
@@ -645,6 +672,7 @@ class Datapath:
     def _remove_all(self) -> dict[str, str]:
         self._desired = self._programmed = None
         self._is_prepared = False
+        self._egress_rules.release(())
         self._enforcer.close()
         self._layouts = LayoutCache(release_gil)
         self._actual = None

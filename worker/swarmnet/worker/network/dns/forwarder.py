@@ -5,8 +5,10 @@ from __future__ import annotations
 import resource
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
 from functools import partial
+from ipaddress import ip_address
 from typing import Final, TypeAlias
 
 from swarmnet.core.network.dns_messages import (
@@ -16,6 +18,7 @@ from swarmnet.core.network.dns_messages import (
     A,
     Query,
     address_records,
+    addresses_in,
     alias_response,
     with_name,
 )
@@ -24,9 +27,13 @@ from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.upstream import TIMEOUT_S, Upstream
 
 Reply: TypeAlias = Callable[[bytes], None]
+Admit: TypeAlias = Callable[[str, Iterable[tuple[str, str]]], Future[None] | None]
+"""Applies a sandbox's egress rules to (name, address) pairs, and returns what their answer must wait for."""
 
 MAX_PENDING = 1024
 MAX_QUEUED = 2048
+_MAX_ADMITTED: Final = 256
+"""The most addresses of one answer that egress rules allow."""
 _GUARANTEED_PENDING: Final = 16
 """The number of queries that a sandbox may have pending even when others have used up the node's share."""
 _DESCRIPTOR_SHARE: Final = 4
@@ -36,7 +43,15 @@ _DESCRIPTOR_SHARE: Final = 4
 class Forwarder:
     """Forwards one sandbox's queries, and queues those over its limit. `on_limit` gets a limit's name."""
 
-    def __init__(self, upstream: Upstream, files: HostFiles, on_limit: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        upstream: Upstream,
+        files: HostFiles,
+        on_limit: Callable[[str], None],
+        sandbox_id: str,
+        admit: Admit,
+    ) -> None:
+        self._id, self._admit = sandbox_id, admit
         self._upstream, self._files, self._on_limit = upstream, files, on_limit
         self._node_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTOR_SHARE
         self._pending = 0
@@ -71,11 +86,11 @@ class Forwarder:
     def _start(self, query: Query, view: View, reply: Reply) -> None:
         config, name = self._files.read(time.monotonic()), query.name
         servers = view.resolvers or config.servers
-        if name in config.hosts and query.type in (A, AAAA) and not view.resolvers:
-            reply(query.raw[:2] + next(query.responses(address_records(query, tuple(config.hosts[name])))))
-            return
         self._pending += 1
-        if "." in name or query.type not in (A, AAAA):
+        if name in config.hosts and query.type in (A, AAAA) and not view.resolvers:
+            records = address_records(query, tuple(config.hosts[name]))
+            self._finish(query, reply, query.raw[:2] + next(query.responses(records)))
+        elif "." in name or query.type not in (A, AAAA):
             self._upstream.ask(query, servers, partial(self._finish, query, reply))
         else:
             names = (f"{name}.{domain.rstrip('.')}" for domain in view.search or config.search)
@@ -95,13 +110,22 @@ class Forwarder:
             if response and response[3] & 15 != NOERROR:
                 self._search(query, names[1:], servers, reply)
             else:
-                self._finish(
-                    query, reply, response and response[:2] + alias_response(query, target, response)
-                )
+                aliased = response and response[:2] + alias_response(query, target, response)
+                self._finish(query, reply, aliased, target.name)
 
         self._upstream.ask(target, servers, done)
 
-    def _finish(self, query: Query, reply: Reply, response: bytes) -> None:
+    def _finish(self, query: Query, reply: Reply, response: bytes, full_name: str = "") -> None:
+        """Deliver a response once the sandbox's egress rules know its addresses."""
+        if (admitted := self._admit(self._id, _resolved(query, response, full_name))) is None:
+            self._deliver(query, reply, response)
+        else:
+            self._deliver_after(admitted, partial(self._deliver, query, reply, response))
+
+    def _deliver_after(self, admitted: Future[None], deliver: Callable[[], None]) -> None:
+        admitted.add_done_callback(lambda _: self._upstream.poller.submit(deliver))
+
+    def _deliver(self, query: Query, reply: Reply, response: bytes) -> None:
         self._pending -= 1
         if self._queue:
             self._upstream.poller.call_later(0, self._start_queued)
@@ -113,3 +137,12 @@ class Forwarder:
     def _fail(self, query: Query, reply: Reply, limit: str) -> None:
         self._on_limit(limit)
         reply(query.raw[:2] + query.error(SERVFAIL))
+
+
+def _resolved(query: Query, response: bytes, full_name: str) -> Iterator[tuple[str, str]]:
+    """Yield a response's (name, address) pairs. This is lazy, because only egress rules need them."""
+    for packed in addresses_in(query, response)[:_MAX_ADMITTED]:
+        address = str(ip_address(packed))
+        yield query.name, address
+        if full_name:
+            yield full_name, address

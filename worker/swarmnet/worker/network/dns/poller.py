@@ -39,18 +39,24 @@ class Poller:
         self._submitted: deque[Callback] = deque()
         self._timers: list[tuple[float, int, Callback]] = []
         self._order = count()
+        self._lock, self._stopped = threading.Lock(), False
         # Not `_thread`: mypyc would make that a C keyword.
         self._runner = threading.Thread(target=self._run, name="dns", daemon=True)
         self._runner.start()
 
     def submit(self, callback: Callback) -> None:
-        self._submitted.append(callback)
-        os.eventfd_write(self._wakeup, 1)
+        """Run a callback on the poller's thread, unless that has stopped."""
+        with self._lock:
+            if not self._stopped:
+                self._submitted.append(callback)
+                os.eventfd_write(self._wakeup, 1)
 
     def stop(self) -> None:
         """Run the callbacks submitted so far, and wait for the thread to end."""
         self.submit(self._handlers.clear)
         self._runner.join()
+        with self._lock:
+            self._stopped = True
         self._epoll.close()
         os.close(self._wakeup)
 

@@ -18,6 +18,7 @@ import structlog
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.dns_names import View
 from swarmnet.host.aio.background_writer import BackgroundWriter
+from swarmnet.worker.network.dns.forwarder import Admit
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.poller import Poller
 from swarmnet.worker.network.dns.saved_views import SavedViews, load
@@ -56,7 +57,10 @@ def listen() -> Sockets:
 class Resolvers:
     """Runs a DNS server in each sandbox, and saves their DNS records in `views_file` for the next process."""
 
-    def __init__(self, open_sockets: OpenSockets, files: HostFiles, views_file: Path) -> None:
+    def __init__(
+        self, open_sockets: OpenSockets, files: HostFiles, views_file: Path, admit: Admit = lambda *_: None
+    ) -> None:
+        self._admit = admit
         self._open_sockets, self._files, self._path = open_sockets, files, views_file
         self._saved = SavedViews(views_file)
         self._writer = BackgroundWriter[_Versioned](self._save, {})
@@ -114,7 +118,15 @@ class Resolvers:
         except PermissionError:  # in a user namespace, net.core.rmem_max applies
             sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
         self._upstream = self._upstream or Upstream(Poller())
-        server = Server(sandbox_id, sockets, view, self._upstream, self._files, limit_hits=self.limit_hits)
+        server = Server(
+            sandbox_id,
+            sockets,
+            view,
+            self._upstream,
+            self._files,
+            limit_hits=self.limit_hits,
+            admit=self._admit,
+        )
         self._servers[sandbox_id] = server
         server.poller.submit(server.resume)
 

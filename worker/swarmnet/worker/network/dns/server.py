@@ -20,7 +20,7 @@ import structlog
 
 from swarmnet.core.network.dns_messages import HEADER_BYTES, InvalidQuery, Query, find_records
 from swarmnet.core.network.dns_names import View
-from swarmnet.worker.network.dns.forwarder import Forwarder
+from swarmnet.worker.network.dns.forwarder import Admit, Forwarder
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.streams import Stream
 from swarmnet.worker.network.dns.upstream import TIMEOUT_S, Upstream
@@ -65,10 +65,11 @@ class Server:
         files: HostFiles,
         *,
         limit_hits: Counter[str],
+        admit: Admit,
     ) -> None:
         self._id, (self._udp, self._tcp), self._limit_hits = sandbox_id, sockets, limit_hits
         self.poller = upstream.poller
-        self.forwarder = Forwarder(upstream, files, self._on_limit)
+        self.forwarder = Forwarder(upstream, files, self._on_limit, sandbox_id, admit)
         self.connections: dict[_Connection, None] = {}
         self._buffer = bytearray(_MAX_QUERY_BYTES)
         """Reused, because each allocation of 1 KiB or more makes glibc consolidate its free lists."""

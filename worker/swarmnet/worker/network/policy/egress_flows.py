@@ -1,0 +1,60 @@
+"""The egress flows that a sandbox's table has recorded, read by netlink (linux/netfilter/nf_tables.h)."""
+
+from __future__ import annotations
+
+import struct
+import time
+from collections.abc import Callable, Iterable, Iterator
+from ipaddress import ip_address
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.flows_pb2 import Flow, Verdict
+from swarmnet.core.network.enforcement.egress import FLOW_SETS, FLOW_TIMEOUT_S, SKIPPED, TABLE_NAME
+from swarmnet.core.network.enforcement.rules import IP_PROTOCOLS
+from swarmnet.core.text.timestamps import stamp
+from swarmnet.worker.network.netlink.netlink import Netlink, attributes
+from swarmnet.worker.network.netlink.nft_sets import INET, NftSet, commit
+
+_KEY, _EXPIRATION, _EXPRESSION, _EXPRESSION_DATA, _PACKETS = 1, 5, 7, 2, 2
+_PROTOCOL_AND_PORT: Final = struct.Struct("!B3xH2x")
+
+
+def take_flows(
+    netlink: Netlink, service: str, names_of: Callable[[str, bool], Iterable[str]]
+) -> tuple[list[Flow], int]:
+    """Remove the recorded flows, and return them with the number of unrecorded packets. Raise OSError.
+
+    `names_of` returns the destinations to list for an address, given whether its flow was allowed.
+    """
+    sets = [NftSet(INET, TABLE_NAME, name) for name in (*FLOW_SETS, SKIPPED)]
+    found = {each.name: dict(_read(netlink, each)) for each in sets}
+    commit(netlink, [message for each in sets for message in each.delete(found[each.name])])
+    flows = []
+    for name, verdict in FLOW_SETS.items():
+        for key, (packets, seen_at) in found[name].items():
+            address = str(ip_address(key[: -_PROTOCOL_AND_PORT.size]))
+            protocol, port = _PROTOCOL_AND_PORT.unpack(key[-_PROTOCOL_AND_PORT.size :])
+            flows += [
+                Flow(
+                    source=service,
+                    destination=destination,
+                    protocol=IP_PROTOCOLS.get(protocol, types.RULE_PROTOCOL_ANY),
+                    port=port,
+                    verdict=Verdict.Value(f"VERDICT_{verdict.upper()}"),
+                    packets=packets,
+                    last_seen=stamp(seen_at),
+                    egress=True,
+                )
+                for destination in names_of(address, verdict == "allowed")
+            ]
+    return flows, sum(packets for packets, _ in found[SKIPPED].values())
+
+
+def _read(netlink: Netlink, flows: NftSet) -> Iterator[tuple[bytes, tuple[int, float]]]:
+    """Yield each element's key, with its packet count and the Unix time of its last packet."""
+    for element in map(attributes, map(memoryview, flows.elements(netlink))):
+        if _EXPRESSION in element and _EXPIRATION in element:
+            counter = attributes(attributes(element[_EXPRESSION])[_EXPRESSION_DATA])
+            age_s = FLOW_TIMEOUT_S - int.from_bytes(element[_EXPIRATION], "big") / 1000
+            yield bytes(element[_KEY][4:]), (int.from_bytes(counter[_PACKETS], "big"), time.time() - age_s)
