@@ -42,9 +42,3 @@ def merged(sources: Sequence[str], version: int) -> tuple[str, ...]:
     if version == 4:
         return tuple(map(str, collapse_addresses(IPv4Network(each) for each in listed if ":" not in each)))
     return tuple(map(str, collapse_addresses(IPv6Network(each) for each in listed if ":" in each)))
-
-
-def widens(before: Sequence[str], after: Sequence[str]) -> bool:
-    """Report whether the sources `after` admit a client that `before` did not."""
-    both = [*before, *after] if before and after else []
-    return any(merged(both, version) != merged(before, version) for version in EVERYONE)

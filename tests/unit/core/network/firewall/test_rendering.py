@@ -119,7 +119,7 @@ def test_nft_accepts_rules_without_protocol_and_service_names(tmp_path: Path, na
         [Rule(Chain("input"), "drop", in_link=Not(("eth0", "eth1")))],
         [Rule(Chain("input", "mangle"), "reject")],
         [Rule(Chain("output", "nat"), Dnat(("10.0.0.1", "10.0.0.2"), 80))],
-        [Rule(Chain("", name="helper"), "drop")],
+        [Rule(Chain("input"), "return")],
         [Rule(Chain("input"), "drop", only="nftables")],
     ],
 )
