@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from tests.attack import attacks, stale_state, under_policy
+from tests.attack import attacks, port_sources, stale_state, under_policy
 from tests.attack.row import NOT_MEASURED, Expected, Row
 from tests.attack.testbed import A, B, Net, P, Testbed
 
@@ -308,9 +308,37 @@ POLICY: Final = (
         renew=True,
     ),
 )
-GROUPS: Final = (PLAINTEXT, REPLAY, CHANGED, MEMBER, STALE_STATE, TASK, POLICY, EGRESS_ROWS, IN_UDP, PLAIN)
+PORT_SOURCES: Final = (
+    Row("published port: unlisted client", port_sources.from_host),
+    Row(
+        "published port: unlisted client, filters flushed",
+        port_sources.from_host,
+        sabotage=lambda testbed: flush(testbed, *_FLUSHES["iptables filter"]),
+        renew=True,
+    ),
+    Row("published port: open flow of a removed client", port_sources.from_removed_host),
+    Row(
+        "control: published port: listed client",
+        partial(port_sources.from_host, listed=True),
+        Expected.ALL_IN,
+        renew=True,
+    ),
+)
+GROUPS: Final = (
+    PLAINTEXT,
+    REPLAY,
+    CHANGED,
+    MEMBER,
+    STALE_STATE,
+    TASK,
+    POLICY,
+    EGRESS_ROWS,
+    IN_UDP,
+    PLAIN,
+    PORT_SOURCES,
+)
 ROWS: Final = {
     4: tuple(row for group in GROUPS for row in group),
-    6: tuple(row for group in GROUPS if group not in (TASK, EGRESS_ROWS) for row in group),
+    6: tuple(row for group in GROUPS if group not in (TASK, PORT_SOURCES, EGRESS_ROWS) for row in group),
 }
 """The rows for each underlay IP version. Attacks from tasks do not depend on it, so run only on IPv4."""

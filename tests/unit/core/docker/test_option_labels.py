@@ -63,6 +63,8 @@ def test_resending_an_inspected_spec_keeps_the_options(created_by_docker: bool, 
         ("host-ip", "53=", "an address is missing"),
         ("host-ip", "80=::1", "the service does not publish port '80'"),
         ("host-ip", "::1, 53=::2", "port 53 has two addresses"),
+        ("publish-from", "", "invalid source 1"),
+        ("publish-from", "::1, 53=", "invalid source 2"),
         ("keep-client-address", "54", "the service does not publish"),
     ],
 )
@@ -75,3 +77,16 @@ def test_misspelled_and_misplaced_labels_are_reported() -> None:
     assert "swarmnet.host_ip has no effect" in request({"swarmnet.host_ip": "::1"}).warnings[0]
     with pytest.raises(InvalidArgument, match="no effect as a container label"):
         service_request({"TaskTemplate": {"ContainerSpec": {"Labels": {"swarmnet.host-ip": "::1"}}}})
+
+
+@pytest.mark.parametrize("created_by_docker", [False, True])
+def test_port_sources_survive_an_update_by_docker(created_by_docker: bool) -> None:
+    first = request({"swarmnet.publish-from": "10.0.0.1, :80=fd00::/8"})
+    first.spec.endpoint.ports[2].published = 30000
+    first.spec.as_given = first.as_given if created_by_docker else b""
+    ports = service_request(sent_spec_document(first.spec, defaults=False)).spec.endpoint.ports
+    assert [" ".join(each.allow_from) for each in ports] == [
+        "10.0.0.1/32",
+        "10.0.0.1/32",
+        "10.0.0.1/32 fd00::/8",
+    ]

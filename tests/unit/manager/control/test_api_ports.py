@@ -8,10 +8,10 @@ from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swar
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_3
+from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from swarmnet.manager.control.servicer import Control
-from swarmnet.manager.control.specs.ports import MAX_PORTS
+from swarmnet.manager.control.specs.ports import MAX_PORTS, MAX_SOURCES
 from swarmnet.manager.store import Store
 
 HOST, UDP = types.PUBLISH_MODE_HOST, types.PORT_PROTOCOL_UDP
@@ -178,3 +178,20 @@ async def test_chosen_vxlan_port_is_used_by_networks_and_never_published(api: Co
         await api.CreateService(publishing("fixed", port(30000, protocol=UDP)), NO_CONTEXT)
     await api.CreateService(publishing("free", port(protocol=UDP), port()), NO_CONTEXT)
     assert await published(api, "free") == [30001, 30000]
+
+
+@pytest.mark.usefixtures("upgraded")
+async def test_port_sources_are_checked_and_need_upgraded_nodes(api: Control, swarm: Store) -> None:
+    async def create(*sources: str) -> None:
+        limited = types.PublishedPort(published=8080, target=80, allow_from=sources)
+        await api.CreateService(publishing("web", limited), NO_CONTEXT)
+
+    with pytest.raises(FailedPrecondition, match="source CIDRs"):
+        await create("10.0.0.0/8")
+    local.set_version(swarm.state, V0_4)
+    with pytest.raises(InvalidArgument, match="port 8080/tcp: invalid source 2"):
+        await create("10.0.0.0/8", "office")
+    with pytest.raises(InvalidArgument, match="above the limit"):
+        await create(*(f"fd00::{each}" for each in range(MAX_SOURCES + 1)))
+    await create("FD00::1", "fd00::1/128")
+    assert (await spec_of(api, "web")).endpoint.ports[0].allow_from == ["fd00::1/128"]
