@@ -27,7 +27,7 @@ class NetworkView:
     services: Mapping[str, bytes] = field(default_factory=dict)
     """Encoded NetworkService messages by id, as is `leaving`."""
     leaving: Mapping[str, bytes] = field(default_factory=dict)
-    _token: object = field(default_factory=object, compare=False)
+    token: object = field(default_factory=object, compare=False)
     """The key of this version in later ones, which must not keep it alive."""
     _forms: dict[object, bytes] = field(default_factory=dict, compare=False)
 
@@ -38,7 +38,7 @@ class NetworkView:
 
     def encoded(self, since: NetworkView | None = None) -> bytes:
         """Return an encoded AssignedNetwork: a delta if `since` is given."""
-        key = since._token if since else None
+        key = since.token if since else None
         if key not in self._forms:
             message = self._difference(since or NetworkView(self.network))
             message.delta = since is not None
