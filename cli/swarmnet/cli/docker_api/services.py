@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
@@ -122,7 +123,7 @@ async def _kept_modes(request: web.Request, view: control.ServiceView) -> list[s
             found = await gateway_of(request).swarm.ListNetworks(control.ListRequest(names=spec.networks))
             return [
                 f"network {each.name} keeps its policy ({mode}), which Docker's client cannot change: "
-                f"use `swarmnet network update --policy MODE {each.name}`"
+                f"use `swarmnet network update --policy MODE {shlex.quote(each.name)}`"
                 for each in found.networks
                 if each.labels.get(STACK_LABEL) == stack
                 and (mode := policy.mode_of(each.options)) in reported
