@@ -184,7 +184,7 @@ async def test_chosen_vxlan_port_is_used_by_networks_and_never_published(api: Co
 async def test_port_sources_are_checked_and_need_upgraded_nodes(api: Control, swarm: Store) -> None:
     async def create(*sources: str) -> None:
         limited = types.PublishedPort(published=8080, target=80, allow_from=sources)
-        await api.CreateService(publishing("web", limited), NO_CONTEXT)
+        await api.CreateService(publishing("admin", limited), NO_CONTEXT)
 
     with pytest.raises(FailedPrecondition, match="source CIDRs"):
         await create("10.0.0.0/8")
@@ -194,4 +194,4 @@ async def test_port_sources_are_checked_and_need_upgraded_nodes(api: Control, sw
     with pytest.raises(InvalidArgument, match="above the limit"):
         await create(*(f"fd00::{each}" for each in range(MAX_SOURCES + 1)))
     await create("FD00::1", "fd00::1/128")
-    assert (await spec_of(api, "web")).endpoint.ports[0].allow_from == ["fd00::1/128"]
+    assert (await spec_of(api, "admin")).endpoint.ports[0].allow_from == ["fd00::1/128"]
