@@ -99,6 +99,16 @@ def test_newer_mount_options_need_an_upgraded_worker() -> None:
     assert [task.node_id for task in local.tasks(state)] == ["node-w1"]
 
 
+def test_egress_rules_need_a_node_that_can_enforce_them() -> None:
+    web = local.service("web", 1)
+    web.spec.allow_to.add(destination="example.com")
+    state = swarm(local.node("w1", 1), web)
+    assert "1 node unable to enforce egress rules: w1" in only_message(state)
+    local.edit(state, types.Node, "node-w1", lambda node: node.capabilities.features.append("egress-policy"))
+    local.settle(state, *ALL)
+    assert [task.node_id for task in local.tasks(state)] == ["node-w1"]
+
+
 def test_unencrypted_network_does_not_need_esp() -> None:
     state = swarm(
         plain_node("w1", 1), local.network("net", encrypted=False), local.service("web", 1, ["net-net"])
