@@ -144,9 +144,9 @@ def test_narrowing_stops_only_the_connections_of_removed_clients(site: Site, rel
     assert select.select([server], [], [], 0.2)[0] == []
 
 
-def test_local_task_is_judged_by_its_egress_address(lab: Lab) -> None:
-    one = lab.host("w1")
-    wanted = desired(one, lab.host("w2"), encrypted=False, slots=2)
+def test_local_task_is_judged_by_its_egress_address(site: Site) -> None:
+    one = site.worker
+    wanted = desired(one, site.peer, encrypted=False, slots=2)
     client, server = (replace(each, egress=True) for each in wanted.sandboxes)
     egress = one.apply(replace(wanted, sandboxes=(client, server))).egress
     with one.task_socket(task_id(one, 1)) as near, one.task_socket(task_id(one, 2)) as far:

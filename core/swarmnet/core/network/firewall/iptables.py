@@ -16,7 +16,7 @@ from swarmnet.core.network.firewall.model import Dnat, Not, Rule, SetMark, Unsup
 _MAX_CHAIN_NAME: Final = 28
 BLOCKED_LIST: Final = "swarmnet-full"
 """The prefix of the address lists of `Rule.over_flows`, by which its rules are recognised."""
-COUNTED: Final = ".counted"
+COUNTED: Final = "-counted"
 """The suffix of the comment of a "counter drop" in a chain without a hook, by which its counter is found."""
 _STATES: Final = ("invalid", "new", "related", "established", "dnat")
 """In the order that iptables-save prints."""
