@@ -176,7 +176,7 @@ def test_suggested_rules_allow_only_the_recorded_flows(run, answers):
 
 def test_suggestions_include_former_nodes_and_removed_jobs(run, swarm, answers):
     run("network update --policy learn front")
-    local.commit(swarm.state, lambda transaction: transaction.remove(types.Task, "t2"))
+    local.commit(swarm.state, lambda transaction: transaction.remove(transaction.get(types.Task, "t2")))
     report(answers["node-w2"], "nightly", 80)
     assert run("policy suggest front").out == "swarmnet service update --allow-from-add nightly:80 db\n"
     run("network update --policy enforce front")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
@@ -50,7 +51,7 @@ class FlowHandlers(HandlerGroup):
             name = service.spec.name
             raise FailedPrecondition(
                 f"service {name} records no egress flows, because its egress policy is off",
-                hint=f"Run `swarmnet service update --egress-policy learn {name}`, which blocks nothing.",
+                hint=f"Run `swarmnet service update --egress-policy learn {shlex.quote(name)}`.",
             )
         return await self._gather_flows(service.meta, Mode.OFF, egress)
 
