@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_address, ip_network
-from typing import Final
+from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.control_pb2 import PathVerdict
@@ -17,10 +17,10 @@ from swarmnet.core.network.datapath.ports import (
     host_subnet,
     is_published_on,
 )
-from swarmnet.core.network.firewall import egress as firewall
+from swarmnet.core.network.firewall.egress import METADATA
 from swarmnet.core.network.networks import has_open_egress
 
-_Protocol = types.RuleProtocol.ValueType
+_Protocol: TypeAlias = types.RuleProtocol.ValueType
 _Decision = tuple[Verdict.ValueType, str]
 _EVERYWHERE: Final = ("0.0.0.0/0", "::/0")
 
@@ -111,8 +111,8 @@ def _leave(
         is_name = not egress_policy.network_of(wanted.destination)
         if any(bool(egress_policy.network_of(each.destination)) == is_name for each in rules):
             reason += f", unless one covers its {'address' if is_name else 'name'}"
-        text = shlex.quote(egress_policy.format_rule(wanted))
-        reason += f". To allow it: swarmnet service update --allow-to-add {text} {name}"
+        text = egress_policy.format_rule(wanted)
+        reason += f". To allow it: swarmnet service update --allow-to-add {shlex.quote(text)} {source.name}"
     else:
         reason += " a worker's advertised address"
     return VERDICT_DENIED if mode is policy.Mode.ENFORCE else VERDICT_WOULD_DENY, reason
@@ -126,7 +126,7 @@ def _is_blocked(wanted: types.EgressRule, networks: Iterable[types.Network], vxl
     if any(has_open_egress(each.options) for each in networks):
         return False
     address = egress_policy.network_of(wanted.destination)
-    if address and (address.is_link_local or any(address[0] in ip_network(e) for e in firewall.METADATA)):
+    if address and (address.is_link_local or any(address[0] in ip_network(e) for e in METADATA)):
         return True
     return port in DAEMON_PORTS.get(protocol, ())
 

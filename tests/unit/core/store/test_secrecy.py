@@ -33,7 +33,7 @@ PUBLIC = {
         "limits reservations placement_preferences max_replicas_per_node mounts health stop_signal "
         "hostname user workdir secrets configs endpoint force_update cap_add cap_drop read_only ulimits "
         "sysctls dns init groups container_labels aliases registry_auth mesh max_concurrent tty "
-        "oom_score_adj log_driver sent open_stdin allow_from platforms image_digest"
+        "oom_score_adj log_driver sent open_stdin allow_from allow_to egress_policy platforms image_digest"
     ),
     "Config": "meta name labels template_driver",
     "Secret": "meta name labels template_driver",
@@ -60,6 +60,7 @@ PUBLIC = {
     "Subnet": "cidr gateway ip_range aux_addresses",
     "NetworkSpec": "name driver options subnets labels internal attachable ingress details",
     "PublishedPort": "published target protocol mode host_ip keep_client_address allow_from",
+    "EgressRule": "destination protocol first_port last_port",
     "AllowRule": "source protocol first_port last_port network",
 }
 """The fields that read-only clients see. A secret field has `[debug_redact = true]` in its .proto instead."""
