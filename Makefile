@@ -356,6 +356,7 @@ hitless: setup
 
 attack: setup
 	@$(RUN_KERNEL) $(BIN)/python -m tests.attack.run --count $(or $(COUNT),50) $(ARGS)
+	@$(if $(ARGS),,unshare -rnm $(BIN)/python -m tests.attack.egress_rules $(or $(COUNT),50))
 
 upgrade: setup
 	@previous=$$($(BIN)/python -c 'import sys, bench.previous_release as r; print(r.install_release(sys.argv[1]).parents[2])' \

@@ -10,13 +10,12 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from tests.attack import attacks, port_sources, stale_state, under_egress_rules, under_policy
+from tests.attack import attacks, port_sources, stale_state, under_policy
 from tests.attack.row import NOT_MEASURED, Expected, Row
 from tests.attack.testbed import A, B, Net, P, Testbed
 
 from swarmnet.core.network.datapath.desired import network_name, sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.core.network.policy import Mode
 
 
 def flush(testbed: Testbed, *commands: str) -> None:
@@ -176,19 +175,6 @@ TASK: Final = (
     Row("control: task with raw sockets, its own MAC", attacks.honest_from_task, Expected.ALL_IN),
 )
 EGRESS_ROWS: Final = (
-    Row("egress rules: UDP, packet sockets, forged replies", under_egress_rules.to_unlisted_port, renew=True),
-    Row(
-        "egress rules: the same, the firewall flushed",
-        under_egress_rules.to_unlisted_port,
-        sabotage=lambda testbed: flush(testbed, *_FLUSHES["all of nftables"]),
-        renew=True,
-    ),
-    Row(
-        "control: egress rules: the same in learn mode",
-        partial(under_egress_rules.to_unlisted_port, mode=Mode.LEARN),
-        Expected.ALL_OUT,
-        renew=True,
-    ),
     Row("task's egress, link-local addresses, managers' and workers' ports", attacks.to_host_only_services),
     Row(
         "control: task's egress, the same, the firewall flushed",

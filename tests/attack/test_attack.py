@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from tests.attack import egress_rules
 from tests.attack.row import Expected, Result, Row
 from tests.attack.rows import GROUPS, ROWS
 from tests.attack.run import attack
@@ -29,6 +30,11 @@ def test_attacks_are_blocked_on_an_ipv6_underlay(tmp_path: Path) -> None:
     rows = [row for group in GROUPS for row in shortest(group) if row in ROWS[6]]
     assert len(rows) > len(GROUPS)
     assert [each.figure() for each in attack(tmp_path, rows, 1, 6) if each.ok is False] == []
+
+
+@pytest.mark.root
+def test_a_task_cannot_evade_its_egress_rules(tmp_path: Path) -> None:
+    assert [each.figure() for each in egress_rules.attack(tmp_path, COUNT) if not each.ok] == []
 
 
 def shortest(group: tuple[Row, ...]) -> tuple[Row, Row]:

@@ -233,3 +233,18 @@ def test_a_refused_change_is_reported_and_retried(scene: Scene) -> None:
     assert not scene.passes(FAR)
     assert scene.apply(FAR) == {}
     assert scene.passes(FAR)
+
+
+@pytest.mark.parametrize("address", [NODE, NODE_V6])
+def test_clients_from_before_the_policy_still_get_data(lab: Lab, address: str) -> None:
+    scene = Scene(lab)
+    scene.apply(mode=Mode.OFF)
+    with (
+        serving(scene.worker, 80) as server,
+        scene.outside.here(lambda: socket.create_connection((address, 8080), TIMEOUT_S)) as client,
+        server.accept()[0] as accepted,
+    ):
+        assert scene.apply() == {}
+        accepted.send(b"pushed")
+        assert scene.flows() == set()
+        assert client.recv(10) == b"pushed"

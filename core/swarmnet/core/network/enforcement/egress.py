@@ -137,9 +137,9 @@ class EgressTable:
     def _allowed(self) -> Iterator[str]:
         for ports, subnets in self._subnets.items():
             if ipv4 := [each for each in subnets if isinstance(each, IPv4Network)]:
-                yield f"ip daddr {_set(collapse_addresses(ipv4))} {ports}"
+                yield f"{_IP[4]} daddr {_set(collapse_addresses(ipv4))} {ports}"
             if ipv6 := [each for each in subnets if isinstance(each, IPv6Network)]:
-                yield f"ip6 daddr {_set(collapse_addresses(ipv6))} {ports}"
+                yield f"{_IP[6]} daddr {_set(collapse_addresses(ipv6))} {ports}"
         for ports, name in self._set_of_ports.items():
             yield from (f"{ip} daddr @{name}_{version} {ports}" for version, ip in _IP.items())
 

@@ -39,6 +39,7 @@ from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.firewall import libnftables, tables
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.accepted import track_accepted
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.netlink.nft_sets import INET, NftSet, commit
 from swarmnet.worker.network.overlay.namespaces import Namespaces, in_temporary_namespace
@@ -247,6 +248,7 @@ class EgressEnforcer:
             if old:
                 self._collect(old)
             try:
+                track_accepted(new.netlink, link.addresses)
                 new.install(new.table, keep_flows=False)
             except OSError:
                 new.netlink.close()

@@ -53,7 +53,7 @@ def take_flows(
 
 def _read(netlink: Netlink, flows: NftSet) -> Iterator[tuple[bytes, tuple[int, float]]]:
     """Yield each element's key, with its packet count and the Unix time of its last packet."""
-    for element in map(attributes, map(memoryview, flows.elements(netlink))):
+    for element in (attributes(memoryview(each)) for each in flows.elements(netlink)):
         if _EXPRESSION in element and _EXPIRATION in element:
             counter = attributes(attributes(element[_EXPRESSION])[_EXPRESSION_DATA])
             age_s = FLOW_TIMEOUT_S - int.from_bytes(element[_EXPIRATION], "big") / 1000
