@@ -153,6 +153,8 @@ def test_local_task_is_judged_by_its_egress_address(site: Site) -> None:
         for source in (CLIENTS[0], egress[client.id][0], CLIENTS[0]):
             port = HostPort("udp", 5514, TASK_PORT, allow_from=(source,))
             one.apply(replace(wanted, sandboxes=(client, replace(server, host_ports=(port,)))))
-            assert udp_round_trip(near, one.address, 5514, far) == (source != CLIENTS[0])
+            is_listed = source != CLIENTS[0]
+            tries = range(20 if is_listed else 1)  # a new link may lose its first ARP request
+            assert any(udp_round_trip(near, one.address, 5514, far) for _ in tries) == is_listed
         near.sendto(b"x", (egress[server.id][0], TASK_PORT))
         assert select.select([far], [], [], 0.2)[0] == []
