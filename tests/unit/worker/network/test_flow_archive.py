@@ -31,13 +31,13 @@ def archive(tmp_path):
 
 
 def test_packets_count_once_through_a_kill_and_an_expiry(archive, tmp_path):
-    archive.observe("net", {b"k": flow(packets=2)})
+    archive.observe("net", {b"k": flow(packets=2), b"j": flow("job")})
     archive.flush()
     archive.observe("net", {b"k": flow(packets=3)})
     successor = FlowArchive(tmp_path)
     for elements in ({b"k": flow(packets=5)}, {}, {b"k": flow(packets=6)}):
         successor.observe("net", elements)
-    assert counts(successor.answer("net")) == {"web": 11}
+    assert counts(successor.answer("net")) == {"web": 11, "job": 1}
 
 
 def test_learned_flows_outlast_time_and_a_port_scan(archive):
