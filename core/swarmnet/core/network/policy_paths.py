@@ -111,8 +111,8 @@ def _leave(
         is_name = not egress_policy.network_of(wanted.destination)
         if any(bool(egress_policy.network_of(each.destination)) == is_name for each in rules):
             reason += f", unless one covers its {'address' if is_name else 'name'}"
-        text = egress_policy.format_rule(wanted)
-        reason += f". To allow it: swarmnet service update --allow-to-add {shlex.quote(text)} {source.name}"
+        command = "swarmnet", "service", "update", "--allow-to-add", egress_policy.format_rule(wanted), name
+        reason += f". To allow it: {shlex.join(command)}"
     else:
         reason += " a worker's advertised address"
     return VERDICT_DENIED if mode is policy.Mode.ENFORCE else VERDICT_WOULD_DENY, reason
