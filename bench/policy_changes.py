@@ -1,7 +1,7 @@
 """The part of `bench.policy` that measures what one change costs a real worker.
 
-w1 is on a network with many services of ten rules, and w2 on one with a tenth as many. They take turns. These
-services have virtual IPs but no tasks. Each sample is the mean of a change and its reversal.
+w1 is on a network with many services of ten rules, and w2 on one with a tenth as many. They take turns. Every
+tenth service has a task on w3. Each sample is the mean of a change and its reversal.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import subprocess
 import time
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,7 @@ from swarmnet.core.network.policy import parse_rules
 
 _QUIET_S, _QUIET_CPU_MS = 0.2, 1.0
 _RULES: Final = 10
+_CHANGES: Final = {"rule": "one rule", "remote": "a remote task", "local": "a local task"}
 
 
 class Worker:
@@ -43,29 +45,28 @@ class Worker:
                 name=f"{self._host}-{name}",
                 image="host",
                 command=["sleep", "infinity"],
-                replicas=0,
+                replicas=int(number % 10 == 0 and name not in placed),
+                constraints=[f"node.hostname=={placed.get(name, 'w3')}"],
                 networks=[self._host],
                 allow_from=parse_rules(rules),
             )
             self._control.CreateService(control_pb2.CreateServiceRequest(spec=spec), timeout=TIMEOUT_S)
-        for name, node in placed.items():
-            self._update(name, f"--constraint-add node.hostname=={node}")
         for name in ("own", "peer"):
             self._scale(name, 1)
+        listing = partial(self._control.ListServices, control_pb2.ListRequest())
+        eventually(lambda: all(each.running == each.desired for each in listing().services), "all tasks")
 
     def cost(self, change: str) -> tuple[float, float]:
         """Return the CPU milliseconds and the bytes for a change: a `rule`, or a `local` or `remote` task."""
         cpu_ms, received = self._settle(), self._received()
         for count, verb in ((1, "add"), (0, "rm")):
             if change == "rule":
-                self._update("own", f"--allow-from-{verb} {self._host}-peer:443")
+                option = f"--allow-from-{verb} {self._host}-peer:443"
+                self._swarm.ask(f"service update --detach {option} {self._host}-own")
             else:
                 self._scale(change, count)
             after_ms = self._settle()
         return (after_ms - cpu_ms) / 2, (self._received() - received) / 2
-
-    def _update(self, name: str, options: str) -> None:
-        self._swarm.ask(f"service update --detach {options} {self._host}-{name}")
 
     def _scale(self, name: str, replicas: int) -> None:
         def has_converged() -> bool:
@@ -104,8 +105,13 @@ def measure_changes(report: Report, folder: Path, services: int) -> None:
         many, few = (Worker(report, Swarm(lab), host) for host in ("w1", "w2"))
         many.populate(services, "10.64.0.0/16")
         few.populate(fewer := max(services // 10, 1), "10.65.0.0/16")
-        for change, case in (("rule", "one rule"), ("remote", "a remote task"), ("local", "a local task")):
-            turns = [(many.cost(change), few.cost(change)) for _ in range(1 if report.smoke else 9)]
+        # The changes alternate, so that a local task cannot reuse the previous one's encoded balancer.
+        rounds = [
+            {change: (many.cost(change), few.cost(change)) for change in _CHANGES}
+            for _ in range(1 if report.smoke else 9)
+        ]
+        for change, case in _CHANGES.items():
+            turns = [each[change] for each in rounds]
             for at, (what, unit) in enumerate((("a worker's CPU", "ms"), ("received", "bytes"))):
                 report.figure(
                     f"{services:,} services: {case}, {what}",
