@@ -173,6 +173,9 @@ class MadeUpSwarm:
     def leader_channel(self) -> grpc.aio.Channel | None:
         return self.channel
 
+    def check_forwardable(self, method: str, request: bytes) -> None:
+        pass
+
     def leader_pipe(self) -> Pipe:
         assert self.channel is not None
         if self._pipe is None or self._pipe[0] is not self.channel or self._pipe[1].ended is not None:

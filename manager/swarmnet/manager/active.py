@@ -34,6 +34,7 @@ from swarmnet.manager.cluster.encryption_at_rest import AutolockReconciler, eras
 from swarmnet.manager.cluster.host_worker import HostWorker, report_worker
 from swarmnet.manager.cluster.notices import ManagerNotices
 from swarmnet.manager.cluster.role_manager import RoleManager
+from swarmnet.manager.compat.old_leaders import check_forwardable
 from swarmnet.manager.control.context import ControlContext
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.dispatcher.service import DispatcherService
@@ -178,6 +179,9 @@ class ActiveManager:
 
     def leader_pipe(self) -> Pipe:
         return self.peers.leader_pipe()
+
+    def check_forwardable(self, method: str, request: bytes) -> None:
+        check_forwardable(self.store.state, method, request)
 
     async def admit_leading(self, rpc: Rpc) -> None:
         """Check the current caller's membership, role and key before serving its call as the leader.

@@ -15,11 +15,14 @@ from swarmnet.core.compat.features import Feature
 from swarmnet.core.differences import removed_and_added
 from swarmnet.core.ids import service_mark
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
+from swarmnet.core.network import egress_policy
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Peer
 from swarmnet.core.network.dns_names import EndpointGroup
-from swarmnet.core.network.enforcement.egress import egress_policy_of
+from swarmnet.core.network.enforcement.egress import EgressPolicy
 from swarmnet.core.network.enforcement.rules import policy_of
+from swarmnet.core.network.policy import Mode
+from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.orchestrator.task_names import hostname_of
@@ -154,7 +157,7 @@ def _task(
         name=task_name(assigned.service_name, task.slot, task.node_id),
         host_ports=tuple(_port(each) for each in spec.endpoint.ports if each.mode == types.PUBLISH_MODE_HOST),
         is_mesh=spec.mesh,
-        egress_policy=egress_policy_of(assigned.service_name, spec),
+        egress_policy=_egress_policy_of(assigned.service_name, spec),
         ingress_ports=frozenset((each.protocol, each.target) for each in published),
         client_ports=frozenset((e.protocol, e.target) for e in published if e.keep_client_address),
     )
@@ -170,3 +173,11 @@ def _port(port: types.PublishedPort) -> HostPort:
         port.keep_client_address,
         tuple(port.allow_from),
     )
+
+
+def _egress_policy_of(service: str, spec: types.ServiceSpec) -> EgressPolicy | None:
+    """Return the egress policy of a service's tasks, or None if it is off."""
+    if (mode := service_egress.mode_of(spec)) is Mode.OFF:
+        return None
+    rules = tuple(map(egress_policy.format_rule, spec.allow_to))
+    return EgressPolicy(service, mode, rules, tuple(spec.dns.hosts))

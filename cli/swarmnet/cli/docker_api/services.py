@@ -30,7 +30,7 @@ from swarmnet.core.docker.services import FILTERS, service_document
 from swarmnet.core.errors import NotFound, SwarmnetError
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import policy
-from swarmnet.core.network.access_changes import describe_failed_confirmation, describe_unconfirmed
+from swarmnet.core.orchestrator.access_changes import describe_failed_confirmation, describe_unconfirmed
 
 ROUTES: Final = web.RouteTableDef()
 _ROLLBACKS: Final = {"": False, "none": False, "previous": True}

@@ -29,13 +29,6 @@ _SYNTAX: Final = (
 )
 
 
-def mode_of(spec: types.ServiceSpec) -> Mode:
-    """Return a service's egress mode. Raise InvalidArgument for an unknown one."""
-    if spec.egress_policy:
-        return parse_mode(spec.egress_policy)
-    return Mode.ENFORCE if spec.allow_to else Mode.OFF
-
-
 def parse_mode(text: str) -> Mode:
     """Return the mode of this name, or raise InvalidArgument."""
     try:
@@ -98,11 +91,10 @@ def check_rule(rule: types.EgressRule) -> None:
     policy.check_ports(rule, format_rule(rule))
 
 
-def normalize(spec: types.ServiceSpec) -> None:
-    """Put a spec's destinations in canonical form. Raise InvalidArgument for an invalid mode or rule."""
-    mode_of(spec)
-    _check_count(len(spec.allow_to))
-    for position, rule in enumerate(spec.allow_to, 1):
+def normalize_rules(rules: Sequence[types.EgressRule]) -> None:
+    """Put the rules' destinations in canonical form. Raise InvalidArgument for an invalid rule."""
+    _check_count(len(rules))
+    for position, rule in enumerate(rules, 1):
         with policy.at_position(position, "egress"):
             _normalize_rule(rule)
 

@@ -6,10 +6,11 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
-from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network import policy
 from swarmnet.core.network.enforcement import egress
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.networks import check_policy_applies, set_mtu
+from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.control import lookup
@@ -71,7 +72,7 @@ def _check_nodes_enforce(transaction: Transaction, network: types.Network) -> No
 
 def check_nodes_confine(state: State, service: types.Service, spec: types.ServiceSpec) -> None:
     """Raise FailedPrecondition if `spec` turns on egress policy for a task whose node cannot enforce it."""
-    if egress_policy.mode_of(spec) in (policy.Mode.OFF, egress_policy.mode_of(service.spec)):
+    if service_egress.mode_of(spec) in (policy.Mode.OFF, service_egress.mode_of(service.spec)):
         return
     tasks = state.get_index(Placement).tasks_of(service.meta.id).values()
     live = (each for each in tasks if max(each.state, each.desired_state) <= types.TASK_STATE_RUNNING)

@@ -8,7 +8,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
-from swarmnet.core.network.access_changes import describe_service_changes
+from swarmnet.core.orchestrator.access_changes import describe_service_changes
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job, max_concurrent
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import name_entry, services_using
@@ -169,6 +169,7 @@ class ServiceHandlers(HandlerGroup):
                     f"service {service.spec.name} does not have a previous spec",
                     hint="A previous spec exists after an update, unless that was rolled back automatically.",
                 )
+            check_nodes_confine(self._store.state, service, service.previous_spec)
             left = transaction.edit(service).spec
             now = seconds(self._store.now())
             prepare_rollback(transaction, service, now)

@@ -9,9 +9,9 @@ from functools import partial
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network import policy
 from swarmnet.core.network.enforcement import egress
-from swarmnet.core.orchestrator import generic_resources
+from swarmnet.core.orchestrator import generic_resources, service_egress
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.image_names import untagged
 from swarmnet.core.orchestrator.node_features import required_features
@@ -68,7 +68,7 @@ class Requirements:
             reserved.memory_bytes,
             host_ports(task),
             required_features(spec),
-            egress_policy.mode_of(service.spec if service else spec) is not policy.Mode.OFF,
+            service_egress.mode_of(service.spec if service else spec) is not policy.Mode.OFF,
         )
 
     @property

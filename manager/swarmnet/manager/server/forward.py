@@ -74,6 +74,9 @@ class Swarm(Protocol):
     def leader_pipe(self) -> Pipe:
         """Return the pipeline stream on the leader's channel. Raise NoLeader if that was closed meanwhile."""
 
+    def check_forwardable(self, method: str, request: bytes) -> None:
+        """Raise FailedPrecondition if the leader's release may ignore part of a Control request."""
+
     async def admit_leading(self, rpc: Rpc) -> None:
         """Before serving a call as the leader, check that the state is current and the caller is still a
         member.
@@ -172,6 +175,7 @@ class Gateway(grpc.GenericRpcHandler):
             return bytes(await call)
 
     async def _through_pipe(self, rpc: Rpc, raw: bytes, context: CallContext) -> bytes:
+        self._swarm().check_forwardable(rpc.name, raw)
         pipe = self._swarm().leader_pipe()
         caller = current_caller()
         forwarded_caller = control_pb2.PipelineCaller(

@@ -12,7 +12,7 @@ from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import egress_policy, policy
-from swarmnet.core.network.access_changes import describe_service_changes
+from swarmnet.core.orchestrator.access_changes import describe_service_changes
 from swarmnet.manager.control.node_queries import confirmation
 
 swarm, answers, run = test_policy.swarm, test_policy.answers, test_policy.run

@@ -6,6 +6,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.option_labels import labels_with_options, read_option_labels
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.orchestrator import service_egress
 
 INVALID = """
     * *. a.*.org *a.org a..org a.org.. 10.0.0.256 10.0.0 010.0.0.1 10.0.0.1/8 10.0.0.0/33 10.0.0.0/0.0.0.255
@@ -30,7 +31,7 @@ def test_invalid_egress_rule_is_refused_with_its_position(text):
 )
 def test_invalid_spec_is_refused(fields, error):
     with pytest.raises(InvalidArgument, match=error):
-        egress_policy.normalize(types.ServiceSpec(**fields))
+        service_egress.normalize(types.ServiceSpec(**fields))
 
 
 @pytest.mark.parametrize(

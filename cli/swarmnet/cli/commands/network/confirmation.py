@@ -15,7 +15,7 @@ def confirm_policy(manager: Manager, *, services: Sequence[str] = (), networks: 
 
     A failed call is a warning too, because the change that precedes it has been made.
     """
-    from swarmnet.core.network.access_changes import describe_failed_confirmation, describe_unconfirmed
+    from swarmnet.core.orchestrator.access_changes import describe_failed_confirmation, describe_unconfirmed
 
     if not services and not networks:
         return True

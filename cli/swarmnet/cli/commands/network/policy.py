@@ -19,6 +19,7 @@ from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network import egress_policy
 from swarmnet.core.network import policy as model
+from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.attached import attached_spec
 
 RULES: Final = Listing(
@@ -80,7 +81,7 @@ def ls(session: Session, networks: tuple[str, ...], format_: str) -> None:
 
 def _outside_rules(spec: types.ServiceSpec) -> Iterator[tuple[str, str, str, str, str]]:
     """Yield the rows for a service's egress rules and the sources of its published ports."""
-    mode = egress_policy.mode_of(spec)
+    mode = service_egress.mode_of(spec)
     for rule in spec.allow_to:
         ports = model.format_ports(rule.protocol, rule.first_port, rule.last_port) or "all"
         yield "@egress", mode.value, spec.name, rule.destination, ports

@@ -153,7 +153,7 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
     Example:
       swarmnet service update --image my-image:2 --update-order start-first web
     """
-    from swarmnet.core.network.access_changes import is_addition
+    from swarmnet.core.orchestrator.access_changes import is_addition
 
     if given.pop("rollback"):
         if any(value not in (None, (), False) for value in given.values()):

@@ -130,7 +130,7 @@ class Convergence:
 
     def _undone(self) -> str:
         """Return the changes of access that an automatic rollback made, as the end of a message."""
-        from swarmnet.core.network.access_changes import describe_service_changes
+        from swarmnet.core.orchestrator.access_changes import describe_service_changes
 
         spec = self._service.spec
         changes = describe_service_changes(self._requested or spec, spec, rollback=True)

@@ -21,6 +21,7 @@ from swarmnet.core.docker.service_document import (
 )
 from swarmnet.core.network import egress_policy
 from swarmnet.core.network.policy import format_rule
+from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.modes import is_job, max_concurrent, mode_name
 
 
@@ -97,7 +98,7 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("Networks", [networks.get(each, each) for each in spec.networks]),
         ("Allow From", [format_rule(rule) for rule in spec.allow_from]),
         ("Allow To", [egress_policy.format_rule(rule) for rule in spec.allow_to]),
-        ("Egress Policy", egress_policy.mode_of(spec).value if spec.allow_to else spec.egress_policy),
+        ("Egress Policy", service_egress.mode_of(spec).value if spec.allow_to else spec.egress_policy),
         ("Endpoint Mode", enum_name(types.EndpointMode, spec.endpoint.mode, "ENDPOINT_MODE_")),
         ("Endpoint Locality", "prefer-node" if spec.endpoint.prefer_local else ""),
         (

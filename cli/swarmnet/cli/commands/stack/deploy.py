@@ -23,8 +23,8 @@ from swarmnet.core.errors import InvalidArgument, NotAManager, NotFound, NotSupp
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.limits import NETWORK_REMOVAL_S, PIPELINE_CALL_BYTES
 from swarmnet.core.network import policy
-from swarmnet.core.network.access_changes import describe_network_changes
 from swarmnet.core.network.networks import check_request
+from swarmnet.core.orchestrator.access_changes import describe_network_changes
 from swarmnet.core.orchestrator.mounts import check_options
 
 _LIST_ALL: Final = control.ListRequest()

@@ -52,14 +52,6 @@ class Link(NamedTuple):
     local: tuple[str, ...] = ()
 
 
-def egress_policy_of(service: str, spec: types.ServiceSpec) -> EgressPolicy | None:
-    """Return the egress policy of a service's tasks, or None if it is off."""
-    if (mode := egress_policy.mode_of(spec)) is Mode.OFF:
-        return None
-    rules = tuple(map(egress_policy.format_rule, spec.allow_to))
-    return EgressPolicy(service, mode, rules, tuple(spec.dns.hosts))
-
-
 class EgressTable:
     """One sandbox's tables. Rules with the same ports share their sets of destinations."""
 

@@ -18,6 +18,7 @@ from swarmnet.core.network.enforcement.flow_history import FlowKey, key_of
 from swarmnet.core.network.enforcement.ruleset import FLOW_TIMEOUT_S
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.policy import Mode
+from swarmnet.core.orchestrator import service_egress
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.loops.slices import in_slices
@@ -95,7 +96,7 @@ class FlowHandlers(HandlerGroup):
 
 def _egress_modes(services: Iterable[types.Service]) -> dict[str, Mode]:
     """Return the modes of the services that record egress flows, by name."""
-    modes = {each.spec.name: egress_policy.mode_of(each.spec) for each in services}
+    modes = {each.spec.name: service_egress.mode_of(each.spec) for each in services}
     return {name: mode for name, mode in modes.items() if mode is not Mode.OFF}
 
 

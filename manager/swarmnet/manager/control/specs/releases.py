@@ -15,7 +15,7 @@ from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.node_features import required_features
 from swarmnet.core.orchestrator.templates import has_templates
-from swarmnet.core.store.state import Transaction
+from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.orchestrator.constraints import parse_constraints
 
 _KEYS: Final = ("node.id", "node.hostname", "node.role", "node.labels.")
@@ -28,16 +28,21 @@ def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
     if spec.allow_from:
         require_feature(transaction, Feature.NETWORK_POLICY)
     _check_sources(transaction, spec.allow_from)
-    if spec.allow_to or spec.egress_policy:
-        require_feature(transaction, Feature.EGRESS_RULES)
+    check_restrictions(transaction, spec)
     if spec.endpoint.prefer_local or any(
         each.host_ip or each.keep_client_address for each in spec.endpoint.ports
     ):
         require_feature(transaction, Feature.ROUTING_OPTIONS)
-    if any(each.allow_from for each in spec.endpoint.ports):
-        require_feature(transaction, Feature.PORT_SOURCES)
     if _has_new_placement_keys(spec):
         require_feature(transaction, Feature.PLACEMENT_KEYS)
+
+
+def check_restrictions(view: State | Transaction, spec: types.ServiceSpec) -> None:
+    """Raise FailedPrecondition if a node would ignore the spec's egress policy or its ports' sources."""
+    if spec.allow_to or spec.egress_policy:
+        require_feature(view, Feature.EGRESS_RULES)
+    if any(each.allow_from for each in spec.endpoint.ports):
+        require_feature(view, Feature.PORT_SOURCES)
 
 
 def _check_sources(transaction: Transaction, rules: Iterable[types.AllowRule]) -> None:
@@ -53,9 +58,9 @@ def _has_new_placement_keys(spec: types.ServiceSpec) -> bool:
     )
 
 
-def require_feature(transaction: Transaction, feature: Feature) -> None:
+def require_feature(view: State | Transaction, feature: Feature) -> None:
     """Raise FailedPrecondition if the cluster version is too low for the feature."""
-    if not is_enabled(transaction, feature):
+    if not is_enabled(view, feature):
         raise FailedPrecondition(
             f"{feature.summary} needs release {format_version(feature.since)}.0 or later on every node",
             hint="Run `swarmnet doctor` to find the older nodes, and upgrade or remove them.",

@@ -14,7 +14,7 @@ from swarmnet.core.docker.option_labels import OPTION_LABELS
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_REPLICAS, RESTART_DELAY_S, STOP_GRACE_PERIOD_S, UPDATE_MONITOR_S
-from swarmnet.core.network import egress_policy
+from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.modes import MODES, REPLICATED, is_job
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.manager.control.specs.task_spec import (
@@ -49,7 +49,7 @@ def validated_spec(spec: types.ServiceSpec) -> types.ServiceSpec:
             "or their fields in ServiceSpec.",
         )
     _check_mode(out)
-    egress_policy.normalize(out)
+    service_egress.normalize(out)
     _check_environment(out.env)
     parse_constraints(out.constraints)
     for preference in out.placement_preferences:

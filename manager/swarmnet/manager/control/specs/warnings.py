@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network import policy
 from swarmnet.core.network.networks import ENCRYPTED
+from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
@@ -27,7 +28,7 @@ def _rule_warnings(
             f"the rules of service {spec.name} restrict nothing until one of its networks has a policy: "
             "`swarmnet network update --policy enforce NETWORK`"
         )
-    if spec.allow_to and egress_policy.mode_of(spec) is policy.Mode.OFF:
+    if spec.allow_to and service_egress.mode_of(spec) is policy.Mode.OFF:
         yield f"the allow-to rules of service {spec.name} restrict nothing, because its egress policy is off"
     for source in sorted(
         {rule.source for rule in spec.allow_from} - {policy.ANY_SERVICE, policy.ATTACHED, spec.name}

@@ -9,6 +9,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotAManager, NotSupportedHere, SwarmnetError
 from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.orchestrator import service_egress
 
 _MAX_LISTED: Final = 20
 _GAINS: Final = "gains"
@@ -25,7 +26,7 @@ def describe_service_changes(
         *_rule_changes("allow-to", *destinations, rollback=rollback),
         *_port_changes(old.endpoint.ports, new.endpoint.ports, rollback=rollback),
     ]
-    if (before := egress_policy.mode_of(old)) is not (after := egress_policy.mode_of(new)):
+    if (before := service_egress.mode_of(old)) is not (after := service_egress.mode_of(new)):
         changes.append(f"changes its egress policy from {before} to {after}")
     return [f"service {new.name} {each}" for each in changes]
 

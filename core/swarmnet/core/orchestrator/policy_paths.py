@@ -19,6 +19,7 @@ from swarmnet.core.network.datapath.ports import (
 )
 from swarmnet.core.network.firewall.egress import METADATA
 from swarmnet.core.network.networks import has_open_egress
+from swarmnet.core.orchestrator import service_egress
 
 _Protocol: TypeAlias = types.RuleProtocol.ValueType
 _Decision = tuple[Verdict.ValueType, str]
@@ -96,7 +97,7 @@ def _leave(
     wanted: types.EgressRule,
 ) -> _Decision:
     """Decide whether a service may connect to the wanted port of any of the destinations."""
-    name, mode = source.name, egress_policy.mode_of(source)
+    name, mode = source.name, service_egress.mode_of(source)
     # An attached container can have its runtime's own route to the outside.
     if networks and all(each.internal for each in networks) and name != policy.ATTACHED:
         return VERDICT_DENIED, f"all networks of {name} are internal"

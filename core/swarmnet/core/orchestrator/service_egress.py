@@ -1,0 +1,20 @@
+"""The egress mode and rules in a service's spec. core/network/egress_policy.py defines the rules."""
+
+from __future__ import annotations
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network import egress_policy
+from swarmnet.core.network.policy import Mode
+
+
+def mode_of(spec: types.ServiceSpec) -> Mode:
+    """Return a service's egress mode. Raise InvalidArgument for an unknown one."""
+    if spec.egress_policy:
+        return egress_policy.parse_mode(spec.egress_policy)
+    return Mode.ENFORCE if spec.allow_to else Mode.OFF
+
+
+def normalize(spec: types.ServiceSpec) -> None:
+    """Put a spec's destinations in canonical form. Raise InvalidArgument for an invalid mode or rule."""
+    mode_of(spec)
+    egress_policy.normalize_rules(spec.allow_to)

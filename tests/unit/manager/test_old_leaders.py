@@ -1,0 +1,19 @@
+"""A follower does not forward restrictions that an older leader would ignore."""
+
+import pytest
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.store.state import State
+from swarmnet.manager.compat.old_leaders import check_forwardable
+
+
+@pytest.mark.parametrize("method", ["CreateService", "UpdateService"])
+@pytest.mark.parametrize(
+    "spec", [{"egress_policy": "enforce"}, {"endpoint": {"ports": [{"allow_from": ["10.0.0.0/8"]}]}}]
+)
+def test_restrictions_are_refused_until_all_nodes_are_upgraded(method, spec):
+    request = getattr(control_pb2, f"{method}Request")
+    check_forwardable(State(), method, request(spec={"name": "web"}).SerializeToString())
+    with pytest.raises(FailedPrecondition, match=r"needs release 0\.4\.0"):
+        check_forwardable(State(), method, request(spec=spec).SerializeToString())
