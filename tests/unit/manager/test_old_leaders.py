@@ -4,7 +4,7 @@ import pytest
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.core.store.state import State
+from swarmnet.core.schema import new_state
 from swarmnet.manager.compat.old_leaders import check_forwardable
 
 
@@ -14,6 +14,6 @@ from swarmnet.manager.compat.old_leaders import check_forwardable
 )
 def test_restrictions_are_refused_until_all_nodes_are_upgraded(method, spec):
     request = getattr(control_pb2, f"{method}Request")
-    check_forwardable(State(), method, request(spec={"name": "web"}).SerializeToString())
+    check_forwardable(new_state(), method, request(spec={"name": "web"}).SerializeToString())
     with pytest.raises(FailedPrecondition, match=r"needs release 0\.4\.0"):
-        check_forwardable(State(), method, request(spec=spec).SerializeToString())
+        check_forwardable(new_state(), method, request(spec=spec).SerializeToString())
