@@ -80,7 +80,9 @@ def test_every_unary_rpc_is_declared_with_its_message_types() -> None:
         method = wanted[name]
         assert rpc.request.DESCRIPTOR is method.input_type
         assert rpc.answer.DESCRIPTOR is method.output_type
-        assert rpc.reads == (name.startswith(("Get", "List", "Check")) and name != "CheckChanges")
+        assert rpc.reads == (
+            name.startswith(("Get", "List", "Check", "ConfirmPolicy")) and name != "CheckChanges"
+        )
 
 
 async def test_all_calls_share_one_stream(

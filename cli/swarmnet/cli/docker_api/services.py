@@ -122,7 +122,7 @@ async def _kept_modes(request: web.Request, view: control.ServiceView) -> list[s
         with suppress(SwarmnetError):  # the service was updated anyway
             found = await gateway_of(request).swarm.ListNetworks(control.ListRequest(names=spec.networks))
             return [
-                f"network {each.name} keeps its policy ({mode}), which Docker's client cannot change: "
+                f"network {each.name} keeps its policy ({mode}). Only if you meant to change it, "
                 f"use `swarmnet network update --policy MODE {shlex.quote(each.name)}`"
                 for each in found.networks
                 if each.labels.get(STACK_LABEL) == stack

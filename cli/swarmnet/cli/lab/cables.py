@@ -6,6 +6,7 @@ import subprocess
 
 from swarmnet.cli.lab import layouts
 from swarmnet.cli.lab.instance import Lab
+from swarmnet.core.errors import FailedPrecondition
 
 
 def disconnect(lab: Lab, host: str) -> None:
@@ -22,4 +23,8 @@ def _switch(lab: Lab, port: str, *settings: str) -> None:
     """Run `ip link set` on a host's bridge port, in the lab's root network namespace."""
     first = "" if lab.is_inside() else (lab.folder / "root.pid").read_text().strip()
     there = ["nsenter", f"--net=/proc/{first}/ns/net"] if first else []
-    subprocess.run([*there, "ip", "link", "set", "dev", port, *settings], check=True)
+    if subprocess.run([*there, "ip", "link", "set", "dev", port, *settings], check=False).returncode:
+        raise FailedPrecondition(
+            f"cannot change the lab's bridge port {port}",
+            hint="Run this in the lab's own shell, outside `swarmnet lab exec`.",
+        )

@@ -25,7 +25,7 @@ _NAME: Final = r"(?ai)(?:\w[\w-]{0,62}\.)*[a-z][\w-]{0,62}"
 _RULE: Final = rf"(?ai)(?:\[(?P<ipv6>[^\]:]*:[^\]]*)\]|(?P<other>[^:]+)){policy.PORTS_PATTERN}"
 _SYNTAX: Final = (
     "Write DESTINATION[:PORTS], e.g. example.com:443, '*.example.com', 10.0.0.0/8:53/udp or "
-    "'[fd00::/8]:443'. An IPv6 address needs brackets. For any address, use 0.0.0.0/0 and ::/0."
+    "'[fd00::/8]:443'. An IPv6 address needs brackets. For any address, use 0.0.0.0/0 and '[::/0]'."
 )
 
 
@@ -107,7 +107,7 @@ def parse_rule(text: str) -> types.EgressRule:
         rule = types.EgressRule(destination=match["ipv6"] or match["other"])
         policy.read_ports(rule, match)
     else:
-        raise InvalidArgument(f"cannot parse {text!r}", hint=_SYNTAX)
+        raise policy.syntax_error(text, _SYNTAX)
     _normalize_rule(rule)
     return rule
 

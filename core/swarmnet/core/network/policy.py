@@ -50,6 +50,7 @@ PORTS_PATTERN: Final = (
 )
 """The optional `:PORTS` of a rule. See `read_ports`."""
 _RULE: Final = rf"(?ai)(?P<source>@?[^:@]+){PORTS_PATTERN}(?:@(?P<network>.+))?"
+ADDRESS_HINT: Final = "To admit clients by address, use `--publish published=PORT,target=PORT,from=CIDR`."
 _SYNTAX: Final = (
     "Write SOURCE[:PORTS][@NETWORK], e.g. api:5432, api:8000-8099/udp, api:icmp or '*:80@front'. "
     f"The source is a service, STACK{_STACK_SUFFIX}, {ANY_SERVICE} or {ATTACHED}."
@@ -91,6 +92,20 @@ def covers(rule: types.AllowRule | types.EgressRule, protocol: int, port: int) -
     return has_protocol and first <= port <= last
 
 
+def covers_ports(rule: types.AllowRule | types.EgressRule, other: types.AllowRule | types.EgressRule) -> bool:
+    """Report whether the rule includes all protocols and ports of the other."""
+    return rule.protocol == types.RULE_PROTOCOL_ANY or all(
+        covers(rule, other.protocol, e) for e in port_range(other)
+    )
+
+
+def syntax_error(text: str, hint: str) -> InvalidArgument:
+    """Return the error for a rule that cannot be parsed, naming its port if that is out of range."""
+    port = re.fullmatch(r"(?:\[.*\]|[^:]+):(?:\d+-)?(0+|[1-9]\d{5,})(?:[-/@].*)?", text)
+    reason = f": port {port[1]} is not between 1 and {_MAX_PORT}" if port else ""
+    return InvalidArgument(f"cannot parse {text!r}{reason}", hint=hint)
+
+
 def stack_source(stack: str) -> str:
     """Return the source that selects all services of a stack."""
     return stack + _STACK_SUFFIX
@@ -127,6 +142,10 @@ def check_rule(rule: types.AllowRule) -> None:
     if stack := source_stack(rule.source):
         check_name(stack, "source stack")
     elif rule.source not in (ANY_SERVICE, ATTACHED):
+        if re.fullmatch(r"[\d.]+/\d+", rule.source):
+            raise InvalidArgument(f"the source {rule.source} is a subnet, not a service", hint=ADDRESS_HINT)
+        if "*" in rule.source:
+            raise InvalidArgument(f"invalid wildcard in the source {rule.source!r}", hint=_SYNTAX)
         check_name(rule.source, "source service")
     if rule.network:
         check_name(rule.network, "network")
@@ -160,7 +179,7 @@ def check_count(count: int) -> None:
 def parse_rule(text: str, qualify: Callable[[str], str] = str) -> types.AllowRule:
     """Parse SOURCE[:PORTS][@NETWORK], or raise InvalidArgument. `qualify` maps service and network names."""
     if (match := re.fullmatch(_RULE, text)) is None:
-        raise InvalidArgument(f"cannot parse {text!r}", hint=_SYNTAX)
+        raise syntax_error(text, ADDRESS_HINT if text.startswith("[") else _SYNTAX)
     rule = types.AllowRule(
         source=_rename(match["source"], qualify), network=_rename(match["network"] or "", qualify)
     )

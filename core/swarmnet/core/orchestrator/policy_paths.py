@@ -81,6 +81,20 @@ def through_hosts(
         yield _through(port, verdict, reason)
 
 
+def at_host(
+    leaving: PathVerdict, wanted: types.EgressRule, specs: Iterable[types.ServiceSpec], hosts: Sequence[str]
+) -> Iterator[PathVerdict]:
+    """Combine an egress verdict with the sources of each port published at the wanted worker's address."""
+    if leaving.verdict == VERDICT_DENIED or not any(egress_policy.selects(wanted, e) for e in hosts):
+        return
+    for port in (each for spec in specs for each in _ports(spec, wanted.protocol)):
+        if port.published == wanted.first_port and is_published_on(port.host_ip, wanted.destination):
+            verdict, reason = _admit(port, hosts)
+            if verdict == VERDICT_ALLOWED:
+                verdict, reason = leaving.verdict, f"{reason}, and {leaving.reason}"
+            yield _through(port, verdict, reason)
+
+
 def to_itself(spec: types.ServiceSpec) -> PathVerdict:
     """Judge a service's connection to its own name, if no rule allows it. A task always reaches itself."""
     if spec.replicas == 1:

@@ -95,6 +95,8 @@ def check_rules(transaction: Transaction, spec: types.ServiceSpec) -> None:
             names = (lookup.network(transaction, each).name for each in spec.networks)
             if rule.network and rule.network not in names:
                 raise InvalidArgument(
-                    f"service {spec.name} is not on network {rule.network}",
-                    hint="Remove the rule, or attach the service to that network.",
+                    f"service {spec.name} is not on network {rule.network}, "
+                    f"which its rule {policy.format_rule(rule)} names",
+                    hint="Remove the rule, or attach the service to that network. "
+                    "The position counts the service's existing rules too.",
                 )

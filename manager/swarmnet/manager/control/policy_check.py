@@ -21,6 +21,10 @@ def check_connection(state: State, request: control.CheckPolicyRequest) -> contr
     ports = range(1) if request.protocol == types.RULE_PROTOCOL_ICMP else range(1, 1 << 16)
     if request.protocol not in policy.PROTOCOLS.values() or request.port not in ports:
         raise InvalidArgument("cannot check this connection", hint="Give one TCP or UDP port, or ICMP.")
+    if "/" in request.source and egress_policy.network_of(request.source):
+        raise InvalidArgument(
+            f"cannot check {request.source}: it is a subnet", hint="Give one client's address."
+        )
     name = request.destination
     is_domain = "." in name and egress_policy.is_name(name.removesuffix("."))
     destination = _spec_of(state, name, may_be_outside=is_domain or _is_address(name))
@@ -28,7 +32,7 @@ def check_connection(state: State, request: control.CheckPolicyRequest) -> contr
     if source and destination:
         return _between_services(state, source, destination, request)
     if source:
-        return control.CheckPolicyResponse(other_paths=[_to_outside(state, source, request)])
+        return control.CheckPolicyResponse(other_paths=_to_outside(state, source, request))
     if destination:
         _refuse_overlay_address(state, destination, request.source)
         paths = policy_paths.from_outside(request.source, destination, request.protocol, request.port)
@@ -54,25 +58,30 @@ def _between_services(
     is_denied = any(each.verdict == flows.VERDICT_DENIED for each in response.verdicts)
     if source.name == destination.name != policy.ATTACHED and is_denied and not is_allowed:
         response.other_paths.append(policy_paths.to_itself(source))
-    workers = (each for each in state.all(types.Node) if each.role == types.ROLE_WORKER and each.address)
-    hosts = [e for node in workers for e in (host_of(node.address), node.data_path_address) if _is_address(e)]
     response.other_paths.extend(
         policy_paths.through_hosts(
-            source, _networks(state, source), destination, request.protocol, request.port, hosts=hosts
+            source, _networks(state, source), destination, request.protocol, request.port, hosts=_hosts(state)
         )
     )
     return response
 
 
+def _hosts(state: State) -> list[str]:
+    workers = (each for each in state.all(types.Node) if each.role == types.ROLE_WORKER and each.address)
+    return [e for node in workers for e in (host_of(node.address), node.data_path_address) if _is_address(e)]
+
+
 def _to_outside(
     state: State, source: types.ServiceSpec, request: control.CheckPolicyRequest
-) -> control.PathVerdict:
+) -> list[control.PathVerdict]:
     _refuse_overlay_address(state, source, request.destination)
     wanted = types.EgressRule(
         destination=request.destination, protocol=request.protocol, first_port=request.port
     )
     vxlan_port = next((each.data_path_port for each in state.all(types.Cluster)), 0) or PLAIN_VXLAN_PORT
-    return policy_paths.to_outside(source, _networks(state, source), wanted, vxlan_port)
+    leaving = policy_paths.to_outside(source, _networks(state, source), wanted, vxlan_port)
+    specs = (each.spec for each in state.all(types.Service))
+    return list(policy_paths.at_host(leaving, wanted, specs, _hosts(state))) or [leaving]
 
 
 def _refuse_overlay_address(state: State, spec: types.ServiceSpec, peer: str) -> None:

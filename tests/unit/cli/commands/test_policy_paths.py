@@ -109,3 +109,24 @@ def test_check_refuses_ends_that_it_cannot_judge(run):
     assert "neither" in run("policy check 192.0.2.1 example.com:80", 1).err
     assert "address of network front" in run("policy check web 10.0.1.2:80", 1).err
     assert "invalid destination" in run("policy check web 192.0.2.0/24:80", 1).err
+
+
+def test_check_of_a_workers_address_follows_the_ports_sources(run):
+    for subnet, status in (("203.0.113.0/24", 2), ("192.0.2.0/24", 0)):
+        run(f"service update -d --publish-add published=8080,target=80,mode=host,from={subnet} web")
+        assert subnet in run("policy check db 192.0.2.1:8080", status).out
+    assert "is a subnet" in run("policy check 192.0.2.0/24 web:8080", 1).err
+
+
+def test_rule_mistakes_are_explained(run):
+    run("service update -d --allow-from-add shop_*:80 --allow-to-add *.a.test db")
+    for option, status, message in (
+        ("from-rm shop_web:80", 0, "shop_*:80 covers"),
+        ("to-rm b.a.test:80", 0, "*.a.test covers"),
+        ("from-add 10.0.0.1:80", 0, "from=CIDR"),
+        ("from-add 10.0.0.0/8:80", 1, "from=CIDR"),
+        ("from-add web:80@plain", 1, "its rule web:80@plain"),
+        ("from-add sh*:80", 1, "STACK_*"),
+        ("to-add a.test:0", 1, "port 0"),
+    ):
+        assert message in run(f"service update -d --allow-{option} db", status).err

@@ -229,7 +229,9 @@ def test_policy_is_enforced_after_the_rules_and_lifted_before(host: Host, swarm:
     path.write_text(FILE)
     assert "keeps its policy (enforce)" in deploy(host).err
     path.write_text(FILE.replace("{encrypted", "{policy: off, encrypted"))
-    assert deploy(host).out.startswith("Updating network shop_back (policy: off)\n")
+    lifted = deploy(host)
+    assert "shop_back stops enforcing" in lifted.err
+    assert lifted.out.startswith("Updating network shop_back (policy: off)\n")
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,6 @@ from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH, STACK_LABEL
 from swarmnet.core.limits import MAX_TASK_MTU, MIN_TASK_MTU, NETWORK_REMOVAL_S
-from swarmnet.core.network.datapath.layout import largest_mtu
 from swarmnet.core.network.host_routes import reported_routes
 from swarmnet.core.network.ipam import check_families, check_scope, match_options
 from swarmnet.core.network.policy import Mode, attached_rules, mode_of, parse_rule, to_label
@@ -231,6 +230,8 @@ def update(
 
 def _warn_about_interfaces(session: Session, network: types.Network) -> None:
     """Warn about the workers whose interface is too small for the network's explicit MTU."""
+    from swarmnet.core.network.datapath.layout import largest_mtu
+
     small: dict[str, int] = {}
     for node in (each.node for each in session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes):
         if node.state != types.NODE_STATE_DOWN and (underlay := node.capabilities.underlay_mtu):

@@ -108,7 +108,7 @@ def check(session: Session, source: str, target: str) -> None:
     network, published port or egress. With @NETWORK, only that network counts.
 
     \b
-    Examples:
+    Example:
       swarmnet policy check api db:5432
       swarmnet policy check api example.com:443
       swarmnet policy check 203.0.113.5 web:8080

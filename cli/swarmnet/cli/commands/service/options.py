@@ -620,13 +620,35 @@ def apply_collections(spec: types.ServiceSpec, given: Mapping[str, Any]) -> list
     for option in COLLECTIONS:
         added = given.get(parameter_name(option.name)) or given.get(parameter_name(option.name, "add")) or ()
         gone = option.apply(spec, added, given.get(parameter_name(option.name, "rm")) or ())
-        missing += [f"--{option.name}-rm {text}: service {spec.name} has none" for text in gone]
+        missing += [
+            f"--{option.name}-rm {text}: service {spec.name} has none{_wider_rule(spec, option.name, text)}"
+            for text in gone
+        ]
         if option.name == "network":
             _drop_aliases(spec, given.get(parameter_name(option.name, "rm")) or ())
             spec.aliases.extend(parsed for text in added if (parsed := parse_network(text)).names)
     if had_egress_rules and not spec.allow_to and not spec.egress_policy:
         spec.egress_policy = policy.Mode.ENFORCE.value  # without rules, the default would allow everything
     return missing
+
+
+def _wider_rule(spec: types.ServiceSpec, option: str, text: str) -> str:
+    """Return a clause that names a rule which covers the rule `text`, or ""."""
+    if option == "allow-to":
+        wanted = egress_policy.parse_rule(text)
+        for each in spec.allow_to:
+            if policy.covers_ports(each, wanted) and egress_policy.selects(each, wanted.destination):
+                return f", but its rule {egress_policy.format_rule(each)} covers it"
+    elif option == "allow-from":
+        removed = policy.parse_rule(text)
+        for rule in policy.rules_on(spec.allow_from, removed.network):
+            if not policy.covers_ports(rule, removed):
+                continue
+            if policy.selects(rule, removed.source):
+                return f", but its rule {policy.format_rule(rule)} covers it"
+            if (stack := policy.source_stack(rule.source)) and removed.source.startswith(f"{stack}_"):
+                return f", but its rule {policy.format_rule(rule)} covers all services of stack {stack}"
+    return ""
 
 
 def _drop_aliases(spec: types.ServiceSpec, networks: Sequence[str]) -> None:

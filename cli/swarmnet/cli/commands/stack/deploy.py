@@ -150,6 +150,10 @@ class Deployment:
             self._warnings += compare_network(request, network, self._plan.name)
             mode = request.options.get(policy.OPTION)
             if mode and mode != policy.mode_of(network.options):
+                if policy.mode_of(network.options) is policy.Mode.ENFORCE:
+                    self._warnings.append(
+                        f"network {network.name} stops enforcing its rules: the file sets `policy: {mode}`"
+                    )
                 update = control.UpdateNetworkRequest(ref=network.name, policy=mode)
                 yield _Step("update_network", update, f"Updating network {network.name} (policy: {mode})")
             rules = request.options.get(policy.RULES_OPTION, "")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import policy
+from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.networks import ENCRYPTED
 from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.references import name_entry, services_using
@@ -36,7 +36,8 @@ def _rule_warnings(
         if not policy.source_stack(source) and not any(
             services_using(transaction, "name", name_entry(source))
         ):
-            yield f"a rule of service {spec.name} names service {source}, which does not exist yet"
+            hint = f". {policy.ADDRESS_HINT}" if egress_policy.network_of(source) else ""
+            yield f"a rule of service {spec.name} names service {source}, which does not exist yet{hint}"
 
 
 def _esp_warnings(
