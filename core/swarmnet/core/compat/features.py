@@ -50,6 +50,7 @@ class Feature(Enum):
     EGRESS_RULES = V0_4, Needs.ALL_NODES, "egress policy"
     PORT_SOURCES = V0_4, Needs.ALL_NODES, "source CIDRs on a published port"
     STACK_SOURCES = V0_4, Needs.ALL_NODES, "a stack as a rule's source"
+    LEASES = V0_4, Needs.ALL_NODES, "a container's address can be fixed, and outlasts its node's outage"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
         self.since = since

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network import policy
 
@@ -21,6 +22,7 @@ RUN_SPEC_FIELDS: Final = frozenset(" ".join((_RESOURCES, _PROCESS, _PRIVILEGES))
 """The ServiceSpec fields that the command of `swarmnet run` may set."""
 EXTERNAL_IMAGE: Final = "@external"
 """The image of an attachment whose container another runtime runs. No real image can have this name."""
+HOLDER_IMAGE: Final = "swarmnet-holder:1"
 _OWNER_KIND: Final = "attachment"
 _WORKLOAD_FIELDS: Final = frozenset(types.AttachedWorkload.DESCRIPTOR.fields_by_name)
 
@@ -28,6 +30,15 @@ _WORKLOAD_FIELDS: Final = frozenset(types.AttachedWorkload.DESCRIPTOR.fields_by_
 def is_external(task: types.Task) -> bool:
     """Report whether the task stands for another runtime's container, for which a worker runs nothing."""
     return not task.service_id and task.spec.image == EXTERNAL_IMAGE
+
+
+def kind_of(task: types.Task) -> dispatcher.TaskKind.ValueType:
+    """Return the kind of a stored task, which its service and image imply."""
+    if task.service_id:
+        return dispatcher.TASK_KIND_SERVICE
+    if is_external(task):
+        return dispatcher.TASK_KIND_LEASE
+    return dispatcher.TASK_KIND_HOLDER if task.spec.image == HOLDER_IMAGE else dispatcher.TASK_KIND_COMMAND
 
 
 def attached_spec(networks: Iterable[types.Network]) -> types.ServiceSpec:

@@ -13,6 +13,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.orchestrator import contents
+from swarmnet.core.orchestrator.attached import kind_of
 from swarmnet.core.orchestrator.generic_resources import variables
 from swarmnet.core.orchestrator.last_rules import update_rules
 from swarmnet.core.orchestrator.placement import Placement
@@ -76,12 +77,13 @@ def _fill(assigned: dispatcher.AssignedTask, state: State, task: types.Task) -> 
     """Copy the task into `assigned`, without the status that the node itself reported."""
     service = state.get(types.Service, task.service_id)
     assigned.service_name = service.spec.name if service is not None else task.spec.name
+    assigned.kind = kind_of(task)
     sent = assigned.task
     sent.CopyFrom(task)
     fill_task(state, sent)
     update_rules(state, sent)
     sent.state = types.TASK_STATE_ASSIGNED
-    for reported in ("message", "exit_code", "container_id", "state_at", "started_at", "kept"):
+    for reported in ("message", "exit_code", "container_id", "state_at", "started_at", "kept", "retained"):
         sent.ClearField(reported)
     for stamped in ("version", "updated_at"):
         sent.meta.ClearField(stamped)

@@ -240,6 +240,13 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         await self._attachments.detach(caller.node_id, request.task_id)
         return dispatcher.DetachTaskResponse()
 
+    async def RenameLease(
+        self, request: dispatcher.RenameLeaseRequest, context: object
+    ) -> dispatcher.RenameLeaseResponse:
+        check_worker(self._store.state, caller := current_caller())
+        await self._attachments.rename(caller.node_id, request.task_id, request.names)
+        return dispatcher.RenameLeaseResponse()
+
     async def ServeExec(self, request_iterator: Any, context: Any) -> AsyncIterator[ExecInput]:
         check_worker(self._store.state, caller := current_caller())
         async with aclosing(self.exec_sessions.serve(caller.node_id, aiter(request_iterator))) as inputs:

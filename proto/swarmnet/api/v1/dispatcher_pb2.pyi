@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from swarmnet.api.v1 import encryption_pb2 as _encryption_pb2
 from swarmnet.api.v1 import execution_pb2 as _execution_pb2
 from swarmnet.api.v1 import flows_pb2 as _flows_pb2
@@ -27,6 +28,39 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _TaskKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _TaskKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    TASK_KIND_UNSPECIFIED: _TaskKind.ValueType  # 0
+    """from a manager before 0.4.0"""
+    TASK_KIND_SERVICE: _TaskKind.ValueType  # 1
+    TASK_KIND_COMMAND: _TaskKind.ValueType  # 2
+    """of `swarmnet run`"""
+    TASK_KIND_HOLDER: _TaskKind.ValueType  # 3
+    """of MakePlace"""
+    TASK_KIND_LEASE: _TaskKind.ValueType  # 4
+    """The endpoint of another runtime's container. The desired state SHUTDOWN asks the worker to release it if it is
+    still retained. While it is suspended, its id is in `ended_tasks`.
+    """
+
+class TaskKind(_TaskKind, metaclass=_TaskKindEnumTypeWrapper): ...
+
+TASK_KIND_UNSPECIFIED: TaskKind.ValueType  # 0
+"""from a manager before 0.4.0"""
+TASK_KIND_SERVICE: TaskKind.ValueType  # 1
+TASK_KIND_COMMAND: TaskKind.ValueType  # 2
+"""of `swarmnet run`"""
+TASK_KIND_HOLDER: TaskKind.ValueType  # 3
+"""of MakePlace"""
+TASK_KIND_LEASE: TaskKind.ValueType  # 4
+"""The endpoint of another runtime's container. The desired state SHUTDOWN asks the worker to release it if it is
+still retained. While it is suspended, its id is in `ended_tasks`.
+"""
+Global___TaskKind: _TypeAlias = TaskKind  # noqa: Y015
+
 @_typing.final
 class AttachTaskRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -38,6 +72,7 @@ class AttachTaskRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     EXTERNAL_NAMES_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """name or id"""
     image: _builtins.str
@@ -45,6 +80,10 @@ class AttachTaskRequest(_message.Message):
     """as in CreateNetworkRequest"""
     name: _builtins.str
     """hostname; empty = derived from the id"""
+    address: _builtins.str
+    """The address that an external container must get, without a prefix length; empty = any. ALREADY_EXISTS if it
+    is in use. Managers before 0.4.0 ignore it.
+    """
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -67,10 +106,11 @@ class AttachTaskRequest(_message.Message):
         name: _builtins.str = ...,
         spec: _types_pb2.ServiceSpec | None = ...,
         external_names: _abc.Iterable[_builtins.str] | None = ...,
+        address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "external_names", b"external_names", "image", b"image", "name", b"name", "network", b"network", "request_id", b"request_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "command", b"command", "external_names", b"external_names", "image", b"image", "name", b"name", "network", b"network", "request_id", b"request_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -128,6 +168,46 @@ class DetachTaskResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DetachTaskResponse: _TypeAlias = DetachTaskResponse  # noqa: Y015
+
+@_typing.final
+class RenameLeaseRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in AttachTaskRequest.external_names"""
+
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenameLeaseRequest: _TypeAlias = RenameLeaseRequest  # noqa: Y015
+
+@_typing.final
+class RenameLeaseResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenameLeaseResponse: _TypeAlias = RenameLeaseResponse  # noqa: Y015
 
 @_typing.final
 class WorkerMessage(_message.Message):
@@ -349,6 +429,8 @@ class TaskStatus(_message.Message):
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     HINT_FIELD_NUMBER: _builtins.int
     CONTAINER_ID_FIELD_NUMBER: _builtins.int
+    RETAINED_FIELD_NUMBER: _builtins.int
+    HOST_PORTS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     state: _types_pb2.TaskState.ValueType
     message: _builtins.str
@@ -357,6 +439,12 @@ class TaskStatus(_message.Message):
     """why a running task may be unreachable; shown to operators, never stored"""
     container_id: _builtins.str
     """as in Task"""
+    retained: _builtins.bool
+    """leases only: as in Task"""
+    @_builtins.property
+    def host_ports(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.PublishedPort]:
+        """leases only: the container's published ports, which the scheduler avoids"""
+
     def __init__(
         self,
         *,
@@ -366,10 +454,12 @@ class TaskStatus(_message.Message):
         exit_code: _builtins.int = ...,
         hint: _builtins.str = ...,
         container_id: _builtins.str = ...,
+        retained: _builtins.bool = ...,
+        host_ports: _abc.Iterable[_types_pb2.PublishedPort] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "message", b"message", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_ports", b"host_ports", "message", b"message", "retained", b"retained", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -974,6 +1064,8 @@ class Assignment(_message.Message):
     DELTA_FIELD_NUMBER: _builtins.int
     REMOVED_TASKS_FIELD_NUMBER: _builtins.int
     REMOVED_ENDED_TASKS_FIELD_NUMBER: _builtins.int
+    ATTACHABLE_NETWORKS_FIELD_NUMBER: _builtins.int
+    REMOVED_ATTACHABLE_NETWORKS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
@@ -1043,6 +1135,16 @@ class Assignment(_message.Message):
     def removed_ended_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """with `delta`: the ids that have left `ended_tasks`"""
 
+    @_builtins.property
+    def attachable_networks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Network]:
+        """For a node with the capability `docker_driver`: the id, name, subnets and flags of every attachable network.
+        With `delta`, only the new ones.
+        """
+
+    @_builtins.property
+    def removed_attachable_networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with `delta`: network ids"""
+
     def __init__(
         self,
         *,
@@ -1070,10 +1172,12 @@ class Assignment(_message.Message):
         delta: _builtins.bool = ...,
         removed_tasks: _abc.Iterable[_builtins.str] | None = ...,
         removed_ended_tasks: _abc.Iterable[_builtins.str] | None = ...,
+        attachable_networks: _abc.Iterable[_types_pb2.Network] | None = ...,
+        removed_attachable_networks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "heartbeat_period_ms", b"heartbeat_period_ms", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "put_back", b"put_back", "removed_ended_tasks", b"removed_ended_tasks", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable_networks", b"attachable_networks", "become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "heartbeat_period_ms", b"heartbeat_period_ms", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "put_back", b"put_back", "removed_attachable_networks", b"removed_attachable_networks", "removed_ended_tasks", b"removed_ended_tasks", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1133,7 +1237,9 @@ class AssignedTask(_message.Message):
 
     TASK_FIELD_NUMBER: _builtins.int
     SERVICE_NAME_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
+    kind: Global___TaskKind.ValueType
     @_builtins.property
     def task(self) -> _types_pb2.Task:
         """with its service's current egress rules, egress mode and host port sources"""
@@ -1143,10 +1249,11 @@ class AssignedTask(_message.Message):
         *,
         task: _types_pb2.Task | None = ...,
         service_name: _builtins.str = ...,
+        kind: Global___TaskKind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["service_name", b"service_name", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "service_name", b"service_name", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -58,6 +58,11 @@ class DispatcherStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.DetachTaskRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.DetachTaskResponse.FromString,
                 _registered_method=True)
+        self.RenameLease = channel.unary_unary(
+                '/swarmnet.api.v1.Dispatcher/RenameLease',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.RenameLeaseRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.RenameLeaseResponse.FromString,
+                _registered_method=True)
         self.ServeExec = channel.stream_stream(
                 '/swarmnet.api.v1.Dispatcher/ServeExec',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_execution__pb2.ExecOutput.SerializeToString,
@@ -105,6 +110,14 @@ class DispatcherServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RenameLease(self, request, context):
+        """Replaces the DNS names of one of this node's leases. The next assignment has the endpoint, signed again.
+        NOT_FOUND if the node has no such lease. Since 0.4.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ServeExec(self, request_iterator, context):
         """The worker's end of a Control.ExecSession, requested by an ExecQuestion. It uses its own connection, so
         that a program's output cannot delay the Session stream. The worker sends the session id, then the
@@ -137,6 +150,11 @@ def add_DispatcherServicer_to_server(servicer, server):
                     servicer.Detach,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.DetachTaskRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.DetachTaskResponse.SerializeToString,
+            ),
+            'RenameLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenameLease,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.RenameLeaseRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.RenameLeaseResponse.SerializeToString,
             ),
             'ServeExec': grpc.stream_stream_rpc_method_handler(
                     servicer.ServeExec,
@@ -255,6 +273,33 @@ class Dispatcher:
             '/swarmnet.api.v1.Dispatcher/Detach',
             swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.DetachTaskRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.DetachTaskResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RenameLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Dispatcher/RenameLease',
+            swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.RenameLeaseRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_dispatcher__pb2.RenameLeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -54,6 +54,10 @@ class DispatcherStub:
     """
     Detach: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.DetachTaskRequest, _dispatcher_pb2.DetachTaskResponse]
     """Stops and removes an attachment of this node. Does nothing if it has ended or does not exist."""
+    RenameLease: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.RenameLeaseRequest, _dispatcher_pb2.RenameLeaseResponse]
+    """Replaces the DNS names of one of this node's leases. The next assignment has the endpoint, signed again.
+    NOT_FOUND if the node has no such lease. Since 0.4.0.
+    """
     ServeExec: _grpc.StreamStreamMultiCallable[_execution_pb2.ExecOutput, _execution_pb2.ExecInput]
     """The worker's end of a Control.ExecSession, requested by an ExecQuestion. It uses its own connection, so
     that a program's output cannot delay the Session stream. The worker sends the session id, then the
@@ -86,6 +90,10 @@ class DispatcherAsyncStub(DispatcherStub):
     """
     Detach: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.DetachTaskRequest, _dispatcher_pb2.DetachTaskResponse]  # type: ignore[assignment]
     """Stops and removes an attachment of this node. Does nothing if it has ended or does not exist."""
+    RenameLease: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.RenameLeaseRequest, _dispatcher_pb2.RenameLeaseResponse]  # type: ignore[assignment]
+    """Replaces the DNS names of one of this node's leases. The next assignment has the endpoint, signed again.
+    NOT_FOUND if the node has no such lease. Since 0.4.0.
+    """
     ServeExec: _aio.StreamStreamMultiCallable[_execution_pb2.ExecOutput, _execution_pb2.ExecInput]  # type: ignore[assignment]
     """The worker's end of a Control.ExecSession, requested by an ExecQuestion. It uses its own connection, so
     that a program's output cannot delay the Session stream. The worker sends the session id, then the
@@ -139,6 +147,16 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.DetachTaskResponse, _abc.Awaitable[_dispatcher_pb2.DetachTaskResponse]]:
         """Stops and removes an attachment of this node. Does nothing if it has ended or does not exist."""
+
+    @_abc_1.abstractmethod
+    def RenameLease(
+        self,
+        request: _dispatcher_pb2.RenameLeaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatcher_pb2.RenameLeaseResponse, _abc.Awaitable[_dispatcher_pb2.RenameLeaseResponse]]:
+        """Replaces the DNS names of one of this node's leases. The next assignment has the endpoint, signed again.
+        NOT_FOUND if the node has no such lease. Since 0.4.0.
+        """
 
     @_abc_1.abstractmethod
     def ServeExec(

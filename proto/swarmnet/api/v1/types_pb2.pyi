@@ -368,7 +368,7 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     """desired state only: stop the task, then delete it"""
 
 class TaskState(_TaskState, metaclass=_TaskStateEnumTypeWrapper):
-    """a task only ever moves down this list"""
+    """a task only moves down this list; a lease can return from ORPHANED"""
 
 TASK_STATE_NEW: TaskState.ValueType  # 0
 TASK_STATE_PENDING: TaskState.ValueType  # 1
@@ -996,6 +996,7 @@ class NodeCapabilities(_message.Message):
     UNDERLAY_MTU_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
     NETWORK_ONLY_FIELD_NUMBER: _builtins.int
+    DOCKER_DRIVER_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     esp: _builtins.bool
     """the kernel supports AES-GCM ESP, tested by adding an SA"""
@@ -1022,6 +1023,8 @@ class NodeCapabilities(_message.Message):
     """of the interface with the data path address; 0 = unknown"""
     network_only: _builtins.bool
     """it runs no tasks, and only attaches other runtimes' containers"""
+    docker_driver: _builtins.bool
+    """it is a Docker engine's network driver, so it is told of attachable networks"""
     cluster_version: _builtins.int
     """The highest Cluster.cluster_version that the node supports; 0 from 0.1.0 and 0.2.0. The only capability of a manager.
     It is a capability because leaders of those releases, too, store what a worker sends here.
@@ -1077,11 +1080,12 @@ class NodeCapabilities(_message.Message):
         underlay_mtu: _builtins.int = ...,
         routes: _abc.Iterable[_builtins.str] | None = ...,
         network_only: _builtins.bool = ...,
+        docker_driver: _builtins.bool = ...,
         cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "cluster_version", b"cluster_version", "conditions", b"conditions", "disk_low", b"disk_low", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "network_only", b"network_only", "os", b"os", "routes", b"routes", "underlay_mtu", b"underlay_mtu", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "cluster_version", b"cluster_version", "conditions", b"conditions", "disk_low", b"disk_low", "docker_driver", b"docker_driver", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "network_only", b"network_only", "os", b"os", "routes", b"routes", "underlay_mtu", b"underlay_mtu", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2798,7 +2802,7 @@ class NetworkEndpoint(_message.Message):
 
     @_builtins.property
     def interface(self) -> Global___Attachment:
-        """only the signature changes"""
+        """only the names and the signature change"""
 
     @_builtins.property
     def owner(self) -> Global___EndpointOwner: ...
@@ -2857,10 +2861,12 @@ class AttachedWorkload(_message.Message):
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     STATE_AT_FIELD_NUMBER: _builtins.int
     STARTED_AT_FIELD_NUMBER: _builtins.int
+    RETAINED_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     desired_state: Global___TaskState.ValueType
     message: _builtins.str
     exit_code: _builtins.int
+    retained: _builtins.bool
     @_builtins.property
     def spec(self) -> Global___ServiceSpec: ...
     @_builtins.property
@@ -2877,10 +2883,11 @@ class AttachedWorkload(_message.Message):
         exit_code: _builtins.int = ...,
         state_at: _timestamp_pb2.Timestamp | None = ...,
         started_at: _timestamp_pb2.Timestamp | None = ...,
+        retained: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired_state", b"desired_state", "exit_code", b"exit_code", "message", b"message", "spec", b"spec", "started_at", b"started_at", "state", b"state", "state_at", b"state_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired_state", b"desired_state", "exit_code", b"exit_code", "message", b"message", "retained", b"retained", "spec", b"spec", "started_at", b"started_at", "state", b"state", "state_at", b"state_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2909,6 +2916,7 @@ class Task(_message.Message):
     SUPERSEDED_FIELD_NUMBER: _builtins.int
     GENERIC_RESOURCES_FIELD_NUMBER: _builtins.int
     CONTAINER_ID_FIELD_NUMBER: _builtins.int
+    RETAINED_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """empty for an attachment: a command or container started on the node itself"""
     slot: _builtins.int
@@ -2929,6 +2937,8 @@ class Task(_message.Message):
     """it is being stopped because its replacement is already running"""
     container_id: _builtins.str
     """its container in the node's Docker engine; empty for a process"""
+    retained: _builtins.bool
+    """a lease whose container has stopped, kept for its restart; never listed"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -2973,10 +2983,11 @@ class Task(_message.Message):
         superseded: _builtins.bool = ...,
         generic_resources: _abc.Iterable[Global___GenericResource] | None = ...,
         container_id: _builtins.str = ...,
+        retained: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "container_id", b"container_id", "desired_state", b"desired_state", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "kept", b"kept", "message", b"message", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "container_id", b"container_id", "desired_state", b"desired_state", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "kept", b"kept", "message", b"message", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
