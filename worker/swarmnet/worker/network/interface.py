@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Sandbox:
-    """A network namespace that should exist on this node. Its endpoints share its `id`."""
+    """A network namespace that should exist on this node. Endpoints without an id share its `id`."""
 
     id: str
     endpoints: tuple[LocalEndpoint, ...]
@@ -129,6 +129,10 @@ class SandboxStatus:
     """True if a process may start in it: there is no error, and peers can derive its networks' keys."""
     has_clients_to_move: bool = False
     """True if it no longer serves but has had clients, and another endpoint of its group can take them."""
+    endpoint_errors: Mapping[str, str] = field(default_factory=dict)
+    """In a foreign namespace, `error` for each endpoint alone, by network id."""
+    ready_networks: frozenset[str] = frozenset()
+    """In a foreign namespace, the ids of the networks whose endpoints are `ready`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,23 +61,26 @@ class LocalEndpoint:
     mac: str
     signature: bytes = b""
     names: tuple[str, ...] = ()
+    id: str = ""
+    """The ID under which it is signed and published, if that is not its sandbox's."""
+    interface: str = ""
+    """Its name in a foreign namespace; empty if the runtime moves it there and configures it."""
 
 
 @dataclass(frozen=True, slots=True)
 class ForeignNamespace:
-    """Another runtime's network namespace, mounted at `path`, and the name of its one endpoint's interface.
+    """Another runtime's network namespace, mounted at `path`.
 
-    `needs_egress` is false if the runtime has given it a default route.
+    `needs_egress` is false if egress and published ports are left to the runtime.
     """
 
     path: str
-    interface: str
-    needs_egress: bool
+    needs_egress: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class DesiredSandbox:
-    """The network namespace of one local container. Its n-th endpoint is the interface eth<n>.
+    """The network namespace of one local container. Unless it is foreign, its n-th endpoint is eth<n>.
 
     egress          add an interface for egress (egress.py) after those of the endpoints
     open_egress     exempt that interface from the egress restrictions
