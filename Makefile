@@ -61,7 +61,7 @@ Test:
   test-kernel             Run tests that need ESP [ARGS="FILE -k NAME"]
   test-vm                 Test the Debian package on two VMs [RELEASE=trixie DEB=FILE FROM_DEB=OLDER_FILE]
   test-applications       Run nginx, PostgreSQL and etcd from a local registry on an encrypted network
-  test-runtimes           Attach containers of Podman and Nomad (needs micromamba)
+  test-runtimes           Run applications with Docker Compose, Podman and Nomad (needs micromamba)
   test-compose            Test compose.yaml with Compose 1.29 and v2
   test-docker-tools       Test three Docker clients, the SDK, Traefik and Ansible
   fresh                   Run the demo on a fresh Debian [RELEASE=trixie RUN_AS=container|user TARGETS="demo test"]
@@ -227,6 +227,10 @@ $(TOOLS)/conda:
 	@command -v micromamba >/dev/null || { echo 'test-runtimes needs micromamba' >&2; exit 1; }
 	micromamba create --yes --quiet --prefix $(CURDIR)/$@ --channel conda-forge podman netavark nomad
 
+AARDVARK := .venv/runtimes/lib/podman/aardvark-dns
+$(AARDVARK): | .venv/runtimes .venv/.packages
+	$(call from-debian-13,aardvark-dns,usr/lib/podman/aardvark-dns)
+
 # --- quality
 check: .venv/.synced
 	$(BIN)/ruff check
@@ -287,7 +291,7 @@ out/applications/built: tests/applications/build-images
 test-applications: setup out/applications/built
 	@$(SUITE)
 
-test-runtimes: setup .venv/runtimes
+test-runtimes: setup .venv/runtimes $(AARDVARK) .venv/bin/docker-compose-v2
 	@$(SUITE)
 
 test-compose: setup .venv/bin/docker-compose-v2
