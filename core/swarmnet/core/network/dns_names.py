@@ -88,6 +88,8 @@ class _Precedence(IntEnum):
     GROUP = auto()
     GROUP_ENDPOINT = auto()
     OTHER_ENDPOINT = auto()
+    SCOPED_ENDPOINT = auto()
+    """The alias NAME of an attachment called NAME--SCOPE, such as a job in another Nomad namespace."""
 
 
 _Match: TypeAlias = tuple[_Precedence, str, tuple[Address, ...]]
@@ -152,13 +154,18 @@ class Zone:
             if (group := members.group) is None:
                 # Workers choose their attachments' names, which must not hide a domain outside the swarm.
                 if key in members.endpoints and (qualified or "." not in key):
-                    found.append((_Precedence.OTHER_ENDPOINT, "", self._pick(members.endpoints[key])))
+                    found.append(self._match_attachments(key, members.endpoints[key]))
             elif key in members.group_names and group.virtual:
                 found.append((_Precedence.GROUP, group.stack, group.virtual))
             elif key in members.group_names or key in members.backend_names:
                 found.append((_Precedence.GROUP, group.stack, self._backends(members, group, starting_mark)))
             elif key in members.endpoints:
                 found.append((_Precedence.GROUP_ENDPOINT, group.stack, self._pick(members.endpoints[key])))
+
+    def _match_attachments(self, name: str, owners: Sequence[Endpoint]) -> _Match:
+        plain = [e for e in owners if not (e.names and e.names[0].lower().startswith(f"{name}--"))]
+        precedence = _Precedence.OTHER_ENDPOINT if plain else _Precedence.SCOPED_ENDPOINT
+        return precedence, "", self._pick(plain or owners)
 
     def names_of(self, address: Address) -> Iterator[str]:
         """Yield the candidate names for a reverse lookup of an address on this network, best first."""
@@ -215,6 +222,8 @@ class View:
     """The `service_mark` of the sandbox's own group."""
     starting: bool = False
     """True if its own group resolves to all endpoints, so that a cluster can form before it is healthy."""
+    foreign: bool = False
+    """True in another runtime's container, whose own DNS server may know further names."""
 
     def find(self, name: str) -> tuple[Address, ...] | None:
         """Return the addresses of a lower-case name without a trailing dot, or None if it is unknown."""
