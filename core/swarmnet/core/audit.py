@@ -19,6 +19,7 @@ from swarmnet.core.network.entitlement import entitled, may_hold_networks, scope
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.skipped_nodes import skipped
+from swarmnet.core.orchestrator.attached import task_view
 from swarmnet.core.store.events import CollectedEvents, Facts, Subject
 from swarmnet.core.store.state import Event, State, Written
 
@@ -45,7 +46,7 @@ class Audit:
             _add_scope_events(events, self._state, change, gained)
         for change in changes:
             _add_object_events(events, change)
-            if change.kind is types.NetworkEndpoint and (change.old is None or change.new is None):
+            if change.kind is types.NetworkEndpoint and _is_used(change.old) != _is_used(change.new):
                 _add_endpoint_event(events, self._state, change)
         for change in scopes:  # last, so that managers before 0.4.0 give the other events the same ids
             _add_skip_events(events, self._state, change)
@@ -197,13 +198,18 @@ def _add_object_events(events: CollectedEvents, change: Event) -> None:
         events.add(type_, "update", (subject.meta.id, name_of(subject), 0), **changed)
 
 
+def _is_used(endpoint: object) -> bool:
+    view = task_view(endpoint)
+    return endpoint is not None and not (view is not None and view.retained)
+
+
 def _add_endpoint_event(events: CollectedEvents, state: State, change: Event) -> None:
-    """Add docker's `connect` or `disconnect` event for an attachment that was created or removed."""
+    """Add docker's `connect` or `disconnect` event for an attachment whose use began or ended."""
     endpoint = cast("types.NetworkEndpoint", change.old if change.new is None else change.new)
     interface = endpoint.interface
     events.add(
         types.EVENT_TYPE_NETWORK,
-        "disconnect" if change.new is None else "connect",
+        "connect" if _is_used(change.new) else "disconnect",
         (interface.network_id, _name_of(state, interface.network_id), 0),
         (endpoint.node_id,),
         container=endpoint.meta.id,

@@ -12,7 +12,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.audit import Audit
 from swarmnet.core.identity.clients import client_conflict_keys
 from swarmnet.core.network.addresses import TakenAddresses
-from swarmnet.core.network.index import EndpointIndex, endpoint_conflict_keys
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.numbering import Numbering
 from swarmnet.core.orchestrator.last_rules import LastRules
 from swarmnet.core.orchestrator.placement import Placement, node_conflict_keys
@@ -22,6 +22,7 @@ from swarmnet.core.orchestrator.task_endpoints import (
     index_task,
     lease_task_addresses,
     lease_virtual_addresses,
+    stored_conflict_keys,
     task_conflict_keys,
 )
 from swarmnet.core.store.state import Schema, State
@@ -48,7 +49,7 @@ SCHEMA: Final = Schema(
         "node": node_conflict_keys,
         "service": service_conflict_keys,
         "task": task_conflict_keys,
-        "endpoint": endpoint_conflict_keys,
+        "endpoint": stored_conflict_keys,
         "client": client_conflict_keys,
         "scope_secrets": client_conflict_keys,
     },

@@ -155,6 +155,37 @@ def by_version(subnets: Iterable[types.Subnet]) -> list[list[types.Subnet]]:
     return [versions[version] for version in sorted(versions)]
 
 
+def fixed_addresses(network: types.Network, text: str) -> tuple[str, ...]:
+    """Return the CIDRs, IPv4 first, of an endpoint that asks for the address `text`.
+
+    As in docker, it may be outside the subnet's IP range. Raise InvalidArgument if no endpoint can have it.
+    """
+    first, *others = by_version(network.subnets)
+    hint = f"Choose a free address in {', '.join(each.cidr for each in first)}."
+    try:
+        address = ip_address(ip_address(text).packed)  # without an IPv6 zone
+    except ValueError:
+        raise InvalidArgument(f"invalid IP address {text[:64]!r}", hint=hint) from None
+    if others and address.version == 6:
+        raise InvalidArgument(
+            f"an IPv6 address on network {network.name} is derived from the IPv4 address", hint=hint
+        )
+    for each in first:
+        if address in (subnet := ip_network(each.cidr)):
+            if address in (subnet[0], subnet[-1]) or int(address) in allocatable_range(each)[2]:
+                raise InvalidArgument(f"address {address} is reserved on network {network.name}", hint=hint)
+            if int(address) >> 32 != allocatable_range(each)[0] >> 32:  # two endpoints could share a MAC
+                block = IPv6Network((allocatable_range(each)[0], _MAX_DUAL_STACK_PREFIX), strict=False)
+                raise InvalidArgument(
+                    f"the addresses on network {network.name} may differ only in their last four bytes",
+                    hint=f"Choose a free address in {block}.",
+                )
+            ipv6_subnets = (IPv6Network(other.cidr) for other in chain.from_iterable(others))
+            paired = (f"{paired_ipv6(str(address), other)}/{other.prefixlen}" for other in ipv6_subnets)
+            return f"{address}/{subnet.prefixlen}", *paired
+    raise InvalidArgument(f"address {address} is in no subnet of network {network.name}", hint=hint)
+
+
 _BLOCK_BITS: Final = 8
 _BLOCK: Final = 1 << _BLOCK_BITS
 MAX_FREED: Final = 4096
@@ -242,6 +273,9 @@ class Taken:
                 oldest = next(iter(self.freed))
                 del self.freed[oldest]
                 self._update_bit(oldest)
+
+    def is_held(self, address: str) -> bool:
+        return _number(address) in self._held
 
     def set_freed(self, numbers: list[int]) -> None:
         before, self.freed = self.freed, {each: None for each in numbers if each not in self._held}

@@ -25,12 +25,14 @@ class Merger:
         self._networks: dict[str, _Network] = {}
         self._tasks: dict[str, bytes] = {}
         self._ended: dict[str, None] = {}
+        self._attachable: dict[str, bytes] = {}
 
     def complete(self, assignment: dispatcher.Assignment) -> None:
         """Fill in what the session's next assignment omits, and move services to `encoded_services`.
 
         Raise Internal if it refers to a network that the previous one lacked.
         """
+        self._complete_attachable(assignment)
         self._complete_tasks(assignment)
         before, self._networks = self._networks, {}
         for assigned in assignment.networks:
@@ -42,6 +44,17 @@ class Merger:
                 known.apply(assigned)
             assigned.ParseFromString(known.encoded)
             self._networks[id_] = known
+
+    def _complete_attachable(self, assignment: dispatcher.Assignment) -> None:
+        if not assignment.delta:
+            self._attachable = {}
+        _discard(self._attachable, assignment.removed_attachable_networks)
+        for each in assignment.attachable_networks:
+            alone = dispatcher.Assignment(attachable_networks=[each])
+            self._attachable[each.meta.id] = alone.SerializeToString()
+        assignment.ClearField("attachable_networks")
+        assignment.ClearField("removed_attachable_networks")
+        assignment.MergeFromString(b"".join(self._attachable.values()))
 
     def _complete_tasks(self, assignment: dispatcher.Assignment) -> None:
         if not assignment.delta:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.addresses import Lease, TakenAddresses
-from swarmnet.core.network.index import EndpointIndex
+from swarmnet.core.network.index import EndpointIndex, endpoint_conflict_keys
 from swarmnet.core.orchestrator.attached import task_view
 from swarmnet.core.orchestrator.placement import is_on_node
 
@@ -41,6 +41,14 @@ def index_stored(
     requests a key rotation, and the lost node must not be entitled to the new key.
     """
     index.replace_stored(_unless_ended(old), _unless_ended(new))
+
+
+def stored_conflict_keys(
+    old: types.NetworkEndpoint | None, new: types.NetworkEndpoint
+) -> list[tuple[str, ...]]:
+    """Return the conflict keys of a stored endpoint's write. A resumed lease counts as a new endpoint."""
+    is_resumed = _unless_ended(old) is None and _unless_ended(new) is not None
+    return endpoint_conflict_keys(None if is_resumed else old, new)
 
 
 def _unless_ended(endpoint: types.NetworkEndpoint | None) -> types.NetworkEndpoint | None:

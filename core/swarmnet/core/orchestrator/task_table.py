@@ -14,15 +14,18 @@ def find_task(view: State | Transaction, id_: str) -> types.Task | None:
 
 
 def task_ids(state: State) -> list[str]:
-    """Return the ids of all tasks and attachments."""
-    attachments = state.get_index(Placement).tasks_of("")
-    return state.ids(types.Task) + [id_ for id_ in state.ids(types.NetworkEndpoint) if id_ in attachments]
+    """Return the ids of all tasks and attachments, except retained leases."""
+    return state.ids(types.Task) + [each.meta.id for each in _listed_views(state)]
 
 
 def all_tasks(state: State) -> list[types.Task]:
-    """Return all tasks and attachments."""
+    """Return all tasks and attachments, except retained leases."""
+    return [*state.all(types.Task), *_listed_views(state)]
+
+
+def _listed_views(state: State) -> list[types.Task]:
     views = map(state.get_index(Placement).tasks_of("").get, state.ids(types.NetworkEndpoint))
-    return [*state.all(types.Task), *filter(None, views)]
+    return [each for each in views if each is not None and not each.retained]
 
 
 def put_task(transaction: Transaction, task: types.Task) -> None:
@@ -39,6 +42,14 @@ def remove_task(transaction: Transaction, task: types.Task) -> None:
     """Remove a task, or the endpoint that it is a view of. Only the metadata is written to the Raft log."""
     is_view = transaction.peek(types.NetworkEndpoint, task.meta.id) is not None
     transaction.remove(types.NetworkEndpoint(meta=task.meta) if is_view else types.Task(meta=task.meta))
+
+
+def as_listed_change(change: Event) -> Event | None:
+    """Return a change as clients see it, or None. To them, a retained lease does not exist."""
+    if change.kind is not types.NetworkEndpoint:
+        return change
+    old, new = (None if e is None or e.retained else e for e in map(task_view, (change.old, change.new)))
+    return None if old is None and new is None else Event(types.Task, old, new, change.index)
 
 
 def as_task_change(change: Event) -> Event:

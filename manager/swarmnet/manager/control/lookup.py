@@ -54,7 +54,7 @@ def _node(reader: Reader, ref: str, narrow: Callable[[list[types.Node]], list[ty
 
 def task(state: State, ref: str) -> types.Task:
     """Find any task by ID or ID prefix, or a running task by name. Raise NotFound if none matches."""
-    if (exact := find_task(state, ref)) is not None:
+    if (exact := find_task(state, ref)) is not None and not exact.retained:
         return exact
     by_prefix = tasks_with_prefix(state, ref)
     found = _single_match(by_prefix or running_tasks(state, ref), ref, "ID prefix" if by_prefix else "name")
@@ -84,7 +84,7 @@ def tasks_with_prefix(state: State, prefix: str) -> list[types.Task]:
 
 
 def _tasks(state: State, ids: Iterable[str]) -> list[types.Task]:
-    return [found for id_ in ids if (found := find_task(state, id_)) is not None]
+    return [found for id_ in ids if (found := find_task(state, id_)) is not None and not found.retained]
 
 
 def title(state: State, task: types.Task) -> str:

@@ -25,6 +25,7 @@ from swarmnet.manager.control.specs.sent_specs import export_network, record_sen
 from swarmnet.manager.dispatcher.attachments import not_attachable
 from swarmnet.manager.network.allocator import allocate_network
 from swarmnet.manager.network.keymanager import create_scope
+from swarmnet.manager.orchestrator import leases
 from swarmnet.manager.orchestrator.tasks import is_attachment, is_wanted
 from swarmnet.manager.orchestrator.updates import is_paused
 
@@ -105,6 +106,9 @@ class NetworkHandlers(HandlerGroup):
                     transaction.remove(each)
             return control.RemoveResponse(id=network.meta.id)
 
+        def recall(transaction: Transaction) -> None:
+            leases.recall(transaction, leases.on_network(transaction, ref))
+
         remaining_s = context.time_remaining() if context is not None else None
         wait_s = _ENDING_S if remaining_s is None else _DEADLINE_FRACTION * remaining_s
         last_try_at = asyncio.get_running_loop().time() + wait_s
@@ -113,6 +117,7 @@ class NetworkHandlers(HandlerGroup):
                 return await self._store.transact(decide)
             except TasksStopping as error:  # the tasks need the network's keys until they end
                 ref = error.network_id  # a new network could take the name before the retry
+                await self._store.transact(recall)
                 await asyncio.sleep(_PAUSE_S)
         return await self._store.transact(decide)
 
@@ -148,7 +153,7 @@ def _check_unused(transaction: Transaction, network: types.Network) -> None:
     tasks = _tasks_on(transaction, network)
     in_use = f"network {network.name} is in use by task"
     for task in tasks:
-        if is_attachment(task) and is_wanted(task):
+        if is_attachment(task) and is_wanted(task) and not task.retained:
             hint = (
                 "A command or container is attached. Run `swarmnet ps` to find its node, and stop it first."
             )

@@ -11,7 +11,7 @@ import grpc.aio
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, MissedChanges, Unavailable
-from swarmnet.core.orchestrator.task_table import as_task_change
+from swarmnet.core.orchestrator.task_table import as_listed_change
 from swarmnet.core.store.objects import WATCHABLE
 from swarmnet.core.store.state import TABLES, Event, Object
 from swarmnet.manager.control.context import HandlerGroup
@@ -62,7 +62,7 @@ class WatchHandlers(HandlerGroup):
 
     def _watch_events(self, events: Sequence[Event]) -> Iterator[control.WatchEvent]:
         """Convert the store events of whole commits. Only the last event of each commit carries its index."""
-        events = [each for each in map(as_task_change, events) if each.kind is not types.NetworkEndpoint]
+        events = [each for each in map(as_listed_change, events) if each is not None]
         for event, following in zip_longest(events, events[1:]):
             change = self._watch_event(event)
             if following is None or following.index != event.index:

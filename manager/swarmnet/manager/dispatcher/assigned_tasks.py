@@ -82,6 +82,8 @@ def _fill(assigned: dispatcher.AssignedTask, state: State, task: types.Task) -> 
     sent.CopyFrom(task)
     fill_task(state, sent)
     update_rules(state, sent)
+    if assigned.kind == dispatcher.TASK_KIND_LEASE:
+        sent.spec.ClearField("endpoint")
     sent.state = types.TASK_STATE_ASSIGNED
     for reported in ("message", "exit_code", "container_id", "state_at", "started_at", "kept", "retained"):
         sent.ClearField(reported)

@@ -65,6 +65,8 @@ class NodeAssignment:
     networks: Mapping[str, NetworkView] = field(default_factory=dict)
     tasks: Mapping[str, bytes] = field(default_factory=dict, compare=False, repr=False)
     """The tasks of `base` by id, each as an encoded Assignment."""
+    attachable: Mapping[str, bytes] = field(default_factory=dict)
+    """The `attachable_networks` by id, each as an encoded Assignment. Shared between nodes."""
 
 
 class _Common(NamedTuple):
@@ -108,6 +110,7 @@ class Assignments:
         self._seeds: dict[str, list[dispatcher.GossipPeer]] = {}
         self._vouchers = Vouchers(state)
         self._common = _common(state.cluster())
+        self._attachable = {e.meta.id: _outline(e) for e in state.all(types.Network) if e.attachable}
 
     def note(self, events: Iterable[Event]) -> set[str] | None:
         """Apply changes of the state. Return the ids of the nodes whose assignment may differ now, or None
@@ -125,7 +128,22 @@ class Assignments:
                 for node_id in concerned:
                     self._cached.pop(node_id, None)
                 node_ids.update(concerned)
+                if event.kind is types.Network:
+                    node_ids.update(self._note_attachable(event))
         return None if affects_all else node_ids
+
+    def _note_attachable(self, event: Event) -> list[str]:
+        """Handle a network's change. Return the nodes with a Docker driver, if their list changed."""
+        id_, new = _changed(event).meta.id, cast("types.Network | None", event.new)
+        outline = _outline(new) if new is not None and new.attachable else None
+        if outline == self._attachable.get(id_):
+            return []
+        self._attachable = dict(self._attachable)  # sessions compare with the one that they sent
+        if outline is None:
+            del self._attachable[id_]
+        else:
+            self._attachable[id_] = outline
+        return [each.meta.id for each in self._state.all(types.Node) if each.capabilities.docker_driver]
 
     def _note_endpoints(self) -> set[str]:
         """Invalidate the cached networks that a node joined or left. Return the ids of the nodes on them."""
@@ -284,7 +302,8 @@ class Assignments:
             self._bases[node.meta.id] = self._base(node, tasks.values()), tasks
         base, tasks = self._bases[node.meta.id]
         keys = SecretBytes(b"".join(self._keys_of(scope).reveal() for scope in cached.scopes))
-        return NodeAssignment(keys, base, cached.networks, tasks)
+        attachable = self._attachable if node.capabilities.docker_driver else {}
+        return NodeAssignment(keys, base, cached.networks, tasks, attachable)
 
     def _base(self, node: types.Node, encoded_tasks: Iterable[bytes]) -> dispatcher.Assignment:
         node_id = node.meta.id
@@ -390,6 +409,21 @@ def _changed(event: Event) -> Object:
     changed = event.new if event.new is not None else event.old
     assert changed is not None, "a change without an object"
     return changed
+
+
+def _outline(network: types.Network) -> bytes:
+    """Return an encoded Assignment with what a node may know of an attachable network before it joins."""
+    outline = types.Network(
+        meta=types.Meta(id=network.meta.id),
+        name=network.name,
+        driver=network.driver,
+        scope=network.scope,
+        subnets=[types.Subnet(cidr=each.cidr, gateway=each.gateway) for each in network.subnets],
+        internal=network.internal,
+        encrypted=network.encrypted,
+        attachable=True,
+    )
+    return dispatcher.Assignment(attachable_networks=[outline]).SerializeToString()
 
 
 def _has_blobs(spec: types.ServiceSpec) -> bool:

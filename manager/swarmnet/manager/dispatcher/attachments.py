@@ -1,6 +1,7 @@
 """Creates and ends attachments (core/orchestrator/attached.py) at a worker's request.
 
-An attachment stays on the node that asked for it, and is never restarted or replaced.
+An attachment stays on the node that asked for it, and is never restarted or replaced. That of another
+runtime's container is a lease (orchestrator/leases.py).
 """
 
 from __future__ import annotations
@@ -9,7 +10,9 @@ import asyncio
 import secrets
 import shlex
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
+from ipaddress import ip_address, ip_network
 from itertools import islice
 from typing import Final
 from weakref import WeakValueDictionary
@@ -19,8 +22,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import (
+    AlreadyExists,
     FailedPrecondition,
     InvalidArgument,
+    NotFound,
     ResourceExhausted,
     SwarmnetError,
     SwarmScoped,
@@ -28,19 +33,28 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
-from swarmnet.core.network.addresses import TakenAddresses
-from swarmnet.core.orchestrator.attached import EXTERNAL_IMAGE, RUN_SPEC_FIELDS, owner_of, task_view
+from swarmnet.core.network.addresses import TakenAddresses, bare, fixed_addresses
+from swarmnet.core.orchestrator.attached import (
+    EXTERNAL_IMAGE,
+    RUN_SPEC_FIELDS,
+    is_external,
+    owner_of,
+    task_view,
+)
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_names import endpoint_names
 from swarmnet.core.orchestrator.task_table import find_task, put_task
-from swarmnet.core.store.calls import call_of, find_created
+from swarmnet.core.store.calls import Call, call_of, find_created
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.compat.task_attachments import wait_until_placed
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.specs.service_spec import validated_spec
 from swarmnet.manager.control.specs.templates import check_templates
-from swarmnet.manager.network.endpoints import can_store_endpoints, create_endpoint
+from swarmnet.manager.network.allocator import claim_address
+from swarmnet.manager.network.endpoint_keys import sign_endpoints
+from swarmnet.manager.network.endpoints import NetworkFull, can_store_endpoints, check_names, create_endpoint
+from swarmnet.manager.orchestrator import leases
 from swarmnet.manager.orchestrator.scheduler_filters import (
     FIXED,
     Requirements,
@@ -48,12 +62,18 @@ from swarmnet.manager.orchestrator.scheduler_filters import (
     no_suitable_node,
 )
 from swarmnet.manager.orchestrator.scheduler_usage import Usage
-from swarmnet.manager.orchestrator.tasks import is_attachment
+from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_wanted
 from swarmnet.manager.store import Store
 
 _LONGEST_REQUEST_ID: Final = 128
 """Request ids are bounded because every manager keeps them long after their attachments have ended."""
+_RECALL_S: Final = 5.0
+"""How long a request waits for workers to release the retained leases that are in its way."""
 Refused = Callable[[SwarmnetError, types.Network], None]
+
+
+class NodeFull(ResourceExhausted):
+    """The error for a node that has reached its limit of attachments on all networks together."""
 
 
 def not_attachable(network: types.Network, image: str, command: Sequence[str]) -> SwarmScoped:
@@ -63,7 +83,7 @@ def not_attachable(network: types.Network, image: str, command: Sequence[str]) -
 
 
 class Attachments:
-    """The handlers of Attach and Detach. `refused` is called for each request on a non-attachable network."""
+    """The attachments' RPC handlers. `refused` is called for each request on a non-attachable network."""
 
     def __init__(self, store: Store, refused: Refused) -> None:
         self._store = store
@@ -87,6 +107,7 @@ class Attachments:
             error = not_attachable(network, request.image, request.command)
             self._refused(error, network)
             raise error
+        address = fixed_addresses(network, request.address)[0] if request.address else ""
 
         def matches(found: types.Task | types.NetworkEndpoint) -> bool:
             task = found if isinstance(found, types.Task) else task_view(found)
@@ -110,20 +131,74 @@ class Attachments:
                 id_, exists = find(types.NetworkEndpoint)
             if not exists:
                 task = _new_task(transaction, id_, node_id, network, spec)
+                _check_quota(transaction, task, network, address)
                 if stored:
-                    _create_endpoint(transaction, task, network, self._store.now(), request.external_names)
+                    _create_endpoint(transaction, task, network, self._store.now(), request)
                 elif request.external_names:
                     raise Unavailable("attaching needs cluster version 0.3", hint="Upgrade all nodes.")
                 else:
                     transaction.put(task)
             return id_
 
-        async with self._locks.setdefault(node_id, asyncio.Lock()):
-            task_id = await self._store.transact(decide, call)
+        task_id = await self._commit(decide, call, node_id, network, address)
         if problem := await wait_until_placed(self._store, task_id):
             await self.detach(node_id, task_id)
             raise _cannot_run(problem)
         return dispatcher.AttachTaskResponse(task_id=task_id)
+
+    async def _commit(
+        self,
+        decide: Callable[[Transaction], str],
+        call: Call,
+        node_id: str,
+        network: types.Network,
+        address: str,
+    ) -> str:
+        """Commit a new attachment, after recalling any retained leases that are in its way."""
+        deadline = asyncio.get_running_loop().time() + _RECALL_S
+        while True:
+            try:
+                async with self._locks.setdefault(node_id, asyncio.Lock()):
+                    return await self._store.transact(decide, call)
+            except (AlreadyExists, NetworkFull, ResourceExhausted) as refusal:
+                if not await self._recall(partial(_in_the_way, refusal, node_id, network, address), deadline):
+                    raise
+
+    async def _recall(self, choose: Callable[[Transaction], list[types.Task]], deadline: float) -> bool:
+        """Recall the chosen leases. Return True once one is gone or in use again, and False if none is."""
+
+        def decide(transaction: Transaction) -> list[str]:
+            leases.recall(transaction, chosen := choose(transaction))
+            return [each.meta.id for each in chosen]
+
+        if asyncio.get_running_loop().time() < deadline and (ids := await self._store.transact(decide)):
+            with self._store.subscribe(types.NetworkEndpoint) as changes, suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    while all(_gives_way(find_task(self._store.state, each)) for each in ids):
+                        await changes.next()
+                return True
+        return False
+
+    async def rename(self, node_id: str, task_id: str, names: Sequence[str]) -> None:
+        """Replace a lease's DNS names and sign it again. Raise NotFound unless the node holds it."""
+        check_names(names)
+        name = check_name(names[0] if names else "", "container")
+
+        def decide(transaction: Transaction) -> None:
+            stored = transaction.peek(types.NetworkEndpoint, task_id)
+            task = task_view(stored)
+            if not (stored and task and task.node_id == node_id and is_external(task)) or is_ended(task):
+                raise NotFound("this node has no such lease")
+            if list(stored.interface.names) != list(names):
+                task.spec.name, task.spec.hostname = f"@{name}", name
+                changed = transaction.edit(stored)
+                changed.owner.CopyFrom(owner_of(task))
+                changed.interface.names[:] = names
+                sign_endpoints(transaction, [changed])
+                transaction.put(changed)
+                transaction.add_event(_rename_event(transaction, changed))
+
+        await self._store.transact(decide)
 
     async def detach(self, node_id: str, task_id: str) -> None:
         """Stop and remove the attachment. Do nothing unless it belongs to this node."""
@@ -138,6 +213,48 @@ class Attachments:
         await self._store.transact(decide)
 
 
+def _rename_event(transaction: Transaction, endpoint: types.NetworkEndpoint) -> types.Event:
+    """Return the audit event of a lease's new names. Older managers would not derive it from the change."""
+    interface = endpoint.interface
+    network = lookup.network(transaction, interface.network_id)
+    return types.Event(
+        type=types.EVENT_TYPE_NETWORK,
+        action="rename",
+        subjects=[types.EventSubject(id=network.meta.id, name=network.name)],
+        nodes=[endpoint.node_id],
+        attributes={
+            "container": endpoint.meta.id,
+            "address": interface.address,
+            "names": ",".join(interface.names),
+        },
+    )
+
+
+def _gives_way(task: types.Task | None) -> bool:
+    """Report whether an attachment is a lease that is retained or about to be removed."""
+    if task is None or not is_external(task):
+        return False
+    return task.retained or not is_wanted(task) or (is_ended(task) and not leases.is_suspended(task))
+
+
+def _in_the_way(
+    refusal: SwarmnetError, node_id: str, network: types.Network, address: str, transaction: Transaction
+) -> list[types.Task]:
+    """Return the leases to recall for a refused request: the node's own if it has any.
+
+    The older half is taken, so that the next requests need not wait.
+    """
+    if isinstance(refusal, NodeFull):
+        found = list(filter(_gives_way, _attachments_of(transaction, node_id)))
+    else:
+        found = list(filter(_gives_way, leases.on_network(transaction, network.meta.id)))
+    if isinstance(refusal, AlreadyExists):
+        return [each for each in found if each.attachments[0].address == address]
+    found = [each for each in found if each.node_id == node_id] or found
+    found.sort(key=lambda each: (is_wanted(each), each.meta.version))
+    return found[: (len(found) + 1) // 2]
+
+
 def _cannot_run(problem: str) -> FailedPrecondition:
     return FailedPrecondition(
         f"this node cannot run the command or container: {problem}",
@@ -146,7 +263,11 @@ def _cannot_run(problem: str) -> FailedPrecondition:
 
 
 def _create_endpoint(
-    transaction: Transaction, task: types.Task, network: types.Network, now: Timestamp, names: Sequence[str]
+    transaction: Transaction,
+    task: types.Task,
+    network: types.Network,
+    now: Timestamp,
+    request: dispatcher.AttachTaskRequest,
 ) -> None:
     """Store a network attachment as an endpoint. Raise if its node fails the scheduler's filters."""
     node = transaction.get(types.Node, task.node_id)
@@ -158,8 +279,11 @@ def _create_endpoint(
         raise _cannot_run(no_suitable_node(reasons))
     task.state = types.TASK_STATE_ASSIGNED
     task.state_at.CopyFrom(now)
-    names = names or endpoint_names(task, node)
-    create_endpoint(transaction, task.meta.id, task.node_id, network.meta.id, owner_of(task), names=names)
+    claimed = claim_address(transaction, network, request.address) if request.address else None
+    names = request.external_names or endpoint_names(task, node)
+    create_endpoint(
+        transaction, task.meta.id, task.node_id, network.meta.id, owner_of(task), names=names, claimed=claimed
+    )
 
 
 def _spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:
@@ -168,6 +292,8 @@ def _spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:
     """
     if request.external_names:
         return _external_spec(request)
+    if request.address:
+        raise InvalidArgument("only an external container can have a fixed address")
     if request.image == EXTERNAL_IMAGE:
         raise InvalidArgument(f"invalid image reference {request.image!r}")
     for field, _ in request.spec.ListFields():
@@ -210,26 +336,41 @@ def _new_task(
         desired_state=types.TASK_STATE_RUNNING,
     )
     task.spec.networks.append(network.meta.id)
-    _check_quota(transaction, task, network)
     return task
 
 
-def _check_quota(transaction: Transaction, task: types.Task, network: types.Network) -> None:
-    """Raise ResourceExhausted if the node may not have another attachment.
-
-    A node gets at most half of the addresses that other nodes and services have left on the network.
-    """
-    placement, node_id = transaction.get_index(Placement), task.node_id
+def _attachments_of(transaction: Transaction, node_id: str) -> list[types.Task]:
+    placement = transaction.get_index(Placement)
     own = [each for each in placement.tasks_on(node_id).values() if is_attachment(each)]
     own += [each for each in placement.unplaced_of("").values() if each.node_id == node_id]
+    return own + leases.suspended_on(transaction, node_id)
+
+
+def _is_outside_ip_range(network: types.Network, address: str) -> bool:
+    """Report whether an address is one that the managers never choose themselves."""
+    ranges = (ip_network(each.ip_range or each.cidr) for each in network.subnets)
+    return not any(ip_address(bare(address)) in each for each in ranges)
+
+
+def _check_quota(transaction: Transaction, task: types.Task, network: types.Network, address: str) -> None:
+    """Raise ResourceExhausted if the node may not have another attachment.
+
+    A node gets at most half of the addresses that other nodes and services have left on the network. Fixed
+    addresses outside its IP range do not count.
+    """
+    own = _attachments_of(transaction, task.node_id)
     hint = "End some of its commands or containers, or use another node."
     if len(own) >= MAX_ATTACHMENTS or sum(each.ByteSize() for each in (task, *own)) > MAX_ATTACHMENT_BYTES:
-        raise ResourceExhausted(
+        raise NodeFull(
             f"this node has {len(own)} network attachments; the limit is {MAX_ATTACHMENTS}, with "
             f"{MAX_ATTACHMENT_BYTES >> 20} MiB of commands and environment in total",
             hint=hint,
         )
     here = [each for each in own if network.meta.id in each.spec.networks]
+    if any(each.ip_range for each in network.subnets):
+        if address and _is_outside_ip_range(network, address):
+            return
+        here = [e for e in here if not any(_is_outside_ip_range(network, a.address) for a in e.attachments)]
     needed = len(here) + sum(not each.attachments for each in here) + 1
     free = transaction.get_index(TakenAddresses).on(network.meta.id).free_addresses(network.subnets)
     if here and sum(1 for _ in islice(free, needed)) < needed:

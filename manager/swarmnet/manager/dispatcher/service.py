@@ -29,6 +29,7 @@ from swarmnet.core.errors import (
     Unavailable,
 )
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.orchestrator.task_table import find_task, put_task
 from swarmnet.core.store.state import State, Transaction
@@ -56,6 +57,7 @@ from swarmnet.manager.dispatcher.session import WorkerSession, closing_message, 
 from swarmnet.manager.loops.loop import Batch, Loop
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import rekey_for_worker, request_limited_rotation
+from swarmnet.manager.orchestrator import leases
 from swarmnet.manager.orchestrator.tasks import is_ended
 from swarmnet.manager.server.identity import current_caller
 from swarmnet.manager.server.key_check import check_key
@@ -366,7 +368,12 @@ class Statuses:
         """Queue the valid task statuses that a node reported. Return True if any await being committed."""
         for status in statuses:
             task = find_task(self._state, status.task_id)
-            if task is not None and task.node_id == node_id and _is_newer(status, task):
+            # A lease's report that equals the stored one may undo one that is still queued.
+            if (
+                task is not None
+                and task.node_id == node_id
+                and (is_external(task) or _is_newer(status, task))
+            ):
                 pending = self._pending.get(status.task_id)
                 if pending is None or pending.state <= status.state:
                     # Copy it, because a submessage keeps its whole parent in memory.
@@ -378,6 +385,8 @@ class Statuses:
                         if _CONTAINER_ID.fullmatch(status.container_id)
                         else "",
                     )
+                    if is_external(task):
+                        self._pending[status.task_id].MergeFrom(leases.reported_use(self._state, status))
         return bool(self._pending)
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
@@ -387,6 +396,8 @@ class Statuses:
             if batch.full:
                 break
             task = find_task(transaction, task_id)
+            if task is not None and leases.is_suspended(task):
+                continue  # a returning worker reports before its leases resume
             if task is None or not _is_newer(status, task):
                 del self._pending[task_id]
                 continue
@@ -395,6 +406,8 @@ class Statuses:
             changed.message = _message_of(status)
             changed.exit_code = status.exit_code
             changed.container_id = status.container_id or task.container_id
+            if is_external(task) and not is_ended(changed):
+                leases.record_use(changed, status)
             if changed.state != task.state:
                 changed.state_at.CopyFrom(stamp(now))
             if changed.state == types.TASK_STATE_RUNNING and not changed.HasField("started_at"):
@@ -411,4 +424,6 @@ def _message_of(status: dispatcher.TaskStatus) -> str:
 def _is_newer(status: dispatcher.TaskStatus, task: types.Task) -> bool:
     if not is_on_node(task) or is_ended(task) or status.state > types.TASK_STATE_REJECTED:
         return False
+    if status.state == task.state and is_external(task) and leases.is_use_changed(task, status):
+        return True
     return status.state > task.state or (status.state == task.state and _message_of(status) != task.message)

@@ -172,6 +172,9 @@ def message_of(
             assigned.MergeFromString(network.encoded(sent) if deltas else network.without_leaving.encoded())
             _remove_peer(assigned, newest.base.node_index)
     assignment.MergeFromString(b"".join(unchanged))
+    if (listed := known.attachable if known and deltas else {}) is not (attachable := newest.attachable):
+        assignment.MergeFromString(b"".join([attachable[id_] for id_ in changed_ids(listed, attachable)]))
+        assignment.removed_attachable_networks.extend(listed.keys() - attachable.keys())
     if seal is None:
         assignment.keys.extend(dispatcher.Keys.FromString(newest.keys.reveal()).scopes)
     else:

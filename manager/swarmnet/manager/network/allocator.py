@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import AlreadyExists
 from swarmnet.core.limits import ADDRESS_POOL, MAX_NETWORKS, MAX_NODES, SUBNET_PREFIX_LENGTH
-from swarmnet.core.network.addresses import TakenAddresses, bare, next_index, unrouted_subnet
+from swarmnet.core.network.addresses import TakenAddresses, bare, fixed_addresses, next_index, unrouted_subnet
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.networks import set_index
 from swarmnet.core.network.numbering import Numbering, TakenBlocks
@@ -49,6 +50,24 @@ def next_node_index(transaction: Transaction) -> int:
     return cluster.last_node_index
 
 
+def claim_address(transaction: Transaction, network: types.Network, address: str) -> types.Attachment:
+    """Return an interface with a chosen address. Raise InvalidArgument, or AlreadyExists if it is in use."""
+    transaction.require_unchanged("addresses", network.meta.id)
+    interface = _interface(network.meta.id, *fixed_addresses(network, address))
+    if transaction.get_index(TakenAddresses).on(network.meta.id).is_held(bare(interface.address)):
+        raise AlreadyExists(
+            f"address {bare(interface.address)} is already in use on network {network.name}",
+            hint="Choose another one. A down node's containers keep theirs until `swarmnet node rm`.",
+        )
+    return interface
+
+
+def _interface(network_id: str, address: str, address_v6: str = "") -> types.Attachment:
+    return types.Attachment(
+        network_id=network_id, address=address, address_v6=address_v6, mac=mac_of(bare(address))
+    )
+
+
 class AddressAllocator:
     """The allocator of all overlay addresses. Use one instance per transaction.
 
@@ -71,10 +90,7 @@ class AddressAllocator:
             )
         if not (addresses := next(self._free[network_id], ())):
             return None
-        first, second = (*addresses, "")[:2]
-        return types.Attachment(
-            network_id=network_id, address=first, address_v6=second, mac=mac_of(bare(first))
-        )
+        return _interface(network_id, *addresses)
 
     def explain_failure(self, network_id: str) -> str:
         """Return the reason why `allocate` found no address on the network."""

@@ -15,6 +15,19 @@ from swarmnet.manager.network.allocator import AddressAllocator
 from swarmnet.manager.network.endpoint_keys import sign_endpoints
 
 
+class NetworkFull(FailedPrecondition):
+    """The error for a network without a free address."""
+
+
+def check_names(names: Sequence[str]) -> None:
+    """Raise InvalidArgument unless an endpoint can have these DNS names."""
+    if sum(len(each) + 2 for each in names) > MAX_NAMES_BYTES or not all(map(is_domain_name, names)):
+        raise InvalidArgument(
+            "the endpoint's DNS names are invalid or too long",
+            hint=f"Use the characters a-z A-Z 0-9 _ . - and fewer than {MAX_NAMES_BYTES} in total.",
+        )
+
+
 def can_store_endpoints(transaction: Transaction) -> bool:
     """Report whether endpoints can be stored as objects: all nodes support it, and the id key exists."""
     return is_enabled(transaction, Feature.STORED_ENDPOINTS) and bool(secrets_of(transaction).id_key)
@@ -28,23 +41,18 @@ def create_endpoint(
     owner: types.EndpointOwner,
     *,
     names: Sequence[str] = (),
+    claimed: types.Attachment | None = None,
 ) -> None:
-    """Store a signed endpoint with a free address. The commit entitles the node to the network's keys.
+    """Store a signed endpoint with a free or `claimed` address. This entitles the node to the network's keys.
 
     `names` are its DNS names: a hostname, then any aliases. Services' and tasks' names take precedence.
-    Raise InvalidArgument for invalid names, and FailedPrecondition if the network has no free address.
+    Raise InvalidArgument for invalid names, and NetworkFull if the network has no free address.
     """
     assert can_store_endpoints(transaction), "an older manager would stop at this kind of object"
-    if sum(len(each) + 2 for each in names) > MAX_NAMES_BYTES or not all(map(is_domain_name, names)):
-        raise InvalidArgument(
-            "the endpoint's DNS names are invalid or too long",
-            hint=f"Use the characters a-z A-Z 0-9 _ . - and fewer than {MAX_NAMES_BYTES} in total.",
-        )
+    check_names(names)
     addresses = AddressAllocator(transaction)
-    if (interface := addresses.allocate(network_id)) is None:
-        raise FailedPrecondition(
-            addresses.explain_failure(network_id), hint="Use a network with a larger --subnet."
-        )
+    if (interface := claimed or addresses.allocate(network_id)) is None:
+        raise NetworkFull(addresses.explain_failure(network_id), hint="Use a network with a larger --subnet.")
     interface.names.extend(names)
     endpoint = types.NetworkEndpoint(
         meta=types.Meta(id=id_), node_id=node_id, interface=interface, owner=owner

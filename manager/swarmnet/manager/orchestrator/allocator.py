@@ -14,6 +14,7 @@ from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import SERVICES_AT_ONCE, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.allocator import AddressAllocator
+from swarmnet.manager.orchestrator import leases
 from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_wanted, waiting_message
 
 KINDS = (types.Task, types.Network, types.Service, types.NetworkEndpoint)
@@ -36,7 +37,7 @@ class Allocator:
             self._waiting.clear()
         work = _Pass(transaction, self._waiting)
         for service_id in islice(self._queue, SERVICES_AT_ONCE):
-            if not work.allocate(service_id):
+            if not work.allocate(service_id) and not work.has_recalled:
                 self._queue.settle(service_id)
             if work.batch.full:
                 break
@@ -64,7 +65,7 @@ def _changed_networks(change: Event) -> Iterable[str]:
         freed = new is None or is_ended(cast("types.Task", new)) > is_ended(old)
         return [each.network_id for each in old.attachments] if freed else []
     if isinstance(old, types.NetworkEndpoint):
-        return [old.interface.network_id] if new is None else []
+        return [old.interface.network_id]  # a lease that is now retained can be recalled
     if isinstance(old, types.Service):
         return [each.network_id for each in old.virtual_addresses]
     return [new.meta.id] if isinstance(new, types.Network) else []
@@ -75,6 +76,8 @@ class _Pass:
 
     def __init__(self, transaction: Transaction, waiting: Mapping[str, dict[str, None]]) -> None:
         self.batch = Batch()
+        self.has_recalled = False
+        self._full_networks: set[str] = set()
         self._transaction = transaction
         self._waiting = waiting
         self._addresses = AddressAllocator(transaction)
@@ -140,7 +143,15 @@ class _Pass:
         """Allocate an address, or record that the service waits for one and return None."""
         if (taken := self._addresses.allocate(network_id)) is None:
             self._waiting[network_id][service_id] = None
+            self._recall_leases(network_id)
         return taken
+
+    def _recall_leases(self, network_id: str) -> None:
+        if network_id not in self._full_networks and not self.has_recalled:
+            self._full_networks.add(network_id)
+            for lease in leases.recall(self._transaction, leases.on_network(self._transaction, network_id)):
+                self.batch.add(lease)
+                self.has_recalled = True
 
     def _is_mesh(self, network_id: str) -> bool:
         network = self._transaction.peek(types.Network, network_id)

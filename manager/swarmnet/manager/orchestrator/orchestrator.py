@@ -18,26 +18,27 @@ from itertools import chain, filterfalse
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.ids import make_task_id
 from swarmnet.core.orchestrator import restarts
 from swarmnet.core.orchestrator.attached import EXTERNAL_IMAGE
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
-from swarmnet.core.orchestrator.task_table import as_task_change, put_task
+from swarmnet.core.orchestrator.task_table import as_task_change, put_task, remove_task
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.cluster.roles import is_being_promoted, is_on_managers_host
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.keymanager import request_limited_rotation
-from swarmnet.manager.orchestrator import jobs, updates
+from swarmnet.manager.orchestrator import jobs, leases, updates
 from swarmnet.manager.orchestrator.constraints import allowed, has_platform
 from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_lost, is_wanted
 from swarmnet.manager.orchestrator.updates import Slot
 
-KINDS = (types.Service, types.Task, types.Node, types.NetworkEndpoint)
+KINDS = (types.Service, types.Task, types.Node, types.NetworkEndpoint, types.Network)
 _TIMES: Final = ("state_at", "started_at")
 _MAX_CHANGED: Final = 100
 """The limit on tasks created or changed in one pass. Planning and encoding them blocks the leader."""
@@ -62,6 +63,7 @@ class Orchestrator:
         if self._queue.begin(transaction, now):
             self._node_dependent.clear()
         work = _Pass(transaction, now, self._next_services(transaction))
+        work.review_suspended_leases()
         work.orphan_lost_tasks()
         work.stop_unwanted_tasks()
         work.fill_slots()
@@ -89,7 +91,12 @@ class Orchestrator:
             ) != _relevant_state(new):
                 node = new if new is not None else old
                 on_it = transaction.get_index(Placement).tasks_on(node.meta.id) if node is not None else {}
-                return {*self._node_dependent, *(task.service_id for task in on_it.values())}
+                suspended = leases.suspended_on(transaction, node.meta.id) if node is not None else ()
+                return {*self._node_dependent, *(task.service_id for task in (*on_it.values(), *suspended))}
+            case _, types.Node() as node if leases.suspended_on(transaction, node.meta.id):
+                return ("",)
+            case types.Network(attachable=True), _:
+                return ("",)
             case (_, types.Task() as task) | (types.Task() as task, None):
                 return (task.service_id,)
             case (_, types.Service() as service) | (types.Service() as service, None):
@@ -149,6 +156,27 @@ class _Pass:
             self._usable[node_id] = node is not None and not is_lost(node) and not _is_drained(node)
         return self._usable[node_id]
 
+    def review_suspended_leases(self) -> None:
+        """Resume the suspended leases whose node is back, and remove those whose node or network is gone."""
+        transaction = self._transaction
+        if "" not in self._all:
+            return
+        for lease in filter(leases.is_suspended, transaction.get_index(Placement).tasks_of("").values()):
+            if self._batch.full:
+                return
+            node = self._node(lease.node_id)
+            if (
+                node is None
+                or node.role != types.ROLE_WORKER
+                or transaction.peek(types.Network, lease.spec.networks[0]) is None
+                or not is_enabled(transaction, Feature.LEASES)
+            ):
+                remove_task(transaction, lease)
+            elif not leases.resume(transaction, lease, node, self._now):
+                continue
+            self._changed.add("")
+            self._batch.add(lease)
+
     def orphan_lost_tasks(self) -> None:
         """Mark the tasks on lost nodes as orphaned, and request key rotations for their networks.
 
@@ -177,6 +205,8 @@ class _Pass:
                 return
             node = self._node(task.node_id)
             if is_attachment(task):
+                if leases.is_suspended(task):
+                    continue
                 if is_ended(task) or (node is not None and not _may_keep(node, task)):
                     self._stop(task, types.TASK_STATE_REMOVE)
             elif not known:
@@ -458,11 +488,12 @@ def _orphan_reason(node: types.Node | None) -> str:
 def _is_drained(node: types.Node, spec: types.ServiceSpec | None = None) -> bool:
     """Report whether tasks must leave a node: it is drained, is network-only, or is becoming a manager.
 
-    Tasks of the routing mesh stay on drained nodes, and external containers on network-only ones.
+    Tasks of the routing mesh stay on drained nodes, and leases also on network-only ones.
     """
+    if spec is not None and spec.image == EXTERNAL_IMAGE:
+        return is_being_promoted(node)
     drained = node.availability == types.AVAILABILITY_DRAIN and not (spec is not None and spec.mesh)
-    network_only = node.capabilities.network_only and (spec is None or spec.image != EXTERNAL_IMAGE)
-    return drained or network_only or is_being_promoted(node)
+    return drained or node.capabilities.network_only or is_being_promoted(node)
 
 
 def _may_keep(node: types.Node, task: types.Task) -> bool:

@@ -14,8 +14,9 @@ from heapq import heapify, heappop, heapreplace
 from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.attached import task_view
 from swarmnet.core.orchestrator.generic_resources import choose
-from swarmnet.core.orchestrator.placement import Placement, is_on_node
+from swarmnet.core.orchestrator.placement import Placement, host_ports, is_on_node
 from swarmnet.core.orchestrator.task_names import endpoint_names
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
@@ -39,7 +40,7 @@ from swarmnet.manager.orchestrator.start_first import Predecessors, starts_first
 from swarmnet.manager.orchestrator.tasks import is_wanted, waiting_message
 from swarmnet.manager.orchestrator.unschedulable import TaskGroup, Unschedulable, group_of
 
-KINDS = (types.Task, types.Node, types.Network)
+KINDS = (types.Task, types.Node, types.Network, types.NetworkEndpoint)
 
 _FAILURE_THRESHOLD: Final = 3
 """The number of recent failures of a service on a node at which that node is ranked last for the service."""
@@ -91,6 +92,8 @@ class Scheduler:
                 return (task.service_id,) if task.state < types.TASK_STATE_ASSIGNED else ()
             case (_, types.Node() as node) | (types.Node() as node, None):
                 self._changed.add(node.meta.id)
+            case types.NetworkEndpoint() as endpoint, _ if (view := task_view(endpoint)) and host_ports(view):
+                self._changed.add(endpoint.node_id)
             case types.Network() as before, types.Network() as after if before.options != after.options:
                 self._changed.update(
                     each.meta.id for each in transaction.scan(types.Node)

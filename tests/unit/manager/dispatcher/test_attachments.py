@@ -202,7 +202,7 @@ async def attach_many(scene: Scene, node_id: str, count: int, **fields: Any) -> 
     )
     asked = (scene.attachments.attach(node_id, request) for _ in range(count))
     answers = await asyncio.gather(*asked, return_exceptions=True)
-    assert {type(each) for each in answers} <= {dispatcher.AttachTaskResponse, ResourceExhausted}
+    assert all(isinstance(each, dispatcher.AttachTaskResponse | ResourceExhausted) for each in answers)
     return [each.task_id for each in answers if isinstance(each, dispatcher.AttachTaskResponse)]
 
 

@@ -196,7 +196,7 @@ def _is_tcp(port: types.PublishedPort) -> bool:
 
 
 def _is_running(task: types.Task) -> bool:
-    return task.state == types.TASK_STATE_RUNNING and task.desired_state == types.TASK_STATE_RUNNING
+    return task.state == task.desired_state == types.TASK_STATE_RUNNING and not task.retained
 
 
 def _is_ready_worker(node: types.Node) -> bool:
