@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -81,6 +81,7 @@ class Box:
     network: str
     interface: str = "eth0"
     address: str = ""
+    capabilities: dict[str, object] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.path = f"{FOLDER}/{self.name}.net"
@@ -91,14 +92,15 @@ class Box:
             aliases and f";SWARMNET_ALIASES={aliases}"
         )
         variables = f"NETCONFPATH={FOLDER} CNI_PATH={FOLDER}:/usr/lib/cni CNI_IFNAME={self.interface}"
-        return ["env", *variables.split(), f"CNI_ARGS={arguments}", "cnitool", verb, self.network, self.path]
+        given = f"CNI_ARGS={arguments}", f"CAP_ARGS={json.dumps(self.capabilities)}"
+        return ["env", *variables.split(), *given, "cnitool", verb, self.network, self.path]
 
     def cnitool(self, verb: str) -> subprocess.CompletedProcess[str]:
         return self.lab.run(self.host, self.command(verb))
 
     def add(self, aliases: str = "") -> Box:
-        result = json.loads(sh(self.lab, self.host, shlex.join(self.command("add", aliases))))
-        self.address = result["ips"][0]["address"].partition("/")[0]
+        self.result = json.loads(sh(self.lab, self.host, shlex.join(self.command("add", aliases))))
+        self.address = self.result["ips"][0]["address"].partition("/")[0]
         return self
 
     def delete(self) -> None:

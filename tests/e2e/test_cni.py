@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+
 import pytest
-from tests.e2e.cni import Box, attached, plugin, prepare, sh, wait_until_released
+from tests.e2e.cni import FOLDER, Box, attached, configure, plugin, prepare, sh, wait_until_released
 from tests.e2e.labs import Swarm, address, eventually, run_cli_on
 
 
@@ -18,7 +21,7 @@ def test_containers_are_full_members(swarm: Swarm) -> None:
     namesake = Box(swarm.lab, "w2", "web", "open")
     for command in ("ip link set lo up", "ip route add default dev lo"):
         namesake.run(command)
-    assert namesake.add("second").links().keys() == {"eth0"}
+    assert "dev lo" in namesake.add("second").run("ip route get 192.0.2.1").stdout
     assert one.links().keys() == {"net1", "egress0"}
     assert one.pings(swarm.lab.host("w1").address)
     eventually(lambda: one.resolve("second") == [namesake.address], "an alias resolves on another node")
@@ -30,11 +33,11 @@ def test_containers_are_full_members(swarm: Swarm) -> None:
     assert one.run(f"busybox nc -w 9 {virtual} 8000 -e true").returncode == 0
     assert attached(swarm, "open")["one"]["Aliases"] == ["first"]
     assert "already attached" in one.cnitool("add").stderr
-    assert "only one" in plugin(swarm, "ADD", one.path)["msg"]
+    assert "already" in plugin(swarm, "ADD", one.path)["msg"]
 
-    one.run("ip link del net1")
     assert one.cnitool("check").returncode == 0
-    assert one.pings(namesake.address)
+    one.run("ip address flush net1")
+    assert f"lost the address {one.address}" in one.cnitool("check").stderr
 
     for each in (one, one, namesake):
         each.delete()
@@ -42,7 +45,57 @@ def test_containers_are_full_members(swarm: Swarm) -> None:
     wait_until_released(swarm)
     events = swarm.ask("events --since 1h --until 0s").splitlines()
     assert any("network connect" in each and "names=one,first" in each for each in events)
-    assert any("key withdraw" in each and "name=open" in each for each in events)
+
+
+def test_two_networks_with_a_port_an_address_a_limit_and_chained_plugins(swarm: Swarm) -> None:
+    lab = swarm.lab
+    swarm.ask("network create --attachable --internal --subnet 10.77.0.0/24 back")
+    configure(lab, "back open")
+    file = Path(f"{lab.root()}{FOLDER}/swarmnet-back-open.conflist")
+    config = json.loads(file.read_text())
+    config["plugins"].append({"type": "tuning", "mtu": 1300, "dataDir": f"{FOLDER}/tuning"})
+    file.write_text(json.dumps(config))
+    asked = {
+        "ips": ["10.77.0.99/24"],
+        "portMappings": [{"HostPort": 8099, "ContainerPort": 80, "Protocol": "tcp"}],
+        "bandwidth": {"ingressRate": 8_000_000, "ingressBurst": 80_000},
+    }
+    box = Box(lab, "w1", "both", "back-open", capabilities=asked).add()
+    assert box.address == "10.77.0.99"
+    *inside, outside = (each["name"] for each in box.result["interfaces"])
+    assert inside == ["eth0", "eth1", "egress0"]
+    assert [each["dst"] for each in box.result["routes"]] == ["0.0.0.0/0"]
+    assert "rate 8Mbit" in sh(lab, "w1", f"tc qdisc show dev {outside}")
+    assert box.cnitool("check").returncode == 0
+    assert "mtu 1300" in box.run("ip link show eth0").stdout
+    sh(lab, "w1", f"nsenter --net={box.path} timeout 60 busybox nc -l -p 80 -e echo hello >/dev/null 2>&1 &")
+    fetch = f"busybox nc -w 2 {lab.host('w1').address} 8099 </dev/null || true"
+    eventually(lambda: sh(lab, "w2", fetch) == "hello\n", "the port answers")
+    box.delete()
+    wait_until_released(swarm)
+    swarm.ask("network rm back")
+
+
+def test_short_name_yields_to_its_owner(swarm: Swarm) -> None:
+    scoped = Box(swarm.lab, "w1", "db--staging", "open").add("db")
+    eventually(lambda: scoped.resolve("db") == [scoped.address], "the alias resolves")
+    plain = Box(swarm.lab, "w1", "db", "open").add()
+    eventually(lambda: plain.resolve("db") == [plain.address], "the name hides the alias")
+    for each in (scoped, plain):
+        each.delete()
+
+
+def test_check_and_del_need_no_worker(swarm: Swarm) -> None:
+    box, socket = Box(swarm.lab, "w1", "alone", "open").add(), "/run/swarmnet/plugin.sock"
+    address = box.address
+    sh(swarm.lab, "w1", f"mv {socket} {socket}.away")
+    try:
+        assert box.cnitool("check").returncode == 0
+        box.delete()
+    finally:
+        sh(swarm.lab, "w1", f"mv {socket}.away {socket}")
+    assert box.add().address == address
+    box.delete()
 
 
 def test_policy_applies_in_both_directions(swarm: Swarm) -> None:
@@ -79,6 +132,8 @@ def test_refusals_leave_nothing_behind(swarm: Swarm) -> None:
     assert "swarmnet service create --name NAME --network closed" in refusal["details"]
     assert "not attachable" in run_cli_on(swarm.lab, "m1", "network update --allow-from-add web closed").err
     assert plugin(swarm, "ADD", box.path, runtimeConfig={"aliases": ["no name"]})["code"] == 7
+    for bad in ({"ips": ["10.0.0"]}, {"portMappings": [{"hostPort": 65536, "containerPort": 80}]}):
+        assert plugin(swarm, "ADD", box.path, runtimeConfig=bad)["code"] == 7
     for path in ("/proc/self/ns/net", "/etc/hosts"):
         assert plugin(swarm, "ADD", path)["code"] == 4
     assert plugin(swarm, "CHECK", box.path)["code"] == 3

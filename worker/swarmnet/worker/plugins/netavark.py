@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import sys
+from functools import partial
 from typing import Final
 
-from swarmnet.core.errors import InvalidArgument, SwarmnetError
-from swarmnet.worker.plugins.client import Document, attach, call
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError
+from swarmnet.worker.plugins.client import MAC_PREFIX, Document, attach, detach, parse_timeout
 
-_OPTIONS: Final = ("network", "run_dir")
+_OPTIONS: Final = ("network", "run_dir", "timeout")
 _NETWORK_FLAGS: Final = {
     "subnets": "--subnet",
     "routes": "--route",
@@ -42,9 +43,11 @@ def _run(arguments: list[str]) -> Document:
             return _create(json.load(sys.stdin.buffer))
         case ["setup", namespace]:
             return _setup(json.load(sys.stdin.buffer), namespace)
-        case ["teardown", _]:
+        case ["teardown", namespace]:
             request = json.load(sys.stdin.buffer)
-            return call(_options(request["network"]).get("run_dir"), "detach", key=_key(request))
+            key = _key(request)
+            detach(_options(request["network"]).get("run_dir"), key, namespace, key[2])
+            return {}
     raise InvalidArgument("swarmnet-netavark is run by Podman: see `swarmnet network configure --help`")
 
 
@@ -65,34 +68,44 @@ def _create(network: Document) -> Document:
             f"the swarmnet driver does not support {', '.join(refused)}",
             hint="Give the network's settings to `swarmnet network create`.",
         )
+    parse_timeout(_options(network).get("timeout"))
     return network | {"dns_enabled": False, "ipam_options": {"driver": "none"}}
 
 
-def _is_reload(request: Document) -> bool:
-    """Report whether a request follows a teardown and asks for a static IP and a 02:42 MAC, like swarmnet's.
-
-    `podman network reload` does so. It accepts new addresses, and a refusal would leave it disconnected.
-    """
-    own, run_dir = request["network_options"], _options(request["network"]).get("run_dir")
-    if not (own.get("static_ips") and (own.get("static_mac") or "").startswith("02:42:")):
-        return False
-    return bool(call(run_dir, "was-attached", key=_key(request))["result"])
+def _ports(request: Document) -> list[list[object]]:
+    return [
+        [protocol, each["host_port"], each["container_port"], each.get("host_ip"), each.get("range") or 1]
+        for each in request.get("port_mappings") or ()
+        for protocol in (each.get("protocol") or "tcp").split(",")
+    ]
 
 
 def _setup(request: Document, namespace: str) -> Document:
     network, own = request["network"], request["network_options"]
-    if (own.get("static_ips") or own.get("static_mac")) and not _is_reload(request):
+    addresses, mac = own.get("static_ips") or [], own.get("static_mac") or ""
+    if mac and not (addresses and mac.startswith(MAC_PREFIX)):
         raise InvalidArgument(
-            "a swarmnet network does not support --ip or --mac-address: the managers assign addresses",
-            hint="Reach the container by its name.",
+            "a swarmnet network does not support --mac-address: the MAC derives from the IP address",
+            hint="Use --ip instead.",
         )
-    if request.get("port_mappings"):
-        raise InvalidArgument(
-            "a container on a swarmnet network cannot publish ports",
-            hint="Publish a proxy service on the same network: `swarmnet service create --publish`.",
-        )
-    options, names = _options(network), [request["container_name"], *(own.get("aliases") or ())]
-    name = options.get("network", network["name"])
-    made = attach(options.get("run_dir"), _key(request), namespace, name, names)
+    options = _options(network)
+    connect = partial(
+        attach,
+        options.get("run_dir"),
+        _key(request),
+        namespace,
+        parse_timeout(options.get("timeout")),
+        network=options.get("network", network["name"]),
+        names=[request["container_name"], *(own.get("aliases") or ())],
+        ports=_ports(request),
+        holds_ports=True,
+    )
+    try:
+        made = connect(addresses=addresses, mac=mac)
+    except FailedPrecondition:
+        if not mac:
+            raise
+        # `podman network reload` asks for the old address and MAC, which cluster version 0.3 cannot give.
+        made = connect()
     interface = {"mac_address": made["mac"], "subnets": [{"ipnet": each} for each in made["addresses"]]}
     return {"dns_server_ips": [made["resolver"]], "interfaces": {own["interface_name"]: interface}}

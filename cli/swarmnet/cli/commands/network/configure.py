@@ -23,7 +23,7 @@ _DIRECTORIES: Final = {
 
 
 @click.command(cls=DockerCommand)
-@click.argument("network")
+@click.argument("networks", metavar="NETWORK [NETWORK...]", nargs=-1, required=True)
 @click.option(
     "--runtime",
     type=click.Choice(list(_DIRECTORIES), case_sensitive=False),
@@ -44,31 +44,38 @@ _DIRECTORIES: Final = {
 )
 @click.pass_obj
 def configure(
-    session: Session, *, network: str, runtime: str, config_dir: str | None, plugin_dir: str | None
+    session: Session,
+    *,
+    networks: tuple[str, ...],
+    runtime: str,
+    config_dir: str | None,
+    plugin_dir: str | None,
 ) -> None:
     """Let Podman, Nomad or another CNI runtime on this host use an attachable network.
 
     Links the plugin into the runtime's directory, writes the network's configuration, and prints its path.
+    For Nomad and CNI, several networks make one configuration that joins them all, such as front-back.
 
     \b
     Example:
       swarmnet network configure --runtime podman my-network
     """
-    check_name(network, "network")
+    names = [check_name(each, "network") for each in dict.fromkeys(networks)]
     run_dir, (configs, plugins) = os.path.abspath(session.run_dir), _DIRECTORIES[runtime]
     if runtime == "podman":
-        program, file, document = "swarmnet-netavark", f"{network}.json", _for_podman(network, run_dir)
+        program, files = "swarmnet-netavark", {f"{each}.json": [_for_podman(each, run_dir)] for each in names}
     else:
-        program, file, document = "swarmnet-cni", f"swarmnet-{network}.conflist", _for_cni(network, run_dir)
-    path = os.path.join(config_dir or configs, file)
+        program, files = "swarmnet-cni", {f"swarmnet-{'-'.join(names)}.conflist": _for_cni(names, run_dir)}
+    files = {os.path.join(config_dir or configs, name): versions for name, versions in files.items()}
     try:
-        _install(_find_program(program), plugin_dir or plugins, path, document)
+        _install(_find_program(program), plugin_dir or plugins, files)
     except OSError as error:
         raise FailedPrecondition(
             f"cannot write {error.filename}: {error.strerror}",
             hint="Run this command as root, or set --config-dir and --plugin-dir.",
         ) from None
-    echo(path)
+    for path in files:
+        echo(path)
 
 
 def _for_podman(network: str, run_dir: str) -> dict[str, object]:
@@ -83,9 +90,19 @@ def _for_podman(network: str, run_dir: str) -> dict[str, object]:
     }
 
 
-def _for_cni(network: str, run_dir: str) -> dict[str, object]:
-    plugin = {"type": _DRIVER, "runDir": run_dir, "capabilities": {"aliases": True}}
-    return {"cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"], "name": network, "plugins": [plugin]}
+def _for_cni(networks: list[str], run_dir: str) -> list[dict[str, object]]:
+    """Return the configuration, and for one network also the one that release 0.3.0 wrote."""
+    head = {"cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"], "name": "-".join(networks)}
+    plain = {"type": _DRIVER, "runDir": run_dir, "capabilities": {"aliases": True}}
+    capabilities = {"aliases": True, "bandwidth": True, "portMappings": True}
+    first = {**plain, "capabilities": capabilities | {"ips": True}}
+    if len(networks) == 1:
+        return [{**head, "plugins": [each]} for each in (first, plain)]
+    others = (
+        {**plain, "capabilities": capabilities, "network": name, "interface": f"eth{number}"}
+        for number, name in enumerate(networks[1:], 1)
+    )
+    return [{**head, "plugins": [{**first, "network": networks[0]}, *others]}]
 
 
 def _find_program(name: str) -> str:
@@ -97,22 +114,27 @@ def _find_program(name: str) -> str:
     raise FailedPrecondition(f"cannot find {name}", hint="Add its directory to PATH, or reinstall swarmnet.")
 
 
-def _install(program: str, plugin_dir: str, path: str, document: dict[str, object]) -> None:
-    """Link the plugin and write the configuration. Raise AlreadyExists instead of replacing other files."""
+def _install(program: str, plugin_dir: str, files: dict[str, list[dict[str, object]]]) -> None:
+    """Link the plugin and write each file's first version. Raise AlreadyExists if it has an unknown one."""
     import json
     from pathlib import Path
 
     from swarmnet.host.system.files import replace_file
 
-    file, link = Path(path), Path(plugin_dir, _DRIVER)
-    content = json.dumps(document, indent=2).encode() + b"\n"
-    if file.exists() and file.read_bytes() != content:
-        raise AlreadyExists(f"{file} exists with another configuration", hint="Remove it first.")
+    link = Path(plugin_dir, _DRIVER)
+    contents = {
+        Path(path): [json.dumps(each, indent=2).encode() + b"\n" for each in versions]
+        for path, versions in files.items()
+    }
+    for file, known in contents.items():
+        if file.exists() and file.read_bytes() not in known:
+            raise AlreadyExists(f"{file} exists with another configuration", hint="Remove it first.")
     if link.exists() and link.resolve().name != Path(program).name:
         raise AlreadyExists(f"{link} is another program", hint="Remove it, or use another --plugin-dir.")
-    for each in (file, link):
+    for each in (*contents, link):
         each.parent.mkdir(parents=True, exist_ok=True)
     if link.resolve() != Path(program).resolve():
         link.unlink(missing_ok=True)
         link.symlink_to(program)
-    replace_file(file, content)
+    for file, known in contents.items():
+        replace_file(file, known[0])
