@@ -32,6 +32,8 @@ _UNMASQUERADED: Final = 1
 
 _POSTROUTING: Final = Chain("postrouting", "nat", SRCNAT)
 _OUTPUT: Final = Chain("output", "nat", DSTNAT)
+_DNS: Final = Chain("output", "nat", DSTNAT + 1, "dns")
+"""After Docker's redirect to its own resolver, which applies when that of dns_capture.py has expired."""
 _PREROUTING: Final = Chain("prerouting", "nat", DSTNAT)
 _REFUSED: Final = Chain("output", name="refused")
 _BEFORE_DNAT: Final = Chain("output", "nat", DSTNAT - 1)
@@ -103,7 +105,7 @@ def list_rules(balancer: Balancer) -> Iterator[Rule]:
 def _common_rules(balancer: Balancer) -> Iterator[Rule]:
     resolver = Dnat((RESOLVER_ADDRESS,), RESOLVER_PORT)
     yield from (
-        Rule(_OUTPUT, resolver, destination=RESOLVER_ADDRESS, protocol=each) for each in ("tcp", "udp")
+        Rule(_DNS, resolver, destination=RESOLVER_ADDRESS, protocol=each, port=53) for each in ("tcp", "udp")
     )
     if (path := balancer.return_path) is not None:
         # A UDP server on the wildcard address replies from its egress address, so requests must arrive there.

@@ -1,4 +1,4 @@
-"""Resolution of one sandbox's queries for names outside the swarm, as the host would resolve them."""
+"""Resolution of one sandbox's queries for names outside the swarm, by its runtime or as on the host."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Final, TypeAlias
 
+from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.dns_messages import (
     AAAA,
     NOERROR,
+    NXDOMAIN,
     SERVFAIL,
     A,
     Query,
@@ -24,6 +26,8 @@ from swarmnet.core.network.dns_messages import (
 )
 from swarmnet.core.network.dns_names import View, is_domain_name
 from swarmnet.worker.network.dns.host_config import HostFiles
+from swarmnet.worker.network.dns.inner_server import InnerServer
+from swarmnet.worker.network.dns.runtime_dns import RuntimeDns
 from swarmnet.worker.network.dns.upstream import TIMEOUT_S, Upstream
 
 Reply: TypeAlias = Callable[[bytes], None]
@@ -32,6 +36,7 @@ Admit: TypeAlias = Callable[[str, Iterable[tuple[str, str]]], Future[None] | Non
 
 MAX_PENDING = 1024
 MAX_QUEUED = 2048
+_TRUNCATED: Final = 2
 _MAX_ADMITTED: Final = 256
 """The most addresses of one answer that egress rules allow."""
 _GUARANTEED_PENDING: Final = 16
@@ -54,6 +59,7 @@ class Forwarder:
         self._id, self._admit = sandbox_id, admit
         self._upstream, self._files, self._on_limit = upstream, files, on_limit
         self._node_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTOR_SHARE
+        self.runtime: RuntimeDns | None = None
         self._pending = 0
         self._queue: deque[tuple[float, Query, View, Reply]] = deque()
 
@@ -84,10 +90,43 @@ class Forwarder:
                 self._fail(query, reply, "queue")
 
     def _start(self, query: Query, view: View, reply: Reply) -> None:
+        self._pending += 1
+        if self.runtime is not None and (server := self.runtime.server()) is not None:
+            self._ask_runtime(server, query, view, reply)
+        else:
+            self._ask_host(query, view, reply)
+
+    def _ask_runtime(self, server: InnerServer, query: Query, view: View, reply: Reply) -> None:
+        """Ask the runtime's server, and then the host's: on an internal network, the first forwards nothing.
+
+        Docker then reports a failure, but aardvark-dns denies the name.
+        """
+        may_deny = server.address == RESOLVER_ADDRESS or query.name.endswith(".dns.podman")
+
+        def done(response: bytes) -> None:
+            rcode = response[3] & 15 if response else SERVFAIL
+            if rcode == NOERROR or (rcode == NXDOMAIN and may_deny):
+                self._finish(query, reply, response)
+            else:
+                self._ask_host(query, view, reply)
+
+        def done_by_tcp(response: bytes) -> None:
+            if response:
+                done(response)
+            else:  # older versions of aardvark-dns serve only UDP
+                self._upstream.ask(Query(query.raw, False), (server,), done_by_udp)
+
+        def done_by_udp(response: bytes) -> None:
+            done(b"" if response and response[2] & _TRUNCATED else response)
+
+        self._upstream.ask(query, (server,), done_by_tcp if query.tcp else done)
+
+    def _ask_host(self, query: Query, view: View, reply: Reply) -> None:
         config, name = self._files.read(time.monotonic()), query.name
         servers = view.resolvers or config.servers
-        self._pending += 1
-        if name in config.hosts and query.type in (A, AAAA) and not view.resolvers:
+        if not view.forwards:
+            self._deliver(query, reply, query.raw[:2] + query.error(NXDOMAIN))
+        elif name in config.hosts and query.type in (A, AAAA) and not view.resolvers:
             records = address_records(query, tuple(config.hosts[name]))
             self._finish(query, reply, query.raw[:2] + next(query.responses(records)))
         elif "." in name or query.type not in (A, AAAA):

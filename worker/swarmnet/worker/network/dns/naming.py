@@ -20,7 +20,8 @@ def build_view(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones:
     """Return the names that a sandbox can resolve. Both mappings are keyed by network id.
 
     A sandbox whose networks are all internal forwards no queries, because they would leave the host. The
-    ingress network contributes no names: its members have nothing in common but publishing a port.
+    ingress network contributes no names: its members have nothing in common but publishing a port. A network
+    that the node has lost counts as internal.
     """
     ids = (each.network_id for each in sandbox.endpoints)
     joined = {id_: networks[id_].network for id_ in ids if id_ in networks}
@@ -29,13 +30,14 @@ def build_view(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones:
         sandbox.hostname,
         own or (UNCONNECTED_ADDRESS,),
         tuple(zones[id_] for id_, network in joined.items() if not network.ingress),
-        forwards=not joined or not all(each.internal for each in joined.values()),
+        forwards=not sandbox.endpoints or not all(each.internal for each in joined.values()),
         resolvers=sandbox.dns_servers,
         hosts=_parse_hosts(sandbox.extra_hosts),
         search=sandbox.dns_search,
         name=sandbox.name.lower(),
         starting=sandbox.starting,
         mark=service_mark(sandbox.id),
+        foreign=sandbox.foreign is not None,
     )
 
 

@@ -10,6 +10,8 @@ import asyncio
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -21,6 +23,7 @@ from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.worker.network.dns.forwarder import Admit
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.poller import Poller
+from swarmnet.worker.network.dns.runtime_dns import RuntimeDns
 from swarmnet.worker.network.dns.saved_views import SavedViews, load
 from swarmnet.worker.network.dns.server import LIMITS, Server, Sockets
 from swarmnet.worker.network.dns.upstream import Upstream
@@ -65,6 +68,8 @@ class Resolvers:
         self._saved = SavedViews(views_file)
         self._writer = BackgroundWriter[_Versioned](self._save, {})
         self._upstream: Upstream | None = None
+        self._watcher: Poller | None = None
+        """The thread that follows the DNS servers of other runtimes."""
         self._servers: dict[str, Server] = {}
         self._served: _Versioned = {}
         self._failed: set[str] = set()
@@ -87,38 +92,65 @@ class Resolvers:
 
     async def close(self) -> None:
         """Stop all DNS servers, and finish writing their records to disk."""
-        await self._run({})
+        await self._run({}, closing=True)
+        watcher, self._watcher = self._watcher, None
+        if watcher is not None:
+            watcher.stop()
         upstream, self._upstream = self._upstream, None
         if upstream is not None:
             upstream.poller.submit(upstream.close)
             upstream.poller.stop()
         await self._writer.close()
 
-    async def _run(self, views: Mapping[str, View]) -> None:
+    async def _run(self, views: Mapping[str, View], *, closing: bool = False) -> None:
         self._failed &= views.keys()
         for sandbox_id in self._servers.keys() - views.keys():
             gone = self._servers.pop(sandbox_id)
             gone.poller.submit(gone.close)
+            if runtime := gone.forwarder.runtime:
+                runtime.poller.submit(partial(runtime.close, detached=not closing))
         served = {id_: (view, [zone.version for zone in view.zones]) for id_, view in views.items()}
         for sandbox_id, server in self._servers.items():
             if served[sandbox_id] != self._served[sandbox_id]:
                 server.set_view(views[sandbox_id])
+                if runtime := server.forwarder.runtime:
+                    runtime.zones = views[sandbox_id].zones
         self._served = served
-        for sandbox_id in [each for each in views if each not in self._servers]:
+        for sandbox_id in [each for each in views if not self._is_started(each, views[each])]:
             try:
-                self._start(sandbox_id, await self._open_sockets(sandbox_id, listen), views[sandbox_id])
+                await self._start(sandbox_id, views[sandbox_id])
             except OSError as error:
                 if sandbox_id not in self._failed:
                     log.warning("failed to start a DNS resolver", task=sandbox_id, error=str(error))
                 self._failed.add(sandbox_id)
 
-    def _start(self, sandbox_id: str, sockets: Sockets, view: View) -> None:
+    def _is_started(self, sandbox_id: str, view: View) -> bool:
+        server = self._servers.get(sandbox_id)
+        return server is not None and (not view.foreign or server.forwarder.runtime is not None)
+
+    async def _start(self, sandbox_id: str, view: View) -> None:
+        """Start a sandbox's server. One that resumed with a view of release 0.3.0 lacks only its runtime."""
+        if is_new := sandbox_id not in self._servers:
+            self._add_server(sandbox_id, await self._open_sockets(sandbox_id, listen), view)
+        server = self._servers[sandbox_id]
+        try:
+            if view.foreign:  # first, because queries for the runtime's names may be waiting
+                self._watcher = self._watcher or Poller()
+                runtime = RuntimeDns(sandbox_id, server.udp, view.zones, self._watcher)
+                server.forwarder.runtime = runtime
+                self._watcher.submit(partial(runtime.start, started := Future[None]()))
+                await asyncio.wrap_future(started)
+        finally:
+            if is_new:
+                server.poller.submit(server.resume)
+
+    def _add_server(self, sandbox_id: str, sockets: Sockets, view: View) -> None:
         try:
             sockets[0].setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
         except PermissionError:  # in a user namespace, net.core.rmem_max applies
             sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
         self._upstream = self._upstream or Upstream(Poller())
-        server = Server(
+        self._servers[sandbox_id] = Server(
             sandbox_id,
             sockets,
             view,
@@ -127,8 +159,6 @@ class Resolvers:
             limit_hits=self.limit_hits,
             admit=self._admit,
         )
-        self._servers[sandbox_id] = server
-        server.poller.submit(server.resume)
 
     def _save(self, served: _Versioned) -> None:
         self._saved.save({id_: view for id_, (view, _) in served.items()})

@@ -97,9 +97,10 @@ def _endpoints(rows: Iterable[list[Any]]) -> tuple[Endpoint, ...]:
 
 
 def _view_row(view: View) -> dict[str, Any]:
-    return {each.name: getattr(view, each.name) for each in fields(view)} | {
-        "zones": list(map(id, view.zones))
-    }
+    row = {each.name: getattr(view, each.name) for each in fields(view)}
+    if not view.foreign:
+        del row["foreign"]  # release 0.3.0 cannot read it
+    return row | {"zones": list(map(id, view.zones))}
 
 
 def _view(row: dict[str, Any], zones: Mapping[int, Zone]) -> View:

@@ -67,7 +67,7 @@ class Server:
         limit_hits: Counter[str],
         admit: Admit,
     ) -> None:
-        self._id, (self._udp, self._tcp), self._limit_hits = sandbox_id, sockets, limit_hits
+        self._id, (self.udp, self._tcp), self._limit_hits = sandbox_id, sockets, limit_hits
         self.poller = upstream.poller
         self.forwarder = Forwarder(upstream, files, self._on_limit, sandbox_id, admit)
         self.connections: dict[_Connection, None] = {}
@@ -88,9 +88,9 @@ class Server:
 
     def resume(self) -> None:
         """Start or continue reading queries, unless the server is closed."""
-        if self._udp.fileno() >= 0:
+        if self.udp.fileno() >= 0:
             self._paused = False
-            self.poller.watch(self._udp, self._read_datagram)
+            self.poller.watch(self.udp, self._read_datagram)
             self.poller.watch(self._tcp, self._accept)
             for each in self.connections:
                 each.stream.resume()
@@ -99,19 +99,19 @@ class Server:
         self.forwarder.close()
         for each in list(self.connections):
             each.close()
-        self.poller.close(self._udp)
+        self.poller.close(self.udp)
         self.poller.close(self._tcp)
 
     def _read_datagram(self) -> None:
         try:
-            size, client = self._udp.recvfrom_into(self._buffer)
+            size, client = self.udp.recvfrom_into(self._buffer)
             raw, cache = bytes(self._buffer[:size]), self._udp_cache
             if known := cache.get(key := raw[2 : raw.find(0, HEADER_BYTES) + _KEY_TAIL_BYTES]):
-                self._udp.sendto(raw[:2] + next(known), client)
+                self.udp.sendto(raw[:2] + next(known), client)
             elif isinstance(result := self.answer(raw, key, cache, tcp=False), Query):
                 self.forwarder.forward(result, self.view, partial(self._send, client))
             elif result:
-                self._udp.sendto(result, client)
+                self.udp.sendto(result, client)
         except OSError:
             pass  # nothing to read, or the client is unreachable
         if self._budget > 1:
@@ -121,7 +121,7 @@ class Server:
 
     def _send(self, client: tuple[str, int], response: bytes) -> None:
         try:  # noqa: SIM105 - suppress() takes a microsecond
-            self._udp.sendto(response, client)
+            self.udp.sendto(response, client)
         except OSError:
             pass
 
@@ -179,7 +179,7 @@ class Server:
     def _pause(self, delay_s: float, limit: str) -> None:
         self._paused = True
         self.poller.call_later(delay_s, self.resume)
-        self.poller.unwatch(self._udp)
+        self.poller.unwatch(self.udp)
         self.poller.unwatch(self._tcp)
         for each in self.connections:
             each.stream.pause()
@@ -187,7 +187,7 @@ class Server:
 
     def _read_drops(self) -> int:
         """Return the number of queries that the kernel has dropped because the socket's buffer was full."""
-        return int(_DROPS.unpack(self._udp.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _DROPS.size))[0])
+        return int(_DROPS.unpack(self.udp.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _DROPS.size))[0])
 
     def _accept(self) -> None:
         if len(self.connections) >= MAX_CONNECTIONS:

@@ -35,7 +35,7 @@ class UdpPool:
         `on_datagram` gets each datagram from `address`, or None if that is unreachable.
         """
         idle = self._idle[family]
-        sock = idle.pop() if idle else UdpSocket(self, family, idle)
+        sock = idle.pop() if idle else UdpSocket(self, socket.socket(family, _UDP), idle)
         sock.connect(address, on_datagram)
         return sock
 
@@ -47,12 +47,12 @@ class UdpPool:
 
 
 class UdpSocket:
-    """A socket of the pool. `close` returns it to the list `idle`; the caller must not use it afterwards."""
+    """A socket of the pool. `close` returns it to the list `idle`, if any; it must not be used afterwards."""
 
-    def __init__(self, pool: UdpPool, family: int, idle: list[UdpSocket]) -> None:
+    def __init__(self, pool: UdpPool, sock: socket.socket, idle: list[UdpSocket] | None) -> None:
         self._pool, self._idle = pool, idle
         self._on_datagram: Callable[[bytes | None], None] | None = None
-        self._socket = socket.socket(family, _UDP)
+        self._socket = sock
         self._descriptor = self._socket.fileno()
         self._unread = select.poll()
         try:
@@ -77,7 +77,8 @@ class UdpSocket:
         """Release the source port. A socket with unread data is not reused, lest the next query read it."""
         self._on_datagram = None
         if (
-            len(self._idle) < _MAX_IDLE
+            self._idle is not None
+            and len(self._idle) < _MAX_IDLE
             and libc.connect(self._descriptor, _AF_UNSPEC_ADDRESS, len(_AF_UNSPEC_ADDRESS)) == 0
             and not self._unread.poll(0)
         ):

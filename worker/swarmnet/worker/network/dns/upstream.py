@@ -1,4 +1,4 @@
-"""Exchanges with upstream DNS servers, from the host's network namespace.
+"""Exchanges with upstream DNS servers, from the host's network namespace unless they are an InnerServer.
 
 Servers are asked in order. One that refuses is passed over at once, and a slow one after RETRY_S, though its
 answer still counts. A later server's "no such name" waits for the earlier ones, which may know private names.
@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from os import urandom
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from swarmnet.core.network.dns_messages import (
     HEADER_BYTES,
@@ -24,9 +24,12 @@ from swarmnet.core.network.dns_messages import (
     SERVFAIL,
     Query,
 )
+from swarmnet.worker.network.dns.inner_server import InnerServer
 from swarmnet.worker.network.dns.poller import Poller
 from swarmnet.worker.network.dns.streams import Stream
 from swarmnet.worker.network.dns.udp_pool import UdpPool, UdpSocket
+
+_Server: TypeAlias = str | InnerServer
 
 RETRY_S = 0.4
 SILENT_S = 4.0
@@ -42,14 +45,14 @@ class Upstream:
     def __init__(self, poller: Poller) -> None:
         self.poller = poller
         self.exchanges: set[Exchange] = set()
-        self.answered_at: dict[str, float] = {}
-        self.silent: set[str] = set()
-        self.probes: dict[str, Exchange] = {}
+        self.answered_at: dict[_Server, float] = {}
+        self.silent: set[_Server] = set()
+        self.probes: dict[_Server, Exchange] = {}
         """For each server, the one answered exchange that stays open to learn whether the server responds."""
         self.udp = UdpPool(poller)
         self._ticking = False
 
-    def ask(self, query: Query, servers: tuple[str, ...], done: Callable[[bytes], None]) -> None:
+    def ask(self, query: Query, servers: tuple[_Server, ...], done: Callable[[bytes], None]) -> None:
         """Call `done` once, possibly at once, with the best response, or with b"" if no server responds."""
         self.exchanges.add(exchange := Exchange(self, query, servers, done))
         if not self._ticking:
@@ -74,7 +77,7 @@ class Exchange:
     """One forwarded query. It has a random id and its own ports, so that a response is hard to forge."""
 
     def __init__(
-        self, upstream: Upstream, query: Query, servers: tuple[str, ...], done: Callable[[bytes], None]
+        self, upstream: Upstream, query: Query, servers: tuple[_Server, ...], done: Callable[[bytes], None]
     ) -> None:
         self._upstream, self._query, self._servers = upstream, query, servers
         self._done: Callable[[bytes], None] | None = done
@@ -106,7 +109,7 @@ class Exchange:
         upstream, age_s = self._upstream, now - self._started_at
         overdue = age_s >= SILENT_S
         for server in (self._servers[each] for each in self._open if overdue):
-            if upstream.answered_at.get(server, 0) < self._started_at:
+            if isinstance(server, str) and upstream.answered_at.get(server, 0) < self._started_at:
                 upstream.silent.add(server)
         if age_s >= TIMEOUT_S or (overdue and (not self._done or self._fallback[0] < len(self._servers))):
             self.close()
@@ -125,10 +128,15 @@ class Exchange:
         self._upstream.exchanges.discard(self)
 
     def _connect(self, position: int) -> None:
-        family, address = _socket_address(self._servers[position])
-        if self._query.tcp:
-            connection: UdpSocket | Stream = self._connect_tcp(position, family, address)
+        server = self._servers[position]
+        if not isinstance(server, str):
+            connection = self._connect_inside(position, server)
+        elif self._query.tcp:
+            family, address = _socket_address(server)
+            sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+            connection = self._connect_tcp(position, sock, address)
         else:
+            family, address = _socket_address(server)
             connection = self._upstream.udp.connect(family, address, partial(self._on_datagram, position))
         try:
             connection.send(self._sent)
@@ -137,8 +145,15 @@ class Exchange:
             raise
         self._open[position] = connection
 
-    def _connect_tcp(self, position: int, family: int, address: Any) -> Stream:
-        sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    def _connect_inside(self, position: int, server: InnerServer) -> UdpSocket | Stream:
+        sock, address = server.open(tcp=self._query.tcp)
+        if self._query.tcp:
+            return self._connect_tcp(position, sock, address)
+        connection = UdpSocket(self._upstream.udp, sock, None)
+        connection.connect(address, partial(self._on_datagram, position))
+        return connection
+
+    def _connect_tcp(self, position: int, sock: socket.socket, address: Any) -> Stream:
         try:
             with suppress(BlockingIOError):
                 sock.connect(address)
@@ -175,7 +190,7 @@ class Exchange:
     def _on_response(self, position: int, response: bytes) -> None:
         """Handle a server's response, which is empty if the server is unreachable."""
         self._disconnect(position)
-        if response:
+        if response and isinstance(self._servers[position], str):  # inner servers come and go
             self._upstream.answered_at[self._servers[position]] = monotonic()
             self._upstream.silent.discard(self._servers[position])
         if not self._done or (response and not response[3] & 15 and (response[7] or response[6])):

@@ -1,0 +1,34 @@
+"""Rules that send a container's queries for its runtime's DNS server to the worker's.
+
+They apply to an address for CAPTURE_S after the worker last sent it a renewal, a marked datagram that they
+drop. So queries wait for a worker that restarts, and return to the runtime if it stays away.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
+from swarmnet.core.network.firewall.model import DSTNAT, Chain, Dnat, Rule, RuleSet
+from swarmnet.core.network.firewall.nftables import FAMILY, dynamic_set
+
+TABLE: Final = "swarmnet-dns"
+MARK: Final = 0x35000000
+"""The mark of the worker's own packets in a container."""
+RENEWAL_PORT: Final = 9
+CAPTURE_S = 20
+_BEFORE_RUNTIME: Final = Chain("output", "nat", DSTNAT - 10)
+
+
+def capture_rules() -> RuleSet:
+    chain, resolver = _BEFORE_RUNTIME, Dnat((RESOLVER_ADDRESS,), RESOLVER_PORT)
+    renewals = (f"update @servers{n} {{ {ip} daddr timeout {CAPTURE_S}s }}" for n, ip in FAMILY.items())
+    rules = [Rule(chain, "drop", protocol="udp", port=RENEWAL_PORT, mark=MARK, nft=each) for each in renewals]
+    rules.append(Rule(chain, "accept", mark=MARK))
+    for protocol in ("tcp", "udp"):
+        rules.append(Rule(chain, resolver, protocol=protocol, port=53, nft="ip daddr @servers4"))
+        # NAT cannot change the IP version. The client moves on to its next server. The state match turns on
+        # connection tracking for IPv6, without which a NAT chain sees no packet.
+        rules.append(Rule(chain, "reject", protocol=protocol, port=53, state="new", nft="ip6 daddr @servers6"))
+    sets = tuple(dynamic_set(f"servers{version}", f"ipv{version}_addr") for version in FAMILY)
+    return RuleSet(TABLE, tuple(rules), sets, keep_table=True)

@@ -1,0 +1,200 @@
+"""Discovery of the DNS server that another runtime gives its container.
+
+A client takes the first "no such name" as final, so one server must know all names. The worker therefore
+captures the queries for the runtime's server, and passes on those that it cannot answer. No plugin is told
+about that server, and it may appear at any time:
+
+    Docker   listens inside the container, on random ports of 127.0.0.11
+    Podman   runs aardvark-dns on the host's address of each bridge
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from functools import lru_cache
+from ipaddress import ip_address, ip_interface
+from pathlib import Path
+from time import monotonic, thread_time
+from typing import Final
+
+import structlog
+
+from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
+from swarmnet.core.network.dns_names import Zone
+from swarmnet.core.network.firewall import dns_capture
+from swarmnet.core.network.firewall.nftables import transaction
+from swarmnet.worker.network.dns.inner_server import InnerServer, beside, marked_socket
+from swarmnet.worker.network.dns.poller import Poller
+from swarmnet.worker.network.firewall import libnftables
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, family_of
+from swarmnet.worker.network.overlay.namespaces import FOREIGN_EGRESS
+
+log = structlog.get_logger()
+
+_ROUTE_EVENTS: Final = 0x40 | 0x400
+"""RTMGRP_IPV4_ROUTE and RTMGRP_IPV6_ROUTE. An address brings a route once its link is up."""
+_RENEW_S = 5.0
+_STARTUP_S: Final = 10.0
+"""The time after a route change in which the runtime may still be starting its server."""
+_STARTUP_CACHE_S: Final = 0.02
+_REST_FACTOR: Final = 4
+"""Bounds the share of the thread that a container takes by changing its routes."""
+_MAX_GATEWAYS: Final = 16
+_MAX_TABLE_BYTES: Final = 1 << 20
+_FIRST_UNPRIVILEGED_PORT: Final = 1024
+
+
+class RuntimeDns:
+    """Follows the runtime's DNS server in the namespace of the socket `anchor`.
+
+    `server` runs on the DNS thread. The other methods can block, and run on `poller`'s.
+    """
+
+    def __init__(self, sandbox_id: str, anchor: socket.socket, zones: Sequence[Zone], poller: Poller) -> None:
+        self._id, self._anchor, self.zones, self.poller = sandbox_id, anchor, zones, poller
+        self._embedded: InnerServer | None = None
+        self._gateways: list[str] = []
+        self._settled_at = 0.0
+        self._captures = self._failed = False
+        with beside(anchor):
+            self._events = socket.socket(
+                socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_ROUTE
+            )
+        self._events.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 0)
+        self._events.bind((0, _ROUTE_EVENTS))
+
+    def server(self) -> InnerServer | None:
+        """Return the runtime's server, if any. aardvark-dns gives the same names at each of its addresses."""
+        return self._embedded or next((InnerServer(self._anchor, each) for each in self._listening()), None)
+
+    def start(self, started: Future[None]) -> None:
+        is_awaited = started.set_running_or_notify_cancel()
+        try:
+            self.poller.call_later(_RENEW_S, self._tick)
+            self._on_routes()
+        finally:
+            if is_awaited:
+                started.set_result(None)
+
+    def close(self, *, detached: bool) -> None:
+        """Stop following. A `detached` container's queries return to its runtime at once."""
+        if detached and self._captures:
+            with suppress(OSError), beside(self._events):
+                libnftables.run(f"delete table inet {dns_capture.TABLE}")
+        self.poller.close(self._events)
+
+    def _on_routes(self) -> None:
+        began = thread_time()
+        self.poller.unwatch(self._events)
+        for _ in range(16):  # more than the buffer holds
+            with suppress(OSError):
+                self._events.recv(1)
+        self._settled_at = monotonic() + _STARTUP_S
+        self._refresh()
+        self.poller.call_later((thread_time() - began) * _REST_FACTOR, self._watch)
+
+    def _watch(self) -> None:
+        if self._events.fileno() >= 0:
+            self.poller.watch(self._events, self._on_routes)
+
+    def _tick(self) -> None:
+        if self._events.fileno() >= 0:
+            self.poller.call_later(_RENEW_S, self._tick)
+            self._refresh()
+
+    def _refresh(self) -> None:
+        starting = monotonic() < self._settled_at
+        try:
+            if starting or self._captures or self._failed:  # a restarted dockerd has new ports
+                self._find_embedded()
+            if self._embedded:
+                self._capture([RESOLVER_ADDRESS])
+            elif starting or self._failed:
+                self._find_gateways()
+                self._capture(self._gateways)
+            else:
+                self._capture(self._listening())
+        except OSError as error:
+            if not self._failed:
+                log.warning("failed to share DNS with a container's runtime", task=self._id, error=str(error))
+            self._failed = True
+        else:
+            self._failed = False
+
+    def _find_embedded(self) -> None:
+        known = self._embedded
+        with beside(self._events):
+            if not (port := _embedded_port("udp")):
+                self._embedded = None
+            elif known is None or known.udp_port != port or not known.tcp_port:
+                self._embedded = InnerServer(self._anchor, RESOLVER_ADDRESS, port, _embedded_port("tcp"))
+
+    def _find_gateways(self) -> None:
+        """Find the host's addresses on the container's other bridges, IPv4 first."""
+        with beside(self._events), closing(Netlink(NETLINK_ROUTE)) as netlink:
+            links = rt.list_links(netlink).values()
+            veths = {each.index for each in links if each.kind == "veth" and each.name != FOREIGN_EGRESS}
+            own = [ip_interface(each.address) for each in rt.list_addresses(netlink) if each.index in veths]
+        gateways = []
+        for each in [e for e in own if not any(zone.covers(e.ip) for zone in self.zones)][:_MAX_GATEWAYS]:
+            with suppress(OSError), socket.socket(family_of(str(each.ip)), socket.SOCK_DGRAM) as probe:
+                probe.connect((str(each.ip), 53))  # only a route lookup
+                if (host := ip_address(probe.getsockname()[0])) in each.network and host != each.ip:
+                    gateways.append(str(host))
+        self._gateways = gateways
+
+    def _listening(self) -> list[str]:
+        """Return the gateways at which the host has a DNS server."""
+        now = monotonic()
+        period = now // (_STARTUP_CACHE_S if now < self._settled_at else _RENEW_S)
+        try:
+            return [each for each in self._gateways if each in _host_servers(period)]
+        except OSError:  # out of descriptors
+            return []
+
+    def _capture(self, addresses: Sequence[str]) -> None:
+        for address in addresses:
+            with beside(self._events):
+                if not (self._captures and _renew(address)):
+                    libnftables.run(transaction(dns_capture.capture_rules()))
+                    self._captures = True
+                    _renew(address)
+
+
+def _renew(address: str) -> bool:
+    """Renew the capture of queries for an address. Return False if the rules are missing."""
+    with marked_socket(address, socket.SOCK_DGRAM) as sock:
+        try:
+            sock.sendto(b"", (address, dns_capture.RENEWAL_PORT))
+        except OSError:  # the rules dropped it, or there is no route yet
+            return True
+    return False
+
+
+def _embedded_port(protocol: str) -> int:
+    """Return the port of Docker's resolver in the calling thread's namespace, or 0."""
+    ports = (port for address, port in _listeners(protocol) if address == RESOLVER_ADDRESS)
+    return next((each for each in ports if each not in (53, RESOLVER_PORT)), 0)
+
+
+@lru_cache(2)
+def _host_servers(_period: float) -> set[str]:
+    """Return the addresses that may have a DNS server. Podman's dns_bind_port moves it behind a redirect."""
+    bound = (*_listeners("udp"), *_listeners("udp6"))
+    return {address for address, port in bound if port == 53 or port >= _FIRST_UNPRIVILEGED_PORT}
+
+
+def _listeners(table: str) -> Iterator[tuple[str, int]]:
+    """Yield the address and port of each of root's sockets without a peer in a table of /proc/net."""
+    with suppress(FileNotFoundError), Path("/proc/thread-self/net", table).open() as file:
+        for line in file.readlines(_MAX_TABLE_BYTES)[1:]:
+            _, local, remote, *_, user = line.split()[:8]
+            if remote.endswith(":0000") and user == "0":
+                address, port = local.split(":")
+                words = struct.unpack(f"!{len(address) // 8}I", bytes.fromhex(address))
+                yield str(ip_address(struct.pack(f"={len(words)}I", *words))), int(port, 16)
