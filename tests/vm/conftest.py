@@ -1,4 +1,4 @@
-"""Boots the two VMs once for all tests. `make test-vm` builds the image and the package first."""
+"""Boots the two VMs once for each test file. `make test-vm` builds the image and the package first."""
 
 from __future__ import annotations
 
@@ -58,16 +58,19 @@ def prepare_registry(folder: Path) -> None:
 
 def shut_down(vm: Machine) -> None:
     try:
-        (RUN / f"{vm.name}.journal").write_text(vm.journal())
+        vm.disk.with_suffix(".journal").write_text(vm.journal())
     finally:
         vm.cut_power()
         vm.disk.unlink()
 
 
-@pytest.fixture(scope="session")
-def swarm() -> Iterator[Swarm]:
-    """Yield the swarm after the README's quick start. Console logs and journals stay in RUN."""
-    shutil.rmtree(RUN, ignore_errors=True)
+@pytest.fixture(scope="module")
+def installed(request: pytest.FixtureRequest) -> Iterator[Swarm]:
+    """Yield a swarm without networks or services. Console logs and journals stay in RUN."""
+    folder = RUN / request.path.stem
+    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(RUN / "packages", ignore_errors=True)
+    folder.mkdir(parents=True)
     accelerator = choose_accelerator(IMAGE)
     prepare_packages(RUN / "packages", slim=accelerator != KVM)
     prepare_registry(RUN / "packages/registry")
@@ -77,7 +80,8 @@ def swarm() -> Iterator[Swarm]:
         wire = Wire()
         stack.callback(wire.close)
         vms = [
-            Machine(number, IMAGE, RUN, RUN / "packages", wire.port(number), accelerator) for number in (1, 2)
+            Machine(number, IMAGE, folder, RUN / "packages", wire.port(number), accelerator)
+            for number in (1, 2)
         ]
         for vm in vms:
             vm.power_on()
@@ -87,6 +91,13 @@ def swarm() -> Iterator[Swarm]:
         cluster.vm1.run("uname -rv")
         cluster.start_mirrors()
         cluster.install()
-        cluster.run_quick_start()
-        cluster.start_probes()
+        cluster.form()
         yield cluster
+
+
+@pytest.fixture(scope="module")
+def swarm(installed: Swarm) -> Swarm:
+    """Return the swarm after the README's quick start."""
+    installed.run_quick_start()
+    installed.start_probes()
+    return installed

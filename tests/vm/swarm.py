@@ -80,9 +80,9 @@ class Swarm:
         self.vm1.run(start_manager)
         self.on_both(lambda vm: vm.run(start_worker))
 
-    def run_quick_start(self) -> None:
-        """Follow the README's "Quick start"."""
-        init, join, *others = readme_commands("Quick start")
+    def form(self) -> None:
+        """Follow the README's "Quick start" until both hosts have joined."""
+        init, join, *_ = readme_commands("Quick start")
         if is_released := bool(os.environ.get("FROM_DEB")):  # releases up to 0.3.0 lack the option
             init = init.replace(" --with-worker", "")
         join = join.replace("SWMTKN-1-…", re.search(r"SWMTKN-\S+", self.vm1.run(init))[0])
@@ -91,7 +91,11 @@ class Swarm:
         self.vm2.run(join)
         if is_released:
             self.vm1.run(f"{join} --worker")
-            # 0.1.0 and 0.2.0 cannot pull
+
+    def run_quick_start(self) -> None:
+        """Follow the rest of the README's "Quick start"."""
+        _, _, *others = readme_commands("Quick start")
+        if os.environ.get("FROM_DEB"):  # 0.1.0 and 0.2.0 cannot pull
             others = [each.replace(" nginx", " host python3 -m http.server 80") for each in others]
         for command in others:
             self.vm1.run(command)
