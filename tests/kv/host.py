@@ -44,9 +44,7 @@ class Host:
         self.endpoints = LocalEndpoints(self.registry, self._changed, self.held.__contains__, lambda _: None)
         self.keyring = Keyring(self.registry, sealing, lambda: self.presence.lease)
         no_encryption_reason = "" if sealing else "the test has no keys"
-        self.service = StoreModeService(
-            self.registry, self.endpoints, self.keyring, self.adopt_namespace, no_encryption_reason
-        )
+        self.service = StoreModeService(self.registry, self.endpoints, self.keyring, no_encryption_reason)
         self.endpoints.resume(lambda _: True)
         self._updated = asyncio.Event()
         self._jobs = [
@@ -60,8 +58,6 @@ class Host:
                 self.keyring.run(),
             )
         ]
-
-    async def adopt_namespace(self, task_id: str, pid: int) -> None: ...
 
     async def run(self, network: str, name: str = "") -> str:
         """Create an endpoint as `swarmnet run` does, and return its address."""

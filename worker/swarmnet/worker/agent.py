@@ -32,7 +32,7 @@ Parts = tuple[NetworkAssignment, TaskAssignment]
 
 
 class ExternalContainers(Protocol):
-    """The source of sandboxes and statuses for containers attached through the CNI or netavark plugin."""
+    """The source of sandboxes and statuses for other runtimes' containers."""
 
     def begin_pass(self) -> list[Sandbox]: ...
     def end_pass(self, status: NetworkStatus) -> Mapping[str, dispatcher.TaskStatus]: ...

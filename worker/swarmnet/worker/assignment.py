@@ -1,13 +1,14 @@
-"""The one place that converts the managers' Assignment into a network assignment and a task assignment.
+"""The one place that converts the managers' Assignment into networks, tasks and attachments.
 
 Older managers leave newer fields empty, and each empty field selects the older behaviour.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -23,9 +24,10 @@ from swarmnet.core.network.enforcement.egress import EgressPolicy
 from swarmnet.core.network.enforcement.rules import policy_of
 from swarmnet.core.network.policy import Mode
 from swarmnet.core.orchestrator import service_egress
-from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.orchestrator.task_names import hostname_of
+from swarmnet.worker.attach.source import Grants
+from swarmnet.worker.compat.legacy_attachments import kind_of
 from swarmnet.worker.network.interface import (
     AssignedNetwork,
     GossipConfig,
@@ -113,12 +115,41 @@ def split_assignment(
         {
             each.task.meta.id: _task(each, ingress_ports)
             for each in assignment.tasks
-            if not is_external(each.task)
+            if kind_of(each) != dispatcher.TASK_KIND_LEASE
         },
         {each.id: each.data for each in assignment.blobs},
         frozenset(assignment.ended_tasks),
     )
     return network, tasks
+
+
+class Attached(NamedTuple):
+    """The attachments of an assignment: leases, and the task ids of `swarmnet run` commands and holders."""
+
+    leases: Grants
+    commands: set[str]
+    holders: set[str]
+
+
+def split_attachments(assignment: dispatcher.Assignment) -> Attached:
+    """Sort the attachments by kind. Unlike `split_assignment`, this is cheap enough for every message."""
+    by_kind = defaultdict[int, dict[str, types.Task]](dict)
+    for each in assignment.tasks:
+        by_kind[kind_of(each)][each.task.meta.id] = each.task
+    leases = by_kind[dispatcher.TASK_KIND_LEASE]
+    # Older managers neither recall nor suspend a lease: they end it.
+    lasts = assignment.cluster_version >= Feature.LEASES.since
+    usable = types.TASK_STATE_SHUTDOWN if lasts else types.TASK_STATE_RUNNING
+    grants = Grants(
+        {id_: local_endpoints(e.attachments)[0] for id_, e in leases.items() if e.desired_state <= usable},
+        assigned=frozenset(leases),
+        recalled=frozenset(id_ for id_, e in leases.items() if e.desired_state > types.TASK_STATE_RUNNING),
+        suspended=frozenset(assignment.ended_tasks if lasts else ()),
+        can_retain=lasts,
+    )
+    return Attached(
+        grants, set(by_kind[dispatcher.TASK_KIND_COMMAND]), set(by_kind[dispatcher.TASK_KIND_HOLDER])
+    )
 
 
 def _network(assigned: dispatcher.AssignedNetwork, services: _Services) -> AssignedNetwork:

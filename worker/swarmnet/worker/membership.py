@@ -21,7 +21,6 @@ from swarmnet.core.compat.version import UNKNOWN
 from swarmnet.core.network import policy
 from swarmnet.core.network.enforcement import egress
 from swarmnet.core.network.keys.pair_key import PairKey
-from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.generic_resources import parse_owned
 from swarmnet.core.orchestrator.node_features import FEATURES
 from swarmnet.host.aio.background_writer import BackgroundWriter
@@ -30,13 +29,15 @@ from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.node.renewal import Renewal
 from swarmnet.worker import saved_assignment, saved_state
+from swarmnet.worker.assignment import split_attachments
+from swarmnet.worker.attach import records
+from swarmnet.worker.attach.attacher import Attacher
+from swarmnet.worker.attach.source import Managers
 from swarmnet.worker.config import Config
 from swarmnet.worker.host_address import AddressWatch
 from swarmnet.worker.metrics import MemberReading
 from swarmnet.worker.network.keys import epoch_pair_keys
 from swarmnet.worker.network.reconciler import Discovery
-from swarmnet.worker.plugins import records
-from swarmnet.worker.plugins.containers import Containers
 from swarmnet.worker.runtime import Datapath, Runtime
 from swarmnet.worker.session import node_queries
 from swarmnet.worker.session.addresses import KnownManagers
@@ -119,12 +120,10 @@ class Membership:
             explain=self._renewal.explain,
             sign=pair_key.sign,
         )
-        self.containers = Containers(
-            config.containers,
-            self._ask_dispatcher,
-            has_session=lambda: bool(self.session.manager_id),
+        self.attacher = Attacher(
+            records.Records(config.containers, config.state_dir),
+            Managers(self._ask_dispatcher, lambda: self.cluster_version if self.session.manager_id else None),
             wake=self._wake,
-            request_repair=self._repair,
             remove_sandbox=datapath.remove_sandbox,
         )
         self._runtime = runtime = Runtime(
@@ -136,7 +135,7 @@ class Membership:
             notify=self.session.notice,
             on_change=self._describe,
             pair_key=pair_key,
-            external=self.containers,
+            external=self.attacher,
         )
         self._agent, self.executor, self.attachments = runtime.agent, runtime.executors, runtime.attachments
         self.conditions = runtime.conditions
@@ -189,7 +188,7 @@ class Membership:
         await self._promotion.refresh()  # reports the node's capabilities, so it must follow the other probes
         await self._gossip.start()
         if (saved := self._saved.load()) is not None:
-            self.containers.assign(saved)
+            self.attacher.assign(split_attachments(saved).leases)
             self._agent.resume(saved)
         self._runtime.run(
             self.ended,
@@ -199,7 +198,7 @@ class Membership:
             self._promotion.run(),
             self._disk.run(),
             self._ports.run(),
-            self.containers.run(),
+            self.attacher.run(),
             self.executor.run_network_plugin(),
             saved_state.watch(self._on_restore),
         )
@@ -235,7 +234,7 @@ class Membership:
         await self._gossip.leave()
         await self._gossip.stop()
         await self._runtime.close()
-        records.erase(self._config.containers)
+        records.erase(self._config.containers, self._config.state_dir)
         epoch_pair_keys.erase(self._config.epoch_pair_keys)
         for file in (self._config.endpoints, self._config.names, self._config.paths):
             file.unlink(missing_ok=True)
@@ -291,9 +290,6 @@ class Membership:
 
     def _wake(self) -> None:
         self._agent.wake()
-
-    def _repair(self) -> None:
-        self._agent.repair()
 
     def _describe(self) -> None:
         self.session.describe(self._capabilities())
@@ -382,14 +378,16 @@ class Membership:
     def _on_assignment(self, assignment: dispatcher.Assignment) -> None:
         self.cluster_version = assignment.cluster_version
         self.data_path_port = assignment.data_path_port
-        tasks = [each.task for each in assignment.tasks if not is_external(each.task)]
-        for task in tasks if self._config.network_only else ():  # managers before 0.3.0 ignore the setting
-            task.desired_state = types.TASK_STATE_SHUTDOWN
+        attached = split_attachments(assignment)
+        if self._config.network_only:  # managers before 0.3.0 ignore the setting
+            for each in assignment.tasks:
+                if each.task.meta.id not in attached.leases.assigned:
+                    each.task.desired_state = types.TASK_STATE_SHUTDOWN
         self._saved.save(assignment)
-        self.containers.assign(assignment)
+        self.attacher.assign(attached.leases)
         self._agent.assign(assignment)
         self.executor.show_networks(frozenset(each.network.name for each in assignment.networks))
-        self.attachments.assigned(tasks)
+        self.attachments.assigned(attached.commands, attached.holders)
         self._ports.assigned(assignment)
         self._promotion.want(assignment.become_manager)
         self._renewal.observe_roots(assignment.root_certificate_pem.encode())

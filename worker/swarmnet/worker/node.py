@@ -37,6 +37,8 @@ from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_r
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.system import own_address
 from swarmnet.worker import saved_assignment
+from swarmnet.worker.attach import records
+from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.config import Config
 from swarmnet.worker.host_address import for_joining, remember, with_current_address
 from swarmnet.worker.locks import lock
@@ -48,8 +50,6 @@ from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors, make_store
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.process.executor import has_ended
-from swarmnet.worker.plugins import records
-from swarmnet.worker.plugins.containers import Containers
 from swarmnet.worker.runtime import Datapath
 from swarmnet.worker.session.addresses import KnownManagers
 
@@ -243,9 +243,9 @@ class Worker:
         """
         return await self._attachments(request.network).make_place(request, secrets.token_hex(16))
 
-    def containers(self) -> Containers | None:
-        """Return the containers that other runtimes have attached, or None outside a swarm."""
-        return self._member.containers if self._member is not None else None
+    def attacher(self) -> Attacher | None:
+        """Return the attacher of other runtimes' containers, or None outside a swarm."""
+        return self._member.attacher if self._member is not None else None
 
     def _attachments(self, network: str) -> Attachments:
         if (member := self._member) is None:
@@ -413,7 +413,7 @@ class Worker:
 
     async def _clean_up(self) -> None:
         """Remove any tasks and kernel state that an earlier membership left behind."""
-        records.erase(self.config.containers)
+        records.erase(self.config.containers, self.config.state_dir)
         saved_assignment.erase(self.config.run_dir)
         if not (self._error or self._leaving.exists() or _has_entries(self.config.run_dir / "netns")):
             return

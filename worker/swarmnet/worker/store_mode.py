@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
-from typing import Final, NoReturn, Protocol
+from typing import Final, NoReturn
 
 import structlog
 
@@ -28,6 +28,9 @@ from swarmnet.core.network.kvstore.exclusion import store_in_use, swarm_in_use
 from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.worker import saved_state
+from swarmnet.worker.attach.attacher import Attacher
+from swarmnet.worker.attach.records import Records
+from swarmnet.worker.attach.store import StoreLeases, attach_process, resume_process
 from swarmnet.worker.config import Config
 from swarmnet.worker.locks import lock
 from swarmnet.worker.metrics import Reading
@@ -53,13 +56,6 @@ _BATCH_S: Final = 0.01
 """The delay for batching store changes: a new endpoint's name and address arrive one round trip apart."""
 
 
-class StoreModeDatapath(Datapath, Protocol):
-    """A data path that can also adopt the network namespace of an existing process."""
-
-    async def adopt_namespace(self, sandbox_id: str, pid: int) -> None: ...
-    def is_adopted(self, sandbox_id: str, pid: int) -> bool: ...
-
-
 class StoreModeMember:
     """Creates, connects and runs the components of a worker in store mode.
 
@@ -68,7 +64,7 @@ class StoreModeMember:
     """
 
     def __init__(
-        self, config: Config, address: StoreAddress, store: KeyValueStore, datapath: StoreModeDatapath
+        self, config: Config, address: StoreAddress, store: KeyValueStore, datapath: Datapath
     ) -> None:
         self._address, self._store, self._datapath = address, store, datapath
         folder = config.state_dir / "cluster-store"
@@ -77,7 +73,12 @@ class StoreModeMember:
         self.registry.load()
         self._presence = Presence(self.registry, store, _host_record(config), address.ttl_s)
         self.endpoints = LocalEndpoints(self.registry, self._assign, self._is_in_kernel, self.check)
-        self._exits = ExitWatch(self.endpoints.remove)
+        self._exits = ExitWatch(self.endpoints.end)
+        self._leases = StoreLeases(self.registry.host_id, self.endpoints)
+        self._records = Records(config.containers, config.state_dir)
+        self.attacher = Attacher(
+            self._records, self._leases, wake=self._wake, remove_sandbox=datapath.remove_sandbox
+        )
         local_dispatcher = LocalDispatcher(self.registry.host_id, self.endpoints)
         self._runtime = runtime = Runtime(
             config,
@@ -86,6 +87,7 @@ class StoreModeMember:
             ask=lambda call: call(local_dispatcher),
             report=self._report,
             notify=_log_notices,
+            external=self.attacher,
         )
         self._agent, self.executors, self.attachments = runtime.agent, runtime.executors, runtime.attachments
         self._keyring = Keyring(self.registry, config.cluster_store_keys, lambda: self._presence.lease)
@@ -93,7 +95,6 @@ class StoreModeMember:
             self.registry,
             self.endpoints,
             self._keyring,
-            datapath.adopt_namespace,
             _no_encryption_reason(config, address),
             host_routes=lambda: runtime.underlay.routes,
         )
@@ -113,6 +114,7 @@ class StoreModeMember:
             self.registry.keep_saved(),
             self._presence.run(),
             self.endpoints.run(),
+            self.attacher.run(),
             self._keyring.run(),
             Reaper(self.registry).run(),
             self._follow_store(),
@@ -149,6 +151,9 @@ class StoreModeMember:
                 hint="Use another host, or a network without --opt encrypted.",
             )
 
+    def _wake(self) -> None:
+        self._agent.wake()
+
     def _store_changed(self) -> None:
         self._changed_event.set()
         self.endpoints.wake()
@@ -169,7 +174,8 @@ class StoreModeMember:
     def _assign(self) -> None:
         """Give the reconcilers this host's networks and tasks, once the store has assigned its node index."""
         endpoints = self.endpoints.by_id
-        self._exits.watch({id_: each.pid for id_, each in endpoints.items() if each.pid})
+        grants = self._leases.grants()
+        self._exits.watch({id_: endpoints[id_].pid for id_ in grants.endpoints})
         if not (host := self._presence.host).index:
             return
         network = network_assignment(self.registry.cache, host, endpoints.values(), self._keyring.of)
@@ -178,13 +184,15 @@ class StoreModeMember:
             for id_, each in endpoints.items()
             if not each.pid
         }
+        self.attacher.assign(grants)
         self._agent.assign((network, TaskAssignment(commands)))
         self.executors.show_networks(frozenset(each.network.name for each in network.networks.values()))
-        self.attachments.assigned(each.task for each in commands.values())
+        self.attachments.assigned(set(commands), set())
 
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
         self._presence.report(keys.scopes)
-        for id_ in self.endpoints.ending & statuses.keys():
+        leases = {id_ for id_, each in self.endpoints.by_id.items() if each.pid}
+        for id_ in (self.endpoints.ending | leases) & statuses.keys():
             if has_ended(statuses[id_]):
                 self.endpoints.remove(id_)
         self.endpoints.wake()  # the kernel may have released a removed endpoint
@@ -192,10 +200,13 @@ class StoreModeMember:
     def _is_alive(self, endpoint: shared.SharedEndpoint) -> bool:
         id_ = endpoint.task.meta.id
         if endpoint.pid:
-            return self._datapath.is_adopted(id_, endpoint.pid)
+            sandbox = self._datapath.sandbox_namespace(id_)
+            return resume_process(self.attacher, endpoint, sandbox, self._records.folder)
         return self.executors.is_alive(id_)
 
     def _is_in_kernel(self, endpoint_id: str) -> bool:
+        if self.attacher.has_sandbox(endpoint_id):  # it has outlived the endpoint that it is named after
+            return False
         return self._datapath.sandbox_namespace(endpoint_id).exists()
 
 
@@ -206,7 +217,7 @@ class StoreModeWorker:
     """
 
     def __init__(
-        self, config: Config, address: StoreAddress, make_datapath: Callable[[Config], StoreModeDatapath]
+        self, config: Config, address: StoreAddress, make_datapath: Callable[[Config], Datapath]
     ) -> None:
         self._config, self._address = config, address
         self._make_datapath = make_datapath
@@ -248,8 +259,11 @@ class StoreModeWorker:
     def attach(self, request: local.AttachRequest) -> AsyncGenerator[local.AttachEvent]:
         return self.member.attachments.run(request, secrets.token_hex(16))
 
+    def attacher(self) -> None:
+        """Return no attacher for the runtimes' plugins, which need a swarm."""
+
     async def connect(self, request: local.ConnectRequest) -> local.ConnectResponse:
-        return await self.member.service.connect(request)
+        return await attach_process(self.member.attacher, request)
 
     async def make_place(self, request: local.MakePlaceRequest) -> NoReturn:
         raise FailedPrecondition(

@@ -16,6 +16,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, Unavailable
+from swarmnet.worker.assignment import split_attachments
 from swarmnet.worker.orchestrator import attachments
 from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.docker import holder
@@ -86,7 +87,10 @@ class Scene:
     def assigned(self, *task_ids: str, service: str = "", image: str = "host") -> None:
         spec = types.ServiceSpec(image=image)
         tasks = [types.Task(meta=types.Meta(id=each), service_id=service, spec=spec) for each in task_ids]
-        self.attachments.assigned(tasks)
+        attached = split_attachments(
+            dispatcher.Assignment(tasks=[dispatcher.AssignedTask(task=e) for e in tasks])
+        )
+        self.attachments.assigned(attached.commands, attached.holders)
 
     def end(self, code: int) -> None:
         self.statuses[TASK] = dispatcher.TaskStatus(

@@ -15,7 +15,6 @@ from collections.abc import (
     Awaitable,
     Callable,
     Coroutine,
-    Iterable,
     Mapping,
 )
 from pathlib import Path
@@ -153,14 +152,12 @@ class Attachments:
             if status is not None and has_ended(status) and not ended.done():
                 ended.set_result(status)
 
-    def assigned(self, tasks: Iterable[types.Task]) -> None:
-        """Track the network attachments in a new assignment. Detach `run` commands whose client is gone."""
-        attached = {each.meta.id: each for each in tasks if not each.service_id}
-        holders = {id_ for id_, task in attached.items() if task.spec.image == holder.IMAGE}
+    def assigned(self, commands: set[str], holders: set[str]) -> None:
+        """Track the attachments of a new assignment, by task id. Detach commands whose client is gone."""
         for task_id in holders - self._holders:
             self._start(self._detach_when_unused(task_id))
         self._holders = holders
-        self._attached = attached.keys() - holders
+        self._attached = commands
         self._detaching &= self._attached
         self._detach_abandoned()
 

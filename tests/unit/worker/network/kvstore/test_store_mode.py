@@ -36,6 +36,8 @@ from swarmnet.core.network.kvstore.cache import HOSTS, KEYS, NETWORKS, ROOT
 from swarmnet.core.network.kvstore.claims import ENDPOINTS, NAMES
 from swarmnet.core.network.kvstore.sealing import read_scope
 from swarmnet.core.secret import SecretBytes
+from swarmnet.worker.attach.records import Key
+from swarmnet.worker.attach.store import StoreLeases
 from swarmnet.worker.network.kvstore import keyring, local_endpoints, presence, reaper, registry
 from swarmnet.worker.network.kvstore.assignment import network_assignment
 from swarmnet.worker.network.kvstore.stores.store import Entry
@@ -104,23 +106,22 @@ async def test_endpoint_name_is_unique_until_released(hosts: Hosts) -> None:
     await b.run("blue", "web")
 
 
-async def test_assignment_has_a_sandbox_for_a_connected_process_until_it_exits(hosts: Hosts) -> None:
+async def test_attached_process_has_a_lease_until_it_exits(hosts: Hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     network_id = await create(a, "blue")
     await b.run("blue", "db")
     await a.until(lambda: a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
     process = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
-    connected = await a.service.connect(local.ConnectRequest(network="blue", pid=process.pid, name="web"))
+    leases = StoreLeases(a.registry.host_id, a.endpoints)
+    id_ = await leases.acquire(Key("process", str(process.pid), "l" * 25), "blue", ["web"], "")
     endpoints = a.endpoints.by_id.values()
     assignment = network_assignment(a.registry.cache, a.presence.host, endpoints, a.keyring.of)
-    (sandbox,) = assignment.sandboxes
-    assert (sandbox.id, sandbox.hostname, sandbox.serving) == (connected.task_id, "web", True)
-    assert sandbox.endpoints[0].addresses == (connected.address,)
+    assert leases.grants().endpoints[id_].network_id == network_id
     assert {each.name for each in assignment.networks[network_id].groups} == {"web", "db"}
     assert assignment.networks[network_id].peer_ids == {b.registry.host_id}
 
     exits = ExitWatch(a.endpoints.remove)
-    exits.watch({sandbox.id: process.pid})
+    exits.watch({id_: process.pid})
     await process.communicate(b"\n")
     await b.until(lambda: b.registry.cache.claims_of(a.registry.host_id) == a.endpoints.by_id == {})
     exits.watch({})

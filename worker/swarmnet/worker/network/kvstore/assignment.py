@@ -22,7 +22,7 @@ def network_assignment(
 ) -> NetworkAssignment:
     """Return the networks and keys that the host's own `endpoints` need, even if the store has lost these.
 
-    It includes a sandbox for each connected process. `keys_of` returns the keys of the given networks.
+    `keys_of` returns the keys of the given networks.
     """
     joined = {each.task.attachments[0].network_id for each in endpoints}
     networks = {
@@ -30,17 +30,16 @@ def network_assignment(
         for network in cache.networks.networks
         if network.meta.id in joined
     }
-    sandboxes = tuple(sandbox_of(each, running=True) for each in endpoints if each.pid)
     probed = frozenset(each.id for each in cache.hosts.values() if each.path_probes)
     return NetworkAssignment(
-        host.id, host.index, networks, *parse_scopes(keys_of(sorted(joined))), sandboxes, probed=probed
+        host.id, host.index, networks, *parse_scopes(keys_of(sorted(joined))), probed=probed
     )
 
 
-def sandbox_of(endpoint: shared.SharedEndpoint, *, running: bool = False) -> Sandbox:
-    """Return the sandbox for an endpoint in the cluster store. `running` marks it as in use and serving."""
+def sandbox_of(endpoint: shared.SharedEndpoint) -> Sandbox:
+    """Return the sandbox of a `swarmnet run` command."""
     endpoints = local_endpoints(endpoint.task.attachments)
-    return Sandbox(endpoint.task.meta.id, endpoints, endpoint.name, in_use=running, serving=running)
+    return Sandbox(endpoint.task.meta.id, endpoints, endpoint.name)
 
 
 def _network(

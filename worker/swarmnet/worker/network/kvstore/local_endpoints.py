@@ -61,7 +61,7 @@ class LocalEndpoints:
         self.by_id: dict[str, shared.SharedEndpoint] = {}
         """This host's endpoints."""
         self.ending: set[str] = set()
-        """The ids of the endpoints whose commands are to be stopped. Each stays until `remove` is called."""
+        """The ids of the endpoints that are to end. Each stays until `remove` is called."""
         self._claiming: set[str] = set()
         self._disputed: dict[str, float] = {}
         """The time since which another endpoint has held each of this host's claims, by key."""
@@ -96,12 +96,8 @@ class LocalEndpoints:
         self._changed()
 
     def end(self, endpoint_id: str) -> None:
-        """End an endpoint: remove it now for an attached process, or stop its `swarmnet run` command."""
-        if (endpoint := self.by_id.get(endpoint_id)) is None:
-            return
-        if endpoint.pid:
-            self.remove(endpoint_id)
-        else:
+        """End an endpoint: detach its process, or stop its `swarmnet run` command."""
+        if endpoint_id in self.by_id:
             self.ending.add(endpoint_id)
             self._changed()
 

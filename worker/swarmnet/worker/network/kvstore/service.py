@@ -22,7 +22,7 @@ from swarmnet.core.errors import (
     SwarmnetError,
     Unavailable,
 )
-from swarmnet.core.ids import id_of_request, make_id
+from swarmnet.core.ids import id_of_request
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.kvstore import changes
 from swarmnet.core.network.kvstore.cache import KEYS
@@ -30,7 +30,6 @@ from swarmnet.core.network.kvstore.claims import ENDPOINTS, claims
 from swarmnet.core.network.kvstore.sealing import read_scope
 from swarmnet.core.network.networks import is_as_requested, is_encrypted
 from swarmnet.core.store.calls import reused
-from swarmnet.worker.compat.store_records import new_record
 from swarmnet.worker.network.kvstore.keyring import Keyring
 from swarmnet.worker.network.kvstore.local_endpoints import LocalEndpoints, find_endpoint
 from swarmnet.worker.network.kvstore.registry import Registry
@@ -47,14 +46,12 @@ class StoreModeService:
         registry: Registry,
         endpoints: LocalEndpoints,
         keyring: Keyring,
-        adopt_namespace: Callable[[str, int], Awaitable[None]],
         no_encryption_reason: str,
         *,
         host_routes: Callable[[], list[str]] = list,
     ) -> None:
         """Create the service. `no_encryption_reason` says why this host cannot encrypt; empty if it can."""
         self._registry, self._local, self._keyring = registry, endpoints, keyring
-        self._adopt_namespace = adopt_namespace
         self._host_routes = host_routes
         self._no_encryption_reason = no_encryption_reason
 
@@ -177,14 +174,6 @@ class StoreModeService:
             present = cache.is_present(endpoint.task.node_id)
             answer.endpoints.add(endpoint=endpoint, hostname=name, present=present)
         return answer
-
-    async def connect(self, request: local.ConnectRequest) -> local.ConnectResponse:
-        id_ = make_id(secrets.token_bytes(16))
-        await self._adopt_namespace(id_, request.pid)
-        endpoint = new_record(id_, self._registry.host_id, request.name, pid=request.pid)
-        await self._local.claim(request.network, endpoint)
-        address = endpoint.task.attachments[0].address
-        return local.ConnectResponse(task_id=id_, name=endpoint.name, address=address)
 
     async def disconnect(self, request: local.DisconnectRequest) -> local.DisconnectResponse:
         network = await self.get_network(control.GetRequest(ref=request.network))

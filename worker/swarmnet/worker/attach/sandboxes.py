@@ -1,0 +1,67 @@
+"""Pure translation of leases into sandboxes and statuses."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from dataclasses import replace
+from typing import Final
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.datapath.desired import ForeignNamespace, LocalEndpoint
+from swarmnet.worker.attach.mounts import Mount
+from swarmnet.worker.attach.records import Key, Lease
+from swarmnet.worker.attach.source import Grants
+from swarmnet.worker.network.interface import Sandbox, SandboxStatus
+
+_PROTOCOLS: Final = {"tcp": types.PORT_PROTOCOL_TCP, "udp": types.PORT_PROTOCOL_UDP}
+
+
+def build(leases: Iterable[Lease], grants: Grants, connecting: Container[Key]) -> list[Sandbox]:
+    """Return a sandbox for each namespace with connected leases.
+
+    Its hostname is its id, so that a service's name wins even inside a container of the same name.
+    """
+    by_mount: dict[Mount, list[Lease]] = {}
+    for lease in sorted(leases, key=lambda each: each.position):
+        if lease.mount is not None and lease.endpoint.addresses:
+            by_mount.setdefault(lease.mount, []).append(lease)
+    return [
+        Sandbox(
+            mount.sandbox_id,
+            tuple(_endpoint(each, grants) for each in own),
+            mount.sandbox_id,
+            # netavark gives a container's ports to each of its networks
+            host_ports=tuple(dict.fromkeys(port for each in own for port in each.ports)),
+            in_use=any(each.key not in connecting for each in own),
+            serving=True,
+            foreign=ForeignNamespace(mount.path, mount.needs_egress),
+        )
+        for mount, own in by_mount.items()
+    ]
+
+
+def _endpoint(lease: Lease, grants: Grants) -> LocalEndpoint:
+    """Return a lease's endpoint. Without a signature it keeps its interface, but is unplugged."""
+    signature = lease.endpoint.signature if lease.id in grants.endpoints else b""
+    return replace(lease.endpoint, id=lease.id, interface=lease.interface, signature=signature)
+
+
+def status_of(lease: Lease) -> dispatcher.TaskStatus:
+    """Return the status of a lease that the node keeps."""
+    status = dispatcher.TaskStatus(
+        task_id=lease.id, state=types.TASK_STATE_RUNNING, retained=lease.is_retained
+    )
+    for port in lease.ports:
+        status.host_ports.add(protocol=_PROTOCOLS[port.protocol], published=port.number, target=port.target)
+    return status
+
+
+def problem_of(lease: Lease, status: SandboxStatus | None, grants: Grants) -> tuple[str, bool]:
+    """Return why a connected lease cannot send packets, or "", and whether that is final."""
+    if status is None or lease.id not in grants.endpoints:
+        return "its address is not granted to this node", grants.has_lost(lease.id)
+    if (network_id := lease.endpoint.network_id) in status.ready_networks:
+        return "", True
+    error = status.endpoint_errors.get(network_id, "")
+    return error or "the network's keys are not ready", bool(error)

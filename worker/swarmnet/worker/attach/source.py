@@ -1,0 +1,90 @@
+"""The source of leases, and its implementation for a swarm. store.py has the one for a cluster store."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.core.compat.features import Feature
+from swarmnet.core.errors import FailedPrecondition, OutcomeUnknown, Unavailable
+from swarmnet.core.network.datapath.desired import LocalEndpoint
+from swarmnet.worker.attach.records import Key
+from swarmnet.worker.orchestrator.attachments import Ask
+
+_CALL_S: Final = 10.0
+_RETRY_S: Final = 0.5
+_PARALLEL_CALLS: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Grants:
+    """This node's leases as their source sees them, by id."""
+
+    endpoints: Mapping[str, LocalEndpoint] = field(default_factory=dict)
+    """Those that the node may use."""
+    assigned: frozenset[str] = frozenset()
+    """Those, and the revoked ones that the node has yet to release."""
+    recalled: frozenset[str] = frozenset()
+    """Those to release if they are only retained."""
+    suspended: frozenset[str] = frozenset()
+    """Those that keep their address while the node is off their network. It may hold tasks' ids too."""
+    can_retain: bool = False
+
+    def has_lost(self, lease_id: str) -> bool:
+        return lease_id not in self.endpoints and lease_id not in self.suspended
+
+
+class LeaseSource(Protocol):
+    """Grants leases. They are retained and released through the statuses that the worker reports."""
+
+    replaces_lost: bool
+    """True if a container that loses its lease gets another, and False if it is detached."""
+
+    def is_connected(self) -> bool: ...
+    def check(self, fixed_address: str) -> None:
+        """Raise FailedPrecondition if the source cannot grant such a lease."""
+
+    async def acquire(self, key: Key, network: str, names: Sequence[str], address: str) -> str:
+        """Return the id of a new lease. The caller limits the time."""
+
+    async def rename(self, lease_id: str, names: Sequence[str]) -> None: ...
+
+
+class Managers:
+    """The managers as a lease source. `cluster_version` returns None while there is no session."""
+
+    replaces_lost = True
+
+    def __init__(self, ask: Ask, cluster_version: Callable[[], int | None]) -> None:
+        self._ask, self._cluster_version = ask, cluster_version
+        self._turns = asyncio.Semaphore(_PARALLEL_CALLS)
+
+    def is_connected(self) -> bool:
+        return self._cluster_version() is not None
+
+    def check(self, fixed_address: str) -> None:
+        version = self._cluster_version() or 0
+        if version < Feature.STORED_ENDPOINTS.since:
+            raise FailedPrecondition("attaching needs cluster version 0.3", hint="Upgrade all nodes.")
+        if fixed_address and version < Feature.LEASES.since:
+            raise FailedPrecondition("a fixed address needs cluster version 0.4", hint="Upgrade all nodes.")
+
+    async def acquire(self, key: Key, network: str, names: Sequence[str], address: str) -> str:
+        request = dispatcher.AttachTaskRequest(
+            network=network, external_names=names, address=address, request_id=secrets.token_hex(16)
+        )
+        async with self._turns:
+            while True:
+                try:
+                    return str((await self._ask(lambda stub: stub.Attach(request, timeout=_CALL_S))).task_id)
+                except (Unavailable, OutcomeUnknown):  # the request id makes a retry safe
+                    await asyncio.sleep(_RETRY_S)
+
+    async def rename(self, lease_id: str, names: Sequence[str]) -> None:
+        request = dispatcher.RenameLeaseRequest(task_id=lease_id, names=names)
+        async with self._turns:
+            await self._ask(lambda stub: stub.RenameLease(request, timeout=_CALL_S))
