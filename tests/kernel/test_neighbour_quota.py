@@ -17,7 +17,7 @@ from tests.attack.packets import IPV6 as IPV6_FRAME
 from tests.kernel.hosts import TASK_PORT, Host, Lab, desired, exchange, task_id, task_ip
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
+from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox, ForeignNamespace
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
@@ -94,8 +94,9 @@ def test_ipv6_neighbours_of_a_container_are_bounded(lab: Lab, monkeypatch: pytes
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
         assert container.stdout is not None
         container.stdout.readline()
-        host.run(host.datapath.adopt_namespace(task_id(host), container.pid))
-        assert host.apply(with_ipv6(desired(host, encrypted=False))).sandboxes == {}
+        wanted = with_ipv6(desired(host, encrypted=False))
+        sandbox = replace(wanted.sandboxes[0], foreign=ForeignNamespace(f"/proc/{container.pid}/ns/net"))
+        assert host.apply(replace(wanted, sandboxes=(sandbox,))).sandboxes == {}
         with host.task_socket(task_id(host), family=socket.AF_INET6) as task:
             send_to_unassigned(task, "fd00:1::100:0:1")
         assert 0 < neighbours(host) < _ADDRESSES / 2

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
-from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox
+from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox, LocalEndpoint
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.networks import has_open_egress
@@ -62,13 +62,16 @@ def desired_sandboxes(
         joined = {each.network_id for each in sandbox.endpoints}
         # As in docker, only a sandbox whose networks are all internal has no egress. Ingress does not count.
         ordinary = joined - ingress
-        needs_egress = sandbox.foreign is None or sandbox.foreign.needs_egress
+        egress = not ordinary or not ordinary <= internal
+        if sandbox.foreign:
+            egress = sandbox.foreign.needs_egress and bool((ordinary & networks.keys()) - internal)
+        unplugged = tuple(each for each in sandbox.endpoints if is_revoked(assignment, sandbox, each))
         forwarded = tuple(_ports_to_mesh(assignment)) if sandbox.is_mesh else ()
         desired.append(
             DesiredSandbox(
                 sandbox.id,
-                sandbox.endpoints,
-                egress=needs_egress and (not ordinary or not ordinary <= internal),
+                tuple(each for each in sandbox.endpoints if each not in unplugged),
+                egress=egress,
                 open_egress=not joined.isdisjoint(open_egress),
                 ports=mesh_ports if sandbox.is_mesh else (),
                 host_ports=forwarded + sandbox.host_ports,
@@ -77,9 +80,18 @@ def desired_sandboxes(
                 client_ports=sandbox.client_ports,
                 foreign=sandbox.foreign,
                 egress_policy=sandbox.egress_policy,
+                unplugged=unplugged,
             )
         )
     return tuple(desired)
+
+
+def is_revoked(assignment: NetworkAssignment, sandbox: Sandbox, endpoint: LocalEndpoint) -> bool:
+    """Report whether a foreign sandbox's endpoint has lost its network, or the managers' grant."""
+    return sandbox.foreign is not None and (
+        endpoint.network_id not in assignment.networks
+        or (assignment.gossip is not None and not endpoint.signature)
+    )
 
 
 def _ports_to_mesh(assignment: NetworkAssignment) -> Iterator[HostPort]:

@@ -30,7 +30,7 @@ from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.datapath.report import NetworkReport, Report
-from swarmnet.worker.network.desired_state import desired_networks, desired_sandboxes
+from swarmnet.worker.network.desired_state import desired_networks, desired_sandboxes, is_revoked
 from swarmnet.worker.network.dns.naming import build_view
 from swarmnet.worker.network.groups import NetworkGroups
 from swarmnet.worker.network.interface import (
@@ -151,7 +151,7 @@ def _endpoints_of(sandbox: Sandbox, node_id: str) -> list[tuple[Endpoint, bytes]
     for local in sandbox.endpoints:
         endpoint = Endpoint(
             local.network_id,
-            sandbox.id,
+            local.id or sandbox.id,
             ip_of(local.addresses[0]),
             local.mac,
             node_id,
@@ -259,7 +259,8 @@ class NetworkReconciler:
         if self._prober is not None:
             self._prober.applied(desired, report, self._announcer.discovery.members)
         self._check_fit(desired, {id_: each.network for id_, each in assignment.networks.items()})
-        connected = [each for each in sandboxes if each.id not in report.sandboxes]
+        # One interface's failure leaves the others of a foreign sandbox working.
+        connected = [e for e in sandboxes if e.id not in report.sandboxes or (e.foreign and e.in_use)]
         self._zones_outdated = any(
             each.serving and not each.in_use and each.id not in self._connected for each in connected
         )
@@ -315,7 +316,14 @@ class NetworkReconciler:
         held = self._announcer.keys
         keys = await self._retired.admit(assignment.node_id, assignment.keys, held)
         keys |= {scope: held[scope] for scope in assignment.key_errors.keys() & held.keys()}
-        in_use = {each.network_id for sandbox in sandboxes if sandbox.in_use for each in sandbox.endpoints}
+        # A running foreign sandbox can join or regain a network, which then carries no traffic yet.
+        in_use = {
+            each.network_id
+            for sandbox in sandboxes
+            if sandbox.in_use
+            for each in sandbox.endpoints
+            if each.network_id in held or not (sandbox.foreign and sandbox.id in self._connected)
+        }
         keys = self._epoch_pair_keys.assign(assignment, keys, in_use)
         self._announcer.set_keys(keys, assignment.gossip)
         if held.keys() - keys.keys():
@@ -392,7 +400,16 @@ class NetworkReconciler:
         unpublished = self._epoch_pair_keys.unpublished
         ready = not error and not any(each.network_id in unpublished for each in sandbox.endpoints)
         namespace = self._namespaces.of(sandbox.id, sandbox.id)
-        return SandboxStatus(namespace, error, ready, sandbox.id in self._with_clients_to_move)
+        has_clients = sandbox.id in self._with_clients_to_move
+        if not sandbox.foreign:
+            return SandboxStatus(namespace, error, ready, has_clients)
+        errors = {
+            each.network_id: error
+            and _sandbox_error(assignment, replace(sandbox, endpoints=(each,)), report, pass_error)
+            for each in sandbox.endpoints
+        }
+        working = frozenset(id_ for id_, each in errors.items() if not each and id_ not in unpublished)
+        return SandboxStatus(namespace, error, ready, has_clients, errors, working)
 
 
 def _summarize(assignment: NetworkAssignment, report: Report, disk_error: str) -> str:
@@ -432,6 +449,8 @@ def _sandbox_error(assignment: NetworkAssignment, sandbox: Sandbox, report: Repo
         network = report.networks.get(endpoint.network_id)
         if network is None:
             return f"network {endpoint.network_id} is not on this node"
+        if is_revoked(assignment, sandbox, endpoint):
+            return f"the managers do not grant it the address {endpoint.addresses[0]}"
         if pass_error:  # the whole pass failed, which is no fault of this network
             return pass_error
         if network.error:

@@ -16,6 +16,7 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from swarmnet.core.differences import removed_and_added
+from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.interface import Interface
 
 INGRESS_LINK: Final = "eth0"
@@ -64,6 +65,8 @@ class HostPort:
     keep_client_address: bool = False
     allow_from: tuple[str, ...] = ()
     """The CIDRs of the clients that may connect; empty means all."""
+    is_held: bool = False
+    """True if the sandbox's runtime binds the port to reserve it, and may forward it too."""
 
 
 class ReturnPath(NamedTuple):
@@ -196,6 +199,6 @@ def stale_flow_test(balancer: Balancer, before: Balancer) -> Callable[[Flow], bo
         if (ends := ports.get(flow.number)) is not None:
             version = {end for end in ends if (":" in end[0]) == (":" in flow.destination)}
             return (flow.reply_source, flow.target) not in version if version else translated
-        return translated and flow.reply_source not in own
+        return translated and flow.reply_source not in (*own, RESOLVER_ADDRESS)
 
     return is_stale

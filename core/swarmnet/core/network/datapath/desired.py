@@ -6,6 +6,7 @@ gossip. plan.py compares it with the kernel's state. Addresses are in their usua
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
@@ -20,6 +21,8 @@ from swarmnet.core.network.keys.pair_key import PairKey
 
 SHORT_ID: Final = 12
 """The number of characters of an ID that appear in the names of namespaces and links."""
+FOREIGN_EGRESS: Final = "egress0"
+"""The egress interface in another runtime's namespace, where that runtime may want eth1."""
 
 
 class Fallback(Enum):
@@ -92,6 +95,7 @@ class DesiredSandbox:
     client_ports    those of them at which it sees the clients' own addresses
     foreign         an existing namespace to use instead of a new one
     egress_policy   the rules for connections through the egress interface
+    unplugged       in a foreign namespace, further endpoints that keep their interface but have no network
     """
 
     id: str
@@ -106,6 +110,14 @@ class DesiredSandbox:
     client_ports: frozenset[tuple[str, int]] = frozenset()
     foreign: ForeignNamespace | None = None
     egress_policy: EgressPolicy | None = None
+    unplugged: tuple[LocalEndpoint, ...] = ()
+
+    def plugged_into(self, network_ids: Container[str]) -> DesiredSandbox:
+        """Return this sandbox with its endpoints on all other networks unplugged."""
+        if not (lost := tuple(each for each in self.endpoints if each.network_id not in network_ids)):
+            return self
+        kept = tuple(each for each in self.endpoints if each not in lost)
+        return replace(self, endpoints=kept, unplugged=self.unplugged + lost)
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +192,22 @@ def _distinct(peers: tuple[Peer, ...], own_address: str) -> tuple[Peer, ...]:
 def network_name(network_id: str) -> str:
     """Return the name of a network's namespace on a worker."""
     return f"sn-{network_id[:SHORT_ID]}"
+
+
+def spare_name(endpoint_id: str) -> str:
+    """Return the name of an endpoint's interface until its runtime moves and renames it."""
+    return f"sv{endpoint_id[:SHORT_ID]}"
+
+
+def without_refused(
+    sandboxes: tuple[DesiredSandbox, ...], names: Container[str]
+) -> tuple[DesiredSandbox, ...]:
+    """Omit the named sandboxes. A foreign one may be running, so it stays, but without egress."""
+    return tuple(
+        replace(each, egress=False) if sandbox_name(each.id) in names else each
+        for each in sandboxes
+        if each.foreign or sandbox_name(each.id) not in names
+    )
 
 
 def sandbox_name(sandbox_id: str) -> str:

@@ -167,6 +167,11 @@ def open_ranges(subnets: Sequence[str]) -> tuple[str, ...]:
     return (str(part), *(f"{each}/{part.prefixlen + 96}" for each in ipv6))
 
 
+def is_open(address: str, subnets: Sequence[str]) -> bool:
+    """Report whether an IPv4 egress address is exempt from the egress restrictions."""
+    return bool(subnets) and ip_of(address) in _parsed(open_ranges(subnets)[0])
+
+
 @cache
 def _parsed(subnet: str) -> IPv4Network | IPv6Network:
     """Parse a subnet. Cached, because every reconciliation parses the same two."""

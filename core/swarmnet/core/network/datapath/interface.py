@@ -23,6 +23,7 @@ class Interface:
     """One interface of a sandbox. `network` is the name of its network's namespace.
 
     `routes` are the network's other subnets, which are also on-link. `gateways` are the default gateways.
+    An `mtu` of 0 means that the node lacks the network.
     """
 
     network: str
@@ -31,6 +32,12 @@ class Interface:
     mtu: int
     routes: tuple[str, ...] = ()
     gateways: tuple[str, ...] = ()
+    name: str = ""
+    """The name with which it is created. Like the following fields, it is set only in a foreign namespace."""
+    is_spare: bool = False
+    """True if the runtime moves it into the namespace, renames it and configures it."""
+    udp_ports: tuple[int, ...] = ()
+    """The sandbox's ports whose replies leave by this interface, whatever the default route is."""
 
 
 @lru_cache(1024)

@@ -27,6 +27,7 @@ from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
 from swarmnet.core.limits import MIN_TASK_MTU, MIN_TASK_MTU_V6
 from swarmnet.core.network.datapath.balancing import Balancer, ReturnPath, VirtualIp
 from swarmnet.core.network.datapath.desired import (
+    FOREIGN_EGRESS,
     Desired,
     DesiredNetwork,
     DesiredSandbox,
@@ -34,6 +35,8 @@ from swarmnet.core.network.datapath.desired import (
     needs_encap,
     network_name,
     sandbox_name,
+    spare_name,
+    without_refused,
 )
 from swarmnet.core.network.datapath.egress import (
     EGRESS,
@@ -243,8 +246,7 @@ class LayoutCache:
             waiting = without_address(out, pool, [name for name, opened in out.items() if opened])
             if pool.assigned.keys() & waiting:
                 raise
-            sandboxes = (each for each in desired.sandboxes if sandbox_name(each.id) not in waiting)
-            desired = replace(desired, sandboxes=tuple(sandboxes))
+            desired = replace(desired, sandboxes=without_refused(desired.sandboxes, waiting))
             return self.of(desired, underlay_mtu, pool), desired, dict.fromkeys(waiting, str(error))
 
     def _make(self, desired: Desired, underlay_mtu: int, pool: EgressPool | None) -> Layout:
@@ -343,29 +345,38 @@ def _ingress_filters(
 
 def _add_egress(wanted: Layout, sandboxes: Iterable[DesiredSandbox], pool: EgressPool, mtu: int) -> None:
     """Add the egress bridge to `wanted`, and an egress interface to each sandbox that asks for one."""
-    names = {sandbox_name(sandbox.id): sandbox.open_egress for sandbox in sandboxes if sandbox.egress}
+    names = {sandbox_name(sandbox.id): sandbox for sandbox in sandboxes if sandbox.egress}
     others = {name: wanted.sandboxes[name] for name in names}
     bridge = gateway(pool.subnets, mtu, ipv6=any(map(has_ipv6, others.values())))
     wanted.egress = replace(bridge, gated=True, vxlan_port=pool.vxlan_port) if pool.gated else bridge
     gateways = tuple(each.partition("/")[0] for each in wanted.egress.addresses)
     for name, addresses in assign_addresses(
-        others, pool, [name for name, opened in names.items() if opened]
+        others, pool, [name for name, each in names.items() if each.open_egress]
     ).items():
         mac, through = egress_mac(addresses), gateways[: len(addresses)]
-        wanted.sandboxes[name] = (*others[name], Interface(EGRESS, addresses, mac, mtu, gateways=through))
+        interface = Interface(EGRESS, addresses, mac, mtu, gateways=through)
+        if names[name].foreign:
+            # A runtime that holds a port forwards it itself if it provides the default route.
+            ports = {e.target for e in names[name].host_ports if e.protocol == "udp" and not e.is_held}
+            interface = replace(interface, name=FOREIGN_EGRESS, udp_ports=tuple(sorted(ports)))
+        wanted.sandboxes[name] = (*others[name], interface)
 
 
 def interfaces(
     sandbox: DesiredSandbox, subnets: Mapping[str, tuple[str, ...]], links: Mapping[str, NetworkLinks]
 ) -> tuple[Interface, ...]:
-    """Return a sandbox's interfaces in order. One on an unknown network has MTU 0 and is never built."""
+    """Return a sandbox's interfaces in order. One that is unplugged or on an unknown network has MTU 0."""
     joined = []
-    for endpoint in sandbox.endpoints:
+    for endpoint in (*sandbox.endpoints, *sandbox.unplugged):
         name = network_name(endpoint.network_id)
         own = {subnet_of(address) for address in endpoint.addresses}
         routes = tuple(sorted(set(subnets.get(endpoint.network_id, ())) - own))
-        mtu = links[name].mtu if name in links else 0
-        joined.append(Interface(name, endpoint.addresses, endpoint.mac, mtu, routes))
+        mtu = links[name].mtu if name in links and endpoint not in sandbox.unplugged else 0
+        interface = Interface(name, endpoint.addresses, endpoint.mac, mtu, routes)
+        if sandbox.foreign:
+            link = endpoint.interface or spare_name(endpoint.id or sandbox.id)
+            interface = replace(interface, name=link, is_spare=not endpoint.interface)
+        joined.append(interface)
     return tuple(joined)
 
 

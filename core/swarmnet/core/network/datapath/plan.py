@@ -105,7 +105,10 @@ class RemoveEgress:
 
 @dataclass(frozen=True, slots=True)
 class BuildSandbox:
-    """A step that creates a sandbox's namespace and interfaces. Existing interfaces are recreated."""
+    """A step that creates a sandbox's namespace and interfaces.
+
+    Existing interfaces are recreated, except in a foreign namespace.
+    """
 
     sandbox: str
     interfaces: tuple[Interface, ...]
@@ -233,9 +236,10 @@ def _filters(wanted: Layout, actual: Layout, rebuilt: Collection[str]) -> Iterat
 
 
 def _only_mtu_differs(before: tuple[Interface, ...], after: tuple[Interface, ...]) -> bool:
-    """Report whether two lists of interfaces differ only in their MTUs."""
+    """Report whether two lists of interfaces are connected, and differ only in their MTUs."""
     return len(before) == len(after) and all(
-        replace(old, mtu=new.mtu) == new for old, new in zip(before, after, strict=True)
+        old.mtu and new.mtu and replace(old, mtu=new.mtu) == new
+        for old, new in zip(before, after, strict=True)
     )
 
 

@@ -85,6 +85,11 @@ def host_subnet(host_ip: str) -> IPv4Network | IPv6Network:
     return subnet.supernet(new_prefix=0) if subnet.is_unspecified else subnet
 
 
+def share_addresses(one: str, other: str) -> bool:
+    """Report whether two values of `host_ip`, which may be empty, select a common host address."""
+    return not one or not other or host_subnet(one).overlaps(host_subnet(other))
+
+
 def is_published_on(host_ip: str, address: str) -> bool:
     """Report whether a port with this `host_ip`, which may be empty, is published on a host address."""
     return not host_ip or ip_address(address) in host_subnet(host_ip)

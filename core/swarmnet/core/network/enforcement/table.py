@@ -44,8 +44,8 @@ class PolicyTable:
         self._endpoints: tuple[Endpoint, ...] = ()
         self._remote: dict[str, Endpoint] = {}
         self._by_mark = Index[Endpoint, str](lambda each: service_mark(each.id))
-        self._local: dict[str, str] = {}
-        """Sandbox IDs by MAC."""
+        self._local: dict[str, tuple[str, str]] = {}
+        """The IDs of each local endpoint and its sandbox, by MAC."""
         self._members: dict[str, Member] = {}
         self._pending: set[str] = set()
         """The MACs whose owner may have changed, or has no identity yet."""
@@ -97,7 +97,7 @@ class PolicyTable:
             yield from ruleset.reset()
         removed, added, marks = self.rules.update(policy)
         if marks:
-            self._pending.update(mac for mac, id_ in self._local.items() if service_mark(id_) in marks)
+            self._pending.update(mac for mac, (id_, _) in self._local.items() if service_mark(id_) in marks)
         for mark in marks | changed_marks(before.peer_marks, policy.peer_marks):
             self._pending.update(each.mac for each in self._by_mark[mark])
         yield from ruleset.change_keys(removed, added)
@@ -121,7 +121,7 @@ class PolicyTable:
             self._pending.update(mac for mac, each in self._remote.items() if each.node_id in moved)
             self._vteps = vteps
         local = {
-            each.mac: sandbox.id
+            each.mac: (each.id or sandbox.id, sandbox.id)
             for sandbox in sandboxes
             for each in sandbox.endpoints
             if each.network_id == network.id
@@ -132,7 +132,8 @@ class PolicyTable:
     def _member(self, mac: str, network: str, wanted: Layout, actual: Layout) -> Member | None:
         """Return the owner of a MAC, or None if it is unknown or the kernel does not bind the MAC to it."""
         if mac in self._local:
-            member = Member(self.rules.identity_of(self._local[mac]), sandbox_name(self._local[mac]))
+            endpoint_id, sandbox_id = self._local[mac]
+            member = Member(self.rules.identity_of(endpoint_id), sandbox_name(sandbox_id))
             interfaces = actual.sandboxes.get(member.sandbox, ())
             is_bound = any((each.network, each.mac) == (network, mac) for each in interfaces)
         elif (endpoint := self._remote.get(mac)) and self._is_running(endpoint):

@@ -35,6 +35,7 @@ _FORWARD: Final = Chain("forward", "mangle", MANGLE)
 """In iptables, the filter table may accept a packet before these rules see it."""
 _AFTER_OTHERS: Final = -80
 """The first DNAT rule wins. Most programs use the priority -100, firewalld -90."""
+_BEFORE_OTHERS: Final = -105
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -49,6 +50,8 @@ class PortForward:
     """The address or subnet that limits the host's addresses; empty means all."""
     allow_from: tuple[str, ...] = ()
     """The CIDRs of the clients that may connect; empty means all."""
+    overrides: bool = False
+    """True to precede other programs' rules. CNI's portmap forwards to an address that hosts cannot reach."""
 
 
 def port_rules(
@@ -94,6 +97,8 @@ def with_reply_marks(rule_set: RuleSet, marks: Mapping[str, int]) -> RuleSet:
 def _translations(forwards: Iterable[PortForward]) -> Iterator[Rule]:
     for each in forwards:
         chains = [Chain("prerouting", "nat", _AFTER_OTHERS), Chain("output", "nat", _AFTER_OTHERS)]
+        if each.overrides:
+            chains = [e._replace(priority=_BEFORE_OTHERS, name=f"early-{e.hook}") for e in chains]
         # IPv6 has no route_localnet.
         destination: str | Not | None = Not("::1") if ":" in each.address else None
         if each.host_ip:

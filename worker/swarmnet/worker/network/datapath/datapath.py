@@ -29,12 +29,13 @@ from swarmnet.core.network.datapath.desired import (
     DesiredSandbox,
     network_name,
     sandbox_name,
+    without_refused,
     without_stale_peers,
 )
-from swarmnet.core.network.datapath.egress import EGRESS, EgressPool
+from swarmnet.core.network.datapath.egress import EGRESS, EgressPool, is_open
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.datapath.layout import Layout, LayoutCache, fit_mtu
-from swarmnet.core.network.datapath.plan import BuildSandbox, PutPolicy, Step, plan
+from swarmnet.core.network.datapath.plan import BuildSandbox, PutPolicy, RemoveSandbox, Step, plan
 from swarmnet.core.network.datapath.repairs import Repairs, leave_alone
 from swarmnet.core.network.datapath.xfrm import guards
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD
@@ -202,7 +203,7 @@ class Datapath:
                 await self._run(self._links.read_ahead, name)
 
     def _without_foreign_parts(self, sandbox: DesiredSandbox) -> DesiredSandbox:
-        """Return the sandbox without the egress or DNS that another program set up in its namespace."""
+        """Return the sandbox without the egress or DNS that a previous release left to its runtime."""
         adoption = self._namespaces.adoption(sandbox_name(sandbox.id))
         if adoption.is_alone and adoption.uses_resolver:
             return sandbox
@@ -349,21 +350,10 @@ class Datapath:
         """Return the path of a sandbox's network namespace, which exists after a successful `apply`."""
         return self._namespaces.path(sandbox_name(sandbox_id))
 
-    async def adopt_namespace(self, sandbox_id: str, pid: int) -> None:
-        """Use the network namespace of the running process `pid` for a sandbox.
-
-        Raise FailedPrecondition if it is the host's namespace, and NotFound if there is no such process.
-        """
-        await self._run(self._namespaces.adopt_namespace, sandbox_name(sandbox_id), pid)
-
     async def remove_sandbox(self, sandbox_id: str) -> None:
         """Remove a sandbox that the previous worker left. After the first `apply`, omit it there instead."""
         with suppress(FileNotFoundError):
             await self._run(self._links.remove_sandbox, sandbox_name(sandbox_id))
-
-    def is_adopted(self, sandbox_id: str, pid: int) -> bool:
-        """Report whether the sandbox already uses the network namespace of `pid`, and keep using it if so."""
-        return self._namespaces.resume_adoption(sandbox_name(sandbox_id), pid)
 
     async def run_in_sandbox(self, sandbox_id: str, work: Callable[[], T]) -> T:
         """Run a short function in a sandbox's network namespace. Raise OSError if it has none."""
@@ -522,7 +512,7 @@ class Datapath:
             encrypted = (network_name(each.id) for each in desired.networks if each.encrypted)
             self._links.split_batches(encrypted, split=self._offload.splits_batches)  # before any new SA
         self._ledger.follow(each.epochs for each in desired.networks if each.encrypted)
-        self._namespaces.foreign = {sandbox_name(e.id): e.foreign for e in desired.sandboxes if e.foreign}
+        self._follow_namespaces(desired)
         mtu = self._links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0
         offline: dict[str, str] = {}
         if mtu is None:
@@ -561,6 +551,14 @@ class Datapath:
         unenforced |= self._egress_rules.enforce(desired.sandboxes, built, verify=restoring)
         return self._report(desired, wanted, unenforced | refused | no_address | failures | offline)
 
+    def _follow_namespaces(self, desired: Desired) -> None:
+        """Note the foreign namespaces, and remove each sandbox whose container now has another one."""
+        foreign = {sandbox_name(each.id): each.foreign for each in desired.sandboxes if each.foreign}
+        for name, each in foreign.items():
+            if each != self._namespaces.foreign.get(name) and self._namespaces.is_other_than(name, each.path):
+                self._kernel.execute([RemoveSandbox(name, ())], self._cached_layout(), {})
+        self._namespaces.foreign = foreign
+
     def _restore_guards(self, desired: Desired) -> None:
         """Restore only the policies that block the existing networks' plaintext. They need no layout."""
         actual = self._cached_layout()
@@ -578,14 +576,25 @@ class Datapath:
         refused |= self._encapsulation.update(usable, self._cached_layout().sas)
         networks = tuple(each for each in desired.networks if network_name(each.id) not in refused)
         names, with_egress = {network_name(each.id) for each in networks}, self._egress()
-        for sandbox in desired.sandboxes:
+        ids = {each.id for each in networks}
+        sandboxes = tuple(self._unplug(e, ids, with_egress) if e.foreign else e for e in desired.sandboxes)
+        for sandbox in sandboxes:
             name = sandbox_name(sandbox.id)
             if sandbox.egress and (refusal := self._gateway.refusal_for(has_egress=name in with_egress)):
                 refused[name] = refusal
             if missing := _first_missing(sandbox, names):
                 refused[name] = refused.get(missing, f"{missing} is not set up on this node")
-        sandboxes = tuple(each for each in desired.sandboxes if sandbox_name(each.id) not in refused)
-        return replace(desired, networks=networks, sandboxes=sandboxes), refused
+        return replace(desired, networks=networks, sandboxes=without_refused(sandboxes, refused)), refused
+
+    def _unplug(
+        self, sandbox: DesiredSandbox, network_ids: set[str], egress: Mapping[str, Sequence[str]]
+    ) -> DesiredSandbox:
+        """Unplug a foreign sandbox from lost networks. Their options are unknown, so it keeps its egress."""
+        sandbox = sandbox.plugged_into(network_ids)
+        if not sandbox.unplugged or not (addresses := egress.get(sandbox_name(sandbox.id))):
+            return sandbox
+        opened = sandbox.open_egress or is_open(addresses[0], self._gateway.subnets)
+        return replace(sandbox, egress=True, open_egress=opened)
 
     def _converge(
         self, wanted: Layout, desired: Desired, planned: list[Step], held: Mapping[str, str]

@@ -205,6 +205,9 @@ class Kernel:
                 for filters in outcome.actual.filters.values():
                     filters.pop(name, None)
             return
+        if any(each.name for each in step.interfaces):
+            self._foreign_step(step, outcome)
+            return
         down = [each.network for each in step.interfaces if each.network in outcome.failures]
         if down:
             outcome.failed(name, f"its network is not up: {outcome.failures[down[0]]}")
@@ -216,6 +219,14 @@ class Kernel:
                 self._balancers.forget(name)
                 self._links.build_sandbox(name, step.interfaces)
             outcome.actual.sandboxes[name] = step.interfaces
+
+    def _foreign_step(self, step: BuildSandbox | ResizeSandbox, outcome: Outcome) -> None:
+        """Update a foreign sandbox. A network's failure concerns only the interface on that network."""
+        name, failures = step.sandbox, outcome.failures
+        with outcome.recording_errors(name, "container"):
+            outcome.actual.sandboxes[name] = self._links.update_foreign(name, step.interfaces, failures)
+        if EGRESS in failures and step.interfaces[-1].network == EGRESS:
+            outcome.failed(name, failures[EGRESS])
 
     def _balance(self, step: Balance, outcome: Outcome) -> None:
         if step.sandbox not in outcome.failures:

@@ -54,6 +54,8 @@ def _digests(actual: Layout, namespaces: Namespaces) -> dict[str, str]:
     for name, interfaces in actual.sandboxes.items():
         parts[name] += [interfaces, namespaces.cached(name, dns_redirect.is_installed)]
     for name in (*actual.networks, *actual.sandboxes):
+        if namespaces.is_adopted(name):
+            continue  # its container may change it
         with namespaces.entered(name), closing(Netlink(NETLINK_ROUTE)) as netlink:
             parts[name] += [*_rules(b""), *return_path.read_installed(netlink)]
             parts[name] += _sysctls(

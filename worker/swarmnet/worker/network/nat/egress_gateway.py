@@ -74,7 +74,7 @@ class EgressGateway:
 
     async def update(self, desired: Desired, beside: firewall.Firewall | None) -> None:
         """Set up egress if a sandbox needs it. Change the egress subnets if a new network overlaps them."""
-        if any(sandbox.egress for sandbox in desired.sandboxes):
+        if any(sandbox.egress or sandbox.unplugged for sandbox in desired.sandboxes):
             networks = frozenset(subnet for each in desired.networks for subnet in each.subnets)
             if (networks, desired.vxlan_port) != (self._networks, self._vxlan_port):
                 await self._choose_subnets(networks, beside, desired.vxlan_port)

@@ -8,7 +8,7 @@ swarm, a host process or another program's NAT rule already uses it.
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import closing, suppress
 from dataclasses import astuple
@@ -24,7 +24,7 @@ from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.balancing import Flow, HostPort
 from swarmnet.core.network.datapath.desired import Desired, needs_encap
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.core.network.datapath.ports import is_published_on, reserved_port_use
+from swarmnet.core.network.datapath.ports import is_published_on, reserved_port_use, share_addresses
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.datapath.settings import Setting, sysctls
@@ -40,6 +40,8 @@ log = structlog.get_logger()
 _ROUTE_LOOPBACK: Final = Path("/proc/sys/net/ipv4/conf", EGRESS, "route_localnet")
 Port = tuple[str, int]
 """A protocol and a port number."""
+Claim = tuple[str, HostPort]
+"""A sandbox's ID and a port that it asks for."""
 
 
 class HostPorts:
@@ -63,6 +65,8 @@ class HostPorts:
         self._ipv6_conflicts: frozenset[Port] = frozenset()
         self._foreign_nat: tuple[AbstractSet[Port], AbstractSet[Port]] | None = None
         """The ports last checked against other programs' NAT rules, and those that the rules forward."""
+        self._held: AbstractSet[Port] = frozenset()
+        self._lost_by_mesh: AbstractSet[str] = frozenset()
         self._notices: list[str] = []
 
     async def update(
@@ -70,28 +74,31 @@ class HostPorts:
     ) -> None:
         """Publish the ports in `desired`. `egress` holds the egress addresses of each sandbox by ID."""
         refused = self._refused(desired, await self._forwarded_by_others(desired))
-        allowed = [each for each in _wanted(desired, egress) if _port(each) not in refused]
-        conflicts = self._taken_on_ipv6(allowed)
+        self._held = {_port(port) for each in desired.sandboxes for port in each.host_ports if port.is_held}
+        lost = self._contested(desired, egress)
+        allowed = [each for each in _wanted(desired, egress, lost) if _port(each) not in refused]
+        conflicts = self._taken_on_ipv6(each for each in allowed if _port(each) not in self._held)
         self._report_ipv6_conflicts(frozenset(map(_port, conflicts)))
         forwards = tuple(sorted(each for each in allowed if each not in conflicts))
         try:
-            await self._relays.update(forwards)
+            await self._relays.update(each for each in forwards if _port(each) not in self._held)
             await self._publish(forwards, gateway, frozenset(chain.from_iterable(egress.values())))
         except (OSError, CommandFailed, NotSupportedHere) as error:
             reason = f"ports not published: {error}"
             self.unpublished = {each.id: reason for each in desired.sandboxes if each.host_ports}
         else:
             self.unpublished = {
-                sandbox.id: refused[_port(port)]
+                sandbox.id: reason
                 for sandbox in desired.sandboxes
+                if not sandbox.ports  # the mesh sandbox serves all services
                 for port in sandbox.host_ports
-                if _port(port) in refused and not sandbox.ports  # the mesh sandbox serves all services
+                if (reason := refused.get(_port(port)) or lost.get((sandbox.id, port), ""))
             }
 
     def poll(self) -> list[str]:
         """Check for port conflicts, and return the notices for operators that were not returned before."""
         for port, host_ip in {(_port(each), each.host_ip) for each in self._known}:
-            if is_taken(*port, host_ip=host_ip):
+            if port not in self._held and is_taken(*port, host_ip=host_ip):
                 self._report(
                     port, "is published for a service, so the host process listening on it gets no traffic"
                 )
@@ -132,11 +139,11 @@ class HostPorts:
     def _refused(self, desired: Desired, forwarded: AbstractSet[Port]) -> dict[Port, str]:
         """Return why each requested host port that is in use elsewhere cannot be newly published."""
         published = {_port(each): each.host_ip for each in self._known}
-        wanted = {_port(each): each.host_ip for sandbox in desired.sandboxes for each in sandbox.host_ports}
+        wanted = {_port(each): each for sandbox in desired.sandboxes for each in sandbox.host_ports}
         refused = {}
-        for port, host_ip in wanted.items():
-            owner = _reserved_use(port, desired)
-            if not owner and published.get(port) != host_ip and is_taken(*port, host_ip=host_ip):
+        for port, each in wanted.items():
+            owner, is_new = _reserved_use(port, desired), published.get(port) != each.host_ip
+            if not owner and is_new and not each.is_held and is_taken(*port, host_ip=each.host_ip):
                 owner = "a host process is listening on it"
             if not owner and port in forwarded:
                 owner = "a rule in this host's firewall forwards it elsewhere"
@@ -146,6 +153,31 @@ class HostPorts:
             port: what for port, what in self._reported.items() if port in refused or port in published
         }
         return refused
+
+    def _contested(self, desired: Desired, egress: Mapping[str, Sequence[str]]) -> dict[Claim, str]:
+        """Return why ports that no scheduler has checked, those of foreign sandboxes, cannot be published.
+
+        Of two sandboxes that ask for a port, the one that has it keeps it.
+        """
+        unchecked = {_port(port) for each in desired.sandboxes if each.foreign for port in each.host_ports}
+        claims = [(e, port) for e in desired.sandboxes for port in e.host_ports if _port(port) in unchecked]
+        known = {(_port(each), each.host_ip, each.address) for each in self._known} if claims else ()
+        claims.sort(key=lambda e: (_port(e[1]), e[1].host_ip, *egress.get(e[0].id, ())[:1]) not in known)
+        lost, owners = dict[Claim, str](), dict[Port, list[Claim]]()
+        for sandbox, port in claims:
+            others, reason = owners.setdefault(_port(port), []), ""
+            if any(id_ != sandbox.id and share_addresses(e.host_ip, port.host_ip) for id_, e in others):
+                reason = "another container or a service publishes it"
+            elif sandbox.id in egress:
+                others.append((sandbox.id, port))
+            elif sandbox.foreign and not port.is_held:
+                reason = "the container is on no network with egress"
+            if reason:
+                lost[sandbox.id, port] = f"port {port.number}/{port.protocol} not published here: {reason}"
+        of_mesh = {lost[each.id, port] for each, port in claims if each.is_mesh and (each.id, port) in lost}
+        self._notices += sorted(of_mesh - self._lost_by_mesh)
+        self._lost_by_mesh = of_mesh
+        return lost
 
     def _taken_on_ipv6(self, forwards: Iterable[PortForward]) -> frozenset[PortForward]:
         """Return the IPv6 forwards whose port a host process uses on IPv6 only. IPv4 is still published."""
@@ -209,7 +241,7 @@ def _port(of: PortForward | HostPort) -> Port:
 
 
 def _ports_of(desired: Desired) -> set[Port]:
-    return {_port(port) for sandbox in desired.sandboxes for port in sandbox.host_ports}
+    return {_port(port) for sandbox in desired.sandboxes for port in sandbox.host_ports if not port.is_held}
 
 
 def _reserved_use(port: Port, desired: Desired) -> str:
@@ -218,12 +250,17 @@ def _reserved_use(port: Port, desired: Desired) -> str:
     return reserved_port_use(*port, desired.vxlan_port)
 
 
-def _wanted(desired: Desired, egress: Mapping[str, Sequence[str]]) -> Iterator[PortForward]:
+def _wanted(
+    desired: Desired, egress: Mapping[str, Sequence[str]], lost: Container[Claim]
+) -> Iterator[PortForward]:
     for sandbox in desired.sandboxes:
         for address in egress.get(sandbox.id, ()):
             for port in sandbox.host_ports:
+                if (sandbox.id, port) in lost:
+                    continue
+                overrides = sandbox.foreign is not None and not port.is_held
                 yield PortForward(
-                    port.protocol, port.number, address, port.target, port.host_ip, port.allow_from
+                    port.protocol, port.number, address, port.target, port.host_ip, port.allow_from, overrides
                 )
 
 

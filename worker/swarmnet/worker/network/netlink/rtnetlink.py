@@ -67,7 +67,7 @@ _LOCKED: Final = "IFLA_BRPORT_LOCKED"
 """Linux ignores this attribute before 5.18."""
 _IFINFOMSG: Final = struct.Struct("=4xiII")
 """The index, the flags, and the mask of flags to change."""
-_MAC, _IFNAME, _MTU, _MASTER, _GSO_MAX_SEGS = 1, 3, 4, 10, 40
+_MAC, _IFNAME, _MTU, _MASTER, _NAMESPACE, _GSO_MAX_SEGS = 1, 3, 4, 10, 28, 40
 _NO_STATISTICS: Final = u32(29, 8)
 """IFLA_EXT_MASK with RTEXT_FILTER_SKIP_STATS."""
 _CACHED_LINKS: Final = 8192
@@ -239,6 +239,17 @@ def new_veth(port: str, peer: str, *, bridge: int, mtu: int, mac: str, namespace
     info = _info("veth", _nested("VETH_INFO_", PEER=other))
     pair = _link_message(up=True, IFNAME=port, MTU=mtu, MASTER=bridge, LINKINFO=info)
     return _message(NEW_LINK, pair, CREATE | EXCL)
+
+
+def new_loose_veth(port: str, peer: str, *, mtu: int, mac: str) -> Message:
+    """Return the message that creates a veth pair with both ends down. `mac` is that of `peer`."""
+    info = _info("veth", _nested("VETH_INFO_", PEER=_nested("IFLA_", IFNAME=peer, ADDRESS=mac, MTU=mtu)))
+    return _message(NEW_LINK, _link_message(IFNAME=port, MTU=mtu, LINKINFO=info), CREATE | EXCL)
+
+
+def move_link(index: int, namespace: int, name: str) -> Message:
+    """Return the message that moves and renames a link. It arrives down, without its bridge and filters."""
+    return Message(SET_LINK, _IFINFOMSG.pack(index, 0, 0) + u32(_NAMESPACE, namespace) + text(_IFNAME, name))
 
 
 def delete_link(index: int) -> Message:

@@ -7,7 +7,8 @@ No port learns MACs. Each has a static entry, at vx0 with its node or at its san
 only there. On kernels without locked bridge ports, a BPF program enforces that. The port filter drops frames
 whose IP address does not match their MAC (core/network/datapath/frames.py).
 
-The egress bridge, sn-egress, is in the underlay's namespace and has the same kind of ports.
+The egress bridge, sn-egress, is in the underlay's namespace and has the same kind of ports. The
+interfaces in other runtimes' namespaces are in foreign.py.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from __future__ import annotations
 import errno
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
@@ -40,9 +41,11 @@ from swarmnet.worker.network.overlay.classifiers import (
     guard_port,
     guard_setting,
     port_is_guarded,
+    programs,
     put_filter,
     read_filter,
 )
+from swarmnet.worker.network.overlay.foreign import ForeignLinks
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.overlay.neighbours import limit_neighbours, quota_settings
 
@@ -93,6 +96,7 @@ class Links:
     def __init__(self, namespaces: Namespaces, underlay: Netlink) -> None:
         self._namespaces = namespaces
         self._underlay = underlay
+        self._foreign = ForeignLinks(namespaces, self)
         self._binds = False
         self._splits_batches = False
         """True if encrypted networks must not hand batches to ESP (ipsec/offload.py)."""
@@ -171,8 +175,8 @@ class Links:
     def split_batches(self, encrypted: Iterable[str], *, split: bool) -> None:
         """Set whether the `encrypted` networks, and later ones, send single packets. Raise OSError."""
         for name in filter(self._namespaces.exists, encrypted) if split != self._splits_batches else ():
-            if index := rt.index_of(self._at(name), VXLAN):
-                self._at(name).execute(rt.split_batches(index, split=split))
+            if index := rt.index_of(self.socket_at(name), VXLAN):
+                self.socket_at(name).execute(rt.split_batches(index, split=split))
         self._splits_batches = split
 
     def resize_network(self, name: str, mtu: int) -> None:
@@ -182,6 +186,8 @@ class Links:
     def remove_network(self, name: str) -> None:
         """Remove a network. Its devices are deleted first, because a mount may keep the namespace alive."""
         netlink = self._namespaces.netlink(name)
+        for sandbox in filter(self._namespaces.is_adopted, rt.list_links(netlink)):
+            self._foreign.park(sandbox, name)
         present = rt.list_links(netlink)
         own = [link for link in present.values() if link.name in (VXLAN, BRIDGE) or link.kind == "veth"]
         netlink.execute(*(rt.delete_link(link.index) for link in own))
@@ -214,16 +220,16 @@ class Links:
         return [None if answer is not None and answer.missing else answer for answer in answers]
 
     def put_filter(self, name: str, link: str, code: bytes) -> None:
-        _put_ingress_filter(self._at(name), link, self._index(name, link), code)
+        _put_ingress_filter(self.socket_at(name), link, self._index(name, link), code)
 
     def _pairs(self, name: str, pairs: Sequence[tuple[Message, Message]]) -> list[NetlinkError | None]:
         answers = self._namespaces.netlink(name).batch([message for pair in pairs for message in pair])
         return [first or second for first, second in zip(answers[::2], answers[1::2], strict=True)]
 
     def _index(self, name: str, link: str) -> int:
-        return _index(self._at(name), link)
+        return _index(self.socket_at(name), link)
 
-    def _at(self, network: str) -> Netlink:
+    def socket_at(self, network: str) -> Netlink:
         """Return the routing socket in the namespace that holds a network's bridge."""
         return self._underlay if network == EGRESS else self._namespaces.netlink(network)
 
@@ -249,50 +255,64 @@ class Links:
         """Create a sandbox's namespace and interfaces, and wait until they pass packets."""
         is_new = self._namespaces.create(name)
         netlink = self._namespaces.netlink(name)
-        if not is_new or self._namespaces.is_adopted(name):
-            self._drop_interfaces(name, netlink)
-        named = self._named(name, interfaces)
-        descriptor = self._namespaces.open(name)
+        if not is_new:
+            _drop_interfaces(netlink)
+        named = _named(interfaces)
         try:
             for link, interface in named.items():
-                self._attach(name, link, interface, descriptor, interfaces)
-            if not self._namespaces.adoption(name).is_alone:
-                self._namespaces.disable_ipv6(name, named)
+                self.attach(name, link, interface, interfaces)
             ipv6 = [link for link, each in named.items() if any(":" in a for a in each.addresses)]
             self._namespaces.enable_ipv6(name, ipv6)
-            narrow = not self._namespaces.is_adopted(name)
-            limit_neighbours(self._namespaces, name, _on_link(tuple(interfaces), narrow=narrow))
-            self._address(netlink, named, narrow=narrow)
+            limit_neighbours(self._namespaces, name, _on_link(tuple(interfaces), narrow=True))
+            self._address(netlink, named)
             wait_for_carriers(name, self._links_of(name, named, ipv6))
         finally:
-            os.close(descriptor)
             self._namespaces.release(name)
 
-    def _named(self, sandbox: str, interfaces: Sequence[Interface]) -> dict[str, Interface]:
-        """Return a sandbox's interfaces by their names in its namespace, such as eth0."""
-        link_name = self._namespaces.adoption(sandbox).link_name
-        return {link_name(position): each for position, each in enumerate(interfaces)}
+    def update_foreign(
+        self, name: str, interfaces: tuple[Interface, ...], failed: Container[str]
+    ) -> tuple[Interface, ...]:
+        """Update a foreign sandbox's interfaces, except on `failed` networks. Return those that it has."""
+        present = self._foreign.update(name, interfaces, failed)
+        limit_neighbours(self._namespaces, name, _on_link(interfaces, narrow=False))
+        return present
 
-    def _drop_interfaces(self, sandbox: str, netlink: Netlink) -> None:
-        """Delete swarmnet's interfaces in a sandbox. In an adopted one, find them by their bridge ports."""
-        if not self._namespaces.is_adopted(sandbox):
-            own = [link for link in rt.list_links(netlink).values() if link.kind == "veth"]
-            netlink.execute(*(rt.delete_link(link.index) for link in own))
-            return
-        for network in (*self.names(NETWORK_PREFIX), EGRESS):
-            if (port := rt.find_link(self._at(network), sandbox)) is not None:
-                self._at(network).execute(rt.delete_link(port.index))
-
-    def _attach(
-        self, sandbox: str, peer: str, interface: Interface, namespace: int, others: Sequence[Interface]
-    ) -> None:
-        netlink, is_egress = self._at(interface.network), interface.network == EGRESS
-        bridge = _index(netlink, EGRESS if is_egress else BRIDGE)
+    def reattach(self, sandbox: str, interface: Interface, others: Sequence[Interface]) -> None:
+        """Make a sandbox's existing port, in any state, a working port of its bridge."""
+        netlink, is_egress = self.socket_at(interface.network), interface.network == EGRESS
+        bridge, port = _index(netlink, EGRESS if is_egress else BRIDGE), _index(netlink, sandbox)
+        if is_egress:
+            guard_setting(netlink, port, Guard(blocked_subnets(others), interface.mac, bridge)).restore()
+        else:
+            if not port_is_guarded(netlink, port, Direction.OUT):
+                guard_port(
+                    netlink,
+                    port,
+                    Direction.OUT,
+                    replaced=min(programs(netlink, port, Direction.OUT), default=0),
+                )
+            if not self._binds_ports(netlink):
+                guard_setting(netlink, port, Guard(owner=interface.mac)).restore()
         netlink.execute(
-            rt.new_veth(
-                sandbox, peer, bridge=bridge, mtu=interface.mtu, mac=interface.mac, namespace=namespace
-            )
+            rt.set_mtu(port, interface.mtu),
+            rt.set_master(port, bridge),
+            rt.set_port(port, isolated=is_egress),
         )
+        netlink.execute(rt.set_up(port), entries.new_local_mac(port, interface.mac))
+
+    def attach(self, sandbox: str, peer: str, interface: Interface, others: Sequence[Interface]) -> None:
+        """Create a guarded bridge port whose other end, `peer`, is down in the sandbox."""
+        netlink, is_egress = self.socket_at(interface.network), interface.network == EGRESS
+        bridge = _index(netlink, EGRESS if is_egress else BRIDGE)
+        namespace = self._namespaces.open(sandbox)
+        try:
+            netlink.execute(
+                rt.new_veth(
+                    sandbox, peer, bridge=bridge, mtu=interface.mtu, mac=interface.mac, namespace=namespace
+                )
+            )
+        finally:
+            os.close(namespace)
         port = self._index(interface.network, sandbox)
         if is_egress:
             guard_port(netlink, port, Direction.IN, Guard(blocked_subnets(others), interface.mac, bridge))
@@ -308,18 +328,17 @@ class Links:
         return self._binds
 
     @staticmethod
-    def _address(netlink: Netlink, interfaces: Mapping[str, Interface], *, narrow: bool) -> None:
+    def _address(netlink: Netlink, interfaces: Mapping[str, Interface]) -> None:
         """Add addresses and routes to the interfaces, and bring them up.
 
-        `narrow` routes only the part of an IPv6 subnet that endpoints use. That is unsafe in a namespace that
-        another program created, where packets to the rest could leave by that program's route.
+        Only the part of an IPv6 subnet that endpoints use is routed.
         """
         messages = [rt.set_up(_index(netlink, "lo"))]
         for link, interface in interfaces.items():
             index = _index(netlink, link)
             members: list[str] = []
             for address in interface.addresses:
-                own = neighbour_subnets(address, interface.addresses, interface.routes) if narrow else ()
+                own = neighbour_subnets(address, interface.addresses, interface.routes)
                 messages.append(rt.new_address(index, address, routed=not own))
                 members += own
             later = [rt.new_neighbours_route(index, each) for each in members]
@@ -335,7 +354,7 @@ class Links:
         `ipv6`.
         """
         for interface in interfaces.values():
-            yield self._at(interface.network), sandbox
+            yield self.socket_at(interface.network), sandbox
             if interface.network == EGRESS:
                 yield self._underlay, EGRESS  # the bridge gets its carrier from its ports
         for link in ipv6:
@@ -345,14 +364,17 @@ class Links:
         """Set the MTU on both ends of each of a sandbox's interfaces, the inner ends last."""
         for interface in interfaces:
             port = self._index(interface.network, name)
-            self._at(interface.network).execute(rt.set_mtu(port, interface.mtu))
+            self.socket_at(interface.network).execute(rt.set_mtu(port, interface.mtu))
         present = rt.list_links(netlink := self._namespaces.netlink(name))
-        named = self._named(name, interfaces)
+        named = _named(interfaces)
         netlink.execute(*(rt.set_mtu(present[link].index, each.mtu) for link, each in named.items()))
         self._namespaces.release(name)
 
     def remove_sandbox(self, name: str) -> None:
-        self._drop_interfaces(name, self._namespaces.netlink(name))
+        if self._namespaces.is_adopted(name):
+            self._foreign.remove(name)
+        else:
+            _drop_interfaces(self._namespaces.netlink(name))
         self._namespaces.remove(name)
 
     # Reading
@@ -367,15 +389,18 @@ class Links:
 
     def read_ahead(self, sandbox: str) -> None:
         """Cache a sandbox's links, addresses and routes for `read_sandbox`."""
+        if self._namespaces.is_adopted(sandbox):
+            return
         self._namespaces.cached(sandbox, _read_namespace)
         self._namespaces.cached(sandbox, rt.list_prefix_routes)
 
     def read_sandbox(self, name: str, networks: dict[str, NetworkState]) -> tuple[Interface, ...]:
         """Return a sandbox's interfaces in order, up to the first one that is incomplete."""
+        if self._namespaces.is_adopted(name):
+            return self._foreign.read(name, partial(_has_port, networks, name))
         present, addresses, routes = self._namespaces.cached(name, _read_namespace)
         interfaces: list[Interface] = []
-        link_name = self._namespaces.adoption(name).link_name
-        while (link := present.get(link_name(len(interfaces)))) is not None and link.up:
+        while (link := present.get(f"eth{len(interfaces)}")) is not None and link.up:
             network = next((key for key, state in networks.items() if _joined(state, name, link)), None)
             if network is None or link.index not in addresses:
                 break
@@ -394,7 +419,7 @@ class Links:
         state = self._namespaces.cached(name, _read_network, neighbours=True)
         if state.links is None:
             return
-        netlink, mtu, vxlan = self._at(name), layout.networks[name].mtu, state.present[VXLAN]
+        netlink, mtu, vxlan = self.socket_at(name), layout.networks[name].mtu, state.present[VXLAN]
         yield from _port_settings(netlink, vxlan, mtu, isolated=False)
         yield Setting("port lock", True, vxlan.locked, _sender(netlink, rt.set_port, vxlan.index))
         reset_ageing = _sender(netlink, rt.reset_ageing, vxlan.index)
@@ -436,9 +461,11 @@ class Links:
 
     def sandbox_settings(self, name: str, interfaces: tuple[Interface, ...]) -> Iterator[Setting]:
         """Yield a sandbox's loopback link, the routes to its own subnets, and its neighbour quota."""
+        if self._namespaces.is_adopted(name):  # the quota protects the host; the rest is the container's
+            yield from quota_settings(self._namespaces, name, _on_link(interfaces, narrow=False))
+            return
         present, _, _ = self._namespaces.cached(name, _read_namespace)
         routes = self._namespaces.cached(name, rt.list_prefix_routes)
-        narrow = not self._namespaces.is_adopted(name)
 
         def send(encode: Callable[..., Message], *arguments: object) -> None:
             self._namespaces.netlink(name).execute(encode(*arguments))
@@ -446,18 +473,32 @@ class Links:
 
         if (loopback := present.get("lo")) is not None:
             yield Setting("loopback link", True, loopback.up, partial(send, rt.set_up, loopback.index))
-        for link, interface in self._named(name, interfaces).items():
+        for link, interface in _named(interfaces).items():
             for address in interface.addresses if link in present else ():
                 index, subnet = present[link].index, subnet_of(address)
                 if subnet == address or (index, subnet) in routes:  # a single address has no route
                     continue
-                parts = neighbour_subnets(address, interface.addresses, interface.routes) if narrow else ()
+                parts = neighbour_subnets(address, interface.addresses, interface.routes)
                 for part in parts:
                     add = partial(send, rt.new_neighbours_route, index, part)
                     yield Setting("route", True, (index, part) in routes, add)
                 if not parts:
                     yield Setting("route", True, False, partial(send, rt.new_prefix_route, index, address))
-        yield from quota_settings(self._namespaces, name, _on_link(interfaces, narrow=narrow))
+        yield from quota_settings(self._namespaces, name, _on_link(interfaces, narrow=True))
+
+
+def _named(interfaces: Sequence[Interface]) -> dict[str, Interface]:
+    return {f"eth{position}": each for position, each in enumerate(interfaces)}
+
+
+def _drop_interfaces(netlink: Netlink) -> None:
+    own = [link for link in rt.list_links(netlink).values() if link.kind == "veth"]
+    netlink.execute(*(rt.delete_link(link.index) for link in own))
+
+
+def _has_port(networks: Mapping[str, NetworkState], sandbox: str, interface: Interface) -> bool:
+    port = networks[interface.network].ports.get(sandbox) if interface.network in networks else None
+    return port is not None and interface.mac in port.macs
 
 
 @lru_cache(4096)

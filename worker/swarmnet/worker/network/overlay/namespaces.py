@@ -12,11 +12,9 @@ import socket
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar, cast
 
-from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.desired import ForeignNamespace
 from swarmnet.host.system.libc import MNT_DETACH, check, libc
@@ -27,7 +25,6 @@ T = TypeVar("T")
 _CLONE_NEWNET: Final = 0x40000000
 _MS_BIND: Final = 0x1000
 FOREIGN_EGRESS: Final = "egress0"
-"""The egress interface in another runtime's namespace, where that runtime may want eth1."""
 _IPV6_SETTINGS: Final = (("accept_ra", "0"), ("addr_gen_mode", "1"), ("disable_ipv6", "0"))
 """Sysctls that allow only assigned IPv6 addresses: none from routers, and none derived from the MAC."""
 
@@ -38,25 +35,14 @@ def _thread_namespace() -> int:
 
 
 class Adoption(NamedTuple):
-    """The interfaces, egress and DNS that swarmnet provides in another program's network namespace."""
+    """The content of the file that marks a foreign namespace. Only releases up to 0.3.0 set its fields."""
 
     first: int = 0
-    """swarmnet's first interface is eth<first>."""
     is_alone: bool = True
-    """The namespace had no other interface, so swarmnet also provides egress."""
+    """False if the namespace had another interface, and so got no egress."""
     uses_resolver: bool = True
-    """The namespace has no other DNS resolver, so swarmnet provides one."""
+    """False if it had another DNS resolver, and so got no load balancer."""
     interface: str = ""
-    """The name that another runtime chose for the only endpoint's interface. It overrides `first`."""
-
-    def link_name(self, position: int) -> str:
-        """Return the name of swarmnet's n-th interface in the namespace, or "" if it can have none."""
-        if self.interface:
-            return {0: self.interface, 1: FOREIGN_EGRESS}.get(position, "")
-        return f"eth{self.first + position}"
-
-    def encode(self) -> str:
-        return json.dumps(self if self.interface else self[:3])  # release 0.2.0 reads three fields
 
 
 _NOT_ADOPTED: Final = Adoption()
@@ -69,7 +55,6 @@ class Namespaces:
         self._directory = directory
         self._sockets: dict[str, Netlink] = {}
         self._caches: dict[str, RouteCache] = {}
-        self._adopted_pids: dict[str, int] = {}
         self.foreign: Mapping[str, ForeignNamespace] = {}
         """The namespaces of other runtimes that `create` mounts, by name."""
         self._adoptions = {
@@ -111,74 +96,37 @@ class Namespaces:
         self._drop_cache(name)
         path.touch(mode=0o600)
         with _restoring_namespace():
-            if name in self._adopted_pids:
-                path.with_suffix(".lent").write_text(self._adoptions[name].encode())
-                enter_namespace_of(self._adopted_pids[name])
-            elif (foreign := self.foreign.get(name)) is not None:
+            if (foreign := self.foreign.get(name)) is not None:
                 _enter(foreign.path)
-                self._adoptions[name] = Adoption(is_alone=foreign.needs_egress, interface=foreign.interface)
-                path.with_suffix(".lent").write_text(self._adoptions[name].encode())
+                self._adoptions[name] = Adoption()
+                path.with_suffix(".lent").write_text("[]")
             else:
                 check(libc.unshare(_CLONE_NEWNET), "unshare")
-            if self.adoption(name).is_alone:
                 _disable_ipv6()
-                Path("/proc/sys/net/ipv4/ip_forward").write_text(
-                    "0"
-                )  # a new namespace inherits the host's value
+            # A new namespace inherits the host's value. One with interfaces may have chosen its own.
+            if foreign is None or (foreign.needs_egress and len(socket.if_nameindex()) == 1):
+                Path("/proc/sys/net/ipv4/ip_forward").write_text("0")
             mount_current(path)
         return True
-
-    def adopt_namespace(self, name: str, pid: int) -> None:
-        """Make `create` use the network namespace of the process `pid` for `name`.
-
-        Raise FailedPrecondition if it is the host's namespace, and NotFound if there is no such process.
-        """
-        reserved = {
-            self.adoption(other).first for other, other_pid in self._adopted_pids.items() if other_pid == pid
-        }
-        try:
-            with _restoring_namespace():
-                home = os.stat("/proc/thread-self/ns/net").st_ino
-                enter_namespace_of(pid)
-                if os.stat("/proc/thread-self/ns/net").st_ino == home:
-                    raise FailedPrecondition(
-                        f"process {pid} is in the host's own network namespace",
-                        hint="Connect a process that has its own network namespace, such as a "
-                        "container's: `docker run --network none`, or `unshare --net`.",
-                    )
-                links = {link for _, link in socket.if_nameindex()} - {"lo"}
-                taken = links | {f"eth{first + at}" for first in reserved for at in (0, 1)}
-                first = next(number for number in count() if f"eth{number}" not in taken)
-                self._adoptions[name] = Adoption(first, not taken, not has_resolver())
-        except OSError as error:
-            raise NotFound(
-                f"cannot open the network namespace of process {pid}: {error.strerror}",
-                hint="Give the PID as seen from this host: `docker inspect --format '{{.State.Pid}}' NAME`.",
-            ) from None
-        self._adopted_pids[name] = pid
 
     def adoption(self, name: str) -> Adoption:
         return self._adoptions.get(name, _NOT_ADOPTED)
 
     def is_adopted(self, name: str) -> bool:
         """Report whether another program created the namespace, which may so have foreign interfaces."""
-        return name in self._adoptions
+        return name in self._adoptions or name in self.foreign
 
-    def resume_adoption(self, name: str, pid: int) -> bool:
-        """Report whether `name` is the network namespace of the process `pid`, and remember it if so."""
+    def is_other_than(self, name: str, path: str) -> bool:
+        """Report whether both `name` and `path` are namespaces, but not the same one."""
         try:
-            same = os.stat(self.path(name)).st_ino == os.stat(f"/proc/{pid}/ns/net").st_ino
+            return self.exists(name) and self._mounted(Path(path)) and not self.path(name).samefile(path)
         except OSError:
             return False
-        if same:
-            self._adopted_pids[name] = pid
-        return same
 
     def remove(self, name: str) -> None:
         """Unmount and delete a namespace's file. The namespace exists as long as a process is in it."""
         self.release(name)
         self._drop_cache(name)
-        self._adopted_pids.pop(name, None)
         path = self.path(name)
         if self.exists(name):
             check(libc.umount2(os.fsencode(path), MNT_DETACH), f"umount {path}")

@@ -31,12 +31,14 @@ def without_rule(
     namespaces: Namespaces, network: DesiredNetwork, sandboxes: Iterable[DesiredSandbox], rules: Rules
 ) -> Iterator[flows_pb2.Flow]:
     """Yield a flow, with no packets, for each open connection to a local endpoint that no rule allows."""
-    local = {e.mac: each.id for each in sandboxes for e in each.endpoints if e.network_id == network.id}
-    owners = {each.mac: each.id for each in network.endpoints} | local
+    local = {each.id: e for each in sandboxes for e in each.endpoints if e.network_id == network.id}
+    owners = {each.mac: each.id for each in network.endpoints}
+    owners |= {each.mac: each.id or sandbox_id for sandbox_id, each in local.items()}
     subnets = list(map(ip_network, network.subnets))
     learning = network.policy is not None and network.policy.mode is Mode.LEARN
-    for server in local.values():
-        for address, port in _accepted(namespaces, sandbox_name(server)):
+    for sandbox_id, endpoint in local.items():
+        server = owners[endpoint.mac]
+        for address, port in _accepted(namespaces, sandbox_name(sandbox_id)):
             client = owners.get(mac_of_packed(address), server)
             if client == server or not any(ip_address(address) in each for each in subnets):
                 continue

@@ -193,7 +193,7 @@ class EgressEnforcer:
             self._verified.clear()
         for name, policy in ((sandbox_name(e.id), e.egress_policy) for e in wanted if e.egress_policy):
             if (interfaces := built.get(name)) and interfaces[-1].network == EGRESS:
-                link = self._namespaces.adoption(name).link_name(len(interfaces) - 1)
+                link = interfaces[-1].name or f"eth{len(interfaces) - 1}"
                 own, gateways = _addresses(interfaces[-1:]), interfaces[-1].gateways
                 try:
                     with self._namespaces.entered(name):

@@ -1,0 +1,220 @@
+"""Interfaces in another runtime's namespace: they come and go singly, and the inside is the container's."""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+from dataclasses import replace
+from typing import Any, Final
+
+import pytest
+from tests.kernel.hosts import TASK_PORT, Lab, desired, exchange
+from tests.timeouts import TIMEOUT_S
+
+from swarmnet.core.network.datapath.balancing import HostPort
+from swarmnet.core.network.datapath.desired import DesiredSandbox, ForeignNamespace, LocalEndpoint
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.worker.network.datapath.report import Report
+from swarmnet.worker.network.overlay.foreign import create_spare
+
+SUBNETS: Final = {"front": ("10.0.1.0/24",), "back": ("10.0.2.0/24", "fd00:2::/64")}
+
+
+def endpoint(network: str, number: int, interface: str = "") -> LocalEndpoint:
+    ip = SUBNETS[network][0].replace("0/24", str(number))
+    addresses = (f"{ip}/24", f"fd00:2::a00:20{number}/64")[: len(SUBNETS[network])]
+    return LocalEndpoint(network, addresses, mac_of(ip), id=f"{network}{number}", interface=interface)
+
+
+FRONT, BACK = endpoint("front", 5, "eth0"), endpoint("back", 5, "net1")
+
+
+class Box:
+    """A container on a host that also has a task, with the addresses .9, on all of its networks."""
+
+    def __init__(self, lab: Lab) -> None:
+        self.lab, self.host = lab, lab.host("w1")
+        self.networks, self.mtu = list(SUBNETS), 0
+        self.task_ports: tuple[HostPort, ...] = ()
+        self.start("box")
+
+    def start(self, name: str) -> None:
+        self.name, self.path = name, self.lab.namespaces.path(name)
+        self.lab.namespaces.create(name)
+        self.sh("echo 0 > /proc/sys/net/ipv6/conf/default/disable_ipv6")
+
+    def apply(self, *endpoints: LocalEndpoint, egress: bool = True, **options: Any) -> Report:
+        base = desired(self.host, encrypted=False)
+        networks = tuple(
+            replace(base.networks[0], id=id_, vni=vni, subnets=SUBNETS[id_], mtu=self.mtu)
+            for vni, id_ in enumerate(SUBNETS, 5000)
+            if id_ in self.networks
+        )
+        own = tuple(endpoint(each, 9) for each in self.networks)
+        task = DesiredSandbox("task", own, bool(self.task_ports), host_ports=self.task_ports)
+        box = DesiredSandbox("box", endpoints, egress, foreign=ForeignNamespace(str(self.path)), **options)
+        sandboxes = (task, box) if endpoints else (task,)
+        report = self.host.apply(replace(base, networks=networks, sandboxes=sandboxes))
+        assert report.sandboxes == {}
+        return report
+
+    def sh(self, script: str, where: str = "") -> str:
+        with self.lab.namespaces.entered(where or self.name):
+            return subprocess.check_output(["sh", "-ec", script], text=True)
+
+    def links(self, field: str = "ifindex") -> dict[str, int]:
+        return {
+            each["ifname"]: each[field] for each in json.loads(self.sh("ip -j link show type veth")) if each
+        }
+
+    def way_to(self, destination: str) -> str:
+        found = self.sh(f"ip -j route get {destination} || true")
+        return json.loads(found)[0]["dev"] if found else ""
+
+    def add_own_network(self) -> None:
+        self.sh("""ip link add own type veth peer name far; ip link set own up; ip link set far up
+            ip addr add 192.168.77.2/24 dev own; ip addr add fd77::2/64 dev own nodad
+            ip route add default via 192.168.77.1 metric 100; ip route add default via fd77::1""")
+
+    def reaches(self, ip: str) -> bool:
+        family, open_ = socket.AF_INET6 if ":" in ip else socket.AF_INET, self.host.task_socket
+        with open_("box", family=family) as one, open_("task", family=family) as other:
+            return exchange(one, other, ip) == b"hello back"
+
+    def repairs(self) -> dict[str, str]:
+        return dict(self.host.run(self.host.datapath.reconcile()).repairs)
+
+
+@pytest.fixture
+def box(lab: Lab) -> Box:
+    return Box(lab)
+
+
+def test_networks_are_joined_and_left_singly(box: Box) -> None:
+    rules = box.sh("ip rule; ip -6 rule")
+    box.apply(FRONT)
+    first = box.links()
+    box.apply(FRONT, BACK)
+    both = box.links()
+    assert both == first | {"net1": both["net1"]}
+    assert all(map(box.reaches, ("10.0.1.9", "10.0.2.9", "fd00:2::a00:209")))
+    assert box.way_to("2001:db8::1") == "egress0"
+    assert box.repairs() == {}
+    box.apply(FRONT)
+    assert (box.links(), box.way_to("2001:db8::1")) == (first, "")
+    box.apply()
+    assert (box.links(), box.sh("ip rule; ip -6 rule")) == ({}, rules)
+
+
+def test_only_the_hosts_side_is_repaired(box: Box) -> None:
+    box.apply(FRONT)
+    box.sh("ip addr add 192.0.2.7/32 dev eth0; ip route del default; ip link set eth0 mtu 1400")
+    inside = box.sh("ip -4 -o addr; ip route")
+    box.host.restart()
+    box.apply(FRONT)
+    assert box.repairs() == {}
+    network = box.host.datapath.network_namespace("front")
+    box.sh(f"ip link set t-box nomaster; nsenter --net={network} ip link del br0", "w1")
+    assert "container reconnected" in box.repairs()[""]
+    assert box.sh("ip -4 -o addr; ip route") == inside
+    assert box.reaches("10.0.1.9")
+    assert box.repairs() == {}
+
+
+def test_mtu_follows_the_network_up_to_the_containers_choice(box: Box) -> None:
+    box.apply(FRONT, BACK, egress=False)
+    box.sh("ip link set eth0 mtu 1400")
+    for box.mtu, tuned in ((1420, 1400), (1300, 1300), (1450, 1400)):
+        box.apply(FRONT, BACK, egress=False)
+        assert box.links("mtu") == {"eth0": tuned, "net1": box.mtu}
+
+
+def test_interface_outlasts_its_network(box: Box) -> None:
+    box.apply(FRONT, BACK)
+    links = box.links()
+    box.networks = ["front"]
+    box.apply(FRONT, BACK, egress=False)
+    assert not box.host.datapath.network_namespace("back").exists()
+    assert box.reaches("10.0.1.9")
+    assert box.repairs() == {}
+    box.host.restart()
+    box.networks = ["front", "back"]
+    box.apply(FRONT, unplugged=(BACK,))
+    assert "NO-CARRIER" in box.sh("ip link show net1")
+    box.apply(FRONT, BACK)
+    assert box.links() == links
+    assert all(map(box.reaches, ("10.0.2.9", "fd00:2::a00:209")))
+    assert box.repairs() == {}
+
+
+@pytest.mark.parametrize("runtime_is_first", [True, False])
+def test_runtimes_default_route_carries_all_but_the_overlay(box: Box, runtime_is_first: bool) -> None:
+    if not runtime_is_first:
+        box.apply(BACK)
+    box.add_own_network()
+    box.apply(BACK)
+    assert box.way_to("192.0.2.1") == box.way_to("2001:db8::1") == "own"
+    assert box.way_to("192.0.2.1 from 10.0.2.5") == ""
+    box.sh("ip link del net1")
+    assert box.way_to("10.0.2.9") == box.way_to("fd00:2::a00:209") == ""
+    box.sh("ip link del own")
+    assert box.way_to("192.0.2.1") == box.way_to("2001:db8::1") == "egress0"
+
+
+def test_published_ports_answer_beside_another_default_route(box: Box) -> None:
+    box.add_own_network()
+    ports = HostPort("tcp", 8080, TASK_PORT), HostPort("udp", TASK_PORT, TASK_PORT)
+    assert box.apply(FRONT, host_ports=ports).unpublished == {}
+    box.task_ports = ports
+    assert box.apply(FRONT, host_ports=ports).unpublished.keys() == {"task"}
+    outside = box.lab.bare("client")
+    with box.host.task_socket("box", kind=socket.SOCK_STREAM) as server:
+        server.listen()
+        for client in (outside, box.host):
+            client.here(lambda: socket.create_connection((box.host.address, 8080), TIMEOUT_S)).close()
+    with box.host.task_socket("box") as server, outside.underlay_socket(0) as sender:
+        assert exchange(sender, server, box.host.address) == b"hello back"
+    assert (
+        "no network with egress"
+        in box.apply(FRONT, egress=False, host_ports=(HostPort("tcp", 81, 81),)).unpublished["box"]
+    )
+    assert box.repairs() == {}
+
+
+def test_port_that_the_runtime_holds_is_no_conflict(box: Box) -> None:
+    port = HostPort("tcp", 8080, TASK_PORT)
+    with box.host.here(lambda: socket.create_server(("", 8080))):
+        assert box.apply(FRONT, host_ports=(replace(port, is_held=True),)).unpublished == {}
+        assert box.repairs() == {}
+
+
+@pytest.mark.parametrize("is_moved_first", [True, False])
+def test_runtime_moves_and_names_the_interface(box: Box, is_moved_first: bool) -> None:
+    spare = replace(FRONT, interface="")
+    name = box.host.here(lambda: create_spare(spare.id, spare.mac))
+    if not is_moved_first:
+        box.apply(spare, egress=False)
+    box.sh(f"ip link set {name} netns {box.path} name eth7", "w1")
+    box.sh("ip addr add 10.0.1.5/24 dev eth7; ip link set eth7 up")
+    box.apply(spare, egress=False)
+    assert box.reaches("10.0.1.9")
+    assert (box.repairs(), box.links("mtu")) == ({}, {"eth7": 1450})
+
+
+def test_sandbox_of_0_3_0_keeps_its_interfaces(box: Box) -> None:
+    egress, links = box.apply(BACK).egress, box.links()
+    mount = box.host.datapath.sandbox_namespace("box")
+    mount.with_suffix(".links").unlink()
+    mount.with_suffix(".lent").write_text('[0, true, true, "net1"]')
+    box.host.restart()
+    assert (box.apply(BACK).egress, box.links()) == (egress, links)
+    assert box.reaches("fd00:2::a00:209")
+
+
+def test_sandbox_follows_its_container_to_a_new_namespace(box: Box) -> None:
+    box.apply(FRONT)
+    box.start("again")
+    box.apply(FRONT)
+    assert box.links().keys() == {"eth0", "egress0"}
+    assert box.sh("ip link show type veth", "box") == ""
