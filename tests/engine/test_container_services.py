@@ -142,8 +142,10 @@ async def test_docker_run_joins_attachable_network_until_container_is_removed(
         )
         if option:
             cli.ask("encryption verify open")  # captures the traffic between both hosts
-        status, _, error = await docker.run("run", "--rm", *on, "-p", "80:80", IMAGE, "true")
-        assert (status, "cannot have -p: only services publish ports" in error) == (125, True)
+        network_id = (await docker.ask("network", "inspect", "-f", "{{.Id}}", "open")).decode().strip()
+        await docker.ask("network", "disconnect", network_id, "guest")
+        await docker.ask("network", "connect", network_id, "guest")
+        await docker.ask("run", "--rm", "--network", network_id, "-p", "80:80", IMAGE, "true")
         assert (await docker.run("run", "--rm", *on, IMAGE, "no-such-program"))[0] == 127
         await docker.ask("rm", "-f", "guest")
     eventually(lambda: not engine.docker("ps", "-aq"), "all containers are removed")

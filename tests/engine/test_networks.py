@@ -1,60 +1,137 @@
-"""Containers started with `docker run` on an engine that lists the swarm's networks."""
+"""Standalone containers on swarm networks, through the engine's own socket on a network-only worker."""
 
 from __future__ import annotations
 
-import asyncio
-import os
+import subprocess
 from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
-from aiodocker import Docker
-from tests.engine.engine import IMAGE, Engine, private_network, running
-from tests.timeouts import TIMEOUT_S
+from tests.e2e.labs import Swarm, eventually, running
+from tests.engine import engine as engines
+from tests.engine.engine import IMAGE, Engine
 
-from swarmnet.worker.orchestrator.docker import networks as shown
-from swarmnet.worker.orchestrator.docker.networks import PLUGINS, NetworkDriver
+_HOST = "e1"
+_SERVE = f"--stop-signal KILL {IMAGE} httpd -f -p 8000 -h /etc"
 
-DRIVER = f"swarmnet-{os.getpid()}"
+
+@dataclass
+class Host:
+    swarm: Swarm
+    engine: Engine
+    log: Path
+    worker: subprocess.Popen[bytes] | None = None
+
+    def start_worker(self) -> None:
+        command = ["swarmnet-worker", "--network-only", "--docker-host", self.engine.url]
+        with self.log.open("ab") as log:
+            self.worker = self.swarm.lab.popen(_HOST, command, stdout=log, stderr=log)
+
+    def stop_worker(self) -> None:
+        assert self.worker is not None
+        self.worker.terminate()
+        self.worker.wait()
+
+    def docker(self, line: str) -> str:
+        return self.engine.docker(*line.split())
+
+    def address(self, container: str) -> str:
+        return self.docker(f"inspect -f {{{{.NetworkSettings.Networks.front.IPAddress}}}} {container}")
+
+    def wait_for_networks(self, *names: str) -> None:
+        listing = "network ls --filter driver=swarmnet --format {{.Name}}"
+        eventually(lambda: set(self.docker(listing).split()) == set(names), f"the engine lists {names}")
+
+    def wait_until_served(self, name: str) -> None:
+        """Wait until a task on the other host can connect to `name`."""
+        (task,) = self.swarm.running_tasks("web")
+        command = f"exec {task['ID']} sh -c 'busybox nc -w 1 {name} 8000 -e true && echo reached; true'"
+        eventually(lambda: "reached" in self.swarm.ask(command), f"{name} answers")
+
+    def wait_until_reaches(self, container: str, name: str) -> None:
+        script = f"nc -w 1 {name} 8000 -e true && echo reached; true"
+        eventually(lambda: self.engine.docker("exec", container, "sh", "-c", script), f"{name} answers")
 
 
 @pytest.fixture(scope="module")
-def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    with private_network() as popen, running(tmp_path_factory.mktemp("engine"), popen) as engine:
-        yield engine
+def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
+    folder = tmp_path_factory.mktemp("engine")
+    with (
+        running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "1", "--host", _HOST) as lab,
+        engines.running(folder, engines.host_of(lab, _HOST)) as engine,
+    ):
+        host = Host(Swarm(lab), engine, folder / "worker.log")
+        host.start_worker()
+        host.swarm.ask("network create --attachable --subnet 10.7.0.0/24 front")
+        host.swarm.ask("network create --attachable --internal --ipv6 back")
+        host.swarm.ask("service create --name web --network front host busybox httpd -f -p 8000")
+        token = host.swarm.ask("swarm join-token -q worker").strip()
+        join = ["swarmnet", "swarm", "join", "--token", token, "10.133.0.11:2378"]
+        eventually(lambda: lab.run(_HOST, join).returncode == 0, "the host joins")
+        host.wait_for_networks("front", "back")
+        yield host
+        for container in host.docker("ps -aq").split():
+            host.docker(f"rm -f {container}")
+        host.stop_worker()
 
 
-async def test_docker_run_is_refused_on_a_swarm_network(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(shown, "_RETRY_S", 1.0)
-    client = Docker(engine.url)
-    networks = NetworkDriver(client, DRIVER)
-    job = asyncio.create_task(networks.run())
-    try:
-        networks.show(frozenset({"front", "back"}))
-        await _until(engine, {"front", "back"})
-        run = ["run", "--rm", "--network", "front", IMAGE, "true"]
-        refused = await asyncio.to_thread(engine.refusal, *run)
-        assert "swarm-scoped network (front)" in refused
-        assert "swarmnet service create" in refused
-        networks.show(frozenset({"back"}))
-        await _until(engine, {"back"})
-        assert "back" in await asyncio.to_thread(engine.docker, "network", "prune", "--force")
-        await _until(engine, {"back"})  # the driver recreates a pruned swarm network
-    finally:
-        job.cancel()
-        await asyncio.wait((job,))
-        await networks.withdraw()
-        await client.close()
-    await _until(engine, set())
-    assert not (PLUGINS / f"{DRIVER}.sock").exists()
+def test_container_has_names_and_ports_and_keeps_its_address(host: Host) -> None:
+    host.docker(f"run -d --name box --network front --network-alias other -p 8080:8000 {_SERVE}")
+    host.wait_until_reaches("box", "web")
+    host.wait_until_served("other")
+    url = f"http://{host.swarm.lab.host(_HOST).address}:8080/hostname"
+    assert host.swarm.lab.run("w1", ["busybox", "wget", "-qO-", url]).returncode == 0
+    address = host.address("box")
+    host.docker("stop box")
+    host.docker(f"run -d --name second --network front {_SERVE}")
+    host.docker("start box")
+    assert host.address("box") == address != host.address("second")
+    host.docker("rename box renamed")
+    host.wait_until_served("renamed")
+    host.docker("rm -f renamed second")
+    eventually(lambda: not host.swarm.attached(_HOST, "front"), "the host has left the network")
 
 
-async def _until(engine: Engine, names: set[str]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while True:
-            listed = await asyncio.to_thread(
-                engine.docker, "network", "ls", "--filter", f"driver={DRIVER}", "--format", "{{.Name}}"
-            )
-            if set(listed.split()) == names:
-                return
+def test_running_container_joins_a_second_network_at_a_fixed_address(host: Host) -> None:
+    host.docker(f"run -d --name box --network back {_SERVE}")
+    assert "default" not in host.docker("exec box ip route")
+    assert "scope global" in host.docker("exec box ip -6 address")
+    host.docker("network connect --ip 10.7.0.77 front box")
+    host.wait_until_served("10.7.0.77")
+    for option, message in (("--ip=10.7.0.77", "10.7.0.77"), ("--mac-address=02:00:00:00:00:01", "MAC")):
+        assert message in host.engine.refusal("run", "--rm", "--network", "front", option, IMAGE, "true")
+    host.docker("network disconnect back box")
+    host.wait_until_reaches("box", "web")
+    host.docker("rm -f box")
+
+
+def test_engine_follows_the_swarms_networks_and_keeps_its_own(host: Host) -> None:
+    host.docker("network prune --force")
+    host.docker("network create mine")
+    for name in ("mine", "new"):
+        host.swarm.ask(f"network create --attachable {name}")
+    host.wait_for_networks("front", "back", "new")
+    host.swarm.ask("network rm mine new")
+    host.wait_for_networks("front", "back")
+    host.docker("network rm mine")
+
+
+@pytest.mark.extended
+def test_container_that_crashes_without_the_worker_returns_with_it(host: Host) -> None:
+    script = "httpd -p 8000; nc -l -p 9"
+    host.engine.docker(
+        "run", "-d", "--name=box", "--network=front", "--restart=always", IMAGE, "sh", "-c", script
+    )
+    host.wait_until_served("box")
+    address = host.address("box")
+    host.stop_worker()
+    host.docker("exec -d box nc 127.0.0.1 9 -e true")
+    log = host.log.with_name("log")
+    for call in ("Leave", "DeleteEndpoint", "ReleaseAddress", "RequestAddress"):  # 15 s each
+        eventually(lambda call=call: call in log.read_text(), f"the engine tries {call}")
+    eventually(lambda: host.docker("ps -aq --filter status=exited"), "the engine gives up")
+    host.start_worker()
+    host.wait_until_served("box")
+    assert host.address("box") == address
+    host.docker("rm -f box")

@@ -8,6 +8,7 @@ import contextlib
 import os
 import random
 import shlex
+import shutil
 import signal
 import socket
 import sys
@@ -46,6 +47,9 @@ if TYPE_CHECKING:
     from swarmnet.worker.store_mode import StoreModeWorker
 
 _STORE = "--cluster-store"
+_RUN_DIR = Path("/run/swarmnet")
+_ENGINE = Path("/run/docker.sock")
+_SYSTEMD = Path("/run/systemd/system")
 
 
 _NAME = "swarmnet-worker"
@@ -65,7 +69,7 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--run-dir",
         type=Path,
-        default=Path("/run/swarmnet"),
+        default=_RUN_DIR,
         metavar="DIR",
         help="directory for the socket that the `swarmnet` command connects to; default: %(default)s",
     )
@@ -127,7 +131,7 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--network-only",
         action="store_true",
-        help="run no tasks; only attach the containers of Podman, Nomad or another CNI runtime",
+        help="run no tasks; only attach the containers of Docker, Podman, Nomad or another CNI runtime",
     )
     parser.add_argument(
         "--generic-resource",
@@ -199,8 +203,8 @@ def config_of(arguments: argparse.Namespace) -> Config:
     )
     host, port = hostport.split(arguments.gossip_addr, GOSSIP_PORT)
     _check_engine(arguments.docker_host)
-    if arguments.network_only and (store is not None or arguments.docker_host):
-        raise InvalidArgument(f"--network-only conflicts with {_STORE} and --docker-host", hint="Omit one.")
+    if arguments.network_only and store is not None:
+        raise InvalidArgument(f"--network-only conflicts with {_STORE}", hint="Omit one.")
     parse_owned(arguments.generic_resource)
     config = Config(
         state_dir=arguments.state_dir.absolute(),
@@ -214,7 +218,8 @@ def config_of(arguments: argparse.Namespace) -> Config:
         gossip_advertise=hostport.join(chosen.advertise, port),
         image_store=(arguments.image_store or arguments.state_dir / "store").absolute(),
         hostname=socket.gethostname(),
-        docker_host=arguments.docker_host,
+        docker_host="" if arguments.network_only else arguments.docker_host,
+        engine="" if store is not None else arguments.docker_host or _default_engine(arguments.run_dir),
         resolv_conf=arguments.resolv_conf.absolute(),
         generic_resources=tuple(arguments.generic_resource),
         labels=tuple(_labels(arguments.label)),
@@ -276,6 +281,16 @@ def _check_architecture() -> None:
         )
 
 
+def _default_engine(run_dir: Path) -> str:
+    """Return the URL of the host's Docker engine, which at boot may have no socket yet, or an empty string.
+
+    Only the host's main worker may be its network driver. A lab has its own /run, and so sees no engine.
+    """
+    if run_dir != _RUN_DIR or not shutil.which("dockerd") or find_spec("aiodocker") is None:
+        return ""
+    return f"unix://{_ENGINE}" if _ENGINE.exists() or _SYSTEMD.exists() else ""
+
+
 def _check_engine(url: str) -> None:
     if url and not url.startswith(("unix:///", "tcp://", "https://")):
         raise InvalidArgument(
@@ -303,9 +318,18 @@ async def serve(config: Config) -> None:
     try:
         if config.metrics:
             metrics.start(config.metrics)
+        driver = None
+        if config.engine and isinstance(worker, Worker):
+            from swarmnet.worker.plugins.docker_driver import NetworkDriver  # it costs 20 MiB
+
+            driver = NetworkDriver(config.engine, worker.attacher)
+            worker.show_networks = driver.show
+            plugins.push_async_callback(driver.close)
         await worker.start()
+        if driver is not None:
+            await driver.start()
         server = make_server(config.socket, worker)
-        containers = worker.containers if isinstance(worker, Worker) else lambda: None
+        containers = worker.attacher if isinstance(worker, Worker) else lambda: None
         await plugins.enter_async_context(serving_plugins(config.run_dir, containers))
         await server.start()
         make_full_collections_rare()  # again, because the data path and gRPC were imported since startup

@@ -34,6 +34,8 @@ class Config:
     hostname: str
     docker_host: str = ""
     """The URL of a Docker engine for images that are not in the image store; empty for none."""
+    engine: str = ""
+    """The URL of the Docker engine whose network driver this worker is; empty for none."""
     resolv_conf: Path = RESOLV_CONF
     egress_subnets: tuple[str, ...] = ()
     cluster_store: StoreAddress | None = None

@@ -38,7 +38,7 @@ from swarmnet.worker.host_address import AddressWatch
 from swarmnet.worker.metrics import MemberReading
 from swarmnet.worker.network.keys import epoch_pair_keys
 from swarmnet.worker.network.reconciler import Discovery
-from swarmnet.worker.runtime import Datapath, Runtime
+from swarmnet.worker.runtime import Datapath, Runtime, ShowNetworks
 from swarmnet.worker.session import node_queries
 from swarmnet.worker.session.addresses import KnownManagers
 from swarmnet.worker.session.disk_watch import DiskWatch
@@ -89,7 +89,9 @@ class Membership:
         make_gossip: MakeGossip,
         rng: random.Random,
         pair_key: PairKey,
+        show_networks: ShowNetworks,
     ) -> None:
+        self._show_networks = show_networks
         self._config = config
         self._pair_key = pair_key
         self.identity = identity
@@ -190,6 +192,7 @@ class Membership:
         if (saved := self._saved.load()) is not None:
             self.attacher.assign(split_attachments(saved).leases)
             self._agent.resume(saved)
+            self._show(saved)
         self._runtime.run(
             self.ended,
             self._run_session(),
@@ -199,7 +202,6 @@ class Membership:
             self._disk.run(),
             self._ports.run(),
             self.attacher.run(),
-            self.executor.run_network_plugin(),
             saved_state.watch(self._on_restore),
         )
         log.info("worker active", node=self.identity.node_id, cluster=self.identity.cluster_id)
@@ -335,6 +337,7 @@ class Membership:
             routes=self._runtime.underlay.routes,
             disk_low=self._disk.warning,
             features=self._features,
+            docker_driver=bool(self._config.engine),
             network_only=self._config.network_only,
             generic_resources=parse_owned(self._config.generic_resources),
             engine_labels=dict(self._config.labels),
@@ -375,6 +378,9 @@ class Membership:
     async def _health(self) -> health.NodeHealth:
         return await read_health(self._config.state_dir, self._gossip.members())
 
+    def _show(self, assignment: dispatcher.Assignment) -> None:
+        self._show_networks([*(e.network for e in assignment.networks), *assignment.attachable_networks])
+
     def _on_assignment(self, assignment: dispatcher.Assignment) -> None:
         self.cluster_version = assignment.cluster_version
         self.data_path_port = assignment.data_path_port
@@ -386,7 +392,7 @@ class Membership:
         self._saved.save(assignment)
         self.attacher.assign(attached.leases)
         self._agent.assign(assignment)
-        self.executor.show_networks(frozenset(each.network.name for each in assignment.networks))
+        self._show(assignment)
         self.attachments.assigned(attached.commands, attached.holders)
         self._ports.assigned(assignment)
         self._promotion.want(assignment.become_manager)

@@ -50,7 +50,7 @@ from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors, make_store
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.process.executor import has_ended
-from swarmnet.worker.runtime import Datapath
+from swarmnet.worker.runtime import Datapath, ShowNetworks
 from swarmnet.worker.session.addresses import KnownManagers
 
 log = structlog.get_logger()
@@ -92,6 +92,7 @@ class Worker:
         self._error = ""
         self._changing = asyncio.Lock()
         self._watcher: asyncio.Task[None] | None = None
+        self.show_networks: ShowNetworks = lambda _: None
         self._locks: list[int] = []
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -107,6 +108,7 @@ class Worker:
         if identity is None:
             is_lost = managers.are_saved and not self._leaving.exists()
             self._error = _NO_CERTIFICATE if is_lost else ""
+            self.show_networks(())
             await self._clean_up()
             await self._prepare()
             return
@@ -338,6 +340,7 @@ class Worker:
             make_gossip=self._make_gossip,
             rng=self._rng,
             pair_key=pair_key,
+            show_networks=self.show_networks,
         )
         try:
             await member.start()
@@ -373,6 +376,7 @@ class Worker:
         await asyncio.to_thread(self._forget_identity, member.managers)
         self._member, self.config = None, replace(member.config, provisional=False)
         await member.tear_down(comes_back=comes_back)
+        self.show_networks(())
         if not comes_back:
             address_choice.erase(self.config.state_dir)
         self._leaving.unlink()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
@@ -12,6 +12,7 @@ from typing import Any, Protocol
 import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -38,6 +39,9 @@ from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 from swarmnet.worker.session import node_queries
 
 log = structlog.get_logger()
+
+ShowNetworks = Callable[[Sequence[types.Network]], None]
+"""Sets the networks that the host's Docker engine lists."""
 
 
 class Datapath(Kernel, node_queries.Kernel, Protocol):

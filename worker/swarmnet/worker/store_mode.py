@@ -186,7 +186,6 @@ class StoreModeMember:
         }
         self.attacher.assign(grants)
         self._agent.assign((network, TaskAssignment(commands)))
-        self.executors.show_networks(frozenset(each.network.name for each in network.networks.values()))
         self.attachments.assigned(set(commands), set())
 
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:

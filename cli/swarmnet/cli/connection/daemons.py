@@ -61,13 +61,6 @@ class Daemon:
         with open_channel(self._endpoint, None) as channel:
             return invoke(ImageStoreStub(channel).Manage, question, LOCAL_TIMEOUT_S, self._endpoint)
 
-    def make_place(self, request: local_pb2.MakePlaceRequest) -> local_pb2.MakePlaceResponse:
-        """Have the worker create an attachment to an attachable network for a local Docker container."""
-        from swarmnet.api.v1.local_pb2_grpc import PlacesStub
-
-        with open_channel(self._endpoint, None) as channel:
-            return invoke(PlacesStub(channel).Make, request, LOCAL_TIMEOUT_S, self._endpoint)
-
     def attach(self, request: local_pb2.AttachRequest) -> Generator[local_pb2.AttachEvent]:
         """Run a command on a network and yield its events. Raise SwarmnetError if the stream breaks."""
         if request.HasField("spec"):

@@ -10,27 +10,29 @@ from typing import Final
 from aiohttp import web
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.connection.daemons import find_daemon, running_daemons
-from swarmnet.cli.docker_api.gateway import Gateway, body_of, gateway_of, json_response
-from swarmnet.core.docker.containers import container_network_error, networks_of
-from swarmnet.core.docker.engine_attachments import TASK_LABEL, AttachedContainerRequest
-from swarmnet.core.errors import FailedPrecondition, NotAManager, NotFound, Unavailable
+from swarmnet.cli.docker_api.gateway import Gateway, body_of, gateway_of
+from swarmnet.core.docker.containers import container_network_error, for_engine, networks_of
+from swarmnet.core.docker.networks import MIRROR_LABEL
+from swarmnet.core.errors import NotAManager, NotFound, Unavailable
 
 ROUTES: Final = web.RouteTableDef()
+_MIRROR_POLLS: Final = 60
+_MIRROR_POLL_S: Final = 0.1
 
 
 @ROUTES.post("/containers/create")
 async def create_container(request: web.Request) -> web.Response:
     gateway, body = gateway_of(request), await body_of(request)
-    for name in networks_of(body):
-        if (network := await swarm_network(gateway, name)) is not None:
-            if not network.attachable or not _has_worker(gateway):
-                raise container_network_error(network, body)
-            asked = AttachedContainerRequest(body, network.name, request.query.get("name", ""))
-            return await _create_on(request, network, asked)
-    return await gateway.engine.relay(request)
+    names = {}
+    for ref in networks_of(body):
+        if (network := await swarm_network(gateway, ref)) is not None:
+            await require_mirror(gateway, network, body)
+            names[ref] = network.name
+    if not names:
+        return await gateway.engine.relay(request)
+    document = for_engine(body, names, request.query.get("name", ""))
+    return await gateway.engine.relay(request, json.dumps(document).encode())
 
 
 async def swarm_network(gateway: Gateway, ref: str) -> types.Network | None:
@@ -46,39 +48,12 @@ async def swarm_network(gateway: Gateway, ref: str) -> types.Network | None:
         return None
 
 
-def _has_worker(gateway: Gateway) -> bool:
-    return bool(gateway.worker_dir) and "worker" in running_daemons(gateway.worker_dir)
-
-
-async def _create_on(
-    request: web.Request, network: types.Network, asked: AttachedContainerRequest
-) -> web.Response:
-    """Create a container on a swarm network, through an attachment that the local worker removes with it."""
-    gateway = gateway_of(request)
-    wanted = local.MakePlaceRequest(network=network.meta.id, name=asked.hostname)
-    daemon = find_daemon(gateway.worker_dir, "worker")
-    try:
-        place = (await asyncio.to_thread(daemon.make_place, wanted)).task_id
-    except NotAManager:  # 0.1.0 workers lack this call
-        raise container_network_error(network, await body_of(request)) from None
-    holder = await _holder(gateway, place)
-    body = json.dumps(asked.rewritten(place, holder)).encode()
-    response = await gateway.engine.relay(request, body)
-    if response.status != HTTPStatus.CREATED:  # for example, the client must pull the image first
-        await gateway.engine.ask("DELETE", f"/containers/{holder}", {"force": "1"})
-        return response
-    document = json.loads(response.text or "{}")
-    warnings = [*(document.get("Warnings") or ()), *asked.warnings()]
-    return json_response(document | {"Warnings": warnings}, response.status)
-
-
-async def _holder(gateway: Gateway, task_id: str) -> str:
-    """Return the ID of the placeholder container whose network namespace the new container joins."""
-    filters = json.dumps({"label": [f"{TASK_LABEL}={task_id}"]})
-    containers = (await gateway.engine.ask("GET", "/containers/json", {"filters": filters})).document
-    if not containers:
-        raise FailedPrecondition(
-            "swarmnet-worker and `swarmnet docker-api` use different Docker engines",
-            hint="Give the same socket to swarmnet-worker --docker-host and swarmnet docker-api --engine.",
-        )
-    return str(containers[0]["Id"])
+async def require_mirror(gateway: Gateway, network: types.Network, body: object = None) -> None:
+    """Raise unless the engine's containers can join a network. Wait for the worker to list a new one."""
+    for _ in range(_MIRROR_POLLS if network.attachable else 0):
+        reply = await gateway.engine.ask("GET", f"/networks/{network.name}")
+        labels = reply.document.get("Labels") if reply.status == HTTPStatus.OK else None
+        if labels and labels.get(MIRROR_LABEL) == network.meta.id:
+            return
+        await asyncio.sleep(_MIRROR_POLL_S)
+    raise container_network_error(network, body)

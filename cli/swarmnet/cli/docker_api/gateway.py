@@ -27,8 +27,6 @@ class Gateway:
     run_dir: str = ""
     """The local run directory if the gateway uses this host's manager, or else empty."""
     read_only: bool = False
-    worker_dir: str = ""
-    """The directory of the local worker's socket, regardless of which managers are used."""
     network_names: dict[str, str] = field(default_factory=dict)
     """Cache of network names by ID. Names never change, and waiting clients poll five times a second."""
     roots: dict[str, float] = field(default_factory=dict)

@@ -11,8 +11,8 @@ from aiohttp import web
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.docker_api.containers import require_mirror
 from swarmnet.cli.docker_api.gateway import Gateway, body_of, filters_of, gateway_of, is_true, json_response
-from swarmnet.core.docker.containers import container_network_error
 from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.http_errors import not_found
 from swarmnet.core.docker.networks import (
@@ -209,5 +209,7 @@ async def _prune(gateway: Gateway, network: types.Network) -> bool:
 async def connect_container(request: web.Request) -> web.Response:
     gateway, ref = gateway_of(request), request.match_info["ref"]
     if (network := await _find(gateway, ref)) is not None:
-        raise container_network_error(network, None)
+        await require_mirror(gateway, network)
+        by_name = request.path.replace(f"/networks/{ref}/", f"/networks/{network.name}/")
+        return await gateway.engine.relay(request.clone(rel_url=by_name))
     return await gateway.engine.relay(request)

@@ -1,13 +1,17 @@
-"""Network references in the container creation requests of `docker run` and `docker create`."""
+"""The networks and names of standalone containers, as Docker's requests and documents give them."""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InvalidArgument, SwarmScoped
+from swarmnet.core.limits import MAX_NAME_LENGTH
+from swarmnet.core.network.dns_names import is_domain_name
+from swarmnet.core.network.endpoints import MAX_NAMES_BYTES
 
 _BUILT_IN_MODES: Final = ("", "default", "bridge", "host", "none", "nat")
 
@@ -41,6 +45,46 @@ def _lowered(value: object) -> dict[str, object]:
     return {name.lower(): each for name, each in _object(value).items()}
 
 
+def for_engine(document: object, names: Mapping[str, str], container_name: str) -> Document:
+    """Return a creation request that refers to swarm networks by `names`, since the engine has other IDs.
+
+    The hostname defaults to the container's name. Keys become lowercase, which the engine accepts.
+    """
+    body = _lowered(document)
+    host = _lowered(body.get("hostconfig"))
+    if isinstance(mode := host.get("networkmode"), str):
+        host["networkmode"] = names.get(mode, mode)
+    endpoints = {
+        names.get(ref, ref): _without_network_id(each) if ref in names else each
+        for ref, each in _object(_lowered(body.get("networkingconfig")).get("endpointsconfig")).items()
+    }
+    return body | {
+        "hostname": body.get("hostname") or container_name.removeprefix("/")[:MAX_NAME_LENGTH],
+        "hostconfig": host,
+        "networkingconfig": {"endpointsconfig": endpoints},
+    }
+
+
+def _without_network_id(endpoint: object) -> Document:
+    return {name: each for name, each in _object(endpoint).items() if name.lower() != "networkid"}
+
+
+def dns_names(container: Document, endpoint_id: str) -> list[str]:
+    """Return an inspected container's name, its aliases on one endpoint, its hostname and its short ID.
+
+    Names that DNS cannot carry, or that exceed an endpoint's limit, are left out.
+    """
+    endpoints = container["NetworkSettings"]["Networks"].values()
+    aliases = next((each["Aliases"] for each in endpoints if each["EndpointID"] == endpoint_id), None) or ()
+    name, short_id = container["Name"].removeprefix("/"), container["Id"][:12]
+    first = name if len(name) <= MAX_NAME_LENGTH and is_domain_name(name) else short_id
+    names: list[str] = []
+    for each in dict.fromkeys((first, name, *aliases, container["Config"]["Hostname"], short_id)):
+        if is_domain_name(each) and sum(len(kept) + 2 for kept in (*names, each)) <= MAX_NAMES_BYTES:
+            names.append(each)
+    return names
+
+
 def container_network_error(network: types.Network, document: object) -> SwarmScoped | InvalidArgument:
     """Build the error for a container that cannot join a swarm network. The hint suggests a service."""
     body = _lowered(document)
@@ -50,7 +94,7 @@ def container_network_error(network: types.Network, document: object) -> SwarmSc
     service_command = f"docker service create --name NAME --network {network.name} {command_line}"
     if network.attachable:
         return InvalidArgument(
-            f"containers can join network {network.name} only at creation, and only on hosts whose "
+            f"containers can join network {network.name} only on hosts whose "
             "swarmnet-worker uses the same engine (--docker-host)",
             hint=service_command,
         )

@@ -18,8 +18,10 @@ from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.text.timestamps import seconds
 
 _VNIS: Final = "com.docker.network.driver.overlay.vxlanid_list"
-PLACEHOLDER_DRIVER: Final = "swarmnet"
+MIRROR_DRIVER: Final = "swarmnet"
 """The driver name under which swarm networks appear in a worker's Docker engine."""
+MIRROR_LABEL: Final = "swarmnet.network"
+"""The label that holds the swarm's id of such a network, if it is attachable."""
 BUILT_IN: Final = ("bridge", "host", "none")
 """The predefined local networks of every Docker engine."""
 
@@ -112,9 +114,9 @@ def _running_on(network_id: str, tasks: Iterable[types.Task]) -> list[tuple[type
 def is_engine_local(document: Document) -> bool:
     """Report whether a network listed by the Docker engine is local to that engine.
 
-    The list also has placeholders for swarm networks, which workers add to reject containers on them.
+    The list also has the mirrors of swarm networks, which workers add.
     """
-    return document["Scope"] != "swarm" and document.get("Driver") != PLACEHOLDER_DRIVER
+    return document["Scope"] != "swarm" and document.get("Driver") != MIRROR_DRIVER
 
 
 def local_network_error(name: str) -> InvalidArgument:

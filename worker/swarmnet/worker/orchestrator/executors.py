@@ -69,19 +69,11 @@ class Containers(Runner, Protocol):
     async def wait_until_unused(self, task_id: str) -> None: ...
 
 
-class NetworkPlugin(Protocol):
-    """The Docker network driver that lists swarm networks and refuses standalone containers on them."""
-
-    def show(self, names: frozenset[str]) -> None: ...
-    async def run(self) -> None: ...
-    async def withdraw(self) -> None: ...
-
-
 class Executors:
     """A node's executors, with each task routed to one of them by its image.
 
-    `containers` and `network_plugin` are None on a node without a Docker engine. `changed` is called when the
-    set of images changes.
+    `containers` is None on a node without a Docker engine. `changed` is called when the set of images
+    changes.
     """
 
     def __init__(
@@ -90,10 +82,8 @@ class Executors:
         store: ImageStore,
         changed: Callable[[], None],
         containers: Containers | None = None,
-        network_plugin: NetworkPlugin | None = None,
     ) -> None:
         self._processes, self._store, self._containers = processes, store, containers
-        self._network_plugin = network_plugin
         self._changed = changed
         self._threads = Threads()
         self._jobs = Jobs()
@@ -230,21 +220,9 @@ class Executors:
         """Stop the task, then remove its files and its status."""
         self._runner(task_id).forget(task_id)
 
-    def show_networks(self, names: frozenset[str]) -> None:
-        """Set the swarm networks that the Docker engine lists, if there is an engine."""
-        if self._network_plugin is not None:
-            self._network_plugin.show(names)
-
-    async def run_network_plugin(self) -> None:
-        """Run the Docker network driver until cancelled. Without an engine, return immediately."""
-        if self._network_plugin is not None:
-            await self._network_plugin.run()
-
     async def forget_all(self) -> None:
-        """Stop and remove all tasks, and remove the swarm networks from the Docker engine."""
+        """Stop and remove all tasks."""
         await asyncio.gather(*(each.forget_all() for each in self._all))
-        if self._network_plugin is not None:
-            await self._network_plugin.withdraw()
 
     async def close(self) -> None:
         """Stop supervising the tasks and leave them running."""
@@ -282,9 +260,8 @@ def make_executors(config: Config, changed: Callable[[], None]) -> Executors:
     from swarmnet.worker.orchestrator.docker.client import Engine  # imported late: it costs 20 MiB
     from swarmnet.worker.orchestrator.docker.containers import EngineContainers
     from swarmnet.worker.orchestrator.docker.files import SecretFiles
-    from swarmnet.worker.orchestrator.docker.networks import NetworkDriver
 
     engine = Engine(config.docker_host)
     files = SecretFiles(config.run_dir / "files")
     containers = EngineContainers(engine, owner_of(config.state_dir), files, changed)
-    return Executors(processes, store, changed, containers, NetworkDriver(engine))
+    return Executors(processes, store, changed, containers)

@@ -29,7 +29,6 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.api.v1.execution_pb2 import ExecSpec
 from swarmnet.api.v1.volumes_pb2 import Volume
-from swarmnet.core.docker.engine_attachments import TASK_LABEL
 from swarmnet.core.errors import DeadlineExceeded, SwarmnetError
 from swarmnet.core.limits import EXECUTION_TIMEOUT_S
 from swarmnet.core.orchestrator.task_display import starting_message
@@ -55,6 +54,8 @@ from swarmnet.worker.threads import Threads
 
 log = structlog.get_logger()
 
+TASK_LABEL: Final = "swarmnet.task"
+"""The label with the task's id, set on both of its containers."""
 _WORKER_LABEL: Final = "swarmnet.worker"
 """The label that identifies the owning worker by its state directory."""
 _OWN_LABELS: Final = (TASK_LABEL, _WORKER_LABEL)

@@ -1,4 +1,4 @@
-"""Attachments of standalone containers, which the swarm did not start, to swarm networks.
+"""Attachments of standalone containers through the Places API, which gateways before 0.4.0 use.
 
 An attachment runs only a holder container, in the network namespace that the data path prepared. The
 standalone container joins the holder, so it is connected and protected before it starts.
@@ -14,8 +14,8 @@ from typing import Final
 from aiodocker import Docker, DockerError
 from aiohttp import ClientError
 
-from swarmnet.core.docker.engine_attachments import LABEL
-
+LABEL: Final = "swarmnet.place"
+"""The label on a standalone container that holds the task id of its attachment."""
 _APPEAR_TIMEOUT_S: Final = 20.0
 _POLL_S: Final = 1.0
 _WAIT_S: Final = 10.0

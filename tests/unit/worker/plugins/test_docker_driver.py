@@ -1,0 +1,84 @@
+"""Tests of the Docker network driver. tests/engine runs it against a real engine."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from aiohttp import ClientSession, UnixConnector
+from tests.timeouts import TIMEOUT_S
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.worker.plugins import docker_driver
+from swarmnet.worker.plugins.docker_driver import NetworkDriver
+from swarmnet.worker.plugins.docker_networks import Mirrors
+from swarmnet.worker.plugins.docker_restarts import is_stranded
+
+
+async def test_driver_retries_its_socket_and_answers_without_the_engine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (folder := tmp_path / "p").touch()
+    monkeypatch.setattr(docker_driver, "PLUGINS", folder)
+    monkeypatch.setattr(docker_driver, "_RETRY_S", 0.01)
+    socket = folder / "swarmnet.sock"
+    driver = NetworkDriver(f"unix://{tmp_path}/none", lambda: None)
+    await driver.start()
+    async with asyncio.timeout(TIMEOUT_S):
+        folder.unlink()
+        while not socket.exists():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        async with ClientSession(connector=UnixConnector(str(socket))) as client:
+            body = {"PoolID": "id/10.0.0.0/24", "Address": ""}
+            answer = await client.post("http://driver/IpamDriver.RequestAddress", json=body)
+            assert "not part of a swarm" in (await answer.json())["Error"]
+    await driver.close()
+    assert not socket.exists()
+
+
+@pytest.mark.parametrize(
+    ("policy", "error", "restarted"),
+    [
+        ("always", "swarmnet is not ready: no manager", True),
+        ("unless-stopped", "dial unix /run/docker/plugins/swarmnet.sock: connect: no such file", True),
+        ("on-failure", 'legacy plugin: plugin "swarmnet" not found', True),
+        ("no", "swarmnet is not ready: no manager", False),
+        ("always", "", False),
+        ("always", "port is already allocated", False),
+    ],
+)
+def test_only_containers_that_lacked_the_driver_are_restarted(
+    policy: str, error: str, restarted: bool
+) -> None:
+    container = {"HostConfig": {"RestartPolicy": {"Name": policy}}, "State": {"Error": error}}
+    assert is_stranded(container, "swarmnet") is restarted
+
+
+class SlowEngine:
+    """A fake engine whose network creation blocks until `over` is set."""
+
+    def __init__(self) -> None:
+        self.networks = self
+        self.begun, self.over = asyncio.Event(), asyncio.Event()
+
+    async def list(self, **_: object) -> list[Any]:
+        return []
+
+    async def create(self, _: object) -> SimpleNamespace:
+        self.begun.set()
+        await self.over.wait()
+        return SimpleNamespace(id="new")
+
+
+async def test_refusal_names_a_network_that_is_still_being_created() -> None:
+    engine: Any = SlowEngine()
+    mirrors = Mirrors(engine, "swarm")
+    mirrors.want([types.Network(name="front")])
+    creating = asyncio.create_task(mirrors.reconcile())
+    await engine.begun.wait()
+    engine.over.set()
+    assert "swarm-scoped network (front)" in (await mirrors.refusal("new")).message
+    await creating

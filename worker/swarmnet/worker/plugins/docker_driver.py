@@ -1,0 +1,194 @@
+"""The network and IPAM driver of a Docker engine.
+
+The engine calls it over HTTP, on a Unix socket named after the driver
+(https://github.com/moby/moby/blob/master/libnetwork/docs/remote.md). No call may depend on the engine's API,
+which a starting engine serves only after it has restarted its containers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from ipaddress import ip_network
+from pathlib import Path
+from typing import Final
+
+import structlog
+from aiodocker import DockerError
+from aiohttp import ClientError, web
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.docker.networks import MIRROR_DRIVER, MIRROR_LABEL
+from swarmnet.core.errors import DeadlineExceeded, InvalidArgument, SwarmnetError, Unavailable
+from swarmnet.worker.attach.attacher import Attacher
+from swarmnet.worker.jobs import Jobs
+from swarmnet.worker.orchestrator.docker.client import Engine, describe_error
+from swarmnet.worker.plugins.client import Document
+from swarmnet.worker.plugins.docker_endpoints import Endpoints
+from swarmnet.worker.plugins.docker_networks import Mirrors
+from swarmnet.worker.plugins.docker_restarts import NOT_READY, Restarts
+
+log = structlog.get_logger()
+
+PLUGINS: Final = Path("/run/docker/plugins")
+_RETRY_S: Final = 5.0
+_PAUSE_S: Final = 0.2
+"""The least time between two updates, which combines a burst of events."""
+_UPDATE_TIMEOUT_S: Final = 60.0
+_ON_LINK: Final = 1
+_EVENTS: Final = json.dumps({"type": ["container", "network"], "event": ["destroy", "rename"]})
+_RESPONSES: Final[Mapping[str, Document]] = {
+    "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
+    "NetworkDriver.GetCapabilities": {"Scope": "local"},
+    "NetworkDriver.CreateNetwork": {},
+    "NetworkDriver.DeleteNetwork": {},
+    "NetworkDriver.EndpointOperInfo": {"Value": {}},
+    "NetworkDriver.Leave": {},
+    "IpamDriver.GetCapabilities": {},
+    "IpamDriver.GetDefaultAddressSpaces": {
+        "LocalDefaultAddressSpace": "swarm",
+        "GlobalDefaultAddressSpace": "swarm",
+    },
+    "IpamDriver.ReleasePool": {},
+}
+
+
+class NetworkDriver:
+    """Lists swarm networks in the engine at `url`, and attaches its containers to the attachable ones.
+
+    `attacher` returns None while the worker is in no swarm.
+    """
+
+    def __init__(self, url: str, attacher: Callable[[], Attacher | None], name: str = MIRROR_DRIVER) -> None:
+        self._engine = Engine(url)
+        self._socket = PLUGINS / f"{name}.sock"
+        self._server: web.AppRunner | None = None
+        self._jobs = Jobs()
+        self._wake = asyncio.Event()
+        self._mirrors = Mirrors(self._engine, name)
+        self._endpoints = Endpoints(self._engine, attacher, self._jobs, self._wake.set)
+        self._restarts = Restarts(self._engine, attacher, name)
+
+    def show(self, networks: Sequence[types.Network]) -> None:
+        """Set the swarm networks that the engine should list."""
+        if self._mirrors.want(networks):
+            self._wake.set()
+
+    async def start(self) -> None:
+        """Serve the driver. If its socket cannot be created, log that and keep trying."""
+        application = web.Application()
+        application.router.add_post("/{call}", self._handle)
+        self._server = server = web.AppRunner(application, access_log=None, shutdown_timeout=1)
+        await server.setup()
+        self._jobs.start(self._start(server, is_listening=await self._listen(server)))
+
+    async def close(self) -> None:
+        if self._server is not None:
+            await self._server.cleanup()
+            with suppress(OSError):
+                self._socket.unlink()
+        await self._jobs.cancel()
+        await self._engine.close()
+
+    async def _listen(self, server: web.AppRunner) -> bool:
+        try:
+            PLUGINS.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._socket.unlink(missing_ok=True)  # left by a previous worker process
+            await web.UnixSite(server, str(self._socket)).start()
+        except OSError as error:
+            log.warning("failed to serve the Docker network driver", error=str(error))
+            return False
+        return True
+
+    async def _start(self, server: web.AppRunner, *, is_listening: bool) -> None:
+        while not is_listening:
+            await asyncio.sleep(_RETRY_S)
+            is_listening = await self._listen(server)
+        for job in (self._watch(), self._update(), self._restarts.run()):
+            self._jobs.start(job)
+
+    async def _watch(self) -> None:
+        """Request an update whenever the engine returns, or reports a change that no driver call shows."""
+        while True:
+            with suppress(DockerError, ClientError, TimeoutError):
+                async with await self._engine.stream("events", {"filters": _EVENTS}) as events:
+                    self._wake.set()
+                    self._restarts.wake()
+                    async for _ in events.content.iter_any():
+                        self._wake.set()
+            await asyncio.sleep(1)
+
+    async def _update(self) -> None:
+        is_done, last_error = True, ""
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._wake.wait(), None if is_done else _RETRY_S)
+            self._wake.clear()
+            try:
+                async with asyncio.timeout(_UPDATE_TIMEOUT_S):
+                    is_done = await self._mirrors.reconcile()
+                    await self._endpoints.reconcile()
+                last_error = ""
+            except (DockerError, ClientError, OSError, SwarmnetError, ValueError) as error:
+                if (message := describe_error(error)) != last_error:
+                    log.warning("failed to list networks in the container engine", error=message)
+                is_done, last_error = False, message
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _handle(self, request: web.Request) -> web.Response:
+        call = request.match_info["call"]
+        if call in _RESPONSES:
+            return web.json_response(_RESPONSES[call])
+        try:
+            return web.json_response(await self._answer(call, json.loads(await request.read() or b"{}")))
+        except SwarmnetError as error:
+            message = f"{error.message.removesuffix('.')}. {error.hint}" if error.hint else error.message
+            if isinstance(error, Unavailable | DeadlineExceeded):
+                message = f"{NOT_READY}: {message}"
+                self._restarts.wake()
+            return web.json_response({"Error" if call.startswith("Ipam") else "Err": message})
+
+    async def _answer(self, call: str, body: Document) -> Document:
+        match call:
+            case "IpamDriver.RequestPool":
+                return _pool(body)
+            case "IpamDriver.RequestAddress":
+                return {"Address": await self._address(body)}
+            case "IpamDriver.ReleaseAddress":
+                await self._endpoints.release(body["Address"])
+            case "NetworkDriver.CreateEndpoint":
+                if not (interface := body.get("Interface") or {}).get("Address"):
+                    raise await self._mirrors.refusal(body["NetworkID"])
+                return {"Interface": await self._endpoints.create(body["EndpointID"], interface)}
+            case "NetworkDriver.Join":
+                # Without a gateway here, the engine adds docker_gwbridge for egress and published ports.
+                link, lease = await self._endpoints.join(body["EndpointID"], body["SandboxKey"])
+                others = self._mirrors.other_subnets(lease.endpoint)
+                routes = [{"Destination": each, "RouteType": _ON_LINK} for each in others]
+                return {"InterfaceName": {"SrcName": link, "DstPrefix": "eth"}, "StaticRoutes": routes}
+            case "NetworkDriver.DeleteEndpoint":
+                await self._endpoints.delete(body["EndpointID"])
+            case _:
+                raise web.HTTPNotFound  # how a driver declines an optional call
+        return {}
+
+    async def _address(self, body: Document) -> str:
+        network_id, _, pool = body["PoolID"].partition("/")
+        if (body.get("Options") or {}).get("RequestAddressType") == "com.docker.network.gateway":
+            subnet = ip_network(pool)
+            return f"{body['Address'] or subnet[1]}/{subnet.prefixlen}"
+        return await self._endpoints.reserve(network_id, body["Address"])
+
+
+def _pool(body: Document) -> Document:
+    """Answer RequestPool. The engine stores the pool's id, so the driver needs no record of its networks."""
+    if not (network_id := (body.get("Options") or {}).get(MIRROR_LABEL)):
+        raise InvalidArgument(
+            "only swarmnet-worker creates networks with this driver",
+            hint="Run `swarmnet network create --attachable NAME` on a manager.",
+        )
+    if not body["Pool"]:
+        raise InvalidArgument("Docker containers cannot join a network that has no IPv4 subnet")
+    return {"PoolID": f"{network_id}/{body['Pool']}", "Pool": body["Pool"]}

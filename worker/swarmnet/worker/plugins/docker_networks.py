@@ -1,0 +1,102 @@
+"""Mirrors: the networks that stand for swarm networks in a Docker engine.
+
+The mirror of an attachable network takes its addresses from swarmnet's IPAM driver. Any other has no
+addresses, and exists so that `docker run` is refused with an explanation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from ipaddress import ip_interface
+from typing import Any, Final
+
+import structlog
+from aiodocker import Docker, DockerError
+from aiodocker.networks import DockerNetwork
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.docker.networks import MIRROR_LABEL
+from swarmnet.core.errors import SwarmScoped
+from swarmnet.core.network.datapath.desired import LocalEndpoint
+
+log = structlog.get_logger()
+
+_NAME_TIMEOUT_S: Final = 2.0
+"""How long a refusal waits to learn a network's name. The engine may hold the network's lock meanwhile."""
+
+
+class Mirrors:
+    """Creates and removes an engine's mirrors. It changes none before the first call of `want`."""
+
+    def __init__(self, engine: Docker, driver: str) -> None:
+        self._engine, self._driver = engine, driver
+        self._wanted: dict[str, dict[str, Any]] | None = None
+        self._names: dict[str, str] = {}
+        """The mirrors' names by the engine's ids."""
+        self._subnets: dict[str, set[str]] = {}
+        self._lock = asyncio.Lock()
+        self._errors: dict[str, str] = {}
+
+    def want(self, networks: Sequence[types.Network]) -> bool:
+        """Set the networks that the engine should list, and report whether they changed."""
+        before, self._wanted = self._wanted, {each.name: self._request(each) for each in networks}
+        self._subnets = {each.meta.id: {subnet.cidr for subnet in each.subnets} for each in networks}
+        return before != self._wanted
+
+    def other_subnets(self, endpoint: LocalEndpoint) -> list[str]:
+        """Return the subnets of an endpoint's network in which it has no address."""
+        own = {str(ip_interface(each).network) for each in endpoint.addresses}
+        return sorted(self._subnets.get(endpoint.network_id, set()) - own)
+
+    async def reconcile(self) -> bool:
+        """Update the engine's mirrors. Return False if it refused a change, which does not stop the rest."""
+        async with self._lock:
+            existing = await self._engine.networks.list(filters={"driver": [self._driver]})
+            self._names = {each["Id"]: each["Name"] for each in existing}
+            if (wanted := self._wanted) is None:
+                return True
+            errors = {}
+            for each in existing:
+                if each["Name"] not in wanted or (each["Labels"] or {}) != wanted[each["Name"]]["Labels"]:
+                    try:
+                        await DockerNetwork(self._engine, each["Id"]).delete()
+                        del self._names[each["Id"]]
+                    except DockerError as error:
+                        errors[each["Name"]] = error.message
+            for name in sorted(wanted.keys() - self._names.values()):
+                try:
+                    self._names[(await self._engine.networks.create(wanted[name])).id] = name
+                except DockerError as error:
+                    errors[name] = error.message
+        for name, message in errors.items() - self._errors.items():
+            log.warning("failed to list networks in the container engine", network=name, error=message)
+        self._errors = errors
+        return not errors
+
+    async def refusal(self, mirror_id: str) -> SwarmScoped:
+        """Return the error for a container that tries to join a network that is not attachable."""
+        with suppress(TimeoutError):  # the mirror may still be being created
+            async with asyncio.timeout(_NAME_TIMEOUT_S), self._lock:
+                pass
+        name = self._names.get(mirror_id, "?")
+        return SwarmScoped(
+            f"swarm-scoped network ({name}) is not compatible with `docker create` or `docker run`. "
+            "This network can only be used by a docker service. Create one: "
+            f"swarmnet service create --name NAME --network {shlex.quote(name)} IMAGE [COMMAND]"
+        )
+
+    def _request(self, network: types.Network) -> dict[str, Any]:
+        request = {"Name": network.name, "Driver": self._driver, "CheckDuplicate": True}
+        if not network.attachable:
+            return request | {"Labels": {}, "IPAM": {"Driver": "null"}}
+        # Only IPv4 has pools: an endpoint's IPv6 address follows from its IPv4 address.
+        pools = [{"Subnet": s.cidr, "Gateway": s.gateway} for s in network.subnets if ":" not in s.cidr]
+        labels = {MIRROR_LABEL: network.meta.id}
+        return request | {
+            "Labels": labels,
+            "Internal": network.internal,
+            "IPAM": {"Driver": self._driver, "Config": pools, "Options": labels},
+        }
