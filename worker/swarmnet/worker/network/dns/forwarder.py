@@ -110,14 +110,14 @@ class Forwarder:
             else:
                 self._ask_host(query, view, reply)
 
+        def done_by_udp(response: bytes) -> None:
+            done(b"" if response and response[2] & _TRUNCATED else response)
+
         def done_by_tcp(response: bytes) -> None:
             if response:
                 done(response)
             else:  # older versions of aardvark-dns serve only UDP
                 self._upstream.ask(Query(query.raw, False), (server,), done_by_udp)
-
-        def done_by_udp(response: bytes) -> None:
-            done(b"" if response and response[2] & _TRUNCATED else response)
 
         self._upstream.ask(query, (server,), done_by_tcp if query.tcp else done)
 
