@@ -314,7 +314,7 @@ class Attacher:
         try:
             granted = await self._acquire(key, network, lease.names, bare(old[0]) if old else "")
         except AlreadyExists:
-            if lease.is_fixed:
+            if lease.is_fixed or not lease.interface:  # only the runtime could renumber its interface
                 raise
             granted = await self._acquire(key, network, lease.names, "")
         if self._leases.get(key) is lease and lease.mount is not None:
@@ -337,8 +337,9 @@ class Attacher:
         address = _canonical(address)
 
         def is_decided() -> bool:
-            old = self._reusable(key, network, address)
-            return self._source.is_connected() if old is None else old.id in self._grants.endpoints
+            if (old := self._reusable(key, network, address)) is not None:
+                return old.id in self._grants.endpoints
+            return self._source.is_connected() and not (address and self._is_releasing(address))
 
         async with self._source_deadline(min(timeout_s, _SOURCE_S)):
             await self._wait(is_decided)
@@ -363,6 +364,11 @@ class Attacher:
             ):
                 return each
         return None
+
+    def _is_releasing(self, address: str) -> bool:
+        """Report whether a lease that this node has given up still holds an address."""
+        released = self._grants.endpoints.keys() - {each.id for each in self._leases.values()}
+        return any(address in map(bare, self._grants.endpoints[id_].addresses) for id_ in released)
 
     async def _acquire(
         self, key: Key, network: str, names: Sequence[str], address: str

@@ -58,19 +58,7 @@ class StoreLeases:
 async def attach_process(attacher: Attacher, request: local.ConnectRequest) -> local.ConnectResponse:
     """Attach a process. Raise NotFound without it, and FailedPrecondition if it uses the host's network."""
     pid, id_ = request.pid, make_id(secrets.token_bytes(16))
-    try:
-        is_on_host = os.path.samefile(_namespace_of(pid), "/proc/thread-self/ns/net")
-    except OSError as error:
-        raise NotFound(
-            f"cannot open the network namespace of process {pid}: {error.strerror}",
-            hint="Give the PID as seen from this host: `docker inspect --format '{{.State.Pid}}' NAME`.",
-        ) from None
-    if is_on_host:
-        raise FailedPrecondition(
-            f"process {pid} is in the host's own network namespace",
-            hint="Connect a process that has its own network namespace, such as a "
-            "container's: `docker run --network none`, or `unshare --net`.",
-        )
+    _check_process(pid)
     key, name = Key(_OWNER, str(pid), id_), new_record(id_, "", request.name).name
     lease = await attacher.attach(
         Request(key, Namespace(_namespace_of(pid)), request.network, mounts.ANY_INTERFACE, [name])
@@ -93,6 +81,22 @@ def resume_process(attacher: Attacher, record: shared.SharedEndpoint, sandbox: P
             attacher.adopt(lease)
             return True
     return False
+
+
+def _check_process(pid: int) -> None:
+    try:
+        is_on_host = os.path.samefile(_namespace_of(pid), "/proc/thread-self/ns/net")
+    except OSError as error:
+        raise NotFound(
+            f"cannot open the network namespace of process {pid}: {error.strerror}",
+            hint="Give the PID as seen from this host: `docker inspect --format '{{.State.Pid}}' NAME`.",
+        ) from None
+    if is_on_host:
+        raise FailedPrecondition(
+            f"process {pid} is in the host's own network namespace",
+            hint="Connect a process that has its own network namespace, such as a "
+            "container's: `docker run --network none`, or `unshare --net`.",
+        )
 
 
 def _namespace_of(pid: int) -> str:
