@@ -38,7 +38,7 @@ def test_links_are_running_even_when_the_kernel_defers_carrier_events(
             links._namespaces.netlink(name).execute(rt.new_bridge(f"unused{index}", 1500))
         build(links, name, interfaces)
         own = links._namespaces.netlink(name)
-        waiting = {link for each in interfaces for link in not_running(links._at(each.network))}
+        waiting = {link for each in interfaces for link in not_running(links.socket_at(each.network))}
         waiting |= not_running(own)
         egress = rt.find_link(own, "eth1")
         seen.append((egress.index == egress.peer, waiting & {name, EGRESS, "eth0", "eth1"}))

@@ -97,6 +97,9 @@ def test_networks_are_joined_and_left_singly(box: Box) -> None:
     first = box.links()
     box.apply(FRONT, BACK)
     both = box.links()
+    assert (both["net1"], "net1") in box.host.run(
+        box.host.datapath.run_in_sandbox(BACK.id, socket.if_nameindex)
+    )
     assert both == first | {"net1": both["net1"]}
     assert all(map(box.reaches, ("10.0.1.9", "10.0.2.9", "fd00:2::a00:209")))
     assert box.way_to("2001:db8::1") == "egress0"

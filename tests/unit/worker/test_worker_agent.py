@@ -26,16 +26,14 @@ from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.worker import agent as agent_module
 from swarmnet.worker.agent import Agent
-from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network import reconciler as network_module
 from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.datapath.report import NetworkReport, Report
-from swarmnet.worker.network.interface import Sandbox, local_endpoints
 from swarmnet.worker.network.keys.scopes import key_report
 from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.orchestrator import reconciler as tasks_module
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
-from swarmnet.worker.orchestrator.reconciler import TaskAssignment, TaskReconciler
+from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 
 NET, TASK, PEER = "n" * 25, "t" * 25, "p" * 25
 ENDPOINT = Endpoint(NET, "u" * 25, ip_address("10.0.1.4"), "02:42:0a:00:01:04", PEER)
@@ -365,24 +363,6 @@ async def test_task_leaves_dns_and_gossip_before_it_is_stopped(
     while not at_stop:
         await bench.next_report()
     assert at_stop == [((), False)]
-
-
-async def test_sandbox_without_a_task_is_connected_published_and_resolvable(bench: Bench) -> None:
-    assignment = assigned(task(NET))
-    assignment.networks[0].services.add(id=TASK, name="web")
-    network, _ = split_assignment(assignment)
-    sandbox = Sandbox(TASK, local_endpoints(assignment.tasks[0].task.attachments), "web", serving=True)
-    bench.agent.assign((replace(network, sandboxes=(sandbox,)), TaskAssignment()))
-    statuses, report = await bench.next_report()
-    assert (statuses, bench.tasks.specs) == ({}, {})
-    assert {each.scope: each.sending for each in report.scopes} == {"gossip": 1, NET: 1}
-    assert [each.id for each in bench.kernel.desired[-1].sandboxes] == [TASK]
-    ((endpoint, _),) = bench.gossip.published[NET]
-    await bench.next_report()
-    assert bench.views[TASK].find("web") == (endpoint.ip,)
-    bench.agent.assign((network, TaskAssignment()))
-    await bench.next_report()
-    assert (bench.kernel.desired[-1].sandboxes, bench.gossip.published, bench.views) == ((), {NET: []}, {})
 
 
 async def test_unsigned_endpoint_is_not_published(bench: Bench) -> None:

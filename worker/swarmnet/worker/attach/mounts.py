@@ -15,6 +15,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
+from swarmnet.core.network.datapath.desired import FOREIGN_EGRESS
 from swarmnet.host.system.libc import MNT_DETACH, libc
 from swarmnet.worker.network.overlay import namespaces
 from swarmnet.worker.plugins.client import BadNamespace
@@ -63,7 +64,7 @@ def entered(path: str, descriptor: int | None) -> Iterator[int]:
 
 def free_interface(name: str, reserved: Collection[str] = ()) -> str:
     """Return the name for a new interface in the calling thread's namespace, or raise BadNamespace."""
-    taken = {namespaces.FOREIGN_EGRESS, *reserved, *(each for _, each in socket.if_nameindex())}
+    taken = {FOREIGN_EGRESS, *reserved, *(each for _, each in socket.if_nameindex())}
     if name == ANY_INTERFACE:
         return next(name % number for number in count() if name % number not in taken)
     if not re.fullmatch(r"\w[\w.-]{0,14}", name, re.ASCII):

@@ -100,8 +100,6 @@ class NetworkAssignment:
     keys: Mapping[str, Epochs] = field(default_factory=dict)
     key_errors: Mapping[str, str] = field(default_factory=dict)
     """The reason for each scope whose keys failed validation. Such a scope keeps its previous keys."""
-    sandboxes: tuple[Sandbox, ...] = ()
-    """Sandboxes that no task owns. They exist for as long as they are assigned."""
     gossip: GossipConfig | None = None
     """None with a cluster store, where endpoints are neither signed nor gossiped."""
     mesh_marks: frozenset[str] = frozenset()

@@ -222,11 +222,11 @@ class NetworkReconciler:
     async def reconcile(
         self, assignment: NetworkAssignment, sandboxes: Sequence[Sandbox], now: float
     ) -> NetworkStatus:
-        """Apply the assignment with `sandboxes` in addition to its own, and return the resulting status.
+        """Apply the assignment with `sandboxes`, and return the resulting status.
 
         `now` is the event loop's time at the start of the pass. Work that is due later is left to the next.
         """
-        sandboxes, self._zones_outdated = (*assignment.sandboxes, *sandboxes), False
+        sandboxes, self._zones_outdated = tuple(sandboxes), False
         if self._moved is not None:
             (self._address, discovery), self._moved = self._moved, None
             self._announcer = _Announcer(discovery)
@@ -282,7 +282,6 @@ class NetworkReconciler:
         self, assignment: NetworkAssignment, sandboxes: Sequence[Sandbox], error: str
     ) -> NetworkStatus:
         """Return the network status after `error` aborted a reconciliation. It acknowledges no new key."""
-        sandboxes = (*assignment.sandboxes, *sandboxes)
         report = self._programmer.failed_report(assignment, sandboxes, error)
         return self._status(assignment, sandboxes, report, error)
 

@@ -11,9 +11,10 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Final
 
+from swarmnet.core.network.datapath.desired import FOREIGN_EGRESS
 from swarmnet.worker.network.netlink import netlink as nl
 from swarmnet.worker.network.netlink import rtnetlink
-from swarmnet.worker.network.overlay.namespaces import FOREIGN_EGRESS, in_namespace_at
+from swarmnet.worker.network.overlay.namespaces import in_namespace_at
 from swarmnet.worker.plugins.client import MAC_PREFIX, Document
 
 _HOST: Final = "/proc/self/ns/net"

@@ -356,8 +356,8 @@ class Datapath:
             await self._run(self._links.remove_sandbox, sandbox_name(sandbox_id))
 
     async def run_in_sandbox(self, sandbox_id: str, work: Callable[[], T]) -> T:
-        """Run a short function in a sandbox's network namespace. Raise OSError if it has none."""
-        return await self._run(self._run_in_sandbox, sandbox_name(sandbox_id), work)
+        """Run a short function in the namespace of a sandbox or endpoint. Raise OSError if it has none."""
+        return await self._run(self._run_in_sandbox, sandbox_id, work)
 
     async def _run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         return await asyncio.wrap_future(self._writer.submit(work, *args, **kwargs))
@@ -430,8 +430,12 @@ class Datapath:
         self._actual = self._programmed = None
         return self._ipsec.handle_rollback(number)
 
-    def _run_in_sandbox(self, name: str, work: Callable[[], T]) -> T:
-        with self._namespaces.entered(name):
+    def _run_in_sandbox(self, id_: str, work: Callable[[], T]) -> T:
+        if self._desired is not None and not self._namespaces.exists(sandbox_name(id_)):
+            id_ = next(
+                (each.id for each in self._desired.sandboxes for e in each.endpoints if e.id == id_), id_
+            )
+        with self._namespaces.entered(sandbox_name(id_)):
             return work()
 
     def _compare_with_stop_record(self) -> None:

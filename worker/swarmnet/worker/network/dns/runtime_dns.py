@@ -24,6 +24,7 @@ from typing import Final
 import structlog
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
+from swarmnet.core.network.datapath.desired import FOREIGN_EGRESS
 from swarmnet.core.network.dns_names import Zone
 from swarmnet.core.network.firewall import dns_capture
 from swarmnet.core.network.firewall.nftables import transaction
@@ -32,7 +33,6 @@ from swarmnet.worker.network.dns.poller import Poller
 from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, family_of
-from swarmnet.worker.network.overlay.namespaces import FOREIGN_EGRESS
 
 log = structlog.get_logger()
 

@@ -9,13 +9,11 @@ from __future__ import annotations
 import json
 import os
 import socket
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar, cast
 
-from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.desired import ForeignNamespace
 from swarmnet.host.system.libc import MNT_DETACH, check, libc
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
@@ -24,7 +22,6 @@ from swarmnet.worker.network.netlink.route_cache import RouteCache
 T = TypeVar("T")
 _CLONE_NEWNET: Final = 0x40000000
 _MS_BIND: Final = 0x1000
-FOREIGN_EGRESS: Final = "egress0"
 _IPV6_SETTINGS: Final = (("accept_ra", "0"), ("addr_gen_mode", "1"), ("disable_ipv6", "0"))
 """Sysctls that allow only assigned IPv6 addresses: none from routers, and none derived from the MAC."""
 
@@ -285,12 +282,6 @@ def allow_ipv6(links: Iterable[str]) -> None:
 def forbid_ipv6(links: Iterable[str]) -> None:
     for link in links:
         Path("/proc/sys/net/ipv6/conf", link, "disable_ipv6").write_text("1")
-
-
-def has_resolver() -> bool:
-    """Report whether a socket is bound to the resolver's address, as in docker's user-defined networks."""
-    raw = int.from_bytes(socket.inet_aton(RESOLVER_ADDRESS), sys.byteorder)
-    return f" {raw:08X}:" in Path("/proc/thread-self/net/udp").read_text()
 
 
 def _disable_ipv6() -> None:
