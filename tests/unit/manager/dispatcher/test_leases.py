@@ -21,7 +21,7 @@ from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.core.errors import AlreadyExists, InUse, InvalidArgument, NotFound
 from swarmnet.core.network.addresses import bare, fixed_addresses
 from swarmnet.core.network.assignment_deltas import Merger
-from swarmnet.core.network.endpoints import Endpoint, public_key, verify
+from swarmnet.core.network.endpoints import Endpoint, public_key, signed_names, verify
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.orchestrator.task_table import all_tasks, find_task
 from swarmnet.core.schema import new_state
@@ -88,7 +88,7 @@ class Scene:
         (on,) = self.task(id_).attachments
         endpoint = Endpoint(NET, id_, ip_address(bare(on.address)), on.mac, W1)
         key = public_key(SecretBytes(self.state.get(store.ClusterSecrets, "cluster").endpoint_private_key))
-        return verify(key, endpoint, on.signature) and tuple(on.names) == names
+        return verify(key, endpoint, on.signature) and signed_names(on.names, on.signature) == names
 
     async def answering_recall(self, id_: str, state: Any, call: Awaitable[Any]) -> Any:
         """Make a call, and report `state` for the lease once the call has recalled it."""
