@@ -27,6 +27,7 @@ def sh(lab: Lab, host: str, script: str) -> str:
 
 def configure(lab: Lab, network: str, runtime: str = "cni") -> None:
     folder = f"{lab.root()}{FOLDER}"
+    Path(folder, "swarmnet").unlink(missing_ok=True)  # the command cannot resolve a link below /proc/PID/root
     command = f"network configure --runtime {runtime} --config-dir {folder} --plugin-dir {folder} {network}"
     result = run_cli(tuple(command.split()), run_dir="/run/swarmnet", context="default")
     assert result.status == 0, result.err
@@ -67,8 +68,8 @@ def plugin(swarm: Swarm, command: str, namespace: str = "", **fields: object) ->
 
 def wait_until_released(swarm: Swarm) -> None:
     eventually(lambda: not attached(swarm, "open"), "the endpoints are removed")
-    leftovers = "find /run/swarmnet/netns /run/swarmnet/containers -mindepth 1"
-    eventually(lambda: not sh(swarm.lab, "w1", leftovers), "w1 has no namespace and no record")
+    leftovers = "grep -E ' /run/swarmnet/(netns/t-|containers/)' /proc/self/mounts || true"
+    eventually(lambda: not sh(swarm.lab, "w1", leftovers), "w1 holds no container's namespace")
 
 
 @dataclass

@@ -94,15 +94,13 @@ def _for_cni(networks: list[str], run_dir: str) -> list[dict[str, object]]:
     """Return the configuration, and for one network also the one that release 0.3.0 wrote."""
     head = {"cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"], "name": "-".join(networks)}
     plain = {"type": _DRIVER, "runDir": run_dir, "capabilities": {"aliases": True}}
-    capabilities = {"aliases": True, "bandwidth": True, "portMappings": True}
-    first = {**plain, "capabilities": capabilities | {"ips": True}}
-    if len(networks) == 1:
-        return [{**head, "plugins": [each]} for each in (first, plain)]
-    others = (
-        {**plain, "capabilities": capabilities, "network": name, "interface": f"eth{number}"}
-        for number, name in enumerate(networks[1:], 1)
-    )
-    return [{**head, "plugins": [{**first, "network": networks[0]}, *others]}]
+    plugins: list[dict[str, object]] = []
+    for number, name in enumerate(networks):
+        # Ports come last: they need egress, which any of the networks may be the one to give.
+        takes = {"aliases": True, "bandwidth": True, "ips": number == 0, "portMappings": name == networks[-1]}
+        own = {"network": name if networks[1:] else "", "interface": f"eth{number}" if number else ""}
+        plugins.append({**plain, "capabilities": takes, **{key: each for key, each in own.items() if each}})
+    return [{**head, "plugins": each} for each in ([plugins] if networks[1:] else [plugins, [plain]])]
 
 
 def _find_program(name: str) -> str:
