@@ -141,8 +141,10 @@ def _allowed_pairs(
     This also applies in learn mode, where the test's own pings would otherwise be suggested as rules.
     """
     pairs = {each.peer: replace(each, denied=True) for each in _pairs(local, network_id, endpoints)}
-    attached = (task for task in local if any(each.network_id == network_id for each in task.endpoints))
-    for task in {rules.identity_of(task.id): task for task in attached}.values():
-        allowed = [each for each in endpoints if rules.allows_ping(task.id, each.id)]
+    attached = (
+        (e.id or task.id, task) for task in local for e in task.endpoints if e.network_id == network_id
+    )
+    for id_, task in {rules.identity_of(each[0]): each for each in attached}.values():
+        allowed = [each for each in endpoints if rules.allows_ping(id_, each.id)]
         pairs |= {each.peer: each for each in _pairs((task,), network_id, allowed)}
     yield from pairs.values()
