@@ -57,7 +57,7 @@ def claim_address(transaction: Transaction, network: types.Network, address: str
     if transaction.get_index(TakenAddresses).on(network.meta.id).is_held(bare(interface.address)):
         raise AlreadyExists(
             f"address {bare(interface.address)} is already in use on network {network.name}",
-            hint="Choose another one. A down node's containers keep theirs until `swarmnet node rm`.",
+            hint="Choose another address. Containers keep theirs while their node is down.",
         )
     return interface
 
