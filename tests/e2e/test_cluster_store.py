@@ -69,11 +69,17 @@ def test_attach_adds_interface_and_keeps_default_route_of_bridged_container(
     assert before < routes()
     assert "dev eth1" in more
     assert address in inside("ip", "address", "show", "eth1")
+    hosts.ok("h2", "network", "create", "second")
+    second = hosts.ok("h2", "attach", str(pid), "--network", "second", "--name", "bridged")
     hosts.kill("h2")
     hosts.start_workers("h2")
     assert hosts.reaches("h2", pid, web[1])
     hosts.ok("h2", "network", "disconnect", "blue", "bridged")
     eventually(lambda: "eth1" not in inside("ip", "link"), "the interface is gone")
+    eventually(lambda: "bridged" not in hosts.ok("h1", "network", "inspect", "blue"), "the name is free")
+    assert second in inside("ip", "address", "show", "eth2")
+    hosts.ok("h2", "network", "disconnect", "second", "bridged")
+    eventually(lambda: hosts.run("h2", "network", "rm", "second").returncode == 0, "the network is unused")
     assert routes() == before
 
 
