@@ -25,6 +25,7 @@ class Host:
 
     def start_worker(self) -> None:
         command = ["swarmnet-worker", "--network-only", "--docker-host", self.engine.url]
+        command += ["--advertise-addr", self.swarm.lab.host(_HOST).address]
         with self.log.open("ab") as log:
             self.worker = self.swarm.lab.popen(_HOST, command, stdout=log, stderr=log)
 
@@ -46,8 +47,8 @@ class Host:
     def wait_until_served(self, name: str) -> None:
         """Wait until a task on the other host can connect to `name`."""
         (task,) = self.swarm.running_tasks("web")
-        command = f"exec {task['ID']} sh -c 'busybox nc -w 1 {name} 8000 -e true && echo reached; true'"
-        eventually(lambda: "reached" in self.swarm.ask(command), f"{name} answers")
+        command = f"swarmnet exec {task['ID']} busybox nc -w 1 {name} 8000 -e true".split()
+        eventually(lambda: self.swarm.lab.run("m1", command).returncode == 0, f"{name} answers")
 
     def wait_until_reaches(self, container: str, name: str) -> None:
         script = f"nc -w 1 {name} 8000 -e true && echo reached; true"
@@ -63,9 +64,11 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     ):
         host = Host(Swarm(lab), engine, folder / "worker.log")
         host.start_worker()
-        host.swarm.ask("network create --attachable --subnet 10.7.0.0/24 front")
-        host.swarm.ask("network create --attachable --internal --ipv6 back")
-        host.swarm.ask("service create --name web --network front host busybox httpd -f -p 8000")
+        host.swarm.ask("network create --attachable --ipv6 --subnet 10.7.0.0/24 --subnet fd00:6::/64 front")
+        host.swarm.ask("network create --attachable --internal --ipv6 --subnet fd00:7::/64 back")
+        host.swarm.ask(
+            "service create --name web --network front --network back host busybox httpd -f -p 8000"
+        )
         token = host.swarm.ask("swarm join-token -q worker").strip()
         join = ["swarmnet", "swarm", "join", "--token", token, "10.133.0.11:2378"]
         eventually(lambda: lab.run(_HOST, join).returncode == 0, "the host joins")
@@ -96,9 +99,10 @@ def test_container_has_names_and_ports_and_keeps_its_address(host: Host) -> None
 def test_running_container_joins_a_second_network_at_a_fixed_address(host: Host) -> None:
     host.docker(f"run -d --name box --network back {_SERVE}")
     assert "default" not in host.docker("exec box ip route")
-    assert "scope global" in host.docker("exec box ip -6 address")
+    host.wait_until_reaches("box", "web")
     host.docker("network connect --ip 10.7.0.77 front box")
     host.wait_until_served("10.7.0.77")
+    assert "fd00:6::" in host.docker("exec box ip -6 address")
     for option, message in (("--ip=10.7.0.77", "10.7.0.77"), ("--mac-address=02:00:00:00:00:01", "MAC")):
         assert message in host.engine.refusal("run", "--rm", "--network", "front", option, IMAGE, "true")
     host.docker("network disconnect back box")

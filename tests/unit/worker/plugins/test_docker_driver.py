@@ -12,6 +12,7 @@ from aiohttp import ClientSession, UnixConnector
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import SwarmScoped
 from swarmnet.worker.plugins import docker_driver
 from swarmnet.worker.plugins.docker_driver import NetworkDriver
 from swarmnet.worker.plugins.docker_networks import Mirrors
@@ -80,5 +81,6 @@ async def test_refusal_names_a_network_that_is_still_being_created() -> None:
     creating = asyncio.create_task(mirrors.reconcile())
     await engine.begun.wait()
     engine.over.set()
-    assert "swarm-scoped network (front)" in (await mirrors.refusal("new")).message
+    with pytest.raises(SwarmScoped, match=r"swarm-scoped network \(front\)"):
+        await mirrors.attachable_id("new")
     await creating

@@ -22,6 +22,7 @@ from aiohttp import ClientError, web
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.networks import MIRROR_DRIVER, MIRROR_LABEL
 from swarmnet.core.errors import DeadlineExceeded, InvalidArgument, SwarmnetError, Unavailable
+from swarmnet.core.network.addresses import bare
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.orchestrator.docker.client import Engine, describe_error
@@ -131,7 +132,7 @@ class NetworkDriver:
                     is_done = await self._mirrors.reconcile()
                     await self._endpoints.reconcile()
                 last_error = ""
-            except (DockerError, ClientError, OSError, SwarmnetError, ValueError) as error:
+            except Exception as error:  # also an unexpected document, which must not end the updates
                 if (message := describe_error(error)) != last_error:
                     log.warning("failed to list networks in the container engine", error=message)
                 is_done, last_error = False, message
@@ -159,9 +160,7 @@ class NetworkDriver:
             case "IpamDriver.ReleaseAddress":
                 await self._endpoints.release(body["Address"])
             case "NetworkDriver.CreateEndpoint":
-                if not (interface := body.get("Interface") or {}).get("Address"):
-                    raise await self._mirrors.refusal(body["NetworkID"])
-                return {"Interface": await self._endpoints.create(body["EndpointID"], interface)}
+                return {"Interface": await self._create_endpoint(body)}
             case "NetworkDriver.Join":
                 # Without a gateway here, the engine adds docker_gwbridge for egress and published ports.
                 link, lease = await self._endpoints.join(body["EndpointID"], body["SandboxKey"])
@@ -173,6 +172,17 @@ class NetworkDriver:
             case _:
                 raise web.HTTPNotFound  # how a driver declines an optional call
         return {}
+
+    async def _create_endpoint(self, body: Document) -> Document:
+        interface = body.get("Interface") or {}
+        if not (address := interface.get("Address")):  # the mirror has no IPAM driver
+            address = await self._endpoints.reserve(await self._mirrors.attachable_id(body["NetworkID"]), "")
+        try:
+            return await self._endpoints.create(
+                body["EndpointID"], bare(address), interface.get("MacAddress", "")
+            )
+        finally:
+            await self._endpoints.release(bare(address))
 
     async def _address(self, body: Document) -> str:
         network_id, _, pool = body["PoolID"].partition("/")
@@ -189,6 +199,4 @@ def _pool(body: Document) -> Document:
             "only swarmnet-worker creates networks with this driver",
             hint="Run `swarmnet network create --attachable NAME` on a manager.",
         )
-    if not body["Pool"]:
-        raise InvalidArgument("Docker containers cannot join a network that has no IPv4 subnet")
     return {"PoolID": f"{network_id}/{body['Pool']}", "Pool": body["Pool"]}

@@ -54,7 +54,7 @@ class Endpoints:
     ) -> None:
         self._engine, self._get_attacher, self._jobs, self._wake = engine, attacher, jobs, wake
         self._reserved: dict[str, Key] = {}
-        """The leases that have no endpoint yet, by IPv4 address."""
+        """The leases that have no endpoint yet, by address."""
         self._starting: dict[str, float] = {}
         """The endpoints that the engine does not list yet, each with a deadline."""
         self._connecting: set[str] = set()
@@ -81,21 +81,20 @@ class Endpoints:
         except BaseException:
             self._starting.pop(key.interface, None)
             raise
-        self._reserved[bare(_ipv4(lease))] = key
-        return _ipv4(lease)
+        self._reserved[bare(_address(lease))] = key
+        return _address(lease)
 
     async def release(self, address: str) -> None:
         """Undo `reserve`, unless an endpoint was created with the address."""
         if (key := self._reserved.pop(address, None)) is not None:
             await self.delete(key.interface)
 
-    async def create(self, endpoint_id: str, interface: Document) -> Document:
-        """Give an endpoint its reserved lease, and return the fields that the engine's `interface` lacks."""
-        address = bare(interface["Address"])
+    async def create(self, endpoint_id: str, address: str, mac: str) -> Document:
+        """Give an endpoint its reserved lease, and return the interface's fields that the engine lacks."""
         key = self._reserved.get(address)
         if key is None or (lease := self._attacher.get(key)) is None:
             raise Unavailable(f"address {address} is not reserved", hint="Start the container again.")
-        if (mac := interface.get("MacAddress")) and mac != lease.endpoint.mac:
+        if mac and mac != lease.endpoint.mac:
             raise InvalidArgument(
                 "on a swarm network, the MAC address follows from the IP address", hint="Omit --mac-address."
             )
@@ -148,7 +147,7 @@ class Endpoints:
             if id_ in running:
                 if not lease.is_retained and self._listed_names.get(id_) != running[id_]["Names"]:
                     names = running[id_]["Names"]
-                    await self._identify(id_, await running[id_].show())
+                    await self._identify(id_, await self._engine.containers.container(running[id_].id).show())
                     self._listed_names[id_] = names
             elif id_ in self._starting:
                 self._wake()
@@ -188,7 +187,7 @@ class Endpoints:
         """Return the retained lease of the container that is starting, if only one can be meant."""
         leases = [e for e in self._leases() if e.endpoint.network_id == network_id and self._is_free(e)]
         if address:
-            return next((each for each in leases if bare(_ipv4(each)) == address), None)
+            return next((each for each in leases if bare(_address(each)) == address), None)
         answers = await asyncio.gather(*(self._may_be_starting(each.key.container_id) for each in leases))
         leases = [each for each, yes in zip(leases, answers, strict=True) if yes and self._is_free(each)]
         return leases[0] if len(leases) == 1 else None
@@ -223,5 +222,6 @@ def _exists(namespace: str) -> bool:
     return False
 
 
-def _ipv4(lease: Lease) -> str:
-    return next(each for each in lease.endpoint.addresses if ":" not in each)
+def _address(lease: Lease) -> str:
+    """Return a lease's IPv4 address, or else its IPv6 address."""
+    return min(lease.endpoint.addresses, key=lambda each: ":" in each)

@@ -1,7 +1,7 @@
 """Mirrors: the networks that stand for swarm networks in a Docker engine.
 
-The mirror of an attachable network takes its addresses from swarmnet's IPAM driver. Any other has no
-addresses, and exists so that `docker run` is refused with an explanation.
+The mirror of an attachable network takes its addresses from swarmnet's IPAM driver, unless it has only IPv6.
+Any other mirror exists so that `docker run` is refused with an explanation.
 """
 
 from __future__ import annotations
@@ -19,13 +19,14 @@ from aiodocker.networks import DockerNetwork
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.networks import MIRROR_LABEL
-from swarmnet.core.errors import SwarmScoped
+from swarmnet.core.errors import SwarmScoped, Unavailable
 from swarmnet.core.network.datapath.desired import LocalEndpoint
 
 log = structlog.get_logger()
 
+_NO_IPAM: Final = {"Driver": "null"}
 _NAME_TIMEOUT_S: Final = 2.0
-"""How long a refusal waits to learn a network's name. The engine may hold the network's lock meanwhile."""
+"""How long a call waits to learn a network's name. The engine may hold the network's lock meanwhile."""
 
 
 class Mirrors:
@@ -76,13 +77,16 @@ class Mirrors:
         self._errors = errors
         return not errors
 
-    async def refusal(self, mirror_id: str) -> SwarmScoped:
-        """Return the error for a container that tries to join a network that is not attachable."""
+    async def attachable_id(self, mirror_id: str) -> str:
+        """Return the id of a mirror's swarm network. Raise SwarmScoped if it is not attachable."""
         with suppress(TimeoutError):  # the mirror may still be being created
             async with asyncio.timeout(_NAME_TIMEOUT_S), self._lock:
                 pass
-        name = self._names.get(mirror_id, "?")
-        return SwarmScoped(
+        if (name := self._names.get(mirror_id)) is None or self._wanted is None:
+            raise Unavailable("the worker does not know this network yet", hint="Try again.")
+        if labels := self._wanted.get(name, {}).get("Labels"):
+            return str(labels[MIRROR_LABEL])
+        raise SwarmScoped(
             f"swarm-scoped network ({name}) is not compatible with `docker create` or `docker run`. "
             "This network can only be used by a docker service. Create one: "
             f"swarmnet service create --name NAME --network {shlex.quote(name)} IMAGE [COMMAND]"
@@ -91,12 +95,12 @@ class Mirrors:
     def _request(self, network: types.Network) -> dict[str, Any]:
         request = {"Name": network.name, "Driver": self._driver, "CheckDuplicate": True}
         if not network.attachable:
-            return request | {"Labels": {}, "IPAM": {"Driver": "null"}}
+            return request | {"Labels": {}, "IPAM": _NO_IPAM}
         # Only IPv4 has pools: an endpoint's IPv6 address follows from its IPv4 address.
         pools = [{"Subnet": s.cidr, "Gateway": s.gateway} for s in network.subnets if ":" not in s.cidr]
         labels = {MIRROR_LABEL: network.meta.id}
         return request | {
             "Labels": labels,
             "Internal": network.internal,
-            "IPAM": {"Driver": self._driver, "Config": pools, "Options": labels},
+            "IPAM": {"Driver": self._driver, "Config": pools, "Options": labels} if pools else _NO_IPAM,
         }
