@@ -183,6 +183,7 @@ def _add(config: Document, env: Mapping[str, str], key: list[str], interface: st
             [each.get("protocol") or "tcp", each["hostport"], each["containerport"], each.get("hostip"), 1]
             for each in map(_lowered, given.get("portMappings") or ())
         ],
+        udp_is_implied="NOMAD_JOB_ID" in arguments,
         limits=_limits(_lowered(config.get("bandwidth") or given.get("bandwidth") or {})),
     )
 

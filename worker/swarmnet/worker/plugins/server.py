@@ -18,6 +18,7 @@ from swarmnet.core.errors import FailedPrecondition, Internal, InvalidArgument, 
 from swarmnet.core.limits import MAX_ATTACHMENTS, RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import network_name
+from swarmnet.core.network.datapath.ports import reserved_port_use
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.attach.records import Key, Namespace, Request
 from swarmnet.worker.jobs import Jobs
@@ -119,6 +120,8 @@ async def _attach(attacher: Attacher, request: Document, descriptor: int, run_di
     fixed = sorted(map(_address, request.get("addresses", ())), key=lambda each: ":" in each)
     ranges = (_ports(*each, is_held="holds_ports" in request) for each in request.get("ports", ()))
     ports = tuple(dict.fromkeys(port for each in ranges for port in each))
+    if request.get("udp_is_implied"):
+        ports = _without_reserved_udp(ports)
     wanted = Request(key, namespace, request["network"], interface, names, fixed[0] if fixed else "", ports)
     endpoint = (await attacher.attach(wanted, timeout_s=request.get("timeout_s", ATTACH_TIMEOUT_S))).endpoint
     inside = f"/proc/self/fd/{descriptor}"
@@ -162,6 +165,20 @@ def _ports(
         )
     address = _address(host_ip) if host_ip else ""
     return (HostPort(protocol, number + at, target + at, address, is_held=is_held) for at in range(count))
+
+
+def _without_reserved_udp(ports: Sequence[HostPort]) -> tuple[HostPort, ...]:
+    """Leave out the reserved UDP ports, with a warning.
+
+    Nomad maps every port for both protocols, and a third of its dynamic ports are reserved for UDP.
+    """
+    kept = []
+    for port in ports:
+        if port.protocol == "udp" and (use := reserved_port_use("udp", port.number)):
+            log.warning("published port conflict", reason=f"port {port.number}/udp not published here: {use}")
+        else:
+            kept.append(port)
+    return tuple(kept)
 
 
 def _refusal(error: SwarmnetError) -> Document:
