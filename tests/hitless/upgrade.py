@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.report import line
+from tests.hitless.attached import AttachedContainers
 from tests.hitless.measure import Interval, Streams
 from tests.hitless.rotations import Rotations
 from tests.hitless.swarm import ExperimentError, Swarm, eventually
@@ -25,7 +26,7 @@ from tests.hitless.workload import NETWORKS, Workload
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.lab.instance import HOSTS, Host, Lab
-from swarmnet.core.compat.version import CURRENT
+from swarmnet.core.compat.version import CURRENT, V0_3
 from swarmnet.host.daemon.directories import RELEASE_FILE
 
 _RATE_PER_S: Final = 100.0
@@ -53,6 +54,7 @@ class Upgrade:
         self._workload = Workload(self._swarm)
         self._managers, self._workers = lab.of_kind("manager"), lab.of_kind("worker")
         self._replaced_s: list[float] = []
+        self._containers: AttachedContainers | None = None
         self.ok = True
 
     def figure(self, case: str, unit: str, values: Sequence[float], target: float | None = None) -> None:
@@ -64,6 +66,8 @@ class Upgrade:
         """Upgrade all nodes and print the figures. Raise ExperimentError if the run cannot continue."""
         self._swarm.update(retire_grace=_GRACE_S, heartbeat_period=_HEARTBEAT_S)
         self._workload.build()
+        if self._version() >= V0_3:
+            self._containers = AttachedContainers(self._lab, self._swarm, self._old_bin)
         streams = Streams(self._lab, self._folder, self._workload.plan())
         try:
             streams.start(_RATE_PER_S, _TIMEOUT_S)
@@ -86,6 +90,9 @@ class Upgrade:
             [len(self._workload.changed_networks())],
             0,
         )
+        if self._containers is not None:
+            self.figure("attached containers with new links", "containers", [self._containers.rebuilt()], 0)
+            self._containers.add_and_delete()
         self._start_old_manager(self._managers[-1])
         self._start_old_worker(self._workers[-1])
 
@@ -104,6 +111,8 @@ class Upgrade:
             if host is self._workers[-1]:
                 eventually(lambda: self._version() == CURRENT, "the cluster version rises", _TIMEOUT_S)
             interval.rotations += rotations.run(len(NETWORKS))
+            if self._containers is not None:
+                self._containers.check()
             print(f"{host.name}: replaced, and all keys rotated", file=sys.stderr, flush=True)
 
     def _version(self) -> int:
