@@ -9,11 +9,14 @@ from pathlib import Path
 import pytest
 from tests.e2e.cni import Box, configure, hide_result_cache, sh
 from tests.e2e.labs import Swarm, eventually, running
+from tests.timeouts import TIMEOUT_S
+
+from swarmnet.worker.attach.attacher import RETAIN_S
 
 pytestmark = [pytest.mark.runtimes, pytest.mark.kernel, pytest.mark.timeout(900)]
 
 
-def test_rotation_loses_no_packet_and_keys_leave_with_the_last_container(tmp_path: Path) -> None:
+def test_rotation_loses_no_packet_and_keys_leave_after_the_last_container(tmp_path: Path) -> None:
     with running(tmp_path, "--managers", "1", "--workers", "2") as lab:
         swarm = Swarm(lab)
         swarm.shorten_retire_grace()
@@ -49,4 +52,4 @@ def test_rotation_loses_no_packet_and_keys_leave_with_the_last_container(tmp_pat
         assert answered >= set(range(1, sent))  # the last request may have been under way
         swarm.ask("encryption verify secret")
         client.delete()
-        eventually(lambda: not spis(), "w1 has no keys")
+        eventually(lambda: not spis(), "w1 has no keys once the lease expires", RETAIN_S + TIMEOUT_S)

@@ -18,14 +18,19 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
         yield prepare(Swarm(lab))
 
 
-def test_container_is_reattached_after_a_drain(swarm: Swarm) -> None:
+def test_only_a_forced_drain_disconnects_a_container_and_it_keeps_its_address(swarm: Swarm) -> None:
     box, (task,) = Box(swarm.lab, "w1", "drained", "open").add(), swarm.running_tasks("web")
+    links = box.links()
     swarm.ask("node update --availability drain w1")
-    eventually(lambda: not box.links(), "the container is disconnected")
-    assert "not connected" in box.cnitool("check").stderr
+    assert "drain" in Box(swarm.lab, "w1", "new", "open").cnitool("add").stderr
+    eventually(lambda: box.pings(address(task)), "it reaches the service from a drained node")
+    swarm.ask("node update --availability drain --force w1")
+    eventually(lambda: not swarm.attached("w1", "open"), "the node loses the network")
+    assert not box.pings(address(task))
     swarm.ask("node update --availability active w1")
-    eventually(lambda: box.links() and box.resolve("web.1") == [address(task)], "it is reattached")
+    eventually(lambda: box.resolve("web.1") == [address(task)], "it is connected again")
     eventually(lambda: box.pings(address(task)), "it reaches the service")
+    assert (box.links(), box.resolve("drained")) == (links, [box.address])
     box.delete()
 
 
@@ -40,11 +45,11 @@ def test_containers_survive_a_restart_as_network_only_and_detach_without_manager
     early.delete()
     assert not early.links()
     lab.kill_daemon("w1")
-    sh(lab, "w1", "rm $(grep -l forgotten /run/swarmnet/containers/*.json) /run/swarmnet/plugin.sock")
+    sh(lab, "w1", "rm $(grep -l forgotten /run/swarmnet/containers/*.lease) /run/swarmnet/plugin.sock")
     worker = "setpriv --bounding-set -sys_ptrace swarmnet-worker --network-only"
     sh(lab, "w1", f"setsid {worker} >>{lab.logs}/w1.log 2>&1 &")
     eventually(lambda: "plugin.sock" in sh(lab, "w1", "ls /run/swarmnet"), "the worker is back")
-    assert plugin(swarm, "ADD", early.path)["code"] == 11
+    assert plugin(swarm, "ADD", early.path, timeout=2)["code"] == 11
     late.delete()
     assert not late.links()
 
