@@ -129,7 +129,7 @@ def detach(run_dir: str | None, key: list[str], namespace: str, interface: str) 
 
         _detach_later(run_dir, key)
         with suppress(OSError):  # the namespace may be gone
-            interfaces.remove(namespace, interface)
+            interfaces.remove(namespace, interface, MAC_PREFIX)
 
 
 def _detach_later(run_dir: str | None, key: list[str]) -> None:

@@ -9,13 +9,12 @@ import os
 import struct
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import Final
+from typing import Any, Final
 
 from swarmnet.core.network.datapath.desired import FOREIGN_EGRESS
 from swarmnet.worker.network.netlink import netlink as nl
 from swarmnet.worker.network.netlink import rtnetlink
 from swarmnet.worker.network.overlay.namespaces import in_namespace_at
-from swarmnet.worker.plugins.client import MAC_PREFIX, Document
 
 _HOST: Final = "/proc/self/ns/net"
 _NEW_QDISC: Final = 36
@@ -34,19 +33,21 @@ def _netlink(namespace: str) -> Iterator[nl.Netlink]:
         yield netlink
 
 
-def describe(namespace: str, interface: str) -> Document:
+def describe(namespace: str, interface: str) -> dict[str, Any]:
     """Return both ends of the egress interface, if any, and the routes through it and `interface`."""
     with _netlink(namespace) as netlink:
         egress = rtnetlink.find_link(netlink, FOREIGN_EGRESS)
         own = {rtnetlink.index_of(netlink, interface), egress and egress.index}
-        found: Document = {"routes": [_route(e) for e in rtnetlink.list_routes(netlink) if e.index in own]}
+        found: dict[str, Any] = {
+            "routes": [_route(e) for e in rtnetlink.list_routes(netlink) if e.index in own]
+        }
     with _netlink(_HOST) as netlink:
         if egress and (port := rtnetlink.link_at(netlink, egress.peer)):
             found["egress"] = [{"name": each.name, "mac": each.mac} for each in (egress, port)]
     return found
 
 
-def _route(route: rtnetlink.Route) -> Document:
+def _route(route: rtnetlink.Route) -> dict[str, Any]:
     if route.to:
         return {"dst": route.to}
     return {"dst": "::/0" if ":" in route.gateway else "0.0.0.0/0", "gw": route.gateway}
@@ -60,17 +61,17 @@ def read(namespace: str, interface: str) -> tuple[rtnetlink.Link, set[str]] | No
         return link, {each.address for each in rtnetlink.list_addresses(netlink) if each.index == link.index}
 
 
-def remove(namespace: str, interface: str) -> None:
-    """Delete an interface, unless it cannot be an endpoint's."""
+def remove(namespace: str, interface: str, mac_prefix: str) -> None:
+    """Delete a container's interface if it is a veth with such a MAC."""
     if os.path.samefile(namespace, _HOST):
         return
     with _netlink(namespace) as netlink:
         link = rtnetlink.find_link(netlink, interface)
-        if link and link.kind == "veth" and link.mac.startswith(MAC_PREFIX):
+        if link and link.kind == "veth" and link.mac.startswith(mac_prefix):
             netlink.execute(rtnetlink.delete_link(link.index))
 
 
-def limit(namespace: str, interface: str, network_namespace: str, limits: Document) -> None:
+def limit(namespace: str, interface: str, network_namespace: str, limits: dict[str, Any]) -> None:
     """Limit the rates of `interface` and of the egress interface, each by itself.
 
     `limits` maps "ingress" and "egress" to a rate and a burst in bits. The reference `bandwidth` plugin
