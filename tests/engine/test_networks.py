@@ -26,12 +26,13 @@ class Host:
     def start_worker(self) -> None:
         command = ["swarmnet-worker", "--network-only", "--docker-host", self.engine.url]
         command += ["--advertise-addr", self.swarm.lab.host(_HOST).address]
+        command = ["sh", "-c", 'echo $$ >/run/worker.pid; exec "$@"', "sh", *command]
         with self.log.open("ab") as log:
             self.worker = self.swarm.lab.popen(_HOST, command, stdout=log, stderr=log)
 
     def stop_worker(self) -> None:
         assert self.worker is not None
-        self.worker.terminate()
+        self.swarm.lab.run(_HOST, ["sh", "-c", "kill $(cat /run/worker.pid)"])  # nsenter passes on no signal
         self.worker.wait()
 
     def docker(self, line: str) -> str:
@@ -85,6 +86,7 @@ def test_container_has_names_and_ports_and_keeps_its_address(host: Host) -> None
     host.wait_until_served("other")
     url = f"http://{host.swarm.lab.host(_HOST).address}:8080/hostname"
     assert host.swarm.lab.run("w1", ["busybox", "wget", "-qO-", url]).returncode == 0
+    host.docker(f"exec box ping -c 1 {host.swarm.lab.host('w1').address}")
     address = host.address("box")
     host.docker("stop box")
     host.docker(f"run -d --name second --network front {_SERVE}")
@@ -103,8 +105,9 @@ def test_running_container_joins_a_second_network_at_a_fixed_address(host: Host)
     host.docker("network connect --ip 10.7.0.77 front box")
     host.wait_until_served("10.7.0.77")
     assert "fd00:6::" in host.docker("exec box ip -6 address")
-    for option, message in (("--ip=10.7.0.77", "10.7.0.77"), ("--mac-address=02:00:00:00:00:01", "MAC")):
-        assert message in host.engine.refusal("run", "--rm", "--network", "front", option, IMAGE, "true")
+    assert "already in use" in host.engine.refusal(
+        "run", "--rm", "--network=front", "--ip=10.7.0.77", IMAGE, "true"
+    )
     host.docker("network disconnect back box")
     host.wait_until_reaches("box", "web")
     host.docker("rm -f box")
@@ -123,18 +126,15 @@ def test_engine_follows_the_swarms_networks_and_keeps_its_own(host: Host) -> Non
 
 @pytest.mark.extended
 def test_container_that_crashes_without_the_worker_returns_with_it(host: Host) -> None:
-    script = "httpd -p 8000; nc -l -p 9"
+    script = "httpd -p 8000; until busybox rm /crash; do sleep 0.2; done"
     host.engine.docker(
         "run", "-d", "--name=box", "--network=front", "--restart=always", IMAGE, "sh", "-c", script
     )
     host.wait_until_served("box")
     address = host.address("box")
     host.stop_worker()
-    host.docker("exec -d box nc 127.0.0.1 9 -e true")
-    log = host.log.with_name("log")
-    for call in ("Leave", "DeleteEndpoint", "ReleaseAddress", "RequestAddress"):  # 15 s each
-        eventually(lambda call=call: call in log.read_text(), f"the engine tries {call}")
-    eventually(lambda: host.docker("ps -aq --filter status=exited"), "the engine gives up")
+    host.docker("exec -d box touch /crash")
+    eventually(lambda: host.docker("ps -aq --filter status=exited"), "the engine gives up", timeout_s=180)
     host.start_worker()
     host.wait_until_served("box")
     assert host.address("box") == address

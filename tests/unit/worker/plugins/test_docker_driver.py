@@ -13,6 +13,7 @@ from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmScoped
+from swarmnet.worker import command
 from swarmnet.worker.plugins import docker_driver
 from swarmnet.worker.plugins.docker_driver import NetworkDriver
 from swarmnet.worker.plugins.docker_networks import Mirrors
@@ -43,10 +44,10 @@ async def test_driver_retries_its_socket_and_answers_without_the_engine(
 @pytest.mark.parametrize(
     ("policy", "error", "restarted"),
     [
-        ("always", "swarmnet is not ready: no manager", True),
+        ("always", "the swarm network is not ready: no manager", True),
         ("unless-stopped", "dial unix /run/docker/plugins/swarmnet.sock: connect: no such file", True),
         ("on-failure", 'legacy plugin: plugin "swarmnet" not found', True),
-        ("no", "swarmnet is not ready: no manager", False),
+        ("no", "the swarm network is not ready: no manager", False),
         ("always", "", False),
         ("always", "port is already allocated", False),
     ],
@@ -56,6 +57,27 @@ def test_only_containers_that_lacked_the_driver_are_restarted(
 ) -> None:
     container = {"HostConfig": {"RestartPolicy": {"Name": policy}}, "State": {"Error": error}}
     assert is_stranded(container, "swarmnet") is restarted
+
+
+@pytest.mark.parametrize(
+    ("present", "run_dir", "found"),
+    [
+        ("dockerd socket", "/run/swarmnet", True),
+        ("dockerd systemd", "/run/swarmnet", True),
+        ("dockerd", "/run/swarmnet", False),  # a lab
+        ("socket systemd", "/run/swarmnet", False),
+        ("dockerd socket systemd", "/run/other", False),
+    ],
+)
+def test_only_a_docker_hosts_main_worker_finds_the_engine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, present: str, run_dir: str, found: bool
+) -> None:
+    for name in present.split():
+        (tmp_path / name).touch(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(command, "_ENGINE", tmp_path / "socket")
+    monkeypatch.setattr(command, "_SYSTEMD", tmp_path / "systemd")
+    assert bool(command._default_engine(Path(run_dir))) is found
 
 
 class SlowEngine:

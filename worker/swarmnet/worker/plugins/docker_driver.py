@@ -28,7 +28,7 @@ from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.orchestrator.docker.client import Engine, describe_error
 from swarmnet.worker.plugins.client import Document
 from swarmnet.worker.plugins.docker_endpoints import Endpoints
-from swarmnet.worker.plugins.docker_networks import Mirrors
+from swarmnet.worker.plugins.docker_networks import Mirrors, ipam_name
 from swarmnet.worker.plugins.docker_restarts import NOT_READY, Restarts
 
 log = structlog.get_logger()
@@ -64,7 +64,7 @@ class NetworkDriver:
 
     def __init__(self, url: str, attacher: Callable[[], Attacher | None], name: str = MIRROR_DRIVER) -> None:
         self._engine = Engine(url)
-        self._socket = PLUGINS / f"{name}.sock"
+        self._sockets = [PLUGINS / f"{each}.sock" for each in (name, ipam_name(name))]
         self._server: web.AppRunner | None = None
         self._jobs = Jobs()
         self._wake = asyncio.Event()
@@ -88,16 +88,18 @@ class NetworkDriver:
     async def close(self) -> None:
         if self._server is not None:
             await self._server.cleanup()
-            with suppress(OSError):
-                self._socket.unlink()
+            for socket in self._sockets:
+                with suppress(OSError):
+                    socket.unlink()
         await self._jobs.cancel()
         await self._engine.close()
 
     async def _listen(self, server: web.AppRunner) -> bool:
         try:
             PLUGINS.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._socket.unlink(missing_ok=True)  # left by a previous worker process
-            await web.UnixSite(server, str(self._socket)).start()
+            for socket in self._sockets:
+                socket.unlink(missing_ok=True)  # left by a previous worker process
+                await web.UnixSite(server, str(socket)).start()
         except OSError as error:
             log.warning("failed to serve the Docker network driver", error=str(error))
             return False

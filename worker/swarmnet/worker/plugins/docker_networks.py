@@ -21,12 +21,18 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.networks import MIRROR_LABEL
 from swarmnet.core.errors import SwarmScoped, Unavailable
 from swarmnet.core.network.datapath.desired import LocalEndpoint
+from swarmnet.worker.orchestrator.docker.client import untyped
 
 log = structlog.get_logger()
 
 _NO_IPAM: Final = {"Driver": "null"}
 _NAME_TIMEOUT_S: Final = 2.0
 """How long a call waits to learn a network's name. The engine may hold the network's lock meanwhile."""
+
+
+def ipam_name(driver: str) -> str:
+    """Return the IPAM driver's name. An engine remembers that 0.3.0's plugin was only a network driver."""
+    return f"{driver}-ipam"
 
 
 class Mirrors:
@@ -63,7 +69,7 @@ class Mirrors:
             for each in existing:
                 if each["Name"] not in wanted or (each["Labels"] or {}) != wanted[each["Name"]]["Labels"]:
                     try:
-                        await DockerNetwork(self._engine, each["Id"]).delete()
+                        await untyped(DockerNetwork)(self._engine, each["Id"]).delete()
                         del self._names[each["Id"]]
                     except DockerError as error:
                         errors[each["Name"]] = error.message
@@ -102,5 +108,7 @@ class Mirrors:
         return request | {
             "Labels": labels,
             "Internal": network.internal,
-            "IPAM": {"Driver": self._driver, "Config": pools, "Options": labels} if pools else _NO_IPAM,
+            "IPAM": {"Driver": ipam_name(self._driver), "Config": pools, "Options": labels}
+            if pools
+            else _NO_IPAM,
         }

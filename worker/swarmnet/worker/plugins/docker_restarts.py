@@ -18,10 +18,11 @@ from aiohttp import ClientError
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.plugins.client import Document
+from swarmnet.worker.plugins.docker_networks import ipam_name
 
 log = structlog.get_logger()
 
-NOT_READY: Final = "swarmnet is not ready"
+NOT_READY: Final = "the swarm network is not ready"
 """The start of the driver's temporary errors. The engine records them in the container's state."""
 _DELAYS_S: Final = (2.0, 10.0, 30.0)
 """The pauses before each search. The engine records a failure only after its own retries and cleanup."""
@@ -68,6 +69,8 @@ class Restarts:
 
 def is_stranded(container: Document, driver: str) -> bool:
     """Report whether an inspected container has a restart policy, and last failed for lack of the driver."""
-    signs = (NOT_READY, f"{driver}.sock", f'plugin "{driver}" not found')
+    signs = [NOT_READY]
+    for name in (driver, ipam_name(driver)):
+        signs += f"{name}.sock", f'plugin "{name}" not found'
     has_policy = container["HostConfig"]["RestartPolicy"]["Name"] not in ("", "no")
     return has_policy and any(each in container["State"]["Error"] for each in signs)
