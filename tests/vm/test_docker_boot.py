@@ -55,7 +55,8 @@ def test_a_docker_container_returns_with_its_address_after_a_reboot(installed: S
     host.until("docker network inspect apps >/dev/null")
     with installed.wire.capture() as frames:
         host.run(
-            "docker run -d --name site --restart always --network apps -p 8081:80 busybox busybox httpd -f"
+            "docker run -d --name site --restart always --network apps -p 8081:80 "
+            "--security-opt apparmor=unconfined busybox busybox httpd -f"  # the VMs lack apparmor_parser
         )
         check_traffic(installed)
         address = host.run(ADDRESS)
