@@ -25,7 +25,7 @@ def test_docker_api_does_not_grow_with_each_request(tmp_path):
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as server:
         try:
             assert server.stdout.readline()
-            before = resident_bytes_after(1000)
+            before = resident_bytes_after(4000)  # the heap grows for about 3,000 requests
             assert resident_bytes_after(2000) - before < 1_000_000
         finally:
             server.kill()

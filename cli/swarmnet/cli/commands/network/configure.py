@@ -9,6 +9,7 @@ import click
 
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import echo
+from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition
 from swarmnet.core.ids import check_name
@@ -23,7 +24,9 @@ _DIRECTORIES: Final = {
 
 
 @click.command(cls=DockerCommand)
-@click.argument("networks", metavar="NETWORK [NETWORK...]", nargs=-1, required=True)
+@click.argument(
+    "networks", metavar="NETWORK [NETWORK...]", nargs=-1, required=True, shell_complete=names.networks
+)
 @click.option(
     "--runtime",
     type=click.Choice(list(_DIRECTORIES), case_sensitive=False),

@@ -152,7 +152,8 @@ class Deployment:
             if mode and mode != policy.mode_of(network.options):
                 if policy.mode_of(network.options) is policy.Mode.ENFORCE:
                     self._warnings.append(
-                        f"network {network.name} stops enforcing its rules: the file sets its policy to {mode}"
+                        f"network {network.name} stops enforcing its rules: "
+                        f"the file sets its policy to {mode}"
                     )
                 update = control.UpdateNetworkRequest(ref=network.name, policy=mode)
                 yield _Step("update_network", update, f"Updating network {network.name} (policy: {mode})")

@@ -29,6 +29,8 @@ def capture_rules() -> RuleSet:
         rules.append(Rule(chain, resolver, protocol=protocol, port=53, nft="ip daddr @servers4"))
         # NAT cannot change the IP version. The client moves on to its next server. The state match turns on
         # connection tracking for IPv6, without which a NAT chain sees no packet.
-        rules.append(Rule(chain, "reject", protocol=protocol, port=53, state="new", nft="ip6 daddr @servers6"))
+        rules.append(
+            Rule(chain, "reject", protocol=protocol, port=53, state="new", nft="ip6 daddr @servers6")
+        )
     sets = tuple(dynamic_set(f"servers{version}", f"ipv{version}_addr") for version in FAMILY)
     return RuleSet(TABLE, tuple(rules), sets, keep_table=True)
