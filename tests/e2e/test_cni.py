@@ -155,3 +155,8 @@ def test_abandoned_containers_are_collected(swarm: Swarm) -> None:
     assert (bool(stale.links()), bool(killed.links())) == (False, True)
     killed.destroy()
     wait_until_released(swarm)
+
+
+def test_status_fails_for_a_missing_network(swarm: Swarm) -> None:
+    assert not plugin(swarm, "STATUS")
+    assert plugin(swarm, "STATUS", network="gone")["code"] == 50

@@ -221,3 +221,39 @@ def test_sandbox_follows_its_container_to_a_new_namespace(box: Box) -> None:
     box.apply(FRONT)
     assert box.links().keys() == {"eth0", "egress0"}
     assert box.sh("ip link show type veth", "box") == ""
+
+
+def test_dockers_gateway_bridge_is_restricted(box: Box) -> None:
+    box.sh(
+        f"""ip link add docker_gwbridge type veth peer name gw netns {box.path}
+        ip addr add 192.168.78.1/24 dev docker_gwbridge
+        ip link set docker_gwbridge up""",
+        "w1",
+    )
+    box.sh("ip addr add 192.168.78.2/24 dev gw; ip link set gw up; ip link set lo up")
+    own = endpoint("front", 5)
+    with box.lab.namespaces.entered("w1"):
+        create_spare(own.id, own.mac)
+
+    def connects(port: int) -> bool:
+        with box.lab.namespaces.entered("w1"):
+            server = socket.create_server(("192.168.78.1", port))
+        with server, box.lab.namespaces.entered("box"), socket.socket() as client:
+            client.settimeout(TIMEOUT_S)
+            return client.connect_ex(server.getsockname()) == 0
+
+    box.apply(own, egress=False)
+    assert (connects(2377), connects(8080)) == (False, True)
+    assert "ip daddr 169.254.0.0/16 reject" in box.sh("nft list table inet swarmnet-restricted")
+    box.apply(own, egress=False, open_egress=True)
+    assert connects(2377)
+    box.apply(own, egress=False)
+    box.apply()
+    assert connects(2377)
+
+
+def test_egress_leaves_a_subnet_that_was_taken_while_it_was_unused(box: Box) -> None:
+    first = box.apply(FRONT).egress["box"][0]
+    box.apply()
+    box.sh(f"ip link add docker1 up type bridge; ip addr add {first}/16 dev docker1", "w1")
+    assert box.apply(FRONT).egress["box"][0].split(".")[:2] != first.split(".")[:2]

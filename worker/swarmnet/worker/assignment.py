@@ -119,6 +119,7 @@ def split_assignment(
         },
         {each.id: each.data for each in assignment.blobs},
         frozenset(assignment.ended_tasks),
+        frozenset(e.task.meta.id for e in assignment.tasks if kind_of(e) == dispatcher.TASK_KIND_HOLDER),
     )
     return network, tasks
 

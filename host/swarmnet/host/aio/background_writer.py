@@ -29,6 +29,7 @@ class BackgroundWriter(Generic[T]):
         self._saved = self._newest = saved
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="keeper")
         self._job: asyncio.Task[None] | None = None
+        self._is_failing = False
 
     def keep(self, value: T) -> None:
         """Schedule a write of `value`, replacing any pending one. The next call retries a failed write."""
@@ -47,8 +48,10 @@ class BackgroundWriter(Generic[T]):
         try:
             while (value := self._newest) != self._saved:
                 await loop.run_in_executor(self._thread, self._write, value)
-                self._saved = value
+                self._saved, self._is_failing = value, False
         except OSError as error:
-            log.warning("cannot save state for the next start", error=str(error))
+            if not self._is_failing:
+                log.warning("cannot save state for the next start", error=str(error))
+            self._is_failing = True
         finally:
             self._job = None

@@ -70,11 +70,10 @@ def detect(flag: str, version: int = 0) -> str:
     if routed := source_towards(_ROUTE_PROBES[version or 4]):
         return routed
     routed = "" if version else source_towards(_ROUTE_PROBES[6])
-    usable = sorted(
-        address
-        for address, name in addresses().items()
-        if not ip_address(address).is_loopback and not (routed and _GUEST_BRIDGE.fullmatch(name))
-    )
+    present = {each: name for each, name in addresses().items() if not ip_address(each).is_loopback}
+    usable = sorted(each for each, name in present.items() if not _GUEST_BRIDGE.fullmatch(name))
+    if not routed and not any(version in (0, version_of(each)) for each in usable):
+        usable = sorted(present)  # a bridge for guests is the last resort
     preferred = [each for each in usable if version_of(each) == (version or 4)]
     if routed and len(preferred) != 1:
         return routed

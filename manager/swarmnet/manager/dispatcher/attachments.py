@@ -101,6 +101,9 @@ class Attachments:
             raise InvalidArgument(
                 f"the request id is longer than {_LONGEST_REQUEST_ID} characters", hint="Use a shorter one."
             )
+        if request.check_only:
+            self._check(node_id, request.network)
+            return dispatcher.AttachTaskResponse()
         call, spec = call_of(request, node_id), _spec(request)
         network = lookup.network(self._store.state, request.network)
         if not network.attachable:
@@ -145,6 +148,18 @@ class Attachments:
             await self.detach(node_id, task_id)
             raise _cannot_run(problem)
         return dispatcher.AttachTaskResponse(task_id=task_id)
+
+    def _check(self, node_id: str, network_ref: str) -> None:
+        if not (network := lookup.network(self._store.state, network_ref)).attachable:
+            raise not_attachable(network, "", ())
+        if lookup.node(self._store.state, node_id).availability in (
+            types.AVAILABILITY_DRAIN,
+            types.AVAILABILITY_PAUSE,
+        ):
+            raise FailedPrecondition(
+                "cannot attach containers: this node is drained or paused",
+                hint=f"Run `swarmnet node update --availability active {node_id}` on a manager.",
+            )
 
     async def _commit(
         self,

@@ -73,6 +73,7 @@ class AttachTaskRequest(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     EXTERNAL_NAMES_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
+    CHECK_ONLY_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """name or id"""
     image: _builtins.str
@@ -84,6 +85,8 @@ class AttachTaskRequest(_message.Message):
     """The address that an external container must get, without a prefix length; empty = any. ALREADY_EXISTS if it
     is in use. Managers before 0.4.0 ignore it.
     """
+    check_only: _builtins.bool
+    """Create nothing, and only verify that the network is attachable and the node is active. Since 0.4.0."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -107,10 +110,11 @@ class AttachTaskRequest(_message.Message):
         spec: _types_pb2.ServiceSpec | None = ...,
         external_names: _abc.Iterable[_builtins.str] | None = ...,
         address: _builtins.str = ...,
+        check_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "command", b"command", "external_names", b"external_names", "image", b"image", "name", b"name", "network", b"network", "request_id", b"request_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "check_only", b"check_only", "command", b"command", "external_names", b"external_names", "image", b"image", "name", b"name", "network", b"network", "request_id", b"request_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

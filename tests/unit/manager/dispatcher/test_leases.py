@@ -18,7 +18,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_3, V0_4
-from swarmnet.core.errors import AlreadyExists, InUse, InvalidArgument, NotFound
+from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.network.addresses import bare, fixed_addresses
 from swarmnet.core.network.assignment_deltas import Merger
 from swarmnet.core.network.endpoints import Endpoint, public_key, signed_names, verify
@@ -301,3 +301,13 @@ async def test_docker_driver_is_sent_each_attachable_network_once(scene: Scene) 
         merger.complete(assignment)
         assert [each.name for each in assignment.attachable_networks] == listed
         assert {each.scope for each in assignment.keys} <= {"gossip"}
+
+
+async def test_check_refuses_a_missing_network_and_a_drained_node(scene: Scene) -> None:
+    request = dispatcher.AttachTaskRequest(network="open", check_only=True)
+    assert not (await scene.attachments.attach(W1, request)).task_id
+    with pytest.raises(NotFound):
+        await scene.attachments.attach(W1, dispatcher.AttachTaskRequest(network="gone", check_only=True))
+    scene.change_node(availability=types.AVAILABILITY_DRAIN)
+    with pytest.raises(FailedPrecondition, match="drained"):
+        await scene.attachments.attach(W1, request)

@@ -209,10 +209,12 @@ class Attacher:
     def has_sandbox(self, sandbox_id: str) -> bool:
         return any(each.sandbox_id == sandbox_id for each in self._leases.values())
 
-    async def require_source(self, timeout_s: float = _SESSION_S) -> None:
-        """Raise unless new leases can be requested within that time."""
+    async def require_source(self, timeout_s: float = _SESSION_S, *, network: str = "") -> None:
+        """Raise unless new leases can be requested within that time, on `network` if one is given."""
         async with self._source_deadline(timeout_s):
             await self._wait(self._source.is_connected)
+            if network:
+                await self._source.check_network(network)
         self._source.check("")
 
     # Reconciliation

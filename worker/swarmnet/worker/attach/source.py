@@ -48,6 +48,9 @@ class LeaseSource(Protocol):
     def check(self, fixed_address: str) -> None:
         """Raise FailedPrecondition if the source cannot grant such a lease."""
 
+    async def check_network(self, network: str) -> None:
+        """Raise if the source is known to refuse this node new leases on a network."""
+
     async def acquire(self, key: Key, network: str, names: Sequence[str], address: str) -> str:
         """Return the id of a new lease. The caller limits the time."""
 
@@ -88,3 +91,8 @@ class Managers:
         request = dispatcher.RenameLeaseRequest(task_id=lease_id, names=names)
         async with self._turns:
             await self._ask(lambda stub: stub.RenameLease(request, timeout=_CALL_S))
+
+    async def check_network(self, network: str) -> None:
+        if (self._cluster_version() or 0) >= Feature.LEASES.since:
+            request = dispatcher.AttachTaskRequest(network=network, check_only=True)
+            await self._ask(lambda stub: stub.Attach(request, timeout=_CALL_S))

@@ -41,6 +41,9 @@ class StoreLeases:
         if fixed_address:
             raise FailedPrecondition("a cluster store grants no fixed addresses")
 
+    async def check_network(self, network: str) -> None:
+        """Do nothing: `acquire` reads the network."""
+
     async def acquire(self, key: Key, network: str, names: Sequence[str], address: str) -> str:
         _, pid, id_ = key
         await self._endpoints.claim(network, new_record(id_, self._host_id, names[0], pid=int(pid)))

@@ -54,6 +54,8 @@ class TaskAssignment:
     blobs: Mapping[str, bytes] = field(default_factory=dict, repr=False)
     ended: frozenset[str] = frozenset()
     """The ids of unassigned tasks that the managers still list. Their logs are kept."""
+    holders: frozenset[str] = frozenset()
+    """The ids of the tasks that only hold a namespace for a user's container."""
 
 
 class TaskReconciler:
@@ -106,7 +108,13 @@ class TaskReconciler:
             status, sandbox = known.get(task_id), network.sandboxes.get(task_id)
             if each.should_run and status is None and sandbox is not None and sandbox.ready:
                 self._runner.start(
-                    task_spec(each.task, each.service_name, sandbox.namespace, assignment.blobs)
+                    task_spec(
+                        each.task,
+                        each.service_name,
+                        sandbox.namespace,
+                        assignment.blobs,
+                        is_holder=task_id in assignment.holders,
+                    )
                 )
             elif not each.should_run and status is not None and not has_ended(status):
                 self._drain_and_stop(status, _drain_period_s(each.task, sandbox), now)

@@ -111,7 +111,7 @@ def _dispatch(command: str, config: Document, env: Mapping[str, str]) -> Documen
     if config.get("interface"):  # a further network of the same configuration
         owner += "/" + config["interface"]
     if command == "STATUS":
-        return call(run_dir, "status")
+        return call(run_dir, "status", network=config.get("network") or config["name"])
     if command == "GC":
         listed = config.get(_VALID_ATTACHMENTS) or config.get("cni.dev/attachments") or ()  # its old name
         valid = [[owner, each["containerID"], each["ifname"]] for each in listed]

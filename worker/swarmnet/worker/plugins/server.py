@@ -104,7 +104,7 @@ async def _answer(
         case {"method": "collect", "owner": owner, "valid": valid}:
             await attacher.collect(owner, {Key(*each) for each in valid})
         case {"method": "status"}:
-            await attacher.require_source()
+            await attacher.require_source(network=str(request.get("network", "")))
         case _:
             raise InvalidArgument(
                 "invalid request: the method is unknown, or an argument is missing or malformed",
@@ -142,6 +142,12 @@ async def _attach(attacher: Attacher, request: Document, descriptor: int, run_di
             hint = "A bandwidth limit needs the kernel module sch_tbf." if request.get("limits") else ""
             raise FailedPrecondition(f"cannot set up {interface}: {error.strerror}", hint=hint) from None
         raise
+    if ports and "egress" not in found:  # no error: Podman does not say whether another network follows
+        log.warning(
+            "ports are not published unless the container also joins a network that is not internal",
+            container=key.container_id,
+            network=request["network"],
+        )
     return found | {"mac": endpoint.mac, "addresses": endpoint.addresses, "resolver": RESOLVER_ADDRESS}
 
 

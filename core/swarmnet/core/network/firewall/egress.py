@@ -26,6 +26,8 @@ METADATA: Final = (
 """Cloud metadata services. IPv4: link-local, Alibaba, Azure, Oracle. IPv6: Amazon, Google, Oracle, Alibaba,
 Scaleway, Akamai."""
 
+CONTAINER_TABLE: Final = "swarmnet-restricted"
+
 _INPUT, _FORWARD = Chain("input"), Chain("forward")
 _RESTRICTED: Final = Chain("", name="of_the_host")
 _FINAL: Final = Chain("postrouting", "mangle", 1000)
@@ -97,6 +99,21 @@ def egress_rules(
     nat = Chain("postrouting", "nat", SRCNAT)
     rules += (Rule(nat, "masquerade", source=each, out_link=Not(EGRESS)) for each in subnets)
     return RuleSet("swarmnet-egress", tuple(rules), keep_table=True)
+
+
+def container_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) -> RuleSet:
+    """Return the restrictions for the inside of a container that leaves by a bridge with these `subnets`.
+
+    DNS passes: Docker's resolver forwards from there, and some clouds serve DNS at the metadata address.
+    """
+    rules = (
+        Rule(_RESTRICTED, "drop", protocol="udp", port=closed_vxlan_ports(vxlan_port)),
+        Rule(_RESTRICTED, "return", direction="reply"),
+        *(Rule(_RESTRICTED, "return", protocol=each, port=53) for each in ("tcp", "udp")),
+        *_restrict(Rule(_RESTRICTED, "reject")),
+        *(Rule(Chain("output"), _RESTRICTED, source=each, out_link=Not("lo")) for each in subnets),
+    )
+    return RuleSet(CONTAINER_TABLE, rules, keep_table=True)
 
 
 def _no_vxlan(vxlan_port: int) -> Iterator[Rule]:

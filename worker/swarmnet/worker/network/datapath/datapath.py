@@ -55,6 +55,7 @@ from swarmnet.worker.network.ipsec.offload import Offload
 from swarmnet.worker.network.ipsec.probes import PeerProbes, exchange, peer_probes
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, counters, network_tunnels
 from swarmnet.worker.network.nat.balancers import Balancers
+from swarmnet.worker.network.nat.docker_egress import DockerEgress
 from swarmnet.worker.network.nat.egress import stop_forwarding
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway, read_host
 from swarmnet.worker.network.nat.host_ports import HostPorts
@@ -118,6 +119,7 @@ class Datapath:
             partial(self._repairs.add, what="egress policy reinstalled"),
             partial(self._flow_archive.add, EGRESS_SCOPE),
         )
+        self._docker_egress = DockerEgress(self._namespaces)
         self._balancers = Balancers(self._namespaces)
         self._quota_counters = QuotaCounters(self._namespaces)
         self._open_ledger = partial(Ledger, run_dir, state_dir)
@@ -516,6 +518,7 @@ class Datapath:
             encrypted = (network_name(each.id) for each in desired.networks if each.encrypted)
             self._links.split_batches(encrypted, split=self._offload.splits_batches)  # before any new SA
         self._ledger.follow(each.epochs for each in desired.networks if each.encrypted)
+        self._docker_egress.update(desired, self._sockets[0])
         self._follow_namespaces(desired)
         mtu = self._links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0
         offline: dict[str, str] = {}
@@ -686,6 +689,7 @@ class Datapath:
         self._desired = self._programmed = None
         self._is_prepared = False
         self._egress_rules.release(())
+        self._docker_egress.update(None, self._sockets[0])
         self._enforcer.close()
         self._layouts = LayoutCache(release_gil)
         self._actual = None

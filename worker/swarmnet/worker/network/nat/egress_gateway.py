@@ -79,6 +79,8 @@ class EgressGateway:
             if (networks, desired.vxlan_port) != (self._networks, self._vxlan_port):
                 await self._choose_subnets(networks, beside, desired.vxlan_port)
                 await self.follow_source_routing()
+        if not any(sandbox.egress for sandbox in desired.sandboxes):
+            self._networks = None  # without the bridge's route, another program may take the subnets
 
     async def follow_source_routing(self) -> None:
         """Make the replies of published ports follow the host's current source routing rules."""

@@ -68,7 +68,7 @@ class ContainerFactory:
         Raise DockerError, or FailedPrecondition if the engine's containers cannot join the network namespace.
         """
         create = self._engine.containers.create
-        if spec.image == holder.IMAGE:  # an attachment: the user starts the container that joins this holder
+        if spec.is_holder:  # an attachment: the user starts the container that joins this holder
             await create(requests.for_holder(spec, labels), name=container.id)
             await container.start()
             await self._wait_for_holder(container, spec.namespace)

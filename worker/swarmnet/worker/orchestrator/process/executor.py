@@ -97,6 +97,7 @@ class TaskSpec:
     """The (name, address) entries of the task's /etc/hosts, besides localhost."""
     service_id: str = ""
     node_id: str = ""
+    is_holder: bool = False
 
     @property
     def own_variables(self) -> tuple[str, ...]:
@@ -110,7 +111,12 @@ class TaskSpec:
 
 
 def task_spec(
-    task: types.Task, service: str, namespace: Path, blobs: Mapping[str, bytes] | None = None
+    task: types.Task,
+    service: str,
+    namespace: Path,
+    blobs: Mapping[str, bytes] | None = None,
+    *,
+    is_holder: bool = False,
 ) -> TaskSpec:
     spec = task.spec
     hostname = hostname_of(task, service)
@@ -130,6 +136,7 @@ def task_spec(
         hosts=host_entries(task, hostname),
         service_id=task.service_id,
         node_id=task.node_id,
+        is_holder=is_holder,
     )
 
 
