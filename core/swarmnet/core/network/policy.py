@@ -50,6 +50,7 @@ PORTS_PATTERN: Final = (
 )
 """The optional `:PORTS` of a rule. See `read_ports`."""
 _RULE: Final = rf"(?ai)(?P<source>@?[^:@]+){PORTS_PATTERN}(?:@(?P<network>.+))?"
+CONTAINER_HINT: Final = f"In a policy, all attached containers share the name {ATTACHED}."
 ADDRESS_HINT: Final = "To admit clients by address, use `--publish published=PORT,target=PORT,from=CIDR`."
 _SYNTAX: Final = (
     "Write SOURCE[:PORTS][@NETWORK], e.g. api:5432, api:8000-8099/udp, api:icmp or '*:80@front'. "
@@ -146,6 +147,8 @@ def check_rule(rule: types.AllowRule) -> None:
             raise InvalidArgument(f"the source {rule.source} is a subnet, not a service", hint=ADDRESS_HINT)
         if "*" in rule.source:
             raise InvalidArgument(f"invalid wildcard in the source {rule.source!r}", hint=_SYNTAX)
+        if rule.source.startswith("@"):
+            raise InvalidArgument(f"invalid source service name {rule.source!r}", hint=CONTAINER_HINT)
         check_name(rule.source, "source service")
     if rule.network:
         check_name(rule.network, "network")

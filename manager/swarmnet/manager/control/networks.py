@@ -154,8 +154,11 @@ def _check_unused(transaction: Transaction, network: types.Network) -> None:
     in_use = f"network {network.name} is in use by task"
     for task in tasks:
         if is_attachment(task) and is_wanted(task) and not task.retained:
+            node = transaction.peek(types.Node, task.node_id)
+            host = node.hostname if node and node.hostname else task.node_id
             hint = (
-                "A command or container is attached. Run `swarmnet ps` to find its node, and stop it first."
+                f"Task {task.spec.name!r} is attached on node {host}. Stop or disconnect it first. "
+                "`swarmnet ps` lists all attached commands and containers."
             )
             raise InUse(f"{in_use} {task.meta.id}", hint=hint)
         if (stuck := _stuck_task_reason(transaction, task)) is not None:

@@ -104,10 +104,10 @@ def _spec_of(state: State, ref: str, *, may_be_outside: bool) -> types.ServiceSp
         return attached_spec(state.all(types.Network))
     try:
         return lookup.service(state, ref).spec
-    except NotFound:
+    except NotFound as error:
         if may_be_outside:
             return None
-        raise
+        raise NotFound(error.message, hint=f"{error.hint} {policy.CONTAINER_HINT}") from None
 
 
 def _networks(state: State, spec: types.ServiceSpec) -> list[types.Network]:

@@ -104,6 +104,14 @@ def test_check_includes_published_ports(run, options, egress, from_task, from_cl
     assert ("@published" in run("policy ls").out) == ("from=" in options)
 
 
+@pytest.mark.parametrize(
+    "command",
+    ["policy check @site web:80", "policy check web site:80", "service update -d --allow-from-add @site web"],
+)
+def test_naming_a_container_points_to_the_shared_identity(run, command):
+    assert "containers share the name @attached" in run(command, 1).err
+
+
 def test_check_refuses_ends_that_it_cannot_judge(run):
     assert "no such service" in run("policy check web typo:80", 1).err
     assert "neither" in run("policy check 192.0.2.1 example.com:80", 1).err

@@ -223,7 +223,7 @@ async def test_network_with_an_attached_command_cannot_be_removed(api: Control, 
         meta=types.Meta(id="t1"), spec=spec, node_id="node-w1", state=running, desired_state=running
     )
     put(swarm.state, held)
-    with pytest.raises(InUse, match="stop it first"):
+    with pytest.raises(InUse, match="Task 'run' is attached on node w1"):
         await api.RemoveNetwork(control.GetRequest(ref="plain"), NO_CONTEXT)
 
 

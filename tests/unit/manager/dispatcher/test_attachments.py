@@ -288,8 +288,10 @@ async def test_api_shows_the_attachment_as_a_task_that_keeps_its_network_in_use(
     assert task is not None
     assert list((await api.ListTasks(control.ListTasksRequest(), NO_CONTEXT)).tasks) == [task]
     assert await api.GetTask(control.GetRequest(ref=task.meta.id[:8]), NO_CONTEXT) == task
-    with pytest.raises(InUse, match=f"in use by task {task.meta.id}"):
+    with pytest.raises(InUse, match=f"in use by task {task.meta.id}") as refusal:
         await api.RemoveNetwork(control.GetRequest(ref="open"), None)
+    host = scene.store.state.get(types.Node, task.node_id).hostname
+    assert f"Task {task.spec.name!r} is attached on node {host or task.node_id}." in refusal.value.hint
     request = control.WatchRequest(after=begin, kinds=[control.OBJECT_KIND_TASK])
     async with aclosing(api.Watch(request, AsyncMock())) as watch:
         created = await anext(watch)
