@@ -317,6 +317,7 @@ try-guides: product
 bench-%: setup $(BENCH_VENV)/.synced
 	@$(BENCH).$(subst -,_,$*) $(ARGS)
 
+bench-cni: PATH := $(PATH):$(CURDIR)/$(BIN)
 bench-strangers: bench-idle-connections ;
 
 bench-cluster: setup $(BENCH_VENV)/.synced
