@@ -77,6 +77,21 @@ async def test_running_task_with_corrupt_status_is_killed(bench: Bench) -> None:
     assert not directory.is_alive()
 
 
+@pytest.mark.parametrize("rebooted", [False, True])
+async def test_task_whose_shim_was_never_started_starts_afresh(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, rebooted: bool
+) -> None:
+    launch = taskdir.Launch(Path("/"), "web", Path("/"), "/", (0, 0), 0, ("true",), (), (), "")
+    taskdir.directory(bench.state_dir, TASK).create(launch)
+    if rebooted:  # the task may have run
+        monkeypatch.setattr(taskdir, "boot_id", lambda: b"another")
+        assert await _adopted(bench) == types.TASK_STATE_FAILED
+    else:
+        await bench.executor.adopt()
+        bench.start("true")
+        await bench.reached(types.TASK_STATE_COMPLETE)
+
+
 async def test_stray_file_in_tasks_directory_is_ignored(bench: Bench) -> None:
     (bench.state_dir / "tasks").mkdir()
     (bench.state_dir / "tasks/stray").touch()

@@ -1,6 +1,7 @@
 """A task's directory, tasks/<task id>/ in the worker's state directory.
 
   spec          what the shim runs; mode 0600, because variables may be secret
+  boot-ID       empty; names the boot in which the directory was created
   lock          held by the shim while any process of the task is alive
   status        the shim's pid and the task's state
   resolv.conf   the task's own file in /etc, as are `hosts` and `hostname`
@@ -28,6 +29,7 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.limits import STOP_GRACE_PERIOD_S
+from swarmnet.host.system.boot import boot_id
 from swarmnet.worker.orchestrator.process import shim_processes, volumes
 from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.shim import shim
@@ -151,10 +153,24 @@ class TaskDirectory:
     def error_log(self) -> Path:
         return self.path / "trouble"
 
+    @property
+    def _boot_marker(self) -> Path:
+        return self.path / f"boot-{boot_id().hex()}"
+
+    def never_started(self) -> bool:
+        """Report whether the worker died between creating this directory and starting the shim.
+
+        A shim writes its status first. Its absence proves nothing after a reboot, which may have lost it.
+        """
+        return self.poll() == (False, Status()) and (
+            self._boot_marker.exists() or not any(self.path.iterdir())
+        )
+
     def create(self, launch: Launch) -> None:
         """Create the directory, replacing any old one, with the spec, the files for /etc and volumes."""
         self.remove()
         self.path.mkdir(mode=0o700, parents=True)
+        self._boot_marker.touch()
         descriptor = os.open(self.path / "spec", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as file:
             file.write(launch.encode(self.path / "resolv.conf"))
@@ -266,12 +282,18 @@ def recover(state_dir: Path) -> list[tuple[TaskDirectory, SavedSpec]]:
     """Return the directory and saved spec of every task on this host.
 
     A running shim whose files were lost gets a directory with an unreadable status, so that it is killed.
+    A task that never started is removed, so that it starts afresh instead of failing.
     """
     for home in shim_processes.by_directory():
         task = directory(state_dir, home.name)
         if home == task.path and task.status() == Status() and not task.is_alive():
             task.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             (task.path / "status").touch()
+    for task in directories(state_dir):
+        with suppress(OSError):  # it is then adopted, and reported as failed
+            if task.never_started():
+                task.remove()
+                cgroups.release(task.task_id)
     return [(each, each.saved_spec()) for each in directories(state_dir)]
 
 

@@ -73,6 +73,9 @@ def _become_shim(command: bytes, begin: int, end: int) -> NoReturn:
     memory = os.open("/proc/self/mem", os.O_WRONLY)
     os.pwrite(memory, command.ljust(end - begin, b"\0"), begin)
     os.close(memory)
-    os.write(READY_FD, str(os.getpid()).encode())
+    try:  # noqa: SIM105 - contextlib would add to every shim's memory
+        os.write(READY_FD, str(os.getpid()).encode())
+    except BrokenPipeError:  # the worker died, and the next one adopts the task
+        pass
     directory = os.fsdecode(command.split(b"\0")[-4])
     shim.main(directory, READY_FD, LOCK_FD)
