@@ -27,7 +27,7 @@ def install_docker(vm: Machine) -> None:
         "tar -xPf docker.tar; groupadd --system docker; systemctl daemon-reload\n"
         "systemctl enable --now containerd docker.socket docker; systemctl restart swarmnet-worker\n"
         f"mkdir -p /tmp/image/bin; cd /tmp/image; cp /bin/busybox bin; echo {MARKER.decode()} >index.html\n"
-        "tar -c . | docker import - busybox"
+        "touch public; tar -c . | docker import - busybox"
     )
 
 
@@ -39,7 +39,7 @@ def check_traffic(swarm: Swarm) -> None:
     address = swarm.vm1.until(resolve).split()[0]
     assert address == swarm.vm2.run(ADDRESS)
     assert swarm.vm1.until(f"{task} curl -fs -m 20 http://{address}/") == MARKER.decode()
-    swarm.vm1.until(f"curl -fs -m 20 --head http://{swarm.vm2.address}:8081/")
+    swarm.vm1.until(f"curl -fs -m 20 http://{swarm.vm2.address}:8081/public")
 
 
 def test_a_docker_container_returns_with_its_address_after_a_reboot(installed: Swarm) -> None:
