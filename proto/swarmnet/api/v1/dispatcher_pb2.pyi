@@ -125,15 +125,19 @@ class AttachTaskResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TASK_ID_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         task_id: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["task_id", b"task_id", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1070,6 +1074,9 @@ class Assignment(_message.Message):
     REMOVED_ENDED_TASKS_FIELD_NUMBER: _builtins.int
     ATTACHABLE_NETWORKS_FIELD_NUMBER: _builtins.int
     REMOVED_ATTACHABLE_NETWORKS_FIELD_NUMBER: _builtins.int
+    KEPT_IMAGES_FIELD_NUMBER: _builtins.int
+    REMOVED_KEPT_IMAGES_FIELD_NUMBER: _builtins.int
+    HAS_KEPT_IMAGES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
@@ -1096,6 +1103,8 @@ class Assignment(_message.Message):
     """as in Cluster"""
     delta: _builtins.bool
     """`tasks` and `ended_tasks` have only what is new or changed since this session's previous assignment"""
+    has_kept_images: _builtins.bool
+    """false from managers before 0.4.0"""
     @_builtins.property
     def more_endpoint_public_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """also trusted, while that key is being replaced"""
@@ -1149,6 +1158,14 @@ class Assignment(_message.Message):
     def removed_attachable_networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """with `delta`: network ids"""
 
+    @_builtins.property
+    def kept_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The images of all services' current and previous specs, as NAME@DIGEST or NAME. With `delta`, only the new ones."""
+
+    @_builtins.property
+    def removed_kept_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with `delta`: the names that have left `kept_images`"""
+
     def __init__(
         self,
         *,
@@ -1178,10 +1195,13 @@ class Assignment(_message.Message):
         removed_ended_tasks: _abc.Iterable[_builtins.str] | None = ...,
         attachable_networks: _abc.Iterable[_types_pb2.Network] | None = ...,
         removed_attachable_networks: _abc.Iterable[_builtins.str] | None = ...,
+        kept_images: _abc.Iterable[_builtins.str] | None = ...,
+        removed_kept_images: _abc.Iterable[_builtins.str] | None = ...,
+        has_kept_images: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable_networks", b"attachable_networks", "become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "heartbeat_period_ms", b"heartbeat_period_ms", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "put_back", b"put_back", "removed_attachable_networks", b"removed_attachable_networks", "removed_ended_tasks", b"removed_ended_tasks", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable_networks", b"attachable_networks", "become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "has_kept_images", b"has_kept_images", "heartbeat_period_ms", b"heartbeat_period_ms", "kept_images", b"kept_images", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "put_back", b"put_back", "removed_attachable_networks", b"removed_attachable_networks", "removed_ended_tasks", b"removed_ended_tasks", "removed_kept_images", b"removed_kept_images", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -887,6 +887,7 @@ class AttachEvent(_message.Message):
     ENDED_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     output: _builtins.bytes
     """the command's stdout and stderr, interleaved"""
     ended: _builtins.bool
@@ -894,6 +895,10 @@ class AttachEvent(_message.Message):
     exit_code: _builtins.int
     message: _builtins.str
     """why it failed or was stopped; before the end: why it is waiting"""
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """set in the first event; since 0.4.0"""
+
     def __init__(
         self,
         *,
@@ -901,10 +906,11 @@ class AttachEvent(_message.Message):
         ended: _builtins.bool = ...,
         exit_code: _builtins.int = ...,
         message: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "exit_code", b"exit_code", "message", b"message", "output", b"output"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "exit_code", b"exit_code", "message", b"message", "output", b"output", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
