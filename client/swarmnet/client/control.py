@@ -180,6 +180,7 @@ class Control:
     GetVolume = Rpc(control.VolumeRequest, volumes.Volume)
     RemoveVolume = Rpc(control.VolumeRequest, control.RemoveResponse)
     ListImages = Rpc(control.ListImagesRequest, control.ListImagesResponse)
+    PruneImages = Rpc(control.PruneImagesRequest, control.PruneImagesResponse)
     RemoveImage = Rpc(control.ImageRequest, control.RemoveResponse)
     LoadImage = Rpc(control.LoadImageRequest, control.LoadImageResponse)
     ListKeys = Rpc(control.ListKeysRequest, control.ListKeysResponse)

@@ -84,7 +84,6 @@ COMMANDS: Final[Mapping[str, str]] = {
     "compose": _STACKS,
     "container": _TASKS,
     "image inspect": "Use `swarmnet image ls --no-trunc --format json`.",
-    "image prune": _UNUSED.format("image"),
     "image pull": _PULL,
     "images": "Use `swarmnet image ls`.",
     "kill": _STOP,

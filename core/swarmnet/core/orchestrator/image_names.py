@@ -9,7 +9,10 @@ nginx:1, pulled                 nginx:1@sha256:DIGEST
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final
+
+from swarmnet.core.errors import InvalidArgument
 
 HOST: Final = "host"
 """The image name that stands for the host's own root file system."""
@@ -18,6 +21,8 @@ _SLASH: Final = "%2F"
 _LATEST: Final = ":latest"
 _DEFAULT_PREFIXES: Final = ("docker.io/", "library/")
 _NAME: Final = re.compile(r"[A-Za-z0-9][\w.\-]*(:\d+(?=/))?(/[A-Za-z0-9][\w.\-]*)*(:[\w.\-]+)?", re.ASCII)
+_MIN_ID_DIGITS: Final = 4
+"""Fewer would let a name such as `db` select an unrelated image."""
 _MAX_LENGTH: Final = 200
 """The length limit of an image's directory name, after escaping. File systems allow 255 bytes."""
 
@@ -69,3 +74,12 @@ def refers_to(ref: str, stored: str) -> bool:
     name, _, digest = ref.partition("@")
     stored_name, _, stored_digest = stored.partition("@")
     return untagged(name) == untagged(stored_name) and digest in ("", stored_digest)
+
+
+def complete_id(ref: str, ids: Iterable[str]) -> str | None:
+    """Return the image ID that starts with `ref`, or None. Raise InvalidArgument if several do."""
+    digits = ref.removeprefix("sha256:")
+    found = {each for each in ids if len(digits) >= _MIN_ID_DIGITS and each.startswith(f"sha256:{digits}")}
+    if len(found) > 1:
+        raise InvalidArgument(f"image ID {ref} is ambiguous", hint="Give more digits of the ID.")
+    return next(iter(found), None)

@@ -328,6 +328,11 @@ class ControlStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ImageRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.RemoveResponse.FromString,
                 _registered_method=True)
+        self.PruneImages = channel.unary_unary(
+                '/swarmnet.api.v1.Control/PruneImages',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.PruneImagesRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.PruneImagesResponse.FromString,
+                _registered_method=True)
         self.LoadImage = channel.unary_unary(
                 '/swarmnet.api.v1.Control/LoadImage',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.LoadImageRequest.SerializeToString,
@@ -870,6 +875,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PruneImages(self, request, context):
+        """Removes the images that no task, service or rollback needs. Each node that fails adds to `errors`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def LoadImage(self, request, context):
         """Sends one chunk of an image archive to several nodes concurrently. Send the next chunk when all of them
         have received this one. Services can use the image on a node as soon as that node reports `done`.
@@ -1293,6 +1305,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveImage,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ImageRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.RemoveResponse.SerializeToString,
+            ),
+            'PruneImages': grpc.unary_unary_rpc_method_handler(
+                    servicer.PruneImages,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.PruneImagesRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.PruneImagesResponse.SerializeToString,
             ),
             'LoadImage': grpc.unary_unary_rpc_method_handler(
                     servicer.LoadImage,
@@ -2876,6 +2893,33 @@ class Control:
             '/swarmnet.api.v1.Control/RemoveImage',
             swarmnet_dot_api_dot_v1_dot_control__pb2.ImageRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_control__pb2.RemoveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PruneImages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/PruneImages',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.PruneImagesRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.PruneImagesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -244,6 +244,8 @@ class ControlStub:
     """Removes an image from all nodes, or from the named node. Fails with FAILED_PRECONDITION (reason IN_USE),
     and removes nothing, if a task on any of those nodes uses it.
     """
+    PruneImages: _grpc.UnaryUnaryMultiCallable[_control_pb2.PruneImagesRequest, _control_pb2.PruneImagesResponse]
+    """Removes the images that no task, service or rollback needs. Each node that fails adds to `errors`."""
     LoadImage: _grpc.UnaryUnaryMultiCallable[_control_pb2.LoadImageRequest, _control_pb2.LoadImageResponse]
     """Sends one chunk of an image archive to several nodes concurrently. Send the next chunk when all of them
     have received this one. Services can use the image on a node as soon as that node reports `done`.
@@ -538,6 +540,8 @@ class ControlAsyncStub(ControlStub):
     """Removes an image from all nodes, or from the named node. Fails with FAILED_PRECONDITION (reason IN_USE),
     and removes nothing, if a task on any of those nodes uses it.
     """
+    PruneImages: _aio.UnaryUnaryMultiCallable[_control_pb2.PruneImagesRequest, _control_pb2.PruneImagesResponse]  # type: ignore[assignment]
+    """Removes the images that no task, service or rollback needs. Each node that fails adds to `errors`."""
     LoadImage: _aio.UnaryUnaryMultiCallable[_control_pb2.LoadImageRequest, _control_pb2.LoadImageResponse]  # type: ignore[assignment]
     """Sends one chunk of an image archive to several nodes concurrently. Send the next chunk when all of them
     have received this one. Services can use the image on a node as soon as that node reports `done`.
@@ -1159,6 +1163,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         """Removes an image from all nodes, or from the named node. Fails with FAILED_PRECONDITION (reason IN_USE),
         and removes nothing, if a task on any of those nodes uses it.
         """
+
+    @_abc_1.abstractmethod
+    def PruneImages(
+        self,
+        request: _control_pb2.PruneImagesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.PruneImagesResponse, _abc.Awaitable[_control_pb2.PruneImagesResponse]]:
+        """Removes the images that no task, service or rollback needs. Each node that fails adds to `errors`."""
 
     @_abc_1.abstractmethod
     def LoadImage(

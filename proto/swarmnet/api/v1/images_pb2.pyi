@@ -24,32 +24,90 @@ class ImagesQuestion(_message.Message):
     """Images in the workers' local stores, which workers run as processes (docs/images.md). The images of a
     container engine are not included.
 
-    Asks a node for its images, optionally after removing one, or sends it a chunk of an archive.
+    Asks a node for its images, optionally after removing one, prunes them, or sends it a chunk of an archive.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     REMOVE_FIELD_NUMBER: _builtins.int
     PORTION_FIELD_NUMBER: _builtins.int
+    PRUNE_FIELD_NUMBER: _builtins.int
     remove: _builtins.str
     """an image to remove first; fails while a task uses it"""
     @_builtins.property
     def portion(self) -> Global___ImagePortion:
         """the next chunk of an archive; the response then has only `load`"""
 
+    @_builtins.property
+    def prune(self) -> Global___ImagePrune:
+        """the response then has only `pruned`; ignored before 0.4.0"""
+
     def __init__(
         self,
         *,
         remove: _builtins.str = ...,
         portion: Global___ImagePortion | None = ...,
+        prune: Global___ImagePrune | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["portion", b"portion"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["portion", b"portion", "prune", b"prune"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["portion", b"portion", "remove", b"remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["portion", b"portion", "prune", b"prune", "remove", b"remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ImagesQuestion: _TypeAlias = ImagesQuestion  # noqa: Y015
+
+@_typing.final
+class ImagePrune(_message.Message):
+    """Removes the pulled images that no task, service or rollback needs."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALL_FIELD_NUMBER: _builtins.int
+    all: _builtins.bool
+    """also remove such images that were loaded"""
+    def __init__(
+        self,
+        *,
+        all: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImagePrune: _TypeAlias = ImagePrune  # noqa: Y015
+
+@_typing.final
+class PrunedImages(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMES_FIELD_NUMBER: _builtins.int
+    RECLAIMED_BYTES_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    reclaimed_bytes: _builtins.int
+    node_id: _builtins.str
+    hostname: _builtins.str
+    """the node's hostname"""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        reclaimed_bytes: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        hostname: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "names", b"names", "node_id", b"node_id", "reclaimed_bytes", b"reclaimed_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrunedImages: _TypeAlias = PrunedImages  # noqa: Y015
 
 @_typing.final
 class NodeImages(_message.Message):
@@ -57,19 +115,23 @@ class NodeImages(_message.Message):
 
     IMAGES_FIELD_NUMBER: _builtins.int
     LOAD_FIELD_NUMBER: _builtins.int
+    PRUNED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def images(self) -> _containers.RepeatedCompositeFieldContainer[Global___Image]: ...
     @_builtins.property
     def load(self) -> Global___ImageLoad: ...
+    @_builtins.property
+    def pruned(self) -> Global___PrunedImages: ...
     def __init__(
         self,
         *,
         images: _abc.Iterable[Global___Image] | None = ...,
         load: Global___ImageLoad | None = ...,
+        pruned: Global___PrunedImages | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["load", b"load"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["load", b"load", "pruned", b"pruned"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "load", b"load"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "load", b"load", "pruned", b"pruned"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -86,14 +148,17 @@ class Image(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     HOSTNAME_FIELD_NUMBER: _builtins.int
     TASKS_FIELD_NUMBER: _builtins.int
+    SHARED_BYTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.str
     """the digest of its configuration, as in Docker; empty for a plain file tree"""
     size_bytes: _builtins.int
-    """its size in the store, with layers still compressed"""
+    """its size on disk, packed and unpacked; packed only before 0.4.0"""
     node_id: _builtins.str
     hostname: _builtins.str
     """the node's hostname"""
+    shared_bytes: _builtins.int
+    """the part of its size that other images use too"""
     @_builtins.property
     def loaded_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -110,10 +175,11 @@ class Image(_message.Message):
         node_id: _builtins.str = ...,
         hostname: _builtins.str = ...,
         tasks: _abc.Iterable[_builtins.str] | None = ...,
+        shared_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["loaded_at", b"loaded_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "id", b"id", "loaded_at", b"loaded_at", "name", b"name", "node_id", b"node_id", "size_bytes", b"size_bytes", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "id", b"id", "loaded_at", b"loaded_at", "name", b"name", "node_id", b"node_id", "shared_bytes", b"shared_bytes", "size_bytes", b"size_bytes", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

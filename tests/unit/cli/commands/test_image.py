@@ -13,7 +13,7 @@ from tests.unit.fake_swarm import FakeSwarm, Host, make_host
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.api.v1.images_pb2 import Image, ImageLoad, ImagesQuestion, NodeImages
+from swarmnet.api.v1.images_pb2 import Image, ImageLoad, ImagesQuestion, NodeImages, PrunedImages
 from swarmnet.cli.commands.image import upload
 
 
@@ -130,3 +130,24 @@ def test_load_rejects_invalid_input_before_sending(
 ) -> None:
     done = host.swarmnet("image", "load", *arguments)
     assert (done.status, expected in done.err) == (1, True)
+
+
+def test_prune_sums_up_the_nodes_and_fails_for_a_silent_one(host: Host) -> None:
+    def prune(request: control.PruneImagesRequest) -> control.PruneImagesResponse:
+        names = ["loaded" if request.all else "pulled"]
+        nodes = [PrunedImages(hostname=each, names=names, reclaimed_bytes=10**6) for each in ("w1", "w2")]
+        return control.PruneImagesResponse(nodes=nodes, errors=["cannot prune node w3: silent"])
+
+    host.manager().answers["PruneImages"] = [prune]
+    done = host.swarmnet("image", "prune")
+    assert done.out == "Deleted: pulled on w1\nDeleted: pulled on w2\nTotal reclaimed space: 2MB\n"
+    assert (done.status, "w3: silent" in done.err) == (1, True)
+    unconfirmed = host.swarmnet("image", "prune", "-a")
+    assert (unconfirmed.out, "Add --force" in unconfirmed.err) == ("", True)
+    assert "Deleted: loaded" in host.swarmnet("image", "prune", "-af").out
+
+
+def test_prune_fails_if_the_local_worker_ignores_it(host: Host) -> None:
+    worker(host)
+    done = host.swarmnet("image", "prune")
+    assert (done.status, "older than 0.4.0" in done.err) == (1, True)

@@ -11,7 +11,7 @@ from tests.unit.local_raft import edit, put
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.api.v1.images_pb2 import Image, ImageLoad, ImagePortion, NodeImages
+from swarmnet.api.v1.images_pb2 import Image, ImageLoad, ImagePortion, NodeImages, PrunedImages
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.store import Store
@@ -37,7 +37,9 @@ class Nodes:
                 for id_ in node_ids
             }
         self.removed += [(id_, query.remove) for id_ in node_ids if query.remove]
-        images = NodeImages(images=[Image(name="web:latest"), Image(name="old")])
+        images = NodeImages(
+            images=[Image(name="web:latest", id="sha256:abcd01"), Image(name="old", id="sha256:abcd23")]
+        )
         silent = dispatcher.Answer(error="silent")
         return {id_: silent if id_ == self.silent else dispatcher.Answer(images=images) for id_ in node_ids}
 
@@ -150,3 +152,30 @@ async def test_invalid_chunk_is_rejected(api: Control, request_: control.LoadIma
 async def test_missing_tag_means_latest(api: Control) -> None:
     with pytest.raises(FailedPrecondition, match="it is busy"):  # found as `old`
         await remove(api, "old:latest")
+
+
+async def test_image_is_removed_by_a_unique_id_prefix(api: Control, nodes: Nodes) -> None:
+    for ref, error in (("abcd0", InUse), ("abcd", InvalidArgument), ("ab", NotFound), ("sha256:", NotFound)):
+        with pytest.raises(error):
+            await remove(api, ref)
+    await remove(api, "sha256:abcd01", "w2")
+    assert nodes.removed == [("node-w2", "web:latest")]
+
+
+async def test_prune_reports_each_node(swarm: Store) -> None:
+    async def ask(node_ids: Collection[str], question: dispatcher.Question) -> dict[str, dispatcher.Answer]:
+        assert question.images.prune.all
+        return {
+            id_: dispatcher.Answer(images=NodeImages(pruned=PrunedImages(names=["a"]))) for id_ in node_ids
+        }
+
+    request = control.PruneImagesRequest(nodes=["w1"], all=True)
+    answer = await make_api(swarm, FakeManagers(), ask).PruneImages(request, NO_CONTEXT)
+    assert [(each.hostname, each.names) for each in answer.nodes] == [("w1", ["a"])]
+
+
+async def test_prune_names_silent_and_old_workers(api: Control, nodes: Nodes) -> None:
+    nodes.silent = "node-w1"
+    silent, old = (await api.PruneImages(control.PruneImagesRequest(), NO_CONTEXT)).errors
+    assert "w1: silent" in silent
+    assert "w2: its worker is older" in old

@@ -1,4 +1,4 @@
-"""`swarmnet image`: load, list and remove images in the workers' built-in image stores."""
+"""`swarmnet image`: load, list, remove and prune images in the workers' built-in image stores."""
 
 from __future__ import annotations
 
@@ -31,6 +31,8 @@ IMAGES: Final = Listing(
         "LoadedAt": "LOADED",
         "Nodes": "NODES",
         "Tasks": "USED BY",
+        "SharedSize": "SHARED SIZE",
+        "UniqueSize": "UNIQUE SIZE",
     },
     shown=("Name", "ID", "Size", "LoadedAt", "Nodes"),
     quiet="Name",
@@ -176,6 +178,8 @@ def _row(copies: Sequence[images_pb2.Image], *, whole: bool) -> Row:
         "LoadedAt": ago(newest.loaded_at),
         "Nodes": ", ".join(each.hostname or _HERE for each in copies),
         "Tasks": ", ".join(sorted(task for each in copies for task in each.tasks)),
+        "SharedSize": size_text(newest.shared_bytes, 1000),
+        "UniqueSize": size_text(newest.size_bytes - newest.shared_bytes, 1000),
     }
 
 
@@ -190,7 +194,7 @@ def _row(copies: Sequence[images_pb2.Image], *, whole: bool) -> Row:
 )
 @click.pass_obj
 def rm(session: Session, images: tuple[str, ...], node: str) -> None:
-    """Remove unused images from all nodes. On a worker, remove only its own.
+    """Remove unused images from all nodes, by name or ID. On a worker, remove only its own.
 
     \b
     Example:
@@ -206,6 +210,47 @@ def rm(session: Session, images: tuple[str, ...], node: str) -> None:
         return name
 
     act_on_each(images, remove)
+
+
+@image.command()
+@click.option("-a", "--all", "loaded", is_flag=True, help="Also remove loaded images, after confirmation.")
+@click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--node", "nodes", multiple=True, metavar="NODE", shell_complete=names.nodes,
+              help="Only remove images from this node.")  # fmt: skip
+@click.pass_obj
+def prune(session: Session, *, loaded: bool, force: bool, nodes: tuple[str, ...]) -> None:
+    """Remove the pulled images that no task, service or rollback needs.
+
+    Covers all nodes. On a worker, it covers only that worker's images.
+
+    \b
+    Example:
+      swarmnet image prune
+      swarmnet image prune --all --force --node w1
+    """
+    if loaded and not force:
+        warning = "--all also removes loaded images, which cannot be pulled again"
+        if not sys.stdin.isatty():
+            raise FailedPrecondition(warning, hint="Add --force to confirm.")
+        click.confirm(f"{warning}. Continue?", abort=True, err=True)
+    answer = _prune(session, nodes, loaded=loaded)
+    for node in answer.nodes:
+        for name in node.names:
+            echo(f"Deleted: {name}" + (f" on {node.hostname}" if node.hostname else ""))
+    echo(f"Total reclaimed space: {size_text(sum(each.reclaimed_bytes for each in answer.nodes), 1000)}")
+    exit_on_errors([FailedPrecondition(each) for each in answer.errors])
+
+
+def _prune(session: Session, nodes: Sequence[str], *, loaded: bool) -> control_pb2.PruneImagesResponse:
+    if nodes or (worker := _local_worker(session)) is None:
+        refs = [worker_ref(session, each) for each in nodes]
+        return session.manager.PruneImages(control_pb2.PruneImagesRequest(nodes=refs, all=loaded))
+    answer = worker.manage_images(images_pb2.ImagesQuestion(prune=images_pb2.ImagePrune(all=loaded)))
+    if not answer.HasField("pruned"):
+        raise FailedPrecondition(
+            "cannot prune: this worker is older than 0.4.0", hint="Upgrade it, or use `swarmnet image rm`."
+        )
+    return control_pb2.PruneImagesResponse(nodes=[answer.pruned])
 
 
 def _local_worker(session: Session) -> Daemon | None:

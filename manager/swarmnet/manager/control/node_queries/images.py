@@ -1,4 +1,4 @@
-"""RPCs that list, remove and load images in the workers' local stores."""
+"""RPCs that list, remove, prune and load images in the workers' local stores."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import asyncio
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.api.v1.images_pb2 import ImagePortion, ImagesQuestion
+from swarmnet.api.v1.images_pb2 import ImagePortion, ImagePrune, ImagesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
-from swarmnet.core.orchestrator.image_names import pinned, refers_to, untagged
+from swarmnet.core.orchestrator.image_names import complete_id, pinned, refers_to, untagged
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.uses import uses_on
@@ -44,6 +44,9 @@ class ImageHandlers(HandlerGroup):
         listed = await self.ListImages(control.ListImagesRequest(nodes=nodes), context)
         images = [each for each in listed.images if refers_to(request.ref, each.name)]
         if not images:
+            image_id = complete_id(request.ref, (each.id for each in listed.images))
+            images = [each for each in listed.images if each.id == image_id]
+        if not images:
             raise NotFound(
                 "; ".join([f"no such image: {request.ref}", *listed.warnings]),
                 hint="Run `swarmnet image ls` to list images.",
@@ -51,7 +54,8 @@ class ImageHandlers(HandlerGroup):
         if used := sorted({task for each in images for task in each.tasks}):
             raise InUse(
                 f"image {request.ref} is in use by {', '.join(used)}",
-                hint="Remove the service first, or use --node to select a node without its tasks.",
+                hint="Remove the service first, or use --node to select a node without its tasks. "
+                "To remove a tag's older versions, give their IDs or run `swarmnet image prune`.",
             )
         errors = []
         for name in sorted({each.name for each in images}):
@@ -67,6 +71,23 @@ class ImageHandlers(HandlerGroup):
                 prefix + "; ".join(failures), hint="Try again when these nodes respond or have been removed."
             )
         return control.RemoveResponse(id=request.ref)
+
+    async def PruneImages(
+        self, request: control.PruneImagesRequest, context: object
+    ) -> control.PruneImagesResponse:
+        response = control.PruneImagesResponse()
+        question = dispatcher.Question(images=ImagesQuestion(prune=ImagePrune(all=request.all)))
+        node_ids = set(target_node_ids(self._store.state, request.nodes))
+        answers = await self._context.ask(sorted(node_ids, key=self._hostname), question)
+        for node_id, answer in answers.items():
+            hostname, pruned = self._hostname(node_id), answer.images.pruned
+            if answer.images.HasField("pruned"):
+                pruned.node_id, pruned.hostname = node_id, hostname
+                response.nodes.append(pruned)
+            elif answer.error or answer.images.images:  # an older worker lists its images instead
+                why = answer.error or "its worker is older than 0.4.0; use `swarmnet image rm`"
+                response.errors.append(f"cannot prune node {hostname}: {why}")
+        return response
 
     async def LoadImage(
         self, request: control.LoadImageRequest, context: object
