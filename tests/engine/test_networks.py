@@ -116,6 +116,7 @@ def test_running_container_joins_a_second_network_at_a_fixed_address(host: Host)
 def test_engine_follows_the_swarms_networks_and_keeps_its_own(host: Host) -> None:
     host.docker("network prune --force")
     host.docker("network create mine")
+    assert "--attachable" in host.engine.refusal("network", "create", "--driver=swarmnet", "manual")
     for name in ("mine", "new"):
         host.swarm.ask(f"network create --attachable {name}")
     host.wait_for_networks("front", "back", "new")

@@ -197,9 +197,11 @@ def test_drop_rules_added_later_apply_to_tasks(host: Host) -> None:
         (False, "-A FORWARD -d 192.0.2.1/32 -j DROP"),
     ):
         run(host, "iptables", *rule.split())
-        assert bool(host.run(host.datapath.reconcile()).repairs) is is_moved, rule
+        assert host.run(host.datapath.reconcile()).repairs == {}, rule
         assert (chain()[-1] == accepted) is is_moved
     assert host.run(host.datapath.reconcile()).repairs == {}
+    run(host, "iptables", "-I", "FORWARD", "-j", "DROP")
+    assert "swarmnet-egress" in host.run(host.datapath.reconcile()).repairs[""]
 
 
 @pytest.mark.parametrize("lab", [4, 6], indirect=True, ids=["ipv4", "ipv6"])

@@ -282,8 +282,8 @@ def test_port_used_by_a_host_process_is_not_published(hosts: tuple[Host, Host, H
         reason = "port 8080/tcp not published here: a host process is listening on it"
         assert one.apply(wanted).unpublished == {task_id(one): reason}
         report = one.run(one.datapath.reconcile())
-        assert (report.repairs, report.unpublished) == ({"": reason}, {task_id(one): reason})
-        assert one.run(one.datapath.reconcile()).repairs == {}
+        assert (report.repairs, report.conflicts, report.unpublished) == ({}, reason, {task_id(one): reason})
+        assert one.run(one.datapath.reconcile()).conflicts == ""
     assert one.apply(wanted).unpublished == {}
     with serving(one, 80) as server, one.here(lambda: socket.create_server((address, 8080))):
         reached_from(outside, one.address, 8080, server)
@@ -291,8 +291,7 @@ def test_port_used_by_a_host_process_is_not_published(hosts: tuple[Host, Host, H
         assert one.apply(wanted).unpublished == {}
         reached_from(outside, one.address, 8080, server)
         assert (
-            "the host process listening on it gets no traffic"
-            in one.run(one.datapath.reconcile()).repairs[""]
+            "the host process listening on it gets no traffic" in one.run(one.datapath.reconcile()).conflicts
         )
 
 
@@ -306,9 +305,9 @@ def test_port_redirected_by_a_foreign_rule_is_not_published(hosts: tuple[Host, H
     with one.here(lambda: socket.create_server(("0.0.0.0", 8080))) as private:
         private.settimeout(5)
         reason = "port 80/tcp not published here: a rule in this host's firewall forwards it elsewhere"
-        for repairs in ({"": reason}, {}):
+        for conflicts in (reason, ""):
             assert one.apply(wanted).unpublished == {task_id(one): reason}
-            assert one.run(one.datapath.reconcile()).repairs == repairs
+            assert one.run(one.datapath.reconcile()).conflicts == conflicts
         assert reached_from(outside, one.address, 80, private) == outside.address
     with serving(one, 80) as server:
         assert reached_from(outside, one.address, 81, server) == outside.address
@@ -345,10 +344,10 @@ def test_ipv6_only_host_server_keeps_its_port(hosts: tuple[Host, Host, Host]) ->
             assert one.apply(wanted).unpublished == {}
             assert reached_from(outside, one.address, 8080, server) == outside.address
             assert reached_from(outside, ours, 8080, private) == theirs
-            repair = one.run(one.datapath.reconcile()).repairs[""]
-            assert repair == "port 8080/tcp not published on IPv6 here: a host process is listening on it"
+            conflict = one.run(one.datapath.reconcile()).conflicts
+            assert conflict == "port 8080/tcp not published on IPv6 here: a host process is listening on it"
             assert one.apply(wanted).unpublished == {}
-            assert one.run(one.datapath.reconcile()).repairs == {}, "reported only once"
+            assert one.run(one.datapath.reconcile()).conflicts == "", "reported only once"
         assert one.apply(wanted).unpublished == {}
         assert reached_from(outside, ours, 8080, server) == theirs
         one.apply(publishing_ipv4_only(desired(one, two, encrypted=False), HostPort("tcp", 8080, 80)))

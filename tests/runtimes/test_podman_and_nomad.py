@@ -65,6 +65,18 @@ def test_podman(swarm: Swarm, root: Path) -> None:
     )
 
 
+def test_podman_keeps_dns_after_leaving_either_network(swarm: Swarm, root: Path) -> None:
+    for name in ("one", "two"):
+        swarm.ask(f"network create --attachable {name}")
+    podman = Podman(swarm.lab, "one two")
+    podman("w1", f"run -d --name both --network one --network two --rootfs {root} /busybox httpd -f")
+    for name in ("one", "two"):
+        podman("w1", f"network disconnect {name} both")
+        assert "Name:" in podman("w1", "exec both /busybox nslookup -type=a both.")
+        podman("w1", f"network connect {name} both")
+    podman("w1", "kill both")
+
+
 def group(name: str, host: str, script: str) -> dict[str, object]:
     return {
         "Name": name,

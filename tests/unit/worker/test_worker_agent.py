@@ -50,6 +50,7 @@ class Kernel:
         self.broken: OSError | None = None
         self.repair_count = 0
         self.repairs: dict[str, str] = {}
+        self.conflicts = ""
         self.rollback = 0
         self.with_clients: set[str] = set()
 
@@ -61,7 +62,8 @@ class Kernel:
 
     async def reconcile(self) -> Report:
         self.repair_count += 1
-        return replace(self._report() if self.desired else Report(), repairs=self.repairs)
+        report = self._report() if self.desired else Report()
+        return replace(report, repairs=self.repairs, conflicts=self.conflicts)
 
     async def handle_rollback(self, number: int) -> bool:
         self.rollback, before = max(number, self.rollback), self.rollback
@@ -775,6 +777,15 @@ async def test_operators_are_warned_once_of_a_subnet_that_the_host_has_a_route_t
     assert (notice.action, notice.network_id) == ("path", NET)
     assert "subnet 10.0.1.0/24 of network backend overlaps 10.0.0.0/16" in notice.reason
     assert "do not reach" not in notice.reason, "`status` would take it for a path between nodes"
+
+
+async def test_port_conflict_is_an_event_but_no_altered_state(bench: Bench) -> None:
+    bench.kernel.conflicts = "port 80/tcp not published here"
+    bench.agent.repair()
+    with capture_logs() as logs:
+        await bench.after(assigned(task(NET)))
+    assert [(each.action, each.reason) for each in bench.notices] == [("repair", bench.kernel.conflicts)]
+    assert "kernel state was altered" not in [each["event"] for each in logs]
 
 
 async def test_kernel_is_repaired_immediately_on_request(bench: Bench) -> None:

@@ -37,6 +37,10 @@ async def test_driver_retries_its_socket_and_answers_without_the_engine(
             body = {"PoolID": "id/10.0.0.0/24", "Address": ""}
             answer = await client.post("http://driver/IpamDriver.RequestAddress", json=body)
             assert "not part of a swarm" in (await answer.json())["Error"]
+            for space, is_refused in (("LocalDefault", True), ("swarm", False), ("null", False)):
+                pools = {"IPv4Data": [{"AddressSpace": space}]}
+                answer = await client.post("http://driver/NetworkDriver.CreateNetwork", json=pools)
+                assert ("network create --attachable" in await answer.text()) is is_refused
     await driver.close()
     assert not socket.exists()
 

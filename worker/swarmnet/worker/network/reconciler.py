@@ -165,9 +165,9 @@ def _endpoints_of(sandbox: Sandbox, node_id: str) -> list[tuple[Endpoint, bytes]
 
 
 def _build_views(
-    assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], zones: Mapping[str, Zone]
+    assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], zones: Mapping[str, Zone], gateways: Mapping[str, str]
 ) -> dict[str, View]:
-    return {each.id: build_view(each, assignment.networks, zones) for each in sandboxes}
+    return {each.id: build_view(each, assignment.networks, zones, gateways.get(each.id, "")) for each in sandboxes}
 
 
 class NetworkReconciler:
@@ -214,6 +214,7 @@ class NetworkReconciler:
         self._desired_sandboxes = ResultCache(desired_sandboxes)
         self._views = ResultCache(_build_views)
         self._namespaces = ResultCache(kernel.sandbox_namespace)
+        self._gateways: dict[str, str] = {}
         self._with_clients_to_move: set[str] = set()
         self._connected: set[str] = set()
         """The ids of the sandboxes whose interfaces existed after the last pass."""
@@ -265,6 +266,8 @@ class NetworkReconciler:
             each.serving and not each.in_use and each.id not in self._connected for each in connected
         )
         self._connected = {each.id for each in connected}
+        if not error:
+            self._gateways = {each.id: report.gateway_of(each.id) for each in sandboxes if each.extra_hosts}
         await self._update_dns(assignment, sandboxes, groups)
         # A new endpoint is published only once its interface exists.
         if connected != existing:
@@ -360,7 +363,7 @@ class NetworkReconciler:
         if self._serve_dns is not None:
             served = [each for each in sandboxes if each.in_use or each.id in self._connected]
             zones = {id_: each.zone for id_, each in groups.items()}
-            await self._serve_dns(self._views.of("", assignment, served, zones))
+            await self._serve_dns(self._views.of("", assignment, served, zones, self._gateways))
 
     async def _has_clients_to_move(self, sandbox: Sandbox, groups: Mapping[str, NetworkGroups]) -> bool:
         joined = (groups[each.network_id] for each in sandbox.endpoints if each.network_id in groups)
@@ -401,7 +404,7 @@ class NetworkReconciler:
         namespace = self._namespaces.of(sandbox.id, sandbox.id)
         has_clients = sandbox.id in self._with_clients_to_move
         if not sandbox.foreign:
-            return SandboxStatus(namespace, error, ready, has_clients)
+            return SandboxStatus(namespace, error, ready, has_clients, gateway=report.gateway_of(sandbox.id))
         errors = {
             each.network_id: error
             and _sandbox_error(assignment, replace(sandbox, endpoints=(each,)), report, pass_error)
@@ -504,6 +507,8 @@ class _Programmer:
                     "kernel state was altered", network=_network_name(assignment, id_), repairs=repairs
                 )
                 self._notify([NodeNotice(action="repair", network_id=id_, reason=repairs, repaired_at=at)])
+            if report.conflicts:
+                self._notify([NodeNotice(action="repair", reason=report.conflicts, repaired_at=at)])
         self.repair_at = asyncio.get_running_loop().time() + REPAIR_PERIOD_S
         return report
 

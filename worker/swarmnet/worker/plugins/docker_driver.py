@@ -43,7 +43,6 @@ _EVENTS: Final = json.dumps({"type": ["container", "network"], "event": ["destro
 _RESPONSES: Final[Mapping[str, Document]] = {
     "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
     "NetworkDriver.GetCapabilities": {"Scope": "local"},
-    "NetworkDriver.CreateNetwork": {},
     "NetworkDriver.DeleteNetwork": {},
     "NetworkDriver.EndpointOperInfo": {"Value": {}},
     "NetworkDriver.Leave": {},
@@ -161,6 +160,10 @@ class NetworkDriver:
                 return {"Address": await self._address(body)}
             case "IpamDriver.ReleaseAddress":
                 await self._endpoints.release(body["Address"])
+            case "NetworkDriver.CreateNetwork":
+                # A mirror's pools come from swarmnet's IPAM driver or from the null driver.
+                if any(each["AddressSpace"] not in ("swarm", "null") for each in body.get("IPv4Data") or ()):
+                    raise _not_a_mirror()
             case "NetworkDriver.CreateEndpoint":
                 return {"Interface": await self._create_endpoint(body)}
             case "NetworkDriver.Join":
@@ -194,11 +197,15 @@ class NetworkDriver:
         return await self._endpoints.reserve(network_id, body["Address"])
 
 
+def _not_a_mirror() -> InvalidArgument:
+    return InvalidArgument(
+        "only swarmnet-worker creates networks with this driver",
+        hint="Run `swarmnet network create --attachable NAME` on a manager.",
+    )
+
+
 def _pool(body: Document) -> Document:
     """Answer RequestPool. The engine stores the pool's id, so the driver needs no record of its networks."""
     if not (network_id := (body.get("Options") or {}).get(MIRROR_LABEL)):
-        raise InvalidArgument(
-            "only swarmnet-worker creates networks with this driver",
-            hint="Run `swarmnet network create --attachable NAME` on a manager.",
-        )
+        raise _not_a_mirror()
     return {"PoolID": f"{network_id}/{body['Pool']}", "Pool": body["Pool"]}

@@ -24,6 +24,7 @@ from swarmnet.worker.attach.records import Key, Namespace, Request
 from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.plugins import interfaces
 from swarmnet.worker.plugins.client import ATTACH_TIMEOUT_S, MAX_MESSAGE_BYTES, SOCKET_NAME, Document
+from swarmnet.worker.plugins.resolver_alias import add_alias
 
 log = structlog.get_logger()
 
@@ -148,7 +149,10 @@ async def _attach(attacher: Attacher, request: Document, descriptor: int, run_di
             container=key.container_id,
             network=request["network"],
         )
-    return found | {"mac": endpoint.mac, "addresses": endpoint.addresses, "resolver": RESOLVER_ADDRESS}
+    resolver = RESOLVER_ADDRESS
+    if key.owner.startswith("netavark/"):
+        resolver = await asyncio.to_thread(add_alias, inside, interface, key.container_id)
+    return found | {"mac": endpoint.mac, "addresses": endpoint.addresses, "resolver": resolver}
 
 
 def _address(text: object) -> str:

@@ -227,9 +227,10 @@ class Datapath:
         report = await self._run(self._reconcile)
         if self._desired is not None:
             await self._gateway.follow_source_routing()
-        notices = ", ".join(filter(None, (repaired, report.repairs.get("", ""), *self._ports.poll())))
+        notices = ", ".join(filter(None, (repaired, report.repairs.get("", ""))))
         repairs = report.repairs | ({"": notices} if notices else {})
-        return replace(report, repairs=repairs, unpublished=self._ports.unpublished)
+        conflicts = ", ".join(self._ports.poll())
+        return replace(report, repairs=repairs, conflicts=conflicts, unpublished=self._ports.unpublished)
 
     async def counters(self) -> dict[str, int]:
         """Return the kernel's counters of encrypted, decrypted and rejected packets, by name."""
@@ -401,7 +402,10 @@ class Datapath:
         gateway = self._gateway
         urgent = self._guard, gateway.firewall, gateway.isolation, self._ports.firewall, self._accept_ipsec
         repaired = await firewall.repair((*urgent, *gateway.quotas.values()))
-        self._firewall_seen = "" if repaired else state
+        self._firewall_seen = ""
+        with suppress(OSError):
+            if not repaired and state == await self._run(firewall_state):  # moved rules are not reported
+                self._firewall_seen = state
         return repaired
 
     # On the writer's thread

@@ -43,8 +43,10 @@ class Report:
     repairs       a summary of repaired drift, by network ID; "" for drift of no network
     unpublished   the error of each connected sandbox whose ports are not published, by ID
     egress        the egress addresses of each sandbox, by ID
+    gateway       the IPv4 address of the egress bridge, if it exists
     shadowed      the host route that a network's subnet overlaps, by subnet
     lost_keys     the IDs of the networks whose traffic waits for a key rotation, because SAs were lost
+    conflicts     a summary of new conflicts over published ports, which are already logged
     """
 
     networks: dict[str, NetworkReport] = field(default_factory=dict)
@@ -54,6 +56,12 @@ class Report:
     egress: dict[str, tuple[str, ...]] = field(default_factory=dict)
     shadowed: Mapping[str, str] = field(default_factory=dict)
     lost_keys: frozenset[str] = frozenset()
+    conflicts: str = ""
+    gateway: str = ""
+
+    def gateway_of(self, sandbox_id: str) -> str:
+        """Return the address at which a sandbox reaches this host, or "" if it has no egress."""
+        return self.gateway if sandbox_id in self.egress else ""
 
 
 def installed(desired: Desired, network: DesiredNetwork, wanted: Layout, actual: Layout) -> tuple[int, ...]:

@@ -131,10 +131,14 @@ class Iptables(Firewall):
             await self._replace(version, ())
 
     async def _replace(self, version: int, wanted: Sequence[iptables.Line]) -> bool:
-        """Make `wanted` the set's only rules, atomically for each table. Report whether anything changed."""
+        """Make `wanted` the set's only rules, atomically for each table.
+
+        Report whether any was wrong or unreachable. Moving one behind the rules that another program has
+        appended, as Docker does for a new bridge, is routine.
+        """
         command = self.name if version == 4 else self.name.replace("iptables", "ip6tables")
         listed = await _list_iptables(command, required=bool(wanted))
-        script = []
+        script, was_damaged = [], False
         for table in sorted({each.table for each in wanted} | listed.keys()):
             first = [each.text for each in wanted if each.table == table and not each.last]
             last = [each.text for each in wanted if each.table == table and each.last]
@@ -143,6 +147,7 @@ class Iptables(Firewall):
             tag, prefix = f" --comment {self.rules.name} ", f"{self.rules.name}."
             own = [each for each in present if tag in each or each.startswith(prefix) or each in legacy]
             complete = sorted(own, key=_chain) == sorted([*first, *last], key=_chain)
+            was_damaged |= not complete or any(e not in _reachable(_chain(e), present) for e in last)
             if not (complete and all(_is_last(each, present) for each in last)):
                 others = [each for each in present if each not in own]
                 old, new = ({_chain(e) for e in rules if e.startswith(prefix)} for rules in (own, first))
@@ -151,7 +156,7 @@ class Iptables(Firewall):
                 script += [*(f"-X {each}" for each in old - new), "COMMIT"]
         if script:  # an unchanged table is left out: the kernel may lack it
             await _run(f"{command}-restore", "-w", "--noflush", stdin="\n".join([*script, ""]))
-        return bool(script)
+        return was_damaged
 
 
 def _ip_versions() -> tuple[int, ...]:

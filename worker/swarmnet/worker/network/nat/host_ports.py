@@ -175,7 +175,9 @@ class HostPorts:
             if reason:
                 lost[sandbox.id, port] = f"port {port.number}/{port.protocol} not published here: {reason}"
         of_mesh = {lost[each.id, port] for each, port in claims if each.is_mesh and (each.id, port) in lost}
-        self._notices += sorted(of_mesh - self._lost_by_mesh)
+        for text in sorted(of_mesh - self._lost_by_mesh):
+            self._notices.append(text)
+            log.warning("published port conflict", reason=text)
         self._lost_by_mesh = of_mesh
         return lost
 
