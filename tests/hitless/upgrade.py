@@ -20,6 +20,7 @@ from bench.report import line
 from tests.hitless.attached import AttachedContainers
 from tests.hitless.measure import Interval, Streams
 from tests.hitless.rotations import Rotations
+from tests.hitless.stored_images import StoredImages
 from tests.hitless.swarm import ExperimentError, Swarm, eventually
 from tests.hitless.workload import NETWORKS, Workload
 
@@ -68,6 +69,7 @@ class Upgrade:
         self._workload.build()
         if self._version() >= V0_3:
             self._containers = AttachedContainers(self._lab, self._swarm, self._old_bin)
+        images = StoredImages(self._lab, self._folder) if self._version() >= V0_3 else None
         streams = Streams(self._lab, self._folder, self._workload.plan())
         try:
             streams.start(_RATE_PER_S, _TIMEOUT_S)
@@ -93,6 +95,10 @@ class Upgrade:
         if self._containers is not None:
             self.figure("attached containers with new links", "containers", [self._containers.rebuilt()], 0)
             self._containers.add_and_delete()
+        if images is not None:
+            self.figure("stored images lost", "images", [images.lost_images()], 0)
+            self.figure("tasks of stored images replaced", "tasks", [images.replaced_tasks()], 0)
+            images.prune_and_restart()
         self._start_old_manager(self._managers[-1])
         self._start_old_worker(self._workers[-1])
 
