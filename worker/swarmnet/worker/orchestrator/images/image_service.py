@@ -1,14 +1,14 @@
-"""The handler of operators' requests to list, remove and load images in a worker's store."""
+"""The handler of operators' requests to list, remove, prune and load images in a worker's store."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from swarmnet.api.v1.images_pb2 import Image, ImagesQuestion, NodeImages
+from swarmnet.api.v1.images_pb2 import Image, ImagesQuestion, NodeImages, PrunedImages
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.worker.orchestrator.images.images import ImageStore, StoredImage
-from swarmnet.worker.orchestrator.images.loading import Uploads, remove_abandoned
+from swarmnet.worker.orchestrator.images.loading import Uploads
 from swarmnet.worker.threads import Threads
 
 
@@ -25,7 +25,7 @@ class ImageService:
         self._loads = Uploads(store.folder, store.put, self._threads, changed)
 
     async def manage(self, question: ImagesQuestion) -> NodeImages:
-        """Handle a request to list, remove or load images.
+        """Handle a request to list, remove, prune or load images.
 
         A removal raises NotFound, InUse or FailedPrecondition. The error of a load is returned in the reply.
         """
@@ -37,6 +37,10 @@ class ImageService:
             raise FailedPrecondition(f"cannot access the image store: {error}") from error
 
     async def _manage(self, question: ImagesQuestion) -> NodeImages:
+        if question.HasField("prune"):
+            names, freed = await self._store.prune(loaded=question.prune.all)
+            await self._changed()
+            return NodeImages(pruned=PrunedImages(names=names, reclaimed_bytes=freed))
         if question.remove:
             await self._threads.run(self._store.remove, question.remove)
             await self._changed()
@@ -45,7 +49,6 @@ class ImageService:
 
     async def sweep(self) -> None:
         """Delete the files of abandoned loads and of removed images that no task uses."""
-        await self._threads.run(remove_abandoned, self._store.folder)
         await self._store.sweep()
 
     async def close(self) -> None:
@@ -55,5 +58,9 @@ class ImageService:
 
 def _to_proto(image: StoredImage) -> Image:
     return Image(
-        name=image.name, id=image.id, size_bytes=image.size_bytes, loaded_at=stamp(image.loaded_at_s)
+        name=image.name,
+        id=image.id,
+        size_bytes=image.size_bytes,
+        loaded_at=stamp(image.loaded_at_s),
+        shared_bytes=image.shared_bytes,
     )
