@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
@@ -146,6 +146,10 @@ class Executors:
             except OSError as error:
                 log.warning("failed to delete unused images", error=str(error))
             await asyncio.sleep(_SWEEP_S)
+
+    def keep_images(self, names: Iterable[str]) -> None:
+        """Set the images that services and their rollbacks need."""
+        self._store.keep(names)
 
     def start(self, spec: TaskSpec) -> None:
         """Start a task on the executor for its image. Each task may be started only once."""

@@ -11,6 +11,7 @@ import pytest
 from tests.registries import busybox
 from tests.unit.image_layouts import Layout, file, folder, link
 from tests.unit.worker.orchestrator.images.test_image_store import tmp_path
+from tests.unit.worker.orchestrator.images.test_shared_layers import FILES, LAYERS
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -51,6 +52,15 @@ async def test_root_is_writable_and_private_unless_read_only(bench: Bench) -> No
     assert await run(bench, script, read_only=True) == ["seed", "no"]
     (unpacked,) = (bench.state_dir / "images").glob("*/rootfs")
     assert sorted(os.listdir(unpacked)) == ["alias", "bin", "data", "run"]
+
+
+async def test_task_sees_127_layers_merged(bench: Bench) -> None:
+    layout = Layout(bench.state_dir / "store/app")
+    base = [*busybox(), file("etc/passwd", b"app:x:7:7::/:")]
+    layers = [base, *LAYERS, *([file(f"many/{number}")] for number in range(122))]
+    layout.finish(*(layout.layer(each, compressed=False) for each in layers), config={"User": "app"})
+    script = "id -u; ls /many | wc -l; cd /d; test hard -ef kept; find * ! -type d | sort"
+    assert await run(bench, script) == ["7", "122", *FILES]
 
 
 async def test_directory_of_a_config_keeps_its_files_and_stays_writable(bench: Bench) -> None:
@@ -96,8 +106,8 @@ def test_interrupted_fill_is_completed(tmp_path: Path, monkeypatch: pytest.Monke
     with monkeypatch.context() as patch:
         patch.setattr(os, "rename", lambda *paths: allowed.pop()(*paths))  # noqa: PLW0108
         with pytest.raises(IndexError):
-            volumes.prepare(tmp_path / "volume", tmp_path / "image", (0, 0), durable=True)
-    volumes.prepare(tmp_path / "volume", tmp_path / "image", (0, 0), durable=True)
+            volumes.prepare(tmp_path / "volume", (tmp_path / "image",), (0, 0), durable=True)
+    volumes.prepare(tmp_path / "volume", (tmp_path / "image",), (0, 0), durable=True)
     assert sorted(os.listdir(tmp_path / "volume")) == ["a", "b"]
     assert sorted(os.listdir(tmp_path)) == ["image", "volume"]
 
@@ -123,6 +133,8 @@ async def test_task_sees_its_own_limits_and_names(bench: Bench, image: str) -> N
 
 async def test_starting_task_shows_its_checks_output_and_can_be_entered(bench: Bench) -> None:
     check = types.HealthCheck(test=["CMD-SHELL", "echo no; echo database; test -e /tmp/ready"])
+    check.start_period.FromSeconds(600)
+    check.start_interval.FromMilliseconds(100)
     bench.start("sleep", "100", health=check)
     await bench.until(lambda: bench.status().message == "not healthy yet: no database")
     assert bench.status().state == types.TASK_STATE_PREPARING

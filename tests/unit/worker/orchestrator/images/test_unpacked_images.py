@@ -117,9 +117,9 @@ async def test_killed_unpacking_leaves_complete_tree_or_none(bench: Bench, after
     contents = oci.read(layout.path)
     bench.unpacked.mkdir()
     attempt, target = bench.unpacked / ".new-1", bench.unpacked / contents.key
-    words = [str(layout.path), str(attempt), str(target), *contents.layers[0]]
+    words = [str(layout.path), str(attempt), *contents.layers[0]]
     process = subprocess.Popen([*program("swarmnet.worker.orchestrator.images.unpacking"), *words])  # noqa: ASYNC220
-    _until(lambda: process.poll() is not None or _count(attempt / unpacking.ROOT) >= after)
+    _until(lambda: process.poll() is not None or _count(attempt / "tree" / unpacking.ROOT) >= after)
     process.kill()
     process.wait()
     assert not target.exists() or is_complete(target / unpacking.ROOT)
@@ -143,7 +143,7 @@ def _count(folder: Path) -> int:
 
 def test_tree_is_synced_before_it_is_renamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     layout = make(tmp_path, "web")
-    attempt, target, order = tmp_path / "new", tmp_path / "whole", []
+    attempt, target, order = tmp_path / "new", tmp_path / oci.read(layout.path).key, []
 
     def note(name: str) -> Callable[[int], None]:
         def sync(descriptor: int) -> None:
@@ -153,8 +153,8 @@ def test_tree_is_synced_before_it_is_renamed(tmp_path: Path, monkeypatch: pytest
 
     monkeypatch.setattr(unpacking, "syncfs", note("all"))
     monkeypatch.setattr(os, "fsync", note("name"))
-    unpacking.unpack(layout.path, attempt, target, oci.read(layout.path).layers)
-    assert order == [("all", str(attempt), False), ("name", str(tmp_path), True)]
+    unpacking.unpack(layout.path, attempt, oci.read(layout.path).layers)
+    assert order == [("all", str(attempt / "tree"), False), ("name", str(tmp_path), True)]
 
 
 async def test_sweep_deletes_only_unused_trees(bench: Bench) -> None:

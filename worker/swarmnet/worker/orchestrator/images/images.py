@@ -7,16 +7,24 @@
 A new directory is noticed within seconds. Names that begin with a dot are ignored, so a slow copy can use one
 until it is complete. core/orchestrator/image_names.py defines how a slash in a name is escaped.
 
+Layouts share their blobs as hard links. Pulled images that nothing needs are collected when space is short.
+
 The image `host`, the host's own root file system, is always available.
 """
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import json
+import os
+import re
 import secrets
 import shutil
 import signal
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -27,14 +35,23 @@ from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, Not
 from swarmnet.core.orchestrator import image_names
 from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.core.text.signals import signal_of
+from swarmnet.host.system import disk
 from swarmnet.host.system.files import sync_folder
-from swarmnet.worker.orchestrator.images import oci
+from swarmnet.worker.orchestrator.images import leftovers, merged, oci
+from swarmnet.worker.orchestrator.images.layers import NO_SPACE
 from swarmnet.worker.orchestrator.images.pulls import Pulls
 from swarmnet.worker.orchestrator.images.unpacked_images import UnpackedImages
 from swarmnet.worker.threads import Threads
 
 _REMOVED: Final = ".removed-"
 """The name prefix of a directory that awaits deletion."""
+_ROOM_BYTES: Final = 10 << 30
+_ROOM_SHARE: Final = 0.2
+"""Images are collected while the free space is below both _ROOM_BYTES and this share of the disk."""
+_RESUMABLE_S: Final = 24 * 3600.0
+_RESUMABLE_IF_SHORT_S: Final = 600.0
+"""How long the downloads of a failed pull are kept: normally, and when space is short."""
+_CORRUPT: Final = (OSError, ValueError, KeyError, TypeError, AttributeError)
 _MAX_PASSWD_CHARS: Final = 16 << 20
 """The size limit of an image's passwd or group file, in characters."""
 DEFAULT_PATH: Final = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -56,17 +73,24 @@ NOBODY: Final = User(65534, 65534)
 
 @dataclass(frozen=True, slots=True)
 class StoredImage:
-    """An entry of the image store. `id` is the digest of its configuration, or empty for plain files."""
+    """An entry of the image store. `id` is the digest of its configuration, or empty for plain files.
+
+    `size_bytes` counts its blobs and unpacked layers, of which other images use `shared_bytes` too.
+    """
 
     name: str
     id: str
     size_bytes: int
     loaded_at_s: float
+    shared_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """An image that is ready to run: its root file system (/ for `host`) and its default settings."""
+    """An image that is ready to run: its root file system (/ for `host`) and its default settings.
+
+    `root` may be only the highest layer, so read files through merged.py.
+    """
 
     root: Path
     entrypoint: tuple[str, ...] = ()
@@ -92,6 +116,14 @@ class ImageStore:
         self._pulls = Pulls(store, self._threads)
         self._users: dict[str, Path] = {}
         """The image that each task uses, by task id: a store directory, or the root of an adopted task."""
+        self._preparing: list[str] = []
+        self._kept: frozenset[str] | None = None
+        """The images of services and their rollbacks, or None until a manager has listed them."""
+        self._disks = (store, unpacked)
+        self._deletions = 0
+        self._sweep_lock = asyncio.Lock()
+        self._choice_lock = asyncio.Lock()
+        """The lock that keeps an image from being collected just as a task finds it."""
 
     def names(self) -> tuple[str, ...]:
         """Return the names of `host` and the loaded images, but not of pulled ones. This blocks."""
@@ -110,11 +142,7 @@ class ImageStore:
 
     def _find(self, name: str) -> Path | None:
         """Return the directory of the loaded image with this name, or else of its latest pull, or None."""
-        available = self._folders()
-        if loaded := available.get(name) or available.get(image_names.untagged(name)):
-            return loaded
-        pulled = (folder for stored, folder in available.items() if image_names.refers_to(name, stored))
-        return max(pulled, key=lambda each: each.stat().st_mtime, default=None)
+        return _lookup(self._folders(), name)
 
     async def prepare(
         self, name: str, task_id: str, auth: bytes = b"", progress: Callable[[str], None] = lambda _: None
@@ -125,8 +153,34 @@ class ImageStore:
         """
         if name == HOST:
             return HOST_IMAGE
-        if (folder := await self._threads.run(self._find, name)) is None:
-            await self._pulls.pull(name, auth, progress)
+        self._preparing.append(name)
+        try:
+            for blobs_before_s in (
+                0.0,
+                time.time(),
+            ):  # earlier downloads go last, as they may be this image's
+                deletions = self._deletions
+                try:
+                    return await self._prepare(name, task_id, auth, progress)
+                except (FailedPrecondition, OSError) as error:
+                    if not _is_out_of_space(error):
+                        raise
+                    await self._collect(blobs_before_s, everything=True)
+                    if blobs_before_s and deletions == self._deletions:
+                        raise
+            return await self._prepare(name, task_id, auth, progress)
+        finally:
+            self._preparing.remove(name)
+
+    async def _prepare(self, name: str, task_id: str, auth: bytes, progress: Callable[[str], None]) -> Image:
+        async with self._choice_lock:
+            folder = await self._threads.run(self._find, name)
+        if folder is None and await self._threads.run(self._is_short):
+            await self.sweep()
+            folder = await self._threads.run(self._find, name)  # another task may have pulled it by now
+        if folder is None:
+            async with leftovers.writing(self.folder, self._threads):
+                await self._pulls.pull(name, auth, progress)
             if (folder := await self._threads.run(self._find, name)) is None:
                 raise FailedPrecondition(f"image {name} is missing from the store after its pull")
         self._users[task_id] = folder
@@ -136,18 +190,43 @@ class ImageStore:
             contents = await self._threads.run(oci.read, folder)
             root = await self._unpacked.provide(task_id, folder, contents)
             return await self._threads.run(_image, root, contents.config.get("config") or {})
-        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-            raise FailedPrecondition(
-                f"image {name} cannot be used: {error}", hint="Load it again with `swarmnet image load`."
-            ) from error
+        except _CORRUPT as error:
+            hint = "Load it again with `swarmnet image load`."
+            if _is_out_of_space(error):
+                hint = "Free some space on the node, or remove images with `swarmnet image rm`."
+            elif "@" in folder.name:
+                hint = "Remove it with `swarmnet image rm` to pull it again."
+            raise FailedPrecondition(f"image {name} cannot be used: {error}", hint=hint) from error
 
     def stored(self) -> list[StoredImage]:
         """List the images in the store, without `host`. This blocks."""
-        found = []
-        for folder in sorted(set(self._folders().values())):
+        found, parts = [], self._parts()
+        users = Counter(part for sizes in parts.values() for part in sizes)
+        for folder, sizes in parts.items():
+            shared = sum(size for part, size in sizes.items() if users[part] > 1)
             with suppress(FileNotFoundError):  # removed or replaced concurrently
-                found.append(_stored(folder))
+                at = folder.stat().st_mtime
+                found.append(StoredImage(_name(folder), _id(folder), sum(sizes.values()), at, shared))
         return found
+
+    def disk_usage(self) -> int:
+        """Return the size of all images, counting shared parts once. This blocks."""
+        return sum({part: size for sizes in self._parts().values() for part, size in sizes.items()}.values())
+
+    def _parts(self) -> dict[Path, dict[str, int]]:
+        """Return the sizes of each image's blobs and layers. A shared part has the same key everywhere."""
+        parts: dict[Path, dict[str, int]] = {}
+        for folder in sorted(set(self._folders().values())):
+            sizes = parts[folder] = {}
+            with suppress(*_CORRUPT):
+                if _is_plain(folder):
+                    files = (each for each in (folder / "rootfs").rglob("*") if not each.is_dir())
+                    sizes[str(folder)] = sum(each.lstat().st_size for each in files)
+                else:
+                    blobs = map(os.stat, folder.glob("blobs/sha256/*"))
+                    sizes.update((str(each.st_ino), each.st_size) for each in blobs)
+                    sizes.update(self._unpacked.sizes(oci.read(folder)))
+        return parts
 
     def put(self, layout: Path, name: str) -> None:
         """Move a complete OCI layout into the store, replacing any image of the same name.
@@ -161,21 +240,41 @@ class ImageStore:
         replaced |= {target} if target.exists() else set()
         if any(_is_plain(each) and self._is_used(each) for each in replaced):
             raise _in_use(name)
+        _share_blobs(layout, set(self._folders().values()))
         for each in replaced:
             self._mark_removed(each)
         layout.rename(target)
         sync_folder(self.folder)
 
-    def remove(self, name: str) -> None:
-        """Rename an image for `sweep` to delete. Raise NotFound or InUse. This blocks."""
-        if (folder := self._find(name)) is None:
-            raise NotFound(f"no such image: {name}")
+    def remove(self, ref: str) -> list[str]:
+        """Rename the unused images with this name or ID for `sweep` to delete, and return their names.
+
+        Raise NotFound, InvalidArgument for an ambiguous ID, or InUse if all are in use. This blocks.
+        """
+        if not (folders := self._matching(ref)):
+            raise NotFound(f"no such image: {ref}")
+        if not (removed := [_name(each) for each in sorted(folders) if self._remove_unused(each)]):
+            raise _in_use(ref)
+        return removed
+
+    def _matching(self, ref: str) -> set[Path]:
+        available = self._folders()
+        if exact := available.get(ref) or available.get(image_names.untagged(ref)):
+            return {exact}
+        found = {folder for name, folder in available.items() if image_names.refers_to(ref, name)}
+        if not found and (whole := image_names.complete_id(ref, map(_id, available.values()))):
+            found = {each for each in available.values() if _id(each) == whole}
+        return found
+
+    def _remove_unused(self, folder: Path) -> bool:
         if self._is_used(folder):
-            raise _in_use(name)
-        renamed = self._mark_removed(folder)
-        if self._is_used(folder):  # a task started using it in the meantime
-            renamed.rename(folder)
-            raise _in_use(name)
+            return False
+        with suppress(FileNotFoundError):  # removed concurrently
+            renamed = self._mark_removed(folder)
+            if self._is_used(folder):  # a task started using it in the meantime
+                renamed.rename(folder)
+                return False
+        return True
 
     def _mark_removed(self, folder: Path) -> Path:
         return folder.rename(self.folder / f"{_REMOVED}{secrets.token_hex(8)}")
@@ -199,21 +298,78 @@ class ImageStore:
         self._users.pop(task_id, None)
         self._unpacked.release(task_id)
 
+    def keep(self, names: Iterable[str]) -> None:
+        """Set the images that services and their rollbacks need, which are never collected or pruned."""
+        self._kept = frozenset(names)
+
     async def sweep(self) -> None:
-        """Delete removed images, and the unpacked copies that belong to no stored image and no task."""
-        await self._threads.run(self._sweep_removed)
-        await self._unpacked.sweep(self._keys)
+        """Delete the files that belong to no image and no task, and collect images while space is short."""
+        short = await self._threads.run(self._is_short)
+        await self._collect(time.time() - (_RESUMABLE_IF_SHORT_S if short else _RESUMABLE_S))
+
+    async def prune(self, *, loaded: bool = False) -> tuple[list[str], int]:
+        """Remove the pulled images that nothing needs, and with `loaded` the others too.
+
+        Return their names and the bytes freed.
+        """
+        before = await self._threads.run(self.disk_usage)
+        names = await self._collect(time.time(), everything=True, loaded=loaded)
+        return names, max(0, before - await self._threads.run(self.disk_usage))
+
+    async def _collect(
+        self, blobs_before_s: float, *, everything: bool = False, loaded: bool = False
+    ) -> list[str]:
+        """Remove unneeded images: all with `everything`, or else one by one while space is short."""
+        names: list[str] = []
+        async with self._sweep_lock:
+            count = await self._threads.run(leftovers.remove_abandoned, self.folder, blobs_before_s)
+            self._deletions += count
+            while True:
+                await self._threads.run(self._sweep_removed)
+                await self._unpacked.sweep(self._keys)
+                if not everything and (self._kept is None or not await self._threads.run(self._is_short)):
+                    return names
+                async with self._choice_lock:
+                    removed = await self._threads.run(
+                        self._remove_unneeded, everything=everything, loaded=loaded
+                    )
+                if not removed:
+                    return names
+                self._deletions += len(removed)
+                names += removed
+
+    def _is_short(self) -> bool:
+        rooms = (disk.room(each) for each in self._disks if each.is_dir())
+        return any(each.free_bytes < min(_ROOM_BYTES, each.total_bytes * _ROOM_SHARE) for each in rooms)
+
+    def _remove_unneeded(self, *, everything: bool, loaded: bool) -> list[str]:
+        """Rename the oldest image that nothing needs, or all of them, and return their names."""
+        available = self._folders()
+        needed = {_lookup(available, name) for name in {*self._preparing, *(self._kept or ())}}
+        by_age = sorted(set(available.values()), key=_stored_at)
+        if self._kept is None:  # a rollback most likely needs the last version that no task runs
+            idle = (
+                each for each in by_age if "@" in each.name and each not in needed and not self._is_used(each)
+            )
+            needed.update({_repository(each): each for each in idle}.values())
+        removed = []
+        for folder in by_age:
+            if (loaded or "@" in folder.name) and folder not in needed and self._remove_unused(folder):
+                removed.append(_name(folder))
+                if not everything:
+                    break
+        return removed
 
     def _sweep_removed(self) -> None:
         for each in self.folder.glob(f"{_REMOVED}*"):
             shutil.rmtree(each, ignore_errors=True)
 
     def _keys(self) -> set[str]:
-        keys = set()
+        keys: set[str] = set()
         for folder in set(self._folders().values()):
             if not _is_plain(folder):
                 with suppress(OSError, ValueError, KeyError, TypeError):  # `prepare` reports a corrupt image
-                    keys.add(oci.read(folder).key)
+                    keys.update(oci.read(folder).keys)
         return keys
 
 
@@ -221,17 +377,50 @@ def _in_use(name: str) -> InUse:
     return InUse(f"image {name} is in use", hint="Remove its services first, or drain this node.")
 
 
-def _stored(folder: Path) -> StoredImage:
-    """Describe the image in a store directory. The id of a corrupt image is empty."""
-    name, at = image_names.name_of(folder.name), folder.stat().st_mtime
-    if _is_plain(folder):
-        sizes = (each.lstat().st_size for each in (folder / "rootfs").rglob("*") if not each.is_dir())
-        return StoredImage(name, "", sum(sizes), at)
-    size = sum(each.stat().st_size for each in (folder / "blobs/sha256").glob("*"))
-    digest = ""
-    with suppress(OSError, ValueError, KeyError, TypeError):
-        digest = oci.config_digest(folder)
-    return StoredImage(name, digest, size, at)
+def _is_out_of_space(error: Exception) -> bool:
+    """Recognize a full disk by the error's text, which is all that a subprocess passes on."""
+    return any(each in str(error) for each in (NO_SPACE, *map(os.strerror, (errno.ENOSPC, errno.EDQUOT))))
+
+
+def _lookup(available: Mapping[str, Path], name: str) -> Path | None:
+    if loaded := available.get(name) or available.get(image_names.untagged(name)):
+        return loaded
+    pulled = (folder for stored, folder in available.items() if image_names.refers_to(name, stored))
+    return max(pulled, key=_stored_at, default=None)
+
+
+def _stored_at(folder: Path) -> float:
+    try:
+        return folder.stat().st_mtime
+    except FileNotFoundError:  # removed concurrently
+        return 0.0
+
+
+def _name(folder: Path) -> str:
+    return image_names.name_of(folder.name)
+
+
+def _repository(folder: Path) -> str:
+    return re.sub(r"(:[^/]*)?@.*", "", _name(folder))
+
+
+def _id(folder: Path) -> str:
+    """Return the ID of the image in a store directory, which is empty for plain files or a corrupt image."""
+    with suppress(*_CORRUPT):
+        return "" if _is_plain(folder) else oci.config_digest(folder)
+    return ""
+
+
+def _share_blobs(layout: Path, others: Collection[Path]) -> None:
+    """Replace the blobs of a new layout with hard links to intact copies in other layouts."""
+    for blob in list(layout.glob("blobs/sha256/*")):
+        digest = f"sha256:{blob.name}"
+        for other in others:
+            with suppress(OSError, ValueError), oci.open_blob(other, digest):
+                if not blob.samefile(copy := oci.blob_path(other, digest)):
+                    os.link(copy, layout / "shared")
+                    (layout / "shared").rename(blob)
+                break
 
 
 def arguments_of(
@@ -318,7 +507,7 @@ def _health(check: Mapping[str, Any]) -> types.HealthCheck:
 def groups_of(image: Image, names: Iterable[str]) -> list[int]:
     """Resolve group names or numbers in the image. Raise InvalidArgument if a name is unknown."""
     try:
-        path = oci.resolve_in_root(image.root, "etc/group")
+        path = merged.file_at(image.root, "etc/group")
         return [_number(_find(path, each), each) for each in names]
     except ValueError as error:
         raise InvalidArgument(
@@ -332,7 +521,7 @@ def _user(root: Path, text: str) -> User:
     Without an explicit group, the user gets its primary and supplementary groups.
     """
     name, _, group = text.partition(":")
-    users, groups = oci.resolve_in_root(root, "etc/passwd"), oci.resolve_in_root(root, "etc/group")
+    users, groups = merged.file_at(root, "etc/passwd"), merged.file_at(root, "etc/group")
     user = _find(users, name or "0")
     uid, home = _number(user, name or "0"), (user[5:6] if user else [""])[0] or "/"
     if group:
@@ -342,12 +531,12 @@ def _user(root: Path, text: str) -> User:
     return User(uid, gid, tuple(int(each[2]) for each in listed), home)
 
 
-def _entries(path: Path) -> list[list[str]]:
+def _entries(path: Path | None) -> list[list[str]]:
     """Parse a passwd or group file into rows of name, password, id, and primary group or members.
 
     Raise ValueError for an oversized file, which would use up the worker's memory.
     """
-    if not path.is_file():
+    if path is None:
         return []
     with path.open(errors="replace", newline="\n") as file:
         text = file.read(_MAX_PASSWD_CHARS + 1)
@@ -357,7 +546,7 @@ def _entries(path: Path) -> list[list[str]]:
     return [each for each in entries if len(each) > 4 and each[2].isdecimal()]
 
 
-def _find(path: Path, name: str) -> list[str] | None:
+def _find(path: Path | None, name: str) -> list[str] | None:
     """Return the passwd or group entry with the given name or id, or None."""
     return next((each for each in _entries(path) if name in (each[0], each[2])), None)
 

@@ -19,6 +19,7 @@ from swarmnet.worker.orchestrator.images.oci import resolve_in_root
 
 MAX_BYTES: Final = 64 << 30
 """The size limit of one unpacked image."""
+NO_SPACE: Final = "not enough disk space"
 _ENTRY_BYTES: Final = 4096
 """The size charged for each file, directory or link in addition to its content."""
 _WHITEOUT: Final = ".wh."
@@ -28,13 +29,9 @@ _CAPABILITIES: Final = "security.capability"
 
 
 def decompressed(blob: BinaryIO, media_type: str) -> IO[bytes]:
-    """Wrap a layer blob to decompress it. Raise ValueError for an unsupported media type."""
-    if media_type.endswith(("+gzip", ".gzip")):
-        return compression.decompressed(blob, "gzip")
-    if media_type.endswith("+zstd"):
-        return compression.decompressed(blob, "zstd")
-    if media_type.endswith("tar"):
-        return blob
+    """Decompress a layer by its content, as labels are often wrong. Raise ValueError for an unknown type."""
+    if media_type.endswith(("tar", "gzip", "zstd")):
+        return compression.detected(blob)
     raise ValueError(f"layers of type {media_type} are not supported")
 
 
@@ -53,11 +50,11 @@ class DiskQuota:
             raise ValueError(f"{self._what} is larger than {self._max_bytes / (1 << 30):g} GiB")
         free_bytes, kept, _ = disk.room(self._folder)
         if needed + kept > free_bytes:
-            raise ValueError(f"not enough disk space for {self._what}: {kept >> 20} MiB must stay free")
+            raise ValueError(f"{NO_SPACE} for {self._what}: {kept >> 20} MiB must stay free")
 
 
 class Tree:
-    """A root file system that is built by applying layers to the new directory `root`."""
+    """A root file system that is built by applying layers to the directory `root`."""
 
     def __init__(self, root: Path, max_bytes: int = MAX_BYTES) -> None:
         self._root = root
@@ -132,6 +129,8 @@ class Tree:
         elif entry.islnk():
             to = PurePosixPath("/", entry.linkname)
             if (source_path := resolve_in_root(self._root, str(to.parent)) / to.name) != path:
+                if str(source_path) not in self._made:  # overlayfs copies a lower layer's file
+                    self._quota.take(source_path.lstat().st_size)
                 _remove(path)
                 os.link(source_path, path, follow_symlinks=False)
             return

@@ -9,28 +9,25 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import secrets
 import shutil
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Final
 
 from swarmnet.api.v1.images_pb2 import ImageLoad, ImagePortion
 from swarmnet.core.errors import FailedPrecondition, InUse, ResourceExhausted, SwarmnetError
 from swarmnet.host.system.files import make_folder
+from swarmnet.worker.orchestrator.images.leftovers import temporary_folder, writing
 from swarmnet.worker.orchestrator.process.programs import program
 from swarmnet.worker.threads import Threads
 
-_PREFIX: Final = ".loading-"
 _MAX_CONCURRENT: Final = 4
 _TIMEOUT_S: Final = 3.5
 """How long a reply waits for the disk. It may wait twice, and the sum must stay below QUESTION_TIMEOUT_S."""
 _IDLE_S: Final = 60.0
 """The idle time after which an unfinished load is aborted and a finished one is forgotten."""
-_ABANDONED_S: Final = 3600.0
-"""The age at which a load's directory counts as abandoned. Other workers may share the store."""
 _MAX_REASON_CHARS: Final = 1000
 
 Put = Callable[[Path, str], None]
@@ -90,24 +87,12 @@ class Uploads:
             await self._forget(load_id)
 
 
-def temporary_folder(store: Path) -> Path:
-    """Return a new path in the store for an unfinished upload or pull."""
-    return store / f"{_PREFIX}{secrets.token_hex(8)}"
-
-
-def remove_abandoned(store: Path) -> None:
-    """Delete the directories of uploads and pulls that a worker left unfinished. This blocks."""
-    for folder in store.glob(f"{_PREFIX}*"):
-        with suppress(FileNotFoundError):  # its worker has just removed it
-            if folder.stat().st_mtime + _ABANDONED_S < time.time():
-                shutil.rmtree(folder, ignore_errors=True)
-
-
 class _Upload:
     def __init__(self, store: Path, put: Put, threads: Threads) -> None:
         self._store, self._put, self._threads = store, put, threads
         self._folder = temporary_folder(store)
         self._process: asyncio.subprocess.Process | None = None
+        self._writing = AsyncExitStack()
         self._lock = asyncio.Lock()
         self._step: asyncio.Task[None] | None = None
         """The background step in progress: writing a chunk, or finishing the import."""
@@ -122,6 +107,7 @@ class _Upload:
 
     async def begin(self, name: str, origin: str) -> None:
         """Start the import subprocess. Raise OSError if the store is not writable."""
+        await self._writing.enter_async_context(writing(self._store, self._threads))
         await self._threads.run(make_folder, self._folder)
         self._process = await asyncio.create_subprocess_exec(
             *program("swarmnet.worker.orchestrator.images.importing"),
@@ -185,6 +171,7 @@ class _Upload:
         except (OSError, InUse, FailedPrecondition) as error:
             self._state.error = str(error)
         finally:
+            await self._writing.aclose()
             await self._threads.run(shutil.rmtree, self._folder, ignore_errors=True)
 
     def _put_all(self, made: dict[str, str]) -> list[str]:
@@ -200,4 +187,5 @@ class _Upload:
         if self._process is not None and self._process.returncode is None:
             self._process.kill()
             await self._process.wait()
+        await self._writing.aclose()
         await self._threads.run(shutil.rmtree, self._folder, ignore_errors=True)

@@ -33,8 +33,17 @@ class Contents:
 
     @property
     def key(self) -> str:
-        made_of = "\n".join([_FORMAT, *(digest for digest, _ in self.layers)])
-        return hashlib.sha256(made_of.encode()).hexdigest()
+        return self.keys[-1]
+
+    @property
+    def keys(self) -> list[str]:
+        """The keys of the file systems that the first 0, 1, 2 and more layers unpack to."""
+        made_of = hashlib.sha256(_FORMAT.encode())
+        keys = [made_of.hexdigest()]
+        for digest, _ in self.layers:
+            made_of.update(f"\n{digest}".encode())
+            keys.append(made_of.hexdigest())
+        return keys
 
 
 def is_layout(folder: Path) -> bool:
@@ -86,8 +95,11 @@ def open_blob(layout: Path, digest: str) -> BinaryIO:
     return file
 
 
-def resolve_in_root(root: Path, name: str) -> Path:
-    """Resolve a path, following symbolic links as if `root` were /. Raise ValueError for a link loop."""
+def resolve_in_root(root: Path, name: str, locate: Callable[[Path], Path | None] = lambda path: path) -> Path:
+    """Resolve a path, following symbolic links as if `root` were /. Raise ValueError for a link loop.
+
+    `locate` returns where a path under `root` is stored, or None if it is missing.
+    """
     here, links = root, 0
     todo = [*reversed(PurePosixPath("/", name).parts[1:])]
     while todo:
@@ -96,11 +108,11 @@ def resolve_in_root(root: Path, name: str) -> Path:
             here = here.parent if here != root else root
             continue
         step = here / part
-        if step.is_symlink():
+        if (stored := locate(step)) and stored.is_symlink():
             links += 1
             if links > _MAX_LINKS:
                 raise ValueError(f"too many symbolic links in {name}")
-            to = PurePosixPath(step.readlink())
+            to = PurePosixPath(stored.readlink())
             here = root if to.is_absolute() else here
             todo += [each for each in reversed(to.parts) if each != "/"]
         else:

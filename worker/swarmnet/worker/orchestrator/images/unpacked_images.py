@@ -1,6 +1,8 @@
-"""The cache of unpacked images. An image is unpacked once and shared by all its tasks.
+"""The cache of unpacked layers, which images and their tasks share.
 
-      KEY/rootfs     a complete root file system; KEY is `oci.Contents.key`
+      KEY/rootfs     a complete tree: a first layer, or a whole image that could not be stacked or that a
+                     release up to 0.3 unpacked; KEY is one of `oci.Contents.keys`
+      KEY.layer/     a later layer, as sandbox/layer_stack.py describes
       .new-RANDOM    being unpacked
       .old-RANDOM    being deleted
 
@@ -19,8 +21,9 @@ from typing import Final
 
 from swarmnet.host.system.files import sync_folder
 from swarmnet.worker.orchestrator.images.oci import Contents
-from swarmnet.worker.orchestrator.images.unpacking import ROOT
+from swarmnet.worker.orchestrator.images.unpacking import find_root, layer_sizes
 from swarmnet.worker.orchestrator.process.programs import program
+from swarmnet.worker.orchestrator.sandbox.layer_stack import DIFF, layers_of
 from swarmnet.worker.orchestrator.single_flight import SingleFlight
 from swarmnet.worker.threads import Threads
 
@@ -31,8 +34,8 @@ class UnpackedImages:
     def __init__(self, folder: Path, threads: Threads) -> None:
         self._folder = folder
         self._threads = threads
-        self._held: dict[str, str] = {}
-        """The key of the image that each task uses, by task id."""
+        self._held: dict[str, list[str]] = {}
+        """The keys that each task uses, by task id. The layers below them are in use too."""
         self._attempts: set[str] = set()
         self._shared: SingleFlight[str] = SingleFlight()
         self._sweep_lock = asyncio.Lock()
@@ -41,29 +44,35 @@ class UnpackedImages:
     def hold(self, task_id: str, root: Path) -> None:
         """Reserve the unpacked image at `root` for an adopted task. Ignore a root outside this cache."""
         if root.is_relative_to(self._folder):
-            self._held[task_id] = root.relative_to(self._folder).parts[0]
+            self._held[task_id] = [root.parent.stem]
 
     def release(self, task_id: str) -> None:
         self._held.pop(task_id, None)
 
-    def root(self, contents: Contents) -> Path:
-        """Return the path that the image's root file system has once it is unpacked."""
-        return self._folder / contents.key / ROOT
+    def root(self, contents: Contents) -> Path | None:
+        """Return the image's root file system, or None if it is not unpacked. This blocks."""
+        return find_root(self._folder, contents.key)
+
+    def sizes(self, contents: Contents) -> dict[str, int]:
+        """Return the bytes on disk of each of the image's layers that is unpacked. This blocks."""
+        roots = (find_root(self._folder, key) for key in reversed(contents.keys))
+        return next(map(layer_sizes, filter(None, roots)), {})
 
     async def provide(self, task_id: str, layout: Path, contents: Contents) -> Path:
         """Unpack the image if needed, reserve it for the task and return its root file system.
 
         Raise ValueError if unpacking fails.
         """
-        target = self._folder / contents.key
-        self._held[task_id] = contents.key
+        self._held[task_id] = contents.keys
         async with self._sweep_lock:
-            present = await self._threads.run(target.is_dir)
-        if not present:
-            await self._shared.make(contents.key, lambda: self._unpack(layout, target, contents))
-        return target / ROOT
+            root = await self._threads.run(self.root, contents)
+        if root is None:
+            await self._shared.make(contents.key, lambda: self._unpack(layout, contents))
+            if (root := await self._threads.run(self.root, contents)) is None:
+                raise ValueError("its layers were deleted while it was unpacked")
+        return root
 
-    async def _unpack(self, layout: Path, target: Path, contents: Contents) -> None:
+    async def _unpack(self, layout: Path, contents: Contents) -> None:
         attempt = self._folder / f".new-{secrets.token_hex(8)}"
         self._attempts.add(attempt.name)
         words = (word for layer in contents.layers for word in layer)
@@ -73,7 +82,6 @@ class UnpackedImages:
                     *program("swarmnet.worker.orchestrator.images.unpacking"),
                     str(layout),
                     str(attempt),
-                    str(target),
                     *words,
                 ]
             )
@@ -82,20 +90,33 @@ class UnpackedImages:
             await self._threads.run(shutil.rmtree, attempt, ignore_errors=True)
 
     async def sweep(self, wanted: Callable[[], Collection[str]]) -> None:
-        """Delete the unpacked images that no task uses and `wanted`, called on a thread, does not list."""
+        """Delete the layers that no task uses and `wanted`, called on a thread, does not list."""
         async with self._sweep_lock:
             keys = await self._threads.run(wanted)
             present = await self._threads.run(self._names)
-            unused = set(present) - {*keys, *self._held.values(), *self._attempts}
-            moved = await self._threads.run(self._mark_removed, unused) if unused else []
+            used = set(keys).union(*self._held.values(), self._attempts)
+            moved = await self._threads.run(self._mark_removed, present, used)
         for each in moved:
             await self._threads.run(shutil.rmtree, each, ignore_errors=True)
 
     def _names(self) -> list[str]:
         return os.listdir(self._folder) if self._folder.is_dir() else []
 
-    def _mark_removed(self, names: Collection[str]) -> list[Path]:
-        """Rename directories before deletion, so that a half-deleted tree never looks complete."""
+    def _below(self, name: str) -> list[str]:
+        try:
+            return [Path(each).parent.name for each in layers_of(str(self._folder / name / DIFF))[1:]]
+        except (FileNotFoundError, NotADirectoryError):
+            return []
+
+    def _mark_removed(self, present: Collection[str], used: Collection[str]) -> list[Path]:
+        """Rename unused directories before deletion, so that a half-deleted tree never looks complete.
+
+        Higher layers go first, so that a crash leaves no layer without those below it.
+        """
+        below = {name: self._below(name) for name in present}
+        kept = {each for name in present if Path(name).stem in used for each in (name, *below[name])}
+        if not (names := sorted(below.keys() - kept, key=lambda name: -len(below[name]))):
+            return []
         moved = [self._folder / f".old-{secrets.token_hex(8)}" for _ in names]
         for name, path in zip(names, moved, strict=True):
             (self._folder / name).rename(path)

@@ -8,9 +8,11 @@ import signal
 import socket
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Final, TypeAlias
 
+import structlog
 from google.protobuf.duration_pb2 import Duration
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -22,13 +24,16 @@ from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.text.signals import signal_of
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.system import libc
+from swarmnet.worker.orchestrator.images import merged
 from swarmnet.worker.orchestrator.images.images import HOST_IMAGE, Image
-from swarmnet.worker.orchestrator.images.oci import resolve_in_root
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.sandbox.syscalls import filter_for
+from swarmnet.worker.orchestrator.shim import task_init
 from swarmnet.worker.orchestrator.shim.task_mounts import ATTRIBUTES, encode_file, encode_mount
+
+log = structlog.get_logger()
 
 Fields: TypeAlias = list[tuple[str, str]]
 
@@ -63,6 +68,7 @@ def spec_fields(
         *(("mount", each) for each in mounts),
         *(("volume", each.source) for each in spec.mounts if each.type == types.MOUNT_TYPE_VOLUME),
         *_privileges(spec),
+        *_init_fields(spec),
         *_log_fields(spec),
         *((("oom_score_adj", str(spec.oom_score_adj)),) if spec.oom_score_adj else ()),
         *_health_fields(spec.health, health),
@@ -109,14 +115,15 @@ class Volumes:
 
     def __init__(self, named: NamedVolumes, own: Path, image: Image = HOST_IMAGE) -> None:
         self._named, self._own, self._image = named, own, image
-        self.folders: list[tuple[Path, Path | None]] = []
+        self.folders: list[tuple[Path, merged.Entry]] = []
         """The volumes' directories, each with the image's directory that fills it if it is empty."""
 
     def folder(self, mount: types.Mount) -> Path:
         own = self._own / f"volume-{len(self.folders)}"
         folder = self._named.make(mount.source, mount.volume_labels) if mount.source else own
         copy = self._image is not HOST_IMAGE and not mount.volume_nocopy
-        self.folders.append((folder, self._in_image(mount.target) if copy else None))
+        source = merged.entry_at(self._image.root, self._in_image(mount.target)) if copy else ()
+        self.folders.append((folder, source))
         return folder
 
     def declared_by_image(self, mounts: Sequence[types.Mount]) -> Iterator[types.Mount]:
@@ -129,7 +136,7 @@ class Volumes:
 
     def _in_image(self, path: str) -> Path:
         try:
-            return resolve_in_root(self._image.root, path)
+            return merged.resolve(self._image.root, path)
         except ValueError as error:
             raise FailedPrecondition(f"cannot mount at {path}: {error}") from None
 
@@ -179,6 +186,19 @@ def _privileges(spec: types.ServiceSpec) -> Iterator[tuple[str, str]]:
     for sysctl in (*DEFAULT_SYSCTLS, *spec.sysctls):
         name, _, value = sysctl.partition("=")
         yield "sysctl", f"{name.replace('.', '/')}={value}"
+
+
+def _init_fields(spec: types.ServiceSpec) -> Fields:
+    if spec.no_init and not spec.init:
+        return [("init", "no")]
+    if not (program := task_init.find_program()):
+        _warn_of_missing_init()
+    return [("init", "yes" if spec.init else "auto"), ("init_program", program)]
+
+
+@cache
+def _warn_of_missing_init() -> None:
+    log.warning("tini-static is not installed; tasks cannot write to /proc/1/fd/1")
 
 
 def _check_bounding_set(names: Iterable[str]) -> None:

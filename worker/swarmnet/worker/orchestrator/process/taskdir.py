@@ -58,7 +58,7 @@ class Launch:
     resolv_conf: str
     extra_fields: tuple[tuple[str, str], ...] = ()
     """Additional spec fields, built by launch_fields.py."""
-    folders: tuple[tuple[Path, Path | None], ...] = ()
+    folders: tuple[tuple[Path, tuple[Path, ...]], ...] = ()
     """The volumes' directories, each with the image's directory that fills it if it is empty."""
     hosts: str = ""
 
@@ -84,7 +84,7 @@ class Launch:
 class Status:
     """The content of a task's status file, which its shim writes.
 
-    `state` is starting, running or ended. `pid` is the shim's pid and `init` that of the task's init. `error`
+    `state` is starting, running or ended. `pid` is the shim's pid and `init` that of its keeper. `error`
     says why the task did not start, and `unhealthy` why it was stopped without a request.
     `check_output` is that of the last health check of a task that is starting.
     """

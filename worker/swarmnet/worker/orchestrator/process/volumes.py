@@ -7,6 +7,7 @@ import os
 import secrets
 import shutil
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from threading import Lock
 from typing import Final
@@ -16,6 +17,7 @@ from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.errors import InUse
 from swarmnet.host.system.files import replace_file
 from swarmnet.host.system.libc import syncfs
+from swarmnet.worker.orchestrator.images import merged
 
 _REMOVED: Final = ".removed-"
 """The name prefix of a volume that awaits deletion. Real volume names begin with a letter or digit."""
@@ -89,7 +91,7 @@ class NamedVolumes:
             shutil.rmtree(each, ignore_errors=True)
 
 
-def prepare(volume: Path, source: Path | None, user: tuple[int, int], *, durable: bool) -> None:
+def prepare(volume: Path, source: merged.Entry, user: tuple[int, int], *, durable: bool) -> None:
     """Create a volume's directory if needed, and fill an empty one from the image's directory `source`.
 
     A volume that is still empty and owned by root is given to `user`. With `durable`, a power failure cannot
@@ -102,13 +104,13 @@ def prepare(volume: Path, source: Path | None, user: tuple[int, int], *, durable
             volume.mkdir(parents=True)
             volume.chmod(MODE)
         partial, complete = _staging(volume)
-        if source is not None and source.is_dir() and not complete.exists() and not any(volume.iterdir()):
+        if source and source[0].is_dir() and not complete.exists() and not any(volume.iterdir()):
             shutil.rmtree(partial, ignore_errors=True)
             _copy(source, partial)
             if durable and any(partial.iterdir()):
                 _sync(partial)
             if volume.stat().st_uid == 0:
-                _copy_metadata(source, volume)
+                _copy_metadata(source[0], volume)
             partial.rename(complete)
         if complete.exists():  # move the entries singly: a running task may have the directory mounted
             for each in complete.iterdir():
@@ -124,14 +126,15 @@ def _staging(volume: Path) -> tuple[Path, Path]:
     return volume.with_name(f".{volume.name}:copying"), volume.with_name(f".{volume.name}:copied")
 
 
-def _copy(source: Path, target: Path) -> None:
+def _copy(entry: merged.Entry, target: Path) -> None:
     """Copy a tree with its owners, modes and extended attributes. Symbolic links are not followed."""
+    source = entry[0]
     if source.is_symlink() or source.is_file():
         shutil.copyfile(source, target, follow_symlinks=False)
     elif source.is_dir():
         target.mkdir()
-        for each in source.iterdir():
-            _copy(each, target / each.name)
+        for each in merged.children(entry):
+            _copy(each, target / each[0].name)
     else:
         return  # a device, pipe or socket
     _copy_metadata(source, target)
@@ -141,6 +144,10 @@ def _copy_metadata(source: Path, target: Path) -> None:
     status = source.lstat()
     os.lchown(target, status.st_uid, status.st_gid)  # first, because it clears setuid bits and capabilities
     shutil.copystat(source, target, follow_symlinks=False)
+    with suppress(OSError):  # the file system may have no extended attributes
+        for name in os.listxattr(target, follow_symlinks=False):
+            if name.startswith(merged.ATTRIBUTES):
+                os.removexattr(target, name, follow_symlinks=False)
 
 
 def _sync(folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""Setup of a task's root file system and devices, run by the task's init.
+"""Setup of a task's root file system and devices, run by the task's first process.
 
 A task has its own mount namespace. Its root is a writable layer over an image, or a read-only view of the
 host. /dev, /run and /tmp are always private and writable.
@@ -11,6 +11,7 @@ import os
 import stat
 
 from swarmnet.host.system.libc import MNT_DETACH, check, libc, numbers
+from swarmnet.worker.orchestrator.sandbox.layer_stack import layers_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -113,17 +114,26 @@ def _mount_overlay(image: str, layer: str, *, in_memory: bool) -> None:
     """Mount an overlay of `image` whose upper directory is in `layer`, and change to its root."""
     if in_memory:
         _mount("tmpfs", layer, "tmpfs", 0, "mode=700")
-    os.chdir(layer)
-    for name in ("upper", "work", "root"):
-        os.mkdir(name)
-    os.symlink(image, "lower")  # the path may contain the separators of mount options
-    # No layer is used again after a crash. Without `volatile`, each task's exit would flush the whole disk.
-    _mount("overlay", "root", "overlay", 0, "lowerdir=lower,upperdir=upper,workdir=work,volatile")
+    mount_layers(image, layer)
     os.chdir("root")
     os.utime(".")  # overlayfs falls back to a read-only mount if it cannot use the work directory
 
 
-def make_image_scratch(*, for_all_users: bool, separate: bool) -> None:
+def mount_layers(image: str, folder: str, *options: str) -> None:
+    """Change to the empty `folder`, and mount the layers of `image` at `root`, with changes in `upper`."""
+    layers = layers_of(image)
+    os.chdir(folder)
+    for name in ("upper", "work", "root"):
+        os.mkdir(name)
+    for number, path in enumerate(layers):  # the paths may be too long for options, or contain separators
+        os.symlink(path, str(number))
+    lower = ":".join(map(str, range(len(layers))))
+    # No mount is used again after a crash. Without `volatile`, each task's exit would flush the whole disk.
+    fixed = f"lowerdir={lower},upperdir=upper,workdir=work,volatile"
+    _mount("overlay", "root", "overlay", 0, ",".join((fixed, *options)))
+
+
+def make_image_scratch(user: int, *, separate: bool) -> None:
     """Provide /run and /tmp in an image's root, keeping the image's files in them.
 
     With `separate`, each becomes a mount, which stays writable after `make_root_read_only`.
@@ -131,8 +141,11 @@ def make_image_scratch(*, for_all_users: bool, separate: bool) -> None:
     for name in SCRATCH:
         folder = os.path.realpath(f"/{name}")
         os.makedirs(folder, exist_ok=True)
-        if for_all_users or name == "tmp":
+        if name == "tmp":
             os.chmod(folder, 0o1777)  # noqa: S103 - private to the task
+        elif user:  # s6-overlay refuses a /run that belongs to another user
+            os.chown(folder, user, -1)
+            os.chmod(folder, os.stat(folder).st_mode | stat.S_IRWXU)
         if separate:
             _mount(folder, folder, "", _MS_BIND | _MS_REC)
 
