@@ -390,6 +390,8 @@ class Membership:
                 if each.task.meta.id not in attached.leases.assigned:
                     each.task.desired_state = types.TASK_STATE_SHUTDOWN
         self._saved.save(assignment)
+        if assignment.has_kept_images:
+            self.executor.keep_images(assignment.kept_images)
         self.attacher.assign(attached.leases)
         self._agent.assign(assignment)
         self._show(assignment)

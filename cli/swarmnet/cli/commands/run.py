@@ -63,6 +63,8 @@ def run(
     if spec.ListFields():
         attach_request.spec.CopyFrom(spec)
     for event in daemon.attach(attach_request):
+        for warning in event.warnings:
+            echo(f"Warning: {warning}", err=True)
         sys.stdout.buffer.write(event.output)
         sys.stdout.buffer.flush()
         if event.message:

@@ -50,6 +50,8 @@ class Feature(Enum):
     EGRESS_RULES = V0_4, Needs.ALL_NODES, "egress policy"
     PORT_SOURCES = V0_4, Needs.ALL_NODES, "source CIDRs on a published port"
     STACK_SOURCES = V0_4, Needs.ALL_NODES, "a stack as a rule's source"
+    IMAGE_PLATFORMS = V0_4, Needs.MANAGERS, "tasks are placed by their image's platforms"
+    HOST_GATEWAY = V0_4, Needs.ALL_NODES, "host-gateway as an extra host's address"
     LEASES = V0_4, Needs.ALL_NODES, "a container's address can be fixed, and outlasts its node's outage"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:

@@ -25,6 +25,7 @@ class Merger:
         self._networks: dict[str, _Network] = {}
         self._tasks: dict[str, bytes] = {}
         self._ended: dict[str, None] = {}
+        self._images: list[str] = []
         self._attachable: dict[str, bytes] = {}
 
     def complete(self, assignment: dispatcher.Assignment) -> None:
@@ -33,6 +34,7 @@ class Merger:
         Raise Internal if it refers to a network that the previous one lacked.
         """
         self._complete_attachable(assignment)
+        self._complete_images(assignment)
         self._complete_tasks(assignment)
         before, self._networks = self._networks, {}
         for assigned in assignment.networks:
@@ -55,6 +57,16 @@ class Merger:
         assignment.ClearField("attachable_networks")
         assignment.ClearField("removed_attachable_networks")
         assignment.MergeFromString(b"".join(self._attachable.values()))
+
+    def _complete_images(self, assignment: dispatcher.Assignment) -> None:
+        if not assignment.delta:
+            self._images = []
+        if assignment.kept_images or assignment.removed_kept_images:
+            self._images = sorted(
+                {*self._images, *assignment.kept_images} - {*assignment.removed_kept_images}
+            )
+        assignment.ClearField("removed_kept_images")
+        assignment.kept_images[:] = self._images
 
     def _complete_tasks(self, assignment: dispatcher.Assignment) -> None:
         if not assignment.delta:

@@ -12,6 +12,7 @@ from swarmnet.core.ids import SHORT_ID_LENGTH, service_mark
 from swarmnet.core.limits import MAX_NAME_LENGTH
 from swarmnet.core.network.addresses import bare
 from swarmnet.core.network.dns_names import UNCONNECTED_ADDRESS, is_domain_name
+from swarmnet.core.network.extra_hosts import host_pairs
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.orchestrator.templates import OPENING, expand, task_context
 
@@ -52,13 +53,13 @@ def endpoint_names(task: types.Task, node: types.Node) -> list[str]:
     return list(filter(is_domain_name, names))
 
 
-def host_entries(task: types.Task, hostname: str) -> tuple[tuple[str, str], ...]:
+def host_entries(task: types.Task, hostname: str, gateway: str = "") -> tuple[tuple[str, str], ...]:
     """Return the (name, address) pairs of a task's /etc/hosts: its --host entries, then its hostname.
 
     The hostname gets the addresses on the first network, which is the ingress network only if there is no
     other.
     """
-    extra = [(name, address) for name, _, address in (each.partition(":") for each in task.spec.dns.hosts)]
+    extra = host_pairs(task.spec.dns.hosts, gateway)
     own = [bare(cidr) for each in task.attachments[:1] for cidr in (each.address, each.address_v6) if cidr]
     if any(name.lower() == hostname.lower() for name, _ in extra):
         return tuple(extra)

@@ -42,7 +42,7 @@ from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 class ServiceHandlers(HandlerGroup):
     @cached_property
     def _resolver(self) -> Resolver:
-        return Resolver()
+        return Resolver(self._context.ask)
 
     async def CreateService(
         self, request: control.CreateServiceRequest, context: object
@@ -51,7 +51,7 @@ class ServiceHandlers(HandlerGroup):
         if spec.mesh:
             raise InvalidArgument("only the managers can create the routing mesh service")
         call = call_of(request)
-        image = await self._resolver.look_up(self._store.state, request, types.ServiceSpec())
+        image = await self._resolver.for_service(self._store.state, request, types.ServiceSpec())
 
         def decide(transaction: Transaction) -> control.CreateServiceResponse:
             service_id, exists = self._find_created(
@@ -116,9 +116,9 @@ class ServiceHandlers(HandlerGroup):
     ) -> control.UpdateServiceResponse:
         call, spec = call_of(request), _spec_from_request(request)
         before = lookup.service(self._store.state, request.ref).spec
-        image = Lookup(before.image_digest)
+        image = Lookup.of(before)
         if request.resolve_image or spec.image != before.image:
-            image = await self._resolver.look_up(self._store.state, request, before)
+            image = await self._resolver.for_service(self._store.state, request, before)
         changes: list[str] = []
 
         def decide(transaction: Transaction) -> types.Service:

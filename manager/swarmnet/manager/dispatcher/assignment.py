@@ -30,6 +30,7 @@ from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.roots import trusted_roots
 from swarmnet.manager.cluster.roles import is_being_promoted
 from swarmnet.manager.dispatcher.assigned_tasks import AssignedTasks, filled_blobs
+from swarmnet.manager.dispatcher.kept_images import KeptImages
 from swarmnet.manager.dispatcher.network_view import NetworkView, Peer
 from swarmnet.manager.dispatcher.service_names import ServiceNames
 from swarmnet.manager.dispatcher.workers import Workers
@@ -67,6 +68,7 @@ class NodeAssignment:
     """The tasks of `base` by id, each as an encoded Assignment."""
     attachable: Mapping[str, bytes] = field(default_factory=dict)
     """The `attachable_networks` by id, each as an encoded Assignment. Shared between nodes."""
+    kept_images: frozenset[str] = frozenset()
 
 
 class _Common(NamedTuple):
@@ -105,6 +107,7 @@ class Assignments:
         """The steps that `prepare` has left, by node."""
         self._tasks = AssignedTasks(state)
         self._names = ServiceNames(state)
+        self._images = KeptImages(state.all(types.Service))
         self._workers = Workers(state.all(types.Node))
         self._endpoints_version = state.get_index(EndpointIndex).version
         self._seeds: dict[str, list[dispatcher.GossipPeer]] = {}
@@ -130,6 +133,9 @@ class Assignments:
                 node_ids.update(concerned)
                 if event.kind is types.Network:
                     node_ids.update(self._note_attachable(event))
+                elif event.kind is types.Service:
+                    new = cast("types.Service | None", event.new)
+                    affects_all |= self._images.replace(_changed(event).meta.id, new)
         return None if affects_all else node_ids
 
     def _note_attachable(self, event: Event) -> list[str]:
@@ -303,7 +309,8 @@ class Assignments:
         base, tasks = self._bases[node.meta.id]
         keys = SecretBytes(b"".join(self._keys_of(scope).reveal() for scope in cached.scopes))
         attachable = self._attachable if node.capabilities.docker_driver else {}
-        return NodeAssignment(keys, base, cached.networks, tasks, attachable)
+        images = frozenset() if node.capabilities.network_only else self._images.names
+        return NodeAssignment(keys, base, cached.networks, tasks, attachable, images)
 
     def _base(self, node: types.Node, encoded_tasks: Iterable[bytes]) -> dispatcher.Assignment:
         node_id = node.meta.id
@@ -322,6 +329,7 @@ class Assignments:
             root_certificate_pem=self._common.root_certificates_pem,
             cluster_version=self._common.cluster_version,
             data_path_port=self._common.data_path_port,
+            has_kept_images=not node.capabilities.network_only,
         )
         if not is_lost(node):
             base.MergeFromString(b"".join(encoded_tasks))

@@ -86,7 +86,6 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         monotonic: Callable[[], float] = time.monotonic,
         refused: Refused = lambda error, network: None,
     ) -> None:
-        self._attachments = Attachments(store, refused)
         self.acks = Acknowledgements(store.state)
         self.hints = Hints(store.state)
         self._notices = Notices(store.state, store.record_events)
@@ -95,6 +94,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._sessions: dict[str, WorkerSession] = {}
         self._pusher = Pusher(store, managers, self._sessions, self._forget)
         self.queries = NodeQueries(self._sessions, self._pusher.flush)
+        self._attachments = Attachments(store, refused, self.queries.ask)
         self.exec_sessions = ExecSessions(self.queries.ask, self._is_worker)
         self._subscriptions = ExitStack()
         """The subscriptions to node changes, open while this manager is the leader."""

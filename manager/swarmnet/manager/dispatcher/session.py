@@ -175,6 +175,9 @@ def message_of(
     if (listed := known.attachable if known and deltas else {}) is not (attachable := newest.attachable):
         assignment.MergeFromString(b"".join([attachable[id_] for id_ in changed_ids(listed, attachable)]))
         assignment.removed_attachable_networks.extend(listed.keys() - attachable.keys())
+    if (kept := known.kept_images if known and deltas else frozenset()) is not newest.kept_images:
+        assignment.kept_images.extend(sorted(newest.kept_images - kept))
+        assignment.removed_kept_images.extend(kept - newest.kept_images)
     if seal is None:
         assignment.keys.extend(dispatcher.Keys.FromString(newest.keys.reveal()).scopes)
     else:

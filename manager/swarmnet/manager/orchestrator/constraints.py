@@ -35,6 +35,14 @@ _PROPERTIES: Final[Mapping[str, Callable[[types.Node], str | None]]] = {
 _KEYS: Final = f"{', '.join(_PROPERTIES)}, {_LABELS}NAME or {_ENGINE_LABELS}NAME"
 _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
 """The kernel's architecture names by their Go names, which docker users write."""
+_FAMILIES: Final = {
+    "armv6l": "arm",
+    "armv7l": "arm",
+    "armv8l": "arm",
+    "i686": "386",
+    "loongarch64": "loong64",
+}
+"""The architectures that images name, for the other machines whose kernel uses another name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +142,7 @@ def has_platform(platforms: Sequence[str], node: types.Node) -> bool:
     own = node_value(node, _OS), node_value(node, _ARCH)
     return not platforms or any(
         all(
-            not actual or wanted in ("", actual)
+            not actual or wanted in ("", actual, _FAMILIES.get(actual))
             for wanted, actual in zip(parse_platform(each), own, strict=True)
         )
         for each in platforms

@@ -76,10 +76,14 @@ class Requirements:
         return self.task.spec.image
 
     @property
+    def platforms(self) -> Sequence[str]:
+        return self.task.spec.platforms or self.task.spec.image_platforms
+
+    @property
     def fixed(self) -> tuple[object, ...]:
         """The requirements that do not depend on a node's load, as a cache key for the filter results."""
         spec = self.task.spec
-        placement = tuple(spec.constraints), tuple(spec.platforms), spec.image_digest
+        placement = tuple(spec.constraints), tuple(self.platforms), spec.image_digest
         policies = self.has_policy, self.has_egress_policy
         return self.encrypted, policies, self.image, spec.mesh, self.features, placement
 
@@ -245,10 +249,8 @@ CONSTRAINTS: Final = Filter(
     _explain_constraints,
 )
 PLATFORM: Final = Filter(
-    lambda needs, node: has_platform(needs.task.spec.platforms, node),
-    lambda needs, nodes: (
-        f"unsupported platform on {_count(nodes)}: needs {' or '.join(needs.task.spec.platforms)}"
-    ),
+    lambda needs, node: has_platform(needs.platforms, node),
+    lambda needs, nodes: f"unsupported platform on {_count(nodes)}: needs {' or '.join(needs.platforms)}",
 )
 RESOURCES: Final = Filter(
     _has_resources,

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
+from tests.unit.control_api import NO_CONTEXT, FakeManagers, create_service, make_api, make_swarm
 
 from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3
+from swarmnet.core.compat.version import V0_2, V0_3, V0_4
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.registry import jobs
+from swarmnet.manager.control.specs.image_digests import Resolver
 
 ONE, TWO = (f"sha256:{each * 64}" for each in "12")
 IMAGE = "registry.test/app:1"
@@ -23,10 +26,14 @@ class Swarm:
 
     def __init__(self) -> None:
         self.store = make_swarm()
-        self.api = make_api(self.store, FakeManagers())
+        self.api = make_api(self.store, FakeManagers(), self.ask)
+        self.down = False
+        self.platforms: tuple[str, ...] = ("linux/arm64",)
+        self.pulled: dict[str, str] = {}
+        self.warnings: list[str] = []
         self.tags = {IMAGE: ONE}
         self.users: list[str] = []
-        self.set_version(V0_3)
+        self.set_version(V0_4)
 
     def set_version(self, version: int) -> None:
         state = self.store.state
@@ -41,18 +48,28 @@ class Swarm:
         added = types.NodeCapabilities(**fields)
         local.edit(self.store.state, types.Node, node, lambda each: each.capabilities.MergeFrom(added))
 
-    async def resolve(self, image: str, auth: types.RegistryAuth) -> str:
+    async def ask(self, nodes: Collection[str], _: dispatcher.Question) -> dict[str, dispatcher.Answer]:
+        answers = {each: dispatcher.Answer() for each in nodes}
+        for node in answers.keys() & self.pulled.keys():
+            answers[node].images.images.add(name=f"{IMAGE}@{self.pulled[node]}")
+        return answers
+
+    def spec(self, name: str = "app") -> types.ServiceSpec:
+        return next(each.spec for each in self.store.state.all(types.Service) if each.spec.name == name)
+
+    async def resolve(self, image: str, auth: types.RegistryAuth, known: Collection[str]) -> jobs.Resolved:
+        if self.down:
+            raise jobs.RegistryDown("status 503")
         self.users.append(auth.username)
         if image not in self.tags:
             raise FailedPrecondition("not found")
-        return self.tags[image]
+        return jobs.Resolved(self.tags[image], () if self.tags[image] in known else self.platforms)
 
-    async def create(self, image: str = IMAGE, **fields: Any) -> str:
-        spec = types.ServiceSpec(name="app", image=image, image_digest="ignored")
-        await self.api.CreateService(control.CreateServiceRequest(spec=spec, **fields), NO_CONTEXT)
-        return (
-            await self.api.GetService(control.GetRequest(ref="app"), NO_CONTEXT)
-        ).service.spec.image_digest
+    async def create(self, image: str = IMAGE, name: str = "app", **fields: Any) -> str:
+        spec = types.ServiceSpec(name=name, image=image, image_digest="ignored", image_platforms=["ignored"])
+        response = await self.api.CreateService(control.CreateServiceRequest(spec=spec, **fields), NO_CONTEXT)
+        self.warnings = list(response.warnings)
+        return self.spec(name).image_digest
 
     async def update(self, image: str = IMAGE, **fields: Any) -> tuple[str, int, int]:
         """Return the new digest, the spec version and the number of warnings."""
@@ -92,8 +109,71 @@ async def test_stored_credentials_go_only_to_their_registry(swarm: Swarm) -> Non
     assert swarm.users == ["me", "me", ""]
 
 
-async def test_given_digest_needs_no_lookup(swarm: Swarm) -> None:
-    assert (await swarm.create(f"{IMAGE}@{TWO}"), swarm.users) == (TWO, [])
+async def test_given_digest_needs_the_registry_only_for_platforms(swarm: Swarm) -> None:
+    image = f"{IMAGE}@{TWO}"
+    assert (await swarm.create(image), swarm.warnings) == (TWO, [])
+    swarm.tags[image] = TWO
+    await swarm.create(image, "second")
+    assert swarm.spec("second").image_platforms == ["linux/arm64"]
+
+
+async def test_platforms_stay_with_their_digest(swarm: Swarm) -> None:
+    await swarm.create()
+    await swarm.update()
+    await swarm.create(name="second")
+    assert swarm.spec().image_platforms == swarm.spec("second").image_platforms == ["linux/arm64"]
+    swarm.tags[IMAGE], swarm.platforms = TWO, ("not/a/platform",)
+    await swarm.update(resolve_image=True)
+    assert not swarm.spec().image_platforms
+    swarm.platforms = ("linux/amd64",)
+    assert await swarm.update(resolve_image=True) == (TWO, 2, 0)
+
+
+@pytest.mark.parametrize("source", ["service", "previous spec", "last lookup"])
+async def test_outage_uses_a_known_digest_but_a_refusal_does_not(swarm: Swarm, source: str) -> None:
+    await swarm.create()
+    if source == "previous spec":
+        await swarm.update("host")
+    if source == "last lookup":
+        await swarm.api.RemoveService(control.GetRequest(ref="app"), NO_CONTEXT)
+    else:
+        swarm.api = make_api(swarm.store, FakeManagers())
+    swarm.tags.clear()
+    with pytest.raises(FailedPrecondition, match="not found"):
+        await swarm.create(name="second")
+    swarm.down = True
+    assert await swarm.create(name="second") == ONE
+    assert swarm.warnings == [f"cannot look up image {IMAGE}: status 503. Using the last known digest, {ONE}"]
+
+
+async def test_outage_uses_a_copy_on_which_all_workers_agree(swarm: Swarm) -> None:
+    swarm.down = True
+    for pulled in ({"node-w1": TWO}, {"node-w1": TWO, "node-w2": ONE}):
+        swarm.pulled = pulled
+        with pytest.raises(FailedPrecondition, match="status 503"):
+            await swarm.create()
+    swarm.pulled["node-w2"] = TWO
+    assert (await swarm.create(), len(swarm.warnings)) == (TWO, 1)
+
+
+async def test_run_depends_only_on_its_own_node(swarm: Swarm) -> None:
+    resolver, state, node = Resolver(swarm.ask), swarm.store.state, local.node("w1", 1)
+    swarm.add_capabilities("node-w2", images=[IMAGE])
+    assert (await resolver.for_command(state, IMAGE, node)).digest == ONE
+    swarm.tags.clear()
+    with pytest.raises(FailedPrecondition, match="cannot be pulled: not found"):
+        await resolver.for_command(state, IMAGE, node)
+    swarm.pulled["node-w1"] = TWO
+    assert (await resolver.for_command(state, IMAGE, node)).digest == TWO
+
+
+async def test_host_gateway_is_refused_while_older_nodes_remain(swarm: Swarm) -> None:
+    create = create_service(dns={"hosts": ["host.test:host-gateway"]})
+    swarm.set_version(V0_3)
+    with pytest.raises(FailedPrecondition, match="host-gateway"):
+        await create(swarm.api)
+    swarm.set_version(V0_4)
+    await create(swarm.api)
 
 
 async def test_loaded_image_is_not_looked_up(swarm: Swarm) -> None:

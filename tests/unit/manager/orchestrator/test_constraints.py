@@ -36,6 +36,7 @@ NODES = (
         ("platforms", "linux/amd64", "w1"),
         ("platforms", "unknown/unknown /arm64", "W2"),
         ("platforms", "linux/", "w1 W2"),
+        ("image_platforms", "linux/arm64", "W2"),
     ],
 )
 def test_tasks_go_to_the_matching_nodes(field: str, value: str, names: str) -> None:

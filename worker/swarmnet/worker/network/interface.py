@@ -131,6 +131,8 @@ class SandboxStatus:
     """In a foreign namespace, `error` for each endpoint alone, by network id."""
     ready_networks: frozenset[str] = frozenset()
     """In a foreign namespace, the ids of the networks whose endpoints are `ready`."""
+    gateway: str = ""
+    """The IPv4 address at which the sandbox reaches its host; empty without egress."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -165,9 +165,14 @@ def _endpoints_of(sandbox: Sandbox, node_id: str) -> list[tuple[Endpoint, bytes]
 
 
 def _build_views(
-    assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], zones: Mapping[str, Zone], gateways: Mapping[str, str]
+    assignment: NetworkAssignment,
+    sandboxes: Iterable[Sandbox],
+    zones: Mapping[str, Zone],
+    gateways: Mapping[str, str],
 ) -> dict[str, View]:
-    return {each.id: build_view(each, assignment.networks, zones, gateways.get(each.id, "")) for each in sandboxes}
+    return {
+        each.id: build_view(each, assignment.networks, zones, gateways.get(each.id, "")) for each in sandboxes
+    }
 
 
 class NetworkReconciler:

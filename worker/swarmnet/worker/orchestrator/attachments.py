@@ -103,6 +103,8 @@ class Attachments:
             self._detach_abandoned()
         self.on_status_change()
         try:
+            if answer.warnings:
+                yield local.AttachEvent(warnings=answer.warnings)
             async for event in self._events(ended, answer.task_id):
                 yield event
             last = ended.result()

@@ -114,6 +114,7 @@ class TaskReconciler:
                         sandbox.namespace,
                         assignment.blobs,
                         is_holder=task_id in assignment.holders,
+                        gateway=sandbox.gateway,
                     )
                 )
             elif not each.should_run and status is not None and not has_ended(status):

@@ -1,4 +1,4 @@
-"""The digest of a service's image. The leader looks it up once, so that all tasks run the same image.
+"""The digest and platforms of an image. The leader looks them up once, so that all tasks run the same image.
 
 An image that was loaded onto a worker has no digest, and is never replaced by a registry's image of that
 name. Workers do not resolve tags for services: one worker must not choose the code that others run.
@@ -7,36 +7,60 @@ name. Workers do not resolve tags for services: one worker must not choose the c
 from __future__ import annotations
 
 import asyncio
+import re
 import shlex
-from dataclasses import dataclass
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.images_pb2 import ImagesQuestion
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.core.orchestrator.image_names import HOST, untagged
+from swarmnet.core.orchestrator.image_names import HOST, refers_to, untagged
 from swarmnet.core.orchestrator.registries import registry_of
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.host.registry import jobs
+from swarmnet.manager.control.context import Ask
 from swarmnet.manager.control.specs.service_spec import check_image
 
 _MAX_CONCURRENT: Final = 8
 """The limit on concurrent lookups, each of which is a process."""
+_MAX_RECENT: Final = 1024
+_MAX_PLATFORMS: Final = 64
+_PLATFORMS_S: Final = 3.0
+"""The time limit for the platforms of a given digest, whose registry the managers need not reach."""
+_WORKERS_S: Final = 1.0
+"""The time limit for the workers' lists of images. The registry may have used most of the client's time."""
+_DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
+_PLATFORM: Final = re.compile(r"\w{1,32}/\w{1,32}", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """The result of looking up an image: its digest, an error, or neither if it needs no registry."""
+    """The result of looking up an image; empty if it needs no registry.
+
+    With an `error`, a `digest` is one that the swarm already had.
+    """
 
     digest: str = ""
+    platforms: tuple[str, ...] = ()
     error: str = ""
 
+    @classmethod
+    def of(cls, spec: types.ServiceSpec) -> Lookup:
+        return cls(spec.image_digest, tuple(spec.image_platforms))
+
     def apply(self, transaction: Transaction, spec: types.ServiceSpec, before: types.ServiceSpec) -> None:
-        """Set the digest in `spec`. Raise FailedPrecondition if the image is new and no node can get it."""
+        """Record the result in `spec`. Raise FailedPrecondition if no node can get a new image."""
         unchanged = spec.image == before.image
-        spec.image_digest = before.image_digest if unchanged and self.error else self.digest
+        # Platforms that become known only now would replace the tasks, or run a job again.
+        keep = unchanged and (self.error or self.digest == before.image_digest)
+        (Lookup.of(before) if keep else self).record(transaction, spec)
         if unchanged or self.digest:
             return
         try:
@@ -47,54 +71,148 @@ class Lookup:
             raise FailedPrecondition(
                 f"{refusal.message}, and it cannot be pulled: {self.error}",
                 hint=f"Check the name, or run `docker save {shlex.quote(spec.image)} | swarmnet image load "
-                "--all`. If only the workers can reach the registry, specify IMAGE@sha256:DIGEST.",
+                "--all`. If only the workers can reach the registry, or some have pulled the image, specify "
+                "IMAGE@sha256:DIGEST.",
             ) from None
+
+    def record(self, transaction: Transaction, spec: types.ServiceSpec) -> None:
+        """Set the digest in `spec`, and the platforms unless an older manager would take them for a
+        change.
+        """
+        spec.image_digest = self.digest
+        spec.image_platforms[:] = self.platforms if is_enabled(transaction, Feature.IMAGE_PLATFORMS) else ()
 
     def warnings(self, spec: types.ServiceSpec) -> list[str]:
         """Return a warning if `spec` was accepted although its registry gave no digest for its image."""
         if not self.error:
             return []
-        result = (
-            "keep their digest" if spec.image_digest else "need a node with this image or a Docker engine"
-        )
-        return [f"cannot look up image {spec.image}: {self.error}. The tasks {result}"]
+        if self.digest:
+            result = f"Using the last known digest, {self.digest}"
+        elif spec.image_digest:
+            result = "The tasks keep their digest"
+        else:
+            result = "The tasks need a node with this image or a Docker engine"
+        return [f"cannot look up image {spec.image}: {self.error}. {result}"]
 
 
 class Resolver:
-    def __init__(self) -> None:
-        self._slots = asyncio.Semaphore(_MAX_CONCURRENT)
+    """Looks up images. `ask` queries the workers for their copies if a registry gives no answer."""
 
-    async def look_up(
+    def __init__(self, ask: Ask | None) -> None:
+        self._ask = ask
+        self._slots = asyncio.Semaphore(_MAX_CONCURRENT)
+        self._recent: dict[str, Lookup] = {}
+        """The last answer for each image, oldest first."""
+
+    async def for_service(
         self,
         state: State,
         request: control.CreateServiceRequest | control.UpdateServiceRequest,
         before: types.ServiceSpec,
     ) -> Lookup:
-        """Look up the digest of a request's image. `before` is the service's spec; empty for a new one."""
+        """Look up a request's image. `before` is the service's spec; empty for a new one."""
         image = request.spec.image
-        if not _is_pulled(state, image):
+        workers = [node for node in state.all(types.Node) if node.role == types.ROLE_WORKER]
+        if not _is_pulled(state, image, workers):
             return Lookup()
-        if digest := image.partition("@")[2]:
-            return Lookup(digest)
         auth, stored = request.registry_auth, state.get(store.SecretData, before.registry_auth)
         same_registry = registry_of(image) == registry_of(before.image)
         if not request.HasField("registry_auth") and stored is not None and same_registry:
             auth = types.RegistryAuth.FromString(stored.data)
         try:
-            async with self._slots:
-                return Lookup(await jobs.resolve(image, auth))
+            return await self._look_up(state, image, auth)
         except FailedPrecondition as error:
-            return Lookup(error=error.message)
+            if image == before.image or not isinstance(error, jobs.RegistryDown):
+                return Lookup(error=error.message)
+            known = self._known(state, image)
+            found = known[0] if known else await self._on_all(list(filter(_takes_tasks, workers)), image)
+            return replace(found, error=error.message)
+
+    async def for_command(self, state: State, image: str, node: types.Node) -> Lookup:
+        """Look up the image of `swarmnet run`. Raise FailedPrecondition if the node cannot get it.
+
+        The command has no credentials, so the node's own copy also stands in for a private image.
+        """
+        if node.capabilities.network_only or not _is_pulled(state, image, [node]):
+            return Lookup()
+        try:
+            return await self._look_up(state, image, types.RegistryAuth())
+        except FailedPrecondition as error:
+            found = await self._on_all([node], image)
+            if not found.digest and isinstance(error, jobs.RegistryDown):
+                found = next(iter(self._known(state, image)), found)
+            if found.digest:
+                return replace(found, error=error.message)
+            raise FailedPrecondition(
+                f"image {image} is not on this node, and it cannot be pulled: {error.message}",
+                hint=f"Check the name, or run `docker save {shlex.quote(image)} | swarmnet image load`. "
+                "If only the workers can reach the registry, specify IMAGE@sha256:DIGEST.",
+            ) from None
+
+    async def _look_up(self, state: State, image: str, auth: types.RegistryAuth) -> Lookup:
+        """Return an image's digest and platforms. Raise FailedPrecondition if a tag's lookup fails."""
+        if not (digest := image.partition("@")[2]):
+            return await self._ask_registry(state, image, auth)
+        if known := [each for each in self._known(state, image) if each.platforms]:
+            return replace(known[0], digest=digest)
+        with suppress(FailedPrecondition, TimeoutError):
+            async with asyncio.timeout(_PLATFORMS_S):
+                return replace(await self._ask_registry(state, image, auth), digest=digest)
+        return Lookup(digest)
+
+    async def _ask_registry(self, state: State, image: str, auth: types.RegistryAuth) -> Lookup:
+        async with self._slots:
+            known = {each.digest: each for each in self._known(state, image) if each.platforms}
+            answer = await jobs.resolve(image, auth, list(known))
+        platforms = answer.platforms
+        if len(platforms) > _MAX_PLATFORMS or not all(map(_PLATFORM.fullmatch, platforms)):
+            platforms = ()
+        self._recent.pop(name := untagged(image), None)
+        found = self._recent[name] = known.get(answer.digest, Lookup(answer.digest, platforms))
+        if len(self._recent) > _MAX_RECENT:
+            del self._recent[next(iter(self._recent))]
+        return found
+
+    def _known(self, state: State, image: str) -> list[Lookup]:
+        """Return the earlier results for an image, starting with those that workers most likely have."""
+        name = untagged(image)
+        services = sorted(state.all(types.Service), key=lambda each: -each.meta.version)
+        specs = (*(each.spec for each in services), *(each.previous_spec for each in services))
+        found = [Lookup.of(each) for each in specs if each.image_digest and untagged(each.image) == name]
+        return [*found, self._recent[name]] if name in self._recent else found
+
+    async def _on_all(self, nodes: Sequence[types.Node], image: str) -> Lookup:
+        """Return the digest of a tag's newest copy if it is the same on all nodes, so none decides alone."""
+        if self._ask is None or not nodes:
+            return Lookup()
+        question = dispatcher.Question(images=ImagesQuestion())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_WORKERS_S):
+                answers = await self._ask([each.meta.id for each in nodes], question)
+            digests = {_newest_digest(each, image) for each in answers.values()}
+            if len(digests) == 1 and _DIGEST.fullmatch(digest := digests.pop()):
+                return Lookup(digest)
+        return Lookup()
 
 
-def _is_pulled(state: State, image: str) -> bool:
+def _newest_digest(answer: dispatcher.Answer, image: str) -> str:
+    copies = [each for each in answer.images.images if refers_to(image, each.name)]
+    copies.sort(key=lambda each: (each.loaded_at.seconds, each.loaded_at.nanos))
+    return copies[-1].name.partition("@")[2] if copies else ""
+
+
+def _takes_tasks(node: types.Node) -> bool:
+    active = node.state == types.NODE_STATE_READY and node.availability == types.AVAILABILITY_ACTIVE
+    return active and not node.capabilities.network_only
+
+
+def _is_pulled(state: State, image: str, workers: Sequence[types.Node]) -> bool:
     """Report whether workers are to pull an image themselves: none has it loaded, and not all have engines.
 
     An engine may have a local image of that name, which the managers cannot know.
     """
     if image == HOST or not is_enabled(state, Feature.IMAGE_PULLS):
         return False
-    workers = [node.capabilities for node in state.all(types.Node) if node.role == types.ROLE_WORKER]
-    if any({image, untagged(image)}.intersection(each.images) for each in workers):
+    if any({image, untagged(image)}.intersection(each.capabilities.images) for each in workers):
         return False
-    return not workers or any("docker" not in each.executors for each in workers)
+    return not workers or any("docker" not in each.capabilities.executors for each in workers)

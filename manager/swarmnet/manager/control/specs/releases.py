@@ -10,6 +10,7 @@ from swarmnet.core.compat.features import Feature, is_enabled, managers_without
 from swarmnet.core.compat.version import describe_node, format_version
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network import policy
+from swarmnet.core.network.extra_hosts import HOST_GATEWAY
 from swarmnet.core.network.ipam import allocatable_range
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.modes import is_job
@@ -29,6 +30,7 @@ def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
         require_feature(transaction, Feature.NETWORK_POLICY)
     _check_sources(transaction, spec.allow_from)
     check_restrictions(transaction, spec)
+    check_extra_hosts(transaction, spec)
     if spec.endpoint.prefer_local or any(
         each.host_ip or each.keep_client_address for each in spec.endpoint.ports
     ):
@@ -43,6 +45,12 @@ def check_restrictions(view: State | Transaction, spec: types.ServiceSpec) -> No
         require_feature(view, Feature.EGRESS_RULES)
     if any(each.allow_from for each in spec.endpoint.ports):
         require_feature(view, Feature.PORT_SOURCES)
+
+
+def check_extra_hosts(transaction: Transaction, spec: types.ServiceSpec) -> None:
+    """Raise FailedPrecondition if a worker would fail to parse one of the spec's extra hosts."""
+    if any(each.endswith(f":{HOST_GATEWAY}") for each in spec.dns.hosts):
+        require_feature(transaction, Feature.HOST_GATEWAY)
 
 
 def _check_sources(transaction: Transaction, rules: Iterable[types.AllowRule]) -> None:

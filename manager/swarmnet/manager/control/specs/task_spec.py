@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import check_name
+from swarmnet.core.network.extra_hosts import HOST_GATEWAY
 from swarmnet.core.orchestrator.generic_resources import parse_wanted
 from swarmnet.core.orchestrator.log_options import FILE_DRIVERS, rotation
 from swarmnet.core.orchestrator.mounts import check_options
@@ -280,11 +281,14 @@ def _check_dns(dns: types.DnsConfig) -> None:
 def _check_host(text: str) -> None:
     name, _, address = text.partition(":")
     try:
-        ip_address(address)
+        if address != HOST_GATEWAY:
+            ip_address(address)
     except ValueError:
         name = ""
     if not name or not name.isprintable() or name.split() != [name]:
-        raise InvalidArgument(f"invalid host {text!r}", hint="Write it as db.example.com:192.0.2.1.")
+        raise InvalidArgument(
+            f"invalid host {text!r}", hint="Write it as db.example.com:192.0.2.1, or NAME:host-gateway."
+        )
 
 
 def _check_words(words: Iterable[str], what: str) -> None:

@@ -666,11 +666,13 @@ class Datapath:
         )
         networks = report(desired, wanted, self._cached_layout(), failures, used_up | lost)
         names = {sandbox_name(sandbox.id): sandbox.id for sandbox in desired.sandboxes}
+        bridge = self._cached_layout().egress
         return Report(
             networks,
             {id_: failures[name] for name, id_ in names.items() if name in failures},
             egress={names[name]: found for name, found in self._egress().items() if name in names},
             lost_keys=lost,
+            gateway=bridge.addresses[0].partition("/")[0] if bridge and bridge.addresses else "",
         )
 
     def _flows(self, network_id: str, egress_of: Sequence[str]) -> NodeFlows:

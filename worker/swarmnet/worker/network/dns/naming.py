@@ -12,11 +12,14 @@ from swarmnet.core.network.dns_names import (
     View,
     Zone,
 )
+from swarmnet.core.network.extra_hosts import host_pairs
 from swarmnet.core.text.cidr import ip_of
 from swarmnet.worker.network.interface import AssignedNetwork, Sandbox
 
 
-def build_view(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones: Mapping[str, Zone]) -> View:
+def build_view(
+    sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones: Mapping[str, Zone], gateway: str = ""
+) -> View:
     """Return the names that a sandbox can resolve. Both mappings are keyed by network id.
 
     A sandbox whose networks are all internal forwards no queries, because they would leave the host. The
@@ -32,7 +35,7 @@ def build_view(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones:
         tuple(zones[id_] for id_, network in joined.items() if not network.ingress),
         forwards=not sandbox.endpoints or not all(each.internal for each in joined.values()),
         resolvers=sandbox.dns_servers,
-        hosts=_parse_hosts(sandbox.extra_hosts),
+        hosts=_parse_hosts(sandbox.extra_hosts, gateway),
         search=sandbox.dns_search,
         name=sandbox.name.lower(),
         starting=sandbox.starting,
@@ -41,9 +44,9 @@ def build_view(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones:
     )
 
 
-def _parse_hosts(entries: Iterable[str]) -> dict[str, tuple[Address, ...]]:
+def _parse_hosts(entries: Iterable[str], gateway: str) -> dict[str, tuple[Address, ...]]:
     """Return the addresses in NAME:ADDRESS entries by lower-case name."""
     hosts: dict[str, tuple[Address, ...]] = {}
-    for name, _, address in (each.lower().partition(":") for each in entries):
+    for name, address in host_pairs(map(str.lower, entries), gateway):
         hosts[name] = (*hosts.get(name, ()), ip_address(address))
     return hosts

@@ -34,6 +34,7 @@ from swarmnet.core.network.enforcement.egress import (
     EgressTable,
     Link,
 )
+from swarmnet.core.network.extra_hosts import host_pairs
 from swarmnet.core.network.policy import Mode
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.firewall import libnftables, tables
@@ -131,8 +132,9 @@ class _Confined:
         return flows, skipped
 
     def _known(self, table: EgressTable | None = None) -> set[Resolved]:
-        hosts = (each.lower().partition(":") for each in (table or self.table).policy.hosts)
-        fixed = ((name, str(ip_address(ip_address(ip).packed))) for name, _, ip in hosts if is_name(name))
+        table = table or self.table
+        hosts = host_pairs(map(str.lower, table.policy.hosts), next(iter(table.link.gateways), ""))
+        fixed = ((name, str(ip_address(ip_address(ip).packed))) for name, ip in hosts if is_name(name))
         return {*fixed, *self.resolved}
 
 

@@ -117,6 +117,7 @@ def task_spec(
     blobs: Mapping[str, bytes] | None = None,
     *,
     is_holder: bool = False,
+    gateway: str = "",
 ) -> TaskSpec:
     spec = task.spec
     hostname = hostname_of(task, service)
@@ -133,7 +134,7 @@ def task_spec(
         namespace=namespace,
         service_spec=spec,
         blobs=blobs or {},
-        hosts=host_entries(task, hostname),
+        hosts=host_entries(task, hostname, gateway),
         service_id=task.service_id,
         node_id=task.node_id,
         is_holder=is_holder,

@@ -1,0 +1,30 @@
+"""`swarmnet run` with a registry image, and the way from a task to its host."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+from tests.e2e.labs import Swarm, eventually
+from tests.registries import Storage, busybox, serving
+from tests.unit.image_layouts import packed
+
+
+def test_run_pulls_and_then_survives_an_outage(swarm: Swarm, tmp_path: Path) -> None:
+    address, storage = "127.0.0.1:5018", Storage(tmp_path, "app")
+    storage.tag("latest", storage.image(packed(busybox())))
+    swarm.ask("network create --attachable pulling")
+    run = f"swarmnet run --network pulling --add-host gw.test:host-gateway {address}/app busybox".split()
+    with ExitStack() as stack:
+        for host in swarm.lab.hosts:
+            stack.enter_context(serving(tmp_path, address, partial(swarm.lab.popen, host.name)))
+        routes = swarm.lab.run("w1", [*run, "ip", "route"]).stdout
+    gateway = routes.partition("default via ")[2].split()[0]
+    script = "busybox cat /etc/hosts; busybox nslookup gw.test"
+    again = swarm.lab.run("w1", [*run, "sh", "-c", script])
+    assert "Using the last known digest" in again.stderr
+    assert f"{gateway}\tgw.test\n" in again.stdout
+    assert f"Address: {gateway}\n" in again.stdout
+    eventually(lambda: not any(row["Tasks"] for row in swarm.rows("image ls")), "the commands have ended")
+    swarm.ask(f"image rm {address}/app")
