@@ -1,29 +1,27 @@
-"""A blocking, read-only client of OCI registries (https://github.com/opencontainers/distribution-spec).
-
-oras answers authentication challenges. Its request methods are not used: they have no timeout, retry a wrong
-password for two minutes, and do not return a manifest's bytes, from which the digest is computed.
-"""
+"""A blocking, read-only client of OCI registries (https://github.com/opencontainers/distribution-spec)."""
 
 from __future__ import annotations
 
 import hashlib
+import io
 import json
-import ssl
+import os
+import random
+import re
 import sys
-from collections.abc import Callable, Iterator, Mapping
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any, Final
-from urllib.parse import urlsplit
-
-import requests
-from oras.auth import get_auth_backend
-from oras.auth.utils import parse_auth_header
-from requests.adapters import HTTPAdapter
-from requests.utils import get_environ_proxies
+from typing import BinaryIO, Final, TypeVar
 
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.orchestrator.registries import repository_and_reference
 from swarmnet.host.registry import settings
+from swarmnet.host.registry.endpoint import Endpoint, chunks
+from swarmnet.host.registry.failures import Temporary
+
+T = TypeVar("T")
 
 _MANIFEST_TYPES: Final = (
     "application/vnd.oci.image.index.v1+json",
@@ -31,190 +29,191 @@ _MANIFEST_TYPES: Final = (
     "application/vnd.docker.distribution.manifest.list.v2+json",
     "application/vnd.docker.distribution.manifest.v2+json",
 )
-_MAX_MANIFEST_BYTES: Final = 4 << 20
-_CHUNK_BYTES: Final = 64 << 10
+_ACCEPT: Final = {"Accept": ", ".join(_MANIFEST_TYPES)}
+_DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
+_MAX_DOCUMENT_BYTES: Final = 4 << 20
+_MAX_PLATFORMS: Final = 64
 _SILENCE_S: Final = 30.0
 """The time without data after which a request fails."""
+
+
+@dataclass(frozen=True, slots=True)
+class Patience:
+    """The pauses between attempts, the longest Retry-After to wait for, and the time until a silent mirror
+    gives way to the next.
+    """
+
+    pauses_s: tuple[float, ...]
+    max_wait_s: float
+    mirror_silence_s: float = _SILENCE_S
+
+
+_PULL: Final = Patience((0.5, 1, 2, 4), 60)
+_LOOKUP: Final = Patience((0.25,), 3, 3)
 
 
 class Repository:
     """The repository of `image`. `credentials` has the fields of the API's RegistryAuth that are set.
 
-    Methods raise ValueError if the registry refuses or sends wrong data, and OSError if a connection fails.
+    Methods raise ValueError if the registry refuses or sends wrong data, and its subclass Temporary if it
+    stays unavailable. They may be called from several threads.
     """
 
-    def __init__(self, image: str, credentials: Mapping[str, str]) -> None:
-        self._server = settings.server_of(image)
-        self._path, self.reference = repository_and_reference(image)
-        self._credentials = credentials
-        self._scheme = ""
-        self._headers = {"Accept": ", ".join(_MANIFEST_TYPES), "Accept-Encoding": "identity"}
-        self._session = requests.Session()
-        self._session.trust_env = False  # root's .netrc must not replace the service's credentials
-        transport = _Transport(self._server)
-        for scheme in ("http://", "https://"):
-            self._session.mount(scheme, transport)
+    def __init__(self, image: str, credentials: Mapping[str, str], patience: Patience = _PULL) -> None:
+        path, self.reference = repository_and_reference(image)
+        self._patience = patience
+        sources = settings.sources_of(image)
+        silences_s = [patience.mirror_silence_s] * (len(sources) - 1) + [_SILENCE_S]
+        self._endpoints = [
+            Endpoint(server, prefix + path, credentials, silence_s)
+            for (server, prefix), silence_s in zip(sources, silences_s, strict=True)
+        ]
+
+    def digest(self) -> str:
+        """Return the digest of the image's tag. Docker Hub does not count HEAD against its rate limit."""
+        if ":" in self.reference:
+            return self.reference
+        return self._retry(lambda endpoint: _digest(endpoint, self.reference))
 
     def manifest(self, reference: str) -> tuple[str, bytes]:
         """Return the digest and the content of the manifest or index with a tag or digest."""
-        content = b"".join(self._download("manifests", reference, _MAX_MANIFEST_BYTES))
-        if not content.lstrip().startswith(b"{") or json.loads(content).get("schemaVersion") != 2:
-            raise ValueError(f"{self._server} sent neither an OCI manifest nor one of docker's schema 2")
-        return f"sha256:{hashlib.sha256(content).hexdigest()}", content
+        return self._retry(lambda endpoint: _manifest(endpoint, reference))
 
-    def blob(self, digest: str, size_bytes: int) -> Iterator[bytes]:
-        """Yield a blob in chunks. Its digest is verified after the last one."""
-        return self._download("blobs", digest, size_bytes)
+    def platforms(self, digest: str) -> list[str]:
+        """Return an image's platforms, such as linux/amd64, or none if it does not state them all."""
+        top = json.loads(self.manifest(digest)[1])
+        if "manifests" in top:
+            stated = [each.get("platform") or {} for each in top["manifests"]]
+        else:
+            config = io.BytesIO()
+            self.download(top["config"]["digest"], min(top["config"]["size"], _MAX_DOCUMENT_BYTES), config)
+            stated = [json.loads(config.getvalue())]
+        names = {f"{each.get('os') or ''}/{each.get('architecture') or ''}" for each in stated}
+        names.discard("unknown/unknown")  # attestations
+        valid = all(re.fullmatch(r"\w{1,20}/\w{1,20}", each, re.ASCII) for each in names)
+        return sorted(names) if valid and len(names) <= _MAX_PLATFORMS else []
 
-    def _download(self, kind: str, reference: str, max_bytes: int) -> Iterator[bytes]:
-        hashed, received = hashlib.sha256(), 0
-        with self._get(f"/v2/{self._path}/{kind}/{reference}") as response:
-            if response.status_code != HTTPStatus.OK:
-                raise ValueError(self._explain(response.status_code, reference))
-            for chunk in response.iter_content(_CHUNK_BYTES):
-                if (received := received + len(chunk)) > max_bytes:
-                    raise ValueError(f"{self._server} sent more than {max_bytes} bytes for {reference}")
-                hashed.update(chunk)
-                yield chunk
-        if ":" in reference and reference != f"sha256:{hashed.hexdigest()}":
-            raise ValueError(f"the data from {self._server} does not match its digest {reference}")
+    def download(
+        self, digest: str, size_bytes: int, file: BinaryIO, progress: Callable[[int], None] = lambda _: None
+    ) -> None:
+        """Complete and verify a blob in `file`, which may hold its beginning. Wrong data is discarded.
 
-    def _get(self, path: str) -> requests.Response:
-        """Send a request, and repeat it with new authorization if the registry itself asks for that."""
-        response = self._send(path)
-        from_registry = urlsplit(response.url).netloc.lower() == self._server.lower()
-        if response.status_code == HTTPStatus.UNAUTHORIZED and from_registry and self._authorize(response):
-            response.close()
-            return self._send(path)
-        return response
+        `progress` receives the file's size.
+        """
+        if not _DIGEST.fullmatch(digest):
+            raise ValueError(f"digest {digest!r} is not a sha256 digest")
 
-    def _send(self, path: str) -> requests.Response:
-        scheme = self._scheme or "https"
-        try:
-            response = self._session.get(
-                f"{scheme}://{self._server}{path}", headers=self._headers, stream=True
-            )
-        except requests.ConnectionError as error:
-            untrusted = isinstance(_root_cause(error), ssl.SSLCertVerificationError)
-            if self._scheme or untrusted or not settings.allows_http(self._server):
-                raise
-            self._scheme = "http"
-            return self._send(path)
-        self._scheme = scheme
-        return response
+        def attempt(endpoint: Endpoint) -> None:
+            had_bytes = file.seek(0, os.SEEK_END)
+            if had_bytes < size_bytes:
+                _append(endpoint, digest, size_bytes, file, progress)
+            file.seek(0)
+            if digest != f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}":  # type: ignore[arg-type]
+                file.truncate(0)
+                failure = Temporary if had_bytes else ValueError  # a crash may have damaged the beginning
+                raise failure(f"the data from {endpoint.server} does not match its digest {digest}")
 
-    def _authorize(self, refusal: requests.Response) -> bool:
-        """Set the Authorization header that answers a basic or bearer challenge, and report success."""
-        challenge = refusal.headers.get("WWW-Authenticate", "")
-        is_bearer = challenge.lower().startswith("bearer")
-        backend = get_auth_backend("token" if is_bearer else "basic", self._session)
-        if is_bearer and "identity_token" in self._credentials:
-            backend.set_token_auth(self._exchange_identity_token(challenge))
-        elif "username" in self._credentials:
-            backend.set_basic_auth(self._credentials["username"], self._credentials.get("password", ""))
-        elif not is_bearer:
-            return False
-        self._headers, authorized = backend.authenticate_request(refusal, self._headers)
-        return bool(authorized)
+        self._retry(attempt, lambda: file.seek(0, os.SEEK_END))
 
-    def _exchange_identity_token(self, challenge: str) -> str:
-        """Return an access token for the OAuth 2 refresh token that `docker login` saved, or ""."""
-        asked = parse_auth_header(challenge)
-        form = {
-            "grant_type": "refresh_token",
-            "refresh_token": self._credentials["identity_token"],
-            "client_id": "swarmnet",
-            "service": asked.service,
-            "scope": asked.scope,
-        }
-        response = self._session.post(str(asked.realm), data=form, allow_redirects=False)
-        return str(response.json()["access_token"]) if response.status_code == HTTPStatus.OK else ""
-
-    def _explain(self, status: int, reference: str) -> str:
-        if status == HTTPStatus.NOT_FOUND:
-            return (
-                f"{self._path}{'@' if ':' in reference else ':'}{reference} was not found in {self._server}"
-            )
-        if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            cause = "the credentials are wrong" if self._credentials else "it needs --with-registry-auth"
-            return f"{self._server} denied access to {self._path}: it does not exist, or {cause}"
-        if status == HTTPStatus.TOO_MANY_REQUESTS:
-            return f"the rate limit of {self._server} is reached: wait, or use --with-registry-auth"
-        return f"{self._server} answered with HTTP status {status}"
+    def _retry(self, attempt: Callable[[Endpoint], T], position: Callable[[], int] = lambda: 0) -> T:
+        """Try each server in turn, pausing between rounds. A new highest `position` resets the pauses."""
+        pauses, furthest = iter(self._patience.pauses_s), position()
+        while True:
+            errors = []
+            for endpoint in self._endpoints:
+                try:
+                    result = attempt(endpoint)
+                except ValueError as error:
+                    errors.append(error)
+                else:
+                    self._endpoints = [endpoint, *(each for each in self._endpoints if each is not endpoint)]
+                    return result
+            message = "; ".join(map(str, errors))
+            asked_s = [each.retry_after_s for each in errors if isinstance(each, Temporary)]
+            if not asked_s:
+                raise ValueError(message)
+            if position() > furthest:
+                pauses, furthest = iter((0.0, *self._patience.pauses_s)), position()
+            if (pause_s := next(pauses, None)) is None or min(asked_s) > self._patience.max_wait_s:
+                raise Temporary(message, min(asked_s))
+            time.sleep(min(asked_s) + pause_s * random.SystemRandom().uniform(0.75, 1.25))
 
 
-class _Transport(HTTPAdapter):
-    """The rules for all requests, including redirects and token requests: TLS, proxies and a timeout."""
-
-    def __init__(self, server: str) -> None:
-        super().__init__()
-        self._server = server
-        self._tls = ssl.create_default_context()
-        for path in sorted(settings.certificate_folder(server).glob("*")):
-            try:
-                if path.suffix == ".crt":
-                    self._tls.load_verify_locations(path)
-                elif path.suffix == ".cert":
-                    self._tls.load_cert_chain(path, path.with_suffix(".key"))
-            except OSError as error:
-                raise ValueError(f"cannot load the PEM certificate {path}: {error.strerror}") from None
-
-    def build_connection_pool_key_attributes(self, request: Any, verify: Any, cert: Any = None) -> Any:
-        host, pool = super().build_connection_pool_key_attributes(request, verify, cert)
-        return host, {**pool, "ssl_context": self._tls}
-
-    def cert_verify(self, conn: Any, url: Any, verify: Any, cert: Any) -> None:
-        """Leave verification to the TLS context. The base class would add its own bundle of CAs."""
-
-    def send(self, request: Any, *args: Any, **options: Any) -> requests.Response:
-        url = urlsplit(request.url)
-        if url.scheme == "http" and not (
-            settings.allows_http(self._server) and settings.allows_http(url.netloc)
-        ):
-            raise ValueError(f"{self._server} refers to {url.hostname} without TLS: see {settings.INSECURE}")
-        proxies = {} if settings.is_loopback(url.netloc) else get_environ_proxies(request.url)
-        return super().send(request, *args, **options | {"timeout": _SILENCE_S, "proxies": proxies})
+def _digest(endpoint: Endpoint, tag: str) -> str:
+    with endpoint.request("HEAD", f"manifests/{tag}", _ACCEPT) as response:
+        digest = response.headers.get("Docker-Content-Digest", "")
+        is_schema_1 = "distribution.manifest.v1" in response.headers.get("Content-Type", "")
+        if response.status_code == HTTPStatus.OK and _DIGEST.fullmatch(digest) and not is_schema_1:
+            return digest
+        if not response.ok and "Retry-After" in response.headers:
+            raise endpoint.refusal(response, tag)
+    return _manifest(endpoint, tag)[0]  # the header is optional, and only a body has a refusal's reason
 
 
-def serve(job: Callable[[Repository], None]) -> None:
-    """Run `job` as a subprocess of `jobs.run`. On failure, exit with the reason as stderr's last line."""
+def _manifest(endpoint: Endpoint, reference: str) -> tuple[str, bytes]:
+    with endpoint.request("GET", f"manifests/{reference}", _ACCEPT) as response:
+        if response.status_code != HTTPStatus.OK:
+            raise endpoint.refusal(response, reference)
+        content = b"".join(chunks(response, _MAX_DOCUMENT_BYTES))
+    digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
+    if ":" in reference and reference != digest:
+        raise ValueError(f"the data from {endpoint.server} does not match its digest {reference}")
+    if not content.lstrip().startswith(b"{") or json.loads(content).get("schemaVersion") != 2:
+        raise ValueError(f"{endpoint.server} sent neither an OCI manifest nor one of docker's schema 2")
+    return digest, content
+
+
+def _append(
+    endpoint: Endpoint, digest: str, size_bytes: int, file: BinaryIO, progress: Callable[[int], None]
+) -> None:
+    """Download a blob from the file's position on, or from its start if the server does not resume."""
+    start = file.tell()
+    wanted = {"Range": f"bytes={start}-"} if start else {}
+    with endpoint.request("GET", f"blobs/{digest}", wanted) as response:
+        status = response.status_code
+        bad_range = start and status == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE
+        if status not in (HTTPStatus.OK, HTTPStatus.PARTIAL_CONTENT) and not bad_range:
+            raise endpoint.refusal(response, digest)
+        if not response.headers.get("Content-Range", "").startswith(f"bytes {start}-"):
+            file.truncate(file.seek(0))
+            if status != HTTPStatus.OK:
+                raise Temporary(f"{endpoint.server} cannot resume the download of {digest}")
+        for chunk in chunks(response, size_bytes - file.tell()):
+            file.write(chunk)
+            progress(file.tell())
+    if file.tell() < size_bytes:
+        raise Temporary(f"{endpoint.server} sent only {file.tell()} of the {size_bytes} bytes of {digest}")
+
+
+def serve(job: Callable[[Repository], None], patience: Patience = _PULL) -> None:
+    """Run `job` as a subprocess of `jobs.run`. On failure, exit with the reason as the last line.
+
+    With the status EX_TEMPFAIL, that line starts with the seconds that the registry asks to wait.
+    """
     image, credentials = json.load(sys.stdin)
     try:
-        job(Repository(image, credentials))
-    except (requests.ConnectionError, requests.Timeout) as error:
-        sys.exit(_explain_connection(settings.server_of(image), _root_cause(error)))
-    except requests.RequestException as error:  # its text may quote a token or a signed URL
-        sys.exit(f"the registry's response is incomplete or malformed ({type(error).__name__})")
+        job(Repository(image, credentials, patience))
+    except Temporary as error:
+        say(f"{error.retry_after_s} {' '.join(str(error).split())}")
+        sys.exit(os.EX_TEMPFAIL)
     except (OSError, ValueError, SwarmnetError) as error:
         sys.exit(str(error))
     except (KeyError, TypeError, AttributeError, RecursionError, MemoryError) as error:
         sys.exit(f"the registry's response is malformed: {error!r}")
 
 
-def _explain_connection(server: str, cause: BaseException) -> str:
-    if isinstance(cause, ssl.SSLCertVerificationError):
-        return (
-            f"the certificate of {server} is not trusted ({cause.verify_message}): save a private CA as "
-            f"{settings.certificate_folder(server)}/ca.crt on every node"
-        )
-    if isinstance(cause, ssl.SSLError):
-        return f"TLS with {server} failed ({cause.reason}): if it uses HTTP, list it in {settings.INSECURE}"
-    return f"cannot reach {server}: {getattr(cause, 'strerror', None) or cause}"
+def say(line: str) -> None:
+    """Send a line to `jobs.run`."""
+    os.write(1, f"{line}\n".encode())
 
 
-def _root_cause(error: BaseException) -> BaseException:
-    """Return the socket or TLS error that requests and urllib3 have wrapped."""
-    while type(error).__module__.startswith(("requests", "urllib3")):
-        if (inner := error.__cause__ or error.__context__) is None:
-            break
-        error = inner
-    return error
-
-
-def _print_digest(repository: Repository) -> None:
-    sys.stdout.write(repository.manifest(repository.reference)[0])
+def _look_up(repository: Repository) -> None:
+    """Print the digest. Unless it is among the arguments, print it again with its platforms."""
+    say(f"found {(digest := repository.digest())}")
+    if digest not in sys.argv[1:]:
+        say(" ".join(["found", digest, *repository.platforms(digest)]))
 
 
 if __name__ == "__main__":
-    print("started", flush=True)  # noqa: T201  the lookup's time limit begins with the first line
-    serve(_print_digest)
+    say("started")  # the lookup's time limit begins here
+    serve(_look_up, _LOOKUP)

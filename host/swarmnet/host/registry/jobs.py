@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
 from swarmnet.api.v1.types_pb2 import RegistryAuth
@@ -20,20 +22,47 @@ _START_TIMEOUT_S: Final = 60.0
 _MAX_REASON_CHARS: Final = 500
 
 
-async def resolve(image: str, auth: RegistryAuth) -> str:
-    """Return the digest that an image's tag has in its registry. Raise FailedPrecondition on any failure."""
+class RegistryDown(FailedPrecondition):
+    """The registry is unreachable, failing or at its rate limit."""
+
+    retry_after_s = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Resolved:
+    """An image's digest, and its platforms, such as linux/amd64, if they are known."""
+
+    digest: str
+    platforms: tuple[str, ...] = ()
+
+
+async def resolve(image: str, auth: RegistryAuth, known: Collection[str] = ()) -> Resolved:
+    """Look up an image in its registry. Raise RegistryDown, or FailedPrecondition for other failures.
+
+    The platforms cost a request that counts against rate limits. They are left out if that fails, or if the
+    digest is in `known`.
+    """
     timeout, now = asyncio.timeout(_START_TIMEOUT_S), asyncio.get_running_loop().time
+    found: list[Resolved] = []
+
+    def on_line(line: str) -> None:
+        match line.split():
+            case ["started"]:
+                timeout.reschedule(now() + _RESOLVE_TIMEOUT_S)
+            case ["found", digest, *platforms]:
+                found.append(Resolved(digest, tuple(platforms)))
+
     try:
         async with timeout:
-            return await run(
-                ["swarmnet.host.registry.client"],
-                image,
-                auth,
-                lambda _: timeout.reschedule(now() + _RESOLVE_TIMEOUT_S),
-            )
+            await run(["swarmnet.host.registry.client", *known], image, auth, on_line)
     except TimeoutError:
-        server = settings.server_of(image)
-        raise FailedPrecondition(f"{server} did not answer within {_RESOLVE_TIMEOUT_S:g} s") from None
+        if not found:
+            servers = " and ".join(server for server, _ in settings.sources_of(image))
+            raise RegistryDown(f"{servers} did not answer within {_RESOLVE_TIMEOUT_S:g} s") from None
+    except FailedPrecondition:
+        if not found:
+            raise
+    return found[-1]
 
 
 async def run(
@@ -42,7 +71,7 @@ async def run(
     """Run a module that calls `client.serve`, and return its last line of output, or raise
     FailedPrecondition. `command` is the module's name and its arguments.
     """
-    settings.server_of(image)  # refuse a forbidden registry without starting a process
+    settings.sources_of(image)  # refuse a forbidden registry without starting a process
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-P", "-m", *command, stdin=pipe, stdout=pipe, stderr=asyncio.subprocess.STDOUT
@@ -56,7 +85,13 @@ async def run(
         process.stdin.close()
         async for line in process.stdout:
             on_line(last := line.decode(errors="replace").strip())
-        if status := await process.wait():
+        last = "".join(filter(str.isprintable, last))  # an error may quote a manifest
+        if (status := await process.wait()) == os.EX_TEMPFAIL:
+            seconds, _, reason = last.partition(" ")
+            down = RegistryDown(reason[:_MAX_REASON_CHARS])
+            down.retry_after_s = float(seconds)
+            raise down
+        if status:
             reason = last if status > 0 else f"the download was killed by signal {-status}"
             raise FailedPrecondition(reason[:_MAX_REASON_CHARS])
         return last

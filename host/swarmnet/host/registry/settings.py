@@ -22,16 +22,25 @@ CERTIFICATES: Final = "SWARMNET_REGISTRY_CERTS"
 _DOCKER_HUB_SERVER: Final = "registry-1.docker.io"
 
 
-def server_of(image: str) -> str:
-    """Return the host[:port] that serves an image. Raise FailedPrecondition if this host may not use it."""
-    registry = registry_of(image)
-    if registry in DOCKER_HUB_NAMES:
-        registry = os.environ.get(MIRROR, "").rpartition("://")[2].rstrip("/") or DOCKER_HUB
-        if "/" in registry or "@" in registry:
-            raise FailedPrecondition(f"{MIRROR} must have the form HOST[:PORT]")
-    if ALLOWED in os.environ and not _is_listed(registry, ALLOWED):
-        raise FailedPrecondition(f"the registry {registry} is not in {ALLOWED}")
-    return _DOCKER_HUB_SERVER if registry == DOCKER_HUB else registry
+def sources_of(image: str) -> list[tuple[str, str]]:
+    """Return the servers to try for an image, each as host[:port] and a prefix for the repository's path.
+
+    Raise FailedPrecondition if this host may use none.
+    """
+    entries = [registry_of(image)]
+    if entries[0] in DOCKER_HUB_NAMES:
+        entries = os.environ.get(MIRROR, "").replace(",", " ").split() or [DOCKER_HUB]
+        if any(mark in each for each in entries for mark in "@?#"):
+            raise FailedPrecondition(f"{MIRROR} must be a list of HOST[:PORT][/PATH]")
+    parts = [f"{each.rpartition('://')[2].rstrip('/')}/".split("/", 1) for each in entries]
+    sources = [
+        (_DOCKER_HUB_SERVER if server == DOCKER_HUB else server, prefix.removeprefix("v2/"))
+        for server, prefix in parts
+        if ALLOWED not in os.environ or _is_listed(server, ALLOWED)
+    ]
+    if not sources:
+        raise FailedPrecondition(f"the registry {parts[0][0]} is not in {ALLOWED}")
+    return sources
 
 
 def allows_http(server: str) -> bool:

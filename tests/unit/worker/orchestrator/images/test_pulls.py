@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
-import os
 import subprocess
 from base64 import b64encode, urlsafe_b64encode
 from collections.abc import Iterator
@@ -89,7 +89,8 @@ async def test_corrupt_layer_leaves_nothing_in_the_store(app: Storage, store: Im
     app.path(digest_of(LAYER)).write_bytes(packed([file("version", b"2")]))
     with pytest.raises(FailedPrecondition, match=r"cannot pull image app:1: .* does not match its digest"):
         await store.prepare("app:1", "task")
-    assert os.listdir(store.folder) == []
+    assert not store.stored()
+    assert not any(each.stat().st_size for each in store.folder.rglob(f"{digest_of(LAYER)[7:]}*"))
 
 
 @pytest.mark.usefixtures("mirror")
@@ -101,7 +102,7 @@ def test_wrong_manifests_and_sizes_are_refused(app: Storage) -> None:
     with pytest.raises(ValueError, match="library/app:9 was not found"):
         repository.manifest("9")
     with pytest.raises(ValueError, match="sent more than 10 bytes"):
-        list(repository.blob(digest_of(LAYER), 10))
+        repository.download(digest_of(LAYER), 10, io.BytesIO())
 
 
 @pytest.mark.usefixtures("app")
@@ -170,7 +171,8 @@ def test_token_is_requested_once_and_never_without_tls(
         for credentials in ({}, LOGIN, {"identity_token": "saved"}):
             repository = Repository(f"{address}/library/app", credentials)
             repository.manifest("1")
-            assert b"".join(repository.blob(digest_of(LAYER), len(LAYER))) == LAYER
+            repository.download(digest_of(LAYER), len(LAYER), blob := io.BytesIO())
+            assert blob.getvalue() == LAYER
         monkeypatch.setattr(settings, "allows_http", lambda _: False)  # as for a remote registry
         with pytest.raises(ValueError, match="without TLS"):
             Repository(f"{address}/library/app", LOGIN).manifest("1")
@@ -181,10 +183,10 @@ def test_token_is_requested_once_and_never_without_tls(
 
 def test_settings_choose_the_server_and_allow_http(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(FailedPrecondition, match=r"docker\.io is not in SWARMNET_ALLOWED_REGISTRIES"):
-        settings.server_of("nginx")
+        settings.sources_of("nginx")
     monkeypatch.setenv(settings.ALLOWED, "docker.io, a.test")
     monkeypatch.setenv(settings.INSECURE, "a.test:1")
-    assert [settings.server_of(each) for each in ("nginx", "a.test:1/b")] == [
+    assert [settings.sources_of(each)[0][0] for each in ("nginx", "a.test:1/b")] == [
         "registry-1.docker.io",
         "a.test:1",
     ]

@@ -17,6 +17,8 @@ _ZSTD: Final = b"\x28\xb5\x2f\xfd"
 
 def kind_of(beginning: bytes) -> str:
     """Return "gzip" or "zstd" for a stream's first bytes, or an empty string if it is not compressed."""
+    if beginning[1:4] == b"\x2a\x4d\x18" and beginning[0] >> 4 == 5:  # a skippable frame, as pzstd writes
+        return "zstd"
     return "gzip" if beginning.startswith(_GZIP) else "zstd" if beginning.startswith(_ZSTD) else ""
 
 
@@ -25,6 +27,17 @@ def decompressed(stream: BinaryIO, kind: str) -> IO[bytes]:
     if kind == "gzip":
         return cast("IO[bytes]", gzip.GzipFile(fileobj=stream))
     return cast("IO[bytes]", io.BufferedReader(_Zstd(stream), 1 << 20)) if kind == "zstd" else stream
+
+
+def detected(blob: BinaryIO) -> IO[bytes]:
+    """Return the tar archive in a seekable layer. Media types can be wrong, so its content decides.
+
+    A layer without content becomes an archive without entries.
+    """
+    kind = kind_of(blob.read(4))
+    blob.seek(0)
+    stream = io.BufferedReader(cast("io.RawIOBase", decompressed(blob, kind)))
+    return stream if stream.peek(1) else io.BytesIO(bytes(1024))
 
 
 class _Zstd(io.RawIOBase):

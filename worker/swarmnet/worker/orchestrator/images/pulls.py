@@ -3,22 +3,69 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
+import random
 import shutil
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from swarmnet.api.v1.types_pb2 import RegistryAuth
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.orchestrator.image_names import pulled_folder_of
+from swarmnet.core.orchestrator.registries import registry_of
 from swarmnet.core.orchestrator.task_display import PULLING
-from swarmnet.host.registry import jobs
+from swarmnet.host.registry import jobs, settings
 from swarmnet.host.system.files import make_folder, sync_folder
-from swarmnet.worker.orchestrator.images.loading import temporary_folder
+from swarmnet.worker.orchestrator.images.leftovers import temporary_folder
 from swarmnet.worker.orchestrator.single_flight import SingleFlight
 from swarmnet.worker.threads import Threads
 
 _MAX_CONCURRENT: Final = 4
+_FIRST_PAUSE_S: Final = 2.0
+_MAX_PAUSE_S: Final = 300.0
+_MAX_WAIT_S: Final = 10.0
+"""The longest pause that a task waits for. Otherwise it is rejected, so that another node can try."""
+_DISK_FULL: Final = ("not enough disk space", os.strerror(errno.ENOSPC))
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class _Pause:
+    until: float = 0.0
+    length_s: float = 0.0
+    reason: str = ""
+
+
+class Backoff:
+    """The pauses after failed pulls, which outlast the tasks that asked for them.
+
+    A failure pauses its image, and Retry-After the whole registry, but only for the same credentials.
+    """
+
+    def __init__(self) -> None:
+        self._pauses: dict[tuple[str, bytes], _Pause] = {}
+
+    def wait_s(self, name: str, auth: bytes, now: float) -> float:
+        """Return the time to wait before a pull. Raise FailedPrecondition if it is too long."""
+        self._pauses = {key: each for key, each in self._pauses.items() if now < each.until + _MAX_PAUSE_S}
+        pause = max(self._pauses.get((each, auth), _Pause()) for each in (name, f"{registry_of(name)}/"))
+        if (left_s := pause.until - now) > _MAX_WAIT_S:
+            raise FailedPrecondition(f"{pause.reason}; this node can try again in {left_s:.0f} s")
+        return max(left_s, 0)
+
+    def record(self, name: str, auth: bytes, now: float, error: FailedPrecondition) -> None:
+        if isinstance(error, jobs.RegistryDown):
+            if asked_s := error.retry_after_s:
+                self._pauses[f"{registry_of(name)}/", auth] = _Pause(now + asked_s, asked_s, error.message)
+        elif any(each in error.message for each in _DISK_FULL):
+            return  # the store makes room and tries again at once
+        last_s = self._pauses.get((name, auth), _Pause()).length_s
+        length_s = min(2 * last_s or _FIRST_PAUSE_S, _MAX_PAUSE_S)
+        self._pauses[name, auth] = _Pause(
+            now + length_s * random.SystemRandom().uniform(0.8, 1), length_s, error.message
+        )
 
 
 class Pulls:
@@ -27,31 +74,38 @@ class Pulls:
         self._shared: SingleFlight[tuple[str, bytes]] = SingleFlight()
         self._listeners: list[tuple[str, Callable[[str], None]]] = []
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT)
+        self._backoff = Backoff()
 
     async def pull(self, name: str, auth: bytes, progress: Callable[[str], None]) -> None:
         """Download an image into the store, or raise FailedPrecondition. `auth` is a RegistryAuth."""
         self._listeners.append((name, progress))
         try:
-            await self._shared.make((name, auth), lambda: self._pull(name, RegistryAuth.FromString(auth)))
+            await self._shared.make((name, auth), lambda: self._pull(name, auth))
         except (FailedPrecondition, ValueError) as error:
             raise FailedPrecondition(f"cannot pull image {name.partition('@')[0]}: {error}") from None
         finally:
             self._listeners.remove((name, progress))
 
-    async def _pull(self, name: str, auth: RegistryAuth) -> None:
+    async def _pull(self, name: str, auth: bytes) -> None:
         def report(line: str) -> None:
             for wanted, progress in self._listeners:
                 if wanted == name and line.startswith(PULLING):
                     progress(line)
 
         pulled_folder_of(name, "")  # refuse an invalid name before it becomes part of a URL
+        settings.sources_of(name)  # a forbidden registry needs no pause
+        now = asyncio.get_running_loop().time
         layout = temporary_folder(self._store)
         async with self._slots:
+            await asyncio.sleep(self._backoff.wait_s(name, auth, now()))
             try:
                 await self._threads.run(make_folder, layout)
                 command = ["swarmnet.worker.orchestrator.images.pulling", str(layout)]
-                digest = await jobs.run(command, name, auth, report)
+                digest = await jobs.run(command, name, RegistryAuth.FromString(auth), report)
                 await self._threads.run(_install, layout, self._store / pulled_folder_of(name, digest))
+            except FailedPrecondition as error:
+                self._backoff.record(name, auth, now(), error)
+                raise
             finally:
                 await self._threads.run(shutil.rmtree, layout, ignore_errors=True)
 
