@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -11,7 +12,7 @@ from tests.registries import Storage, busybox, serving
 from tests.unit.image_layouts import packed
 
 
-def test_run_pulls_and_then_survives_an_outage(swarm: Swarm, tmp_path: Path) -> None:
+def test_run_pulls_and_then_falls_back_to_its_copy(swarm: Swarm, tmp_path: Path) -> None:
     address, storage = "127.0.0.1:5018", Storage(tmp_path, "app")
     storage.tag("latest", storage.image(packed(busybox())))
     swarm.ask("network create --attachable pulling")
@@ -21,6 +22,7 @@ def test_run_pulls_and_then_survives_an_outage(swarm: Swarm, tmp_path: Path) -> 
             stack.enter_context(serving(tmp_path, address, partial(swarm.lab.popen, host.name)))
         routes = swarm.lab.run("w1", [*run, "ip", "route"]).stdout
     gateway = routes.partition("default via ")[2].split()[0]
+    shutil.rmtree(tmp_path / "docker")  # the registries run until the lab ends
     script = "busybox cat /etc/hosts; busybox nslookup gw.test"
     again = swarm.lab.run("w1", [*run, "sh", "-c", script])
     assert "Using the last known digest" in again.stderr

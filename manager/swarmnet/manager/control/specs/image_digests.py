@@ -125,7 +125,8 @@ class Resolver:
             if image == before.image or not isinstance(error, jobs.RegistryDown):
                 return Lookup(error=error.message)
             known = self._known(state, image)
-            found = known[0] if known else await self._on_all(list(filter(_takes_tasks, workers)), image)
+            runners = [each for each in workers if not each.capabilities.network_only]
+            found = known[0] if known else await self._on_all(runners, image)
             return replace(found, error=error.message)
 
     async def for_command(self, state: State, image: str, node: types.Node) -> Lookup:
@@ -199,11 +200,6 @@ def _newest_digest(answer: dispatcher.Answer, image: str) -> str:
     copies = [each for each in answer.images.images if refers_to(image, each.name)]
     copies.sort(key=lambda each: (each.loaded_at.seconds, each.loaded_at.nanos))
     return copies[-1].name.partition("@")[2] if copies else ""
-
-
-def _takes_tasks(node: types.Node) -> bool:
-    active = node.state == types.NODE_STATE_READY and node.availability == types.AVAILABILITY_ACTIVE
-    return active and not node.capabilities.network_only
 
 
 def _is_pulled(state: State, image: str, workers: Sequence[types.Node]) -> bool:
