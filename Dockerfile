@@ -19,7 +19,7 @@ RUN UV_PROJECT_ENVIRONMENT=/opt/swarmnet /opt/uv/bin/uv sync --frozen --no-dev -
 
 FROM debian:12-slim
 RUN apt-get update \
- && apt-get install -y --no-install-recommends python3 iproute2 nftables iptables iputils-ping kmod libseccomp2 ca-certificates zstd \
+ && apt-get install -y --no-install-recommends python3 iproute2 nftables iptables iputils-ping kmod libseccomp2 tini ca-certificates zstd \
  && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/swarmnet /opt/swarmnet
 ENV PATH=/opt/swarmnet/bin:$PATH

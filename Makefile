@@ -7,7 +7,7 @@ BIN := .venv/bin
 # Most Debian hosts have the package busybox, which conflicts with busybox-static. A lab can use either.
 BUSYBOX := $(shell command -v busybox >/dev/null || echo busybox-static)
 # Packages for a lab with encrypted networks. `make demo` and `make test` install only these.
-LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables procps python3 python3-venv user-mode-linux zstd
+LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables procps python3 python3-venv tini user-mode-linux zstd
 # On a processor with AMX the lab compiles a small library for user-mode-linux.
 AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
 TEST_PACKAGES := busybox-static chromium-headless-shell containernetworking-plugins cpio dnsmasq-base docker-registry docker.io etcd-server ethtool fish gcc golang-go python3-dev qemu-system-x86 spin strongswan-charon tcpdump wireguard-tools xz-utils zookeeper zsh

@@ -72,7 +72,8 @@ def create(swarm: Swarm, name: str, arguments: str) -> None:
 def test_nginx_serves_its_default_site_to_another_node(swarm: Swarm) -> None:
     create(swarm, "web", "--constraint node.hostname==w1 nginx")
     fetch = "busybox wget -qO- http://web"
-    create(swarm, "client", f"--constraint node.hostname==w2 --health-cmd '{fetch}' host sleep 900")
+    check = f"--health-cmd '{fetch}' --health-start-period 3m --health-start-interval 1s"
+    create(swarm, "client", f"--constraint node.hostname==w2 {check} host sleep 900")
     assert "Welcome to nginx!" in cli(swarm, f"exec client.1 {fetch}")
     swarm.ask("encryption verify apps")
 

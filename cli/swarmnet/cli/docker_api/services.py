@@ -26,7 +26,7 @@ from swarmnet.core.docker.networks import BUILT_IN, local_network_error
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.read_only import without_placeholders
 from swarmnet.core.docker.service_request import choice, service_request
-from swarmnet.core.docker.services import FILTERS, service_document
+from swarmnet.core.docker.services import FILTERS, sent_spec_document, service_document
 from swarmnet.core.errors import NotFound, SwarmnetError
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import policy
@@ -67,9 +67,17 @@ def _filtered(request: web.Request, document: Document) -> Document:
     return without_placeholders(document) if gateway_of(request).read_only else document
 
 
+def _has_implicit_init_false(spec: types.ServiceSpec) -> bool:
+    """Report whether a service with the default init shows `Init: false`, which every update sends back."""
+    return not spec.no_init and sent_spec_document(spec)["TaskTemplate"]["ContainerSpec"].get("Init") is False
+
+
 @ROUTES.post("/services/create")
 async def create_service(request: web.Request) -> web.Response:
     parsed, auth = service_request(await body_of(request)), _auth(request)
+    is_docker_cli = request.headers.get("User-Agent", "").startswith("Docker-Client/")
+    if is_docker_cli and STACK_LABEL not in parsed.spec.labels:
+        parsed.spec.no_init = False  # `docker service create` sends `Init: false` without the option too
     wanted = control.CreateServiceRequest(spec=parsed.spec, as_given=parsed.as_given, registry_auth=auth)
     with _only_swarm_networks():
         created = await gateway_of(request).swarm.CreateService(wanted)
@@ -86,6 +94,8 @@ async def update_service(request: web.Request) -> web.Response:
         view = await swarm.RollbackService(control.GetRequest(ref=ref, version=version))
         return json_response({"Warnings": [*view.access_changes, *await _confirm(request, view)] or None})
     parsed, auth = service_request(await body_of(request)), _auth(request)
+    if parsed.spec.no_init and _has_implicit_init_false((await _find(request)).service.spec):
+        parsed.spec.no_init = False
     wanted = control.UpdateServiceRequest(
         ref=ref, spec=parsed.spec, as_given=parsed.as_given, version=version, registry_auth=auth
     )

@@ -47,7 +47,9 @@ def _read_program(spec: types.ServiceSpec, container: Fields) -> None:
     spec.workdir, spec.user = container.text("Dir"), container.text("User")
     spec.groups.extend(container.texts("Groups"))
     spec.container_labels.extend(f"{name}={value}" for name, value in container.labels("Labels").items())
+    has_init = container.has("Init")
     spec.stop_signal, spec.init = container.text("StopSignal"), container.flag("Init")
+    spec.no_init = has_init and not spec.init
     if (grace := container.optional_number("StopGracePeriod")) is not None:
         spec.stop_grace_period.FromNanoseconds(grace)
     spec.hostname = container.text("Hostname")

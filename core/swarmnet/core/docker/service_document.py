@@ -97,6 +97,8 @@ def _container(spec: types.ServiceSpec) -> Document:
         "Configs": [_file(each, "Config") for each in spec.configs],
     }
     document |= {name: value for name, value in _optional_fields(spec).items() if value}
+    if spec.no_init:
+        document["Init"] = spec.init
     if spec.HasField("health"):
         health = spec.health
         document["Healthcheck"] = {

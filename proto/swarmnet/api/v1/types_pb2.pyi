@@ -2233,6 +2233,7 @@ class ServiceSpec(_message.Message):
     SYSCTLS_FIELD_NUMBER: _builtins.int
     DNS_FIELD_NUMBER: _builtins.int
     INIT_FIELD_NUMBER: _builtins.int
+    NO_INIT_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     CONTAINER_LABELS_FIELD_NUMBER: _builtins.int
     ALIASES_FIELD_NUMBER: _builtins.int
@@ -2272,7 +2273,11 @@ class ServiceSpec(_message.Message):
     read_only: _builtins.bool
     """read-only root file system; always so for the image "host" """
     init: _builtins.bool
-    """run an init process that reaps zombies; the process executor always does"""
+    """run an init as PID 1, which forwards signals and reaps zombies"""
+    no_init: _builtins.bool
+    """Run the command itself as PID 1, unless `init` is set. With neither, the process executor runs an init if the
+    command is not one. Since 0.4.0.
+    """
     registry_auth: _builtins.str
     """set by the managers: id of the credentials for pulling the image"""
     as_given: _builtins.bytes
@@ -2433,6 +2438,7 @@ class ServiceSpec(_message.Message):
         sysctls: _abc.Iterable[_builtins.str] | None = ...,
         dns: Global___DnsConfig | None = ...,
         init: _builtins.bool = ...,
+        no_init: _builtins.bool = ...,
         groups: _abc.Iterable[_builtins.str] | None = ...,
         container_labels: _abc.Iterable[_builtins.str] | None = ...,
         aliases: _abc.Iterable[Global___NetworkAliases] | None = ...,
@@ -2454,7 +2460,7 @@ class ServiceSpec(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["dns", b"dns", "endpoint", b"endpoint", "health", b"health", "limits", b"limits", "log_driver", b"log_driver", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "allow_to", b"allow_to", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "egress_policy", b"egress_policy", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "image_platforms", b"image_platforms", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "allow_to", b"allow_to", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "egress_policy", b"egress_policy", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "image_platforms", b"image_platforms", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "no_init", b"no_init", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

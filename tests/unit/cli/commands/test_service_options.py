@@ -151,3 +151,9 @@ def test_health_option_reenables_a_disabled_check() -> None:
     assert updated("--user root", health=off).health == off
     own = types.HealthCheck(test=["CMD-SHELL", "true"], retries=2)
     assert updated("--health-cmd ''", health=own).health == types.HealthCheck(retries=2)
+
+
+def test_init_false_differs_from_unset() -> None:
+    assert updated("--no-init").no_init
+    assert not updated("--user root").no_init
+    assert not updated("--init", no_init=True).no_init

@@ -484,7 +484,7 @@ COLLECTIONS: Final[Sequence[Collection]] = (
 _NAMES: Final = {"network": names.networks, "secret": names.secrets, "config": names.configs}
 SWITCHES: Final = {
     "read-only": "Mount the root file system read-only.",
-    "init": "Run an init as the first process.",
+    "init": "Run an init as PID 1, or the command itself.",
 }
 
 
@@ -598,6 +598,8 @@ def apply_settings(spec: types.ServiceSpec, given: Mapping[str, Any]) -> None:
         name = flag.replace("-", "_")
         if given[name] is not None:
             setattr(spec, name, given[name])
+    if given["init"] is not None:
+        spec.no_init = not spec.init
     _move(given["cap_drop"], spec.cap_add, spec.cap_drop)
     _move(given["cap_add"], spec.cap_drop, spec.cap_add)
 

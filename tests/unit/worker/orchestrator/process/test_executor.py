@@ -508,9 +508,9 @@ async def test_ulimit_above_the_workers_is_rejected(bench: Bench) -> None:
 async def test_execute_runs_a_command_in_the_task(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     bench.start("sleep", "60", hostname="here", user="nobody", env=("A=b",), cap_drop=["ALL"])
     await bench.reached(types.TASK_STATE_RUNNING)
-    look = "hostname; id -u; echo $A; readlink /proc/1/exe || echo hidden; grep CapBnd /proc/self/status"
+    look = "hostname; id -u; echo $A; echo /proc/1/fd/2*; grep CapBnd /proc/self/status"
     done = await bench.executor.execute(TASK, ["sh", "-c", f"{look}; echo bad >&2; exit 3"])
-    assert done.out.split() == [b"here", b"65534", b"b", b"hidden", b"CapBnd:", b"0" * 16]
+    assert done.out.split() == [b"here", b"65534", b"b", b"/proc/1/fd/2", b"CapBnd:", b"0" * 16]
     assert (done.err, done.exit_code, done.truncated) == (b"bad\n", 3, False)
     missing = await bench.executor.execute(TASK, ["nope"])
     assert (missing.err, missing.exit_code) == (b"nope: No such file or directory\n", 127)
@@ -565,7 +565,7 @@ def flag(tmp_path_factory: pytest.TempPathFactory) -> Flag:
 
 
 async def test_task_runs_once_healthy_and_fails_when_unhealthy(bench: Bench, flag: Flag) -> None:
-    check = health(f"echo it is ill; {flag.check}", interval=0.3)
+    check = health(f"echo it is ill; {flag.check}", interval=0.3, start_period=600, start_interval=0.1)
     bench.start("sleep", "100", health=check, mounts=flag.mounts)
     await bench.until(lambda: bool(bench.status().state))
     assert bench.status().state == types.TASK_STATE_PREPARING
@@ -576,7 +576,7 @@ async def test_task_runs_once_healthy_and_fails_when_unhealthy(bench: Bench, fla
 
 
 async def test_health_check_runs_in_the_images_root(bench: Bench, mini: Path) -> None:
-    check = types.HealthCheck(test=["CMD", "sh", "-c", "test ! -e /etc/passwd"], retries=2)
+    check = types.HealthCheck(test=["CMD", "sh", "-c", "test ! -e /etc/passwd"], interval=duration(0.1))
     bench.start("sh", "-c", "while :; do :; done", image="mini", health=check)
     await bench.reached(types.TASK_STATE_RUNNING)
 
@@ -599,7 +599,7 @@ async def test_health_check_with_endless_output_times_out(bench: Bench) -> None:
 
 
 async def test_adopted_task_is_preparing_until_healthy(bench: Bench, flag: Flag) -> None:
-    check = health(flag.check, start_interval=0.1)
+    check = health(flag.check, start_period=600, start_interval=0.1)
     bench.start("sleep", "100", health=check, mounts=flag.mounts)
     async with asyncio.timeout(TIMEOUT_S):
         while taskdir.directory(bench.state_dir, TASK).status().state != "starting":  # noqa: ASYNC110

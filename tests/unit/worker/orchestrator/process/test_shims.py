@@ -61,7 +61,8 @@ async def _run(bench: Bench) -> int:
 
 
 def _descriptors(pid: int) -> Mapping[str, str]:
-    return {each.name: os.readlink(each).split(":")[0] for each in Path(f"/proc/{pid}/fd").iterdir()}
+    links = {each.name: os.readlink(each) for each in Path(f"/proc/{pid}/fd").iterdir()}
+    return {name: link.split(":")[0].replace(f"/{pid}/", "/self/") for name, link in links.items()}
 
 
 def _properties(pid: int) -> Iterator[object]:
@@ -78,11 +79,12 @@ def _properties(pid: int) -> Iterator[object]:
 
 
 async def _tree(bench: Bench) -> list[list[object]]:
-    """Start a task and return the properties of its shim, its init and its command."""
+    """Start a task and return the properties of its shim, its keeper and its command."""
     shim = await _run(bench)
-    (init,) = _children(shim)
+    (keeper,) = _children(shim)
+    (init,) = _children(keeper)
     (command,) = _children(init)
-    return [list(_properties(each)) for each in (shim, init, command)]
+    return [list(_properties(each)) for each in (shim, keeper, command)]
 
 
 async def test_forked_shim_matches_directly_started_shim(bench: Bench) -> None:
@@ -111,7 +113,7 @@ async def test_task_does_not_inherit_the_workers_descriptors(bench: Bench, forke
     left = os.open("/", os.O_PATH)
     high = fcntl.fcntl(left, fcntl.F_DUPFD, SOCKET_FD + 1)  # all programs inherit it
     try:
-        (command,) = _children(*_children(await _run(bench)))
+        (command,) = _children(*_children(*_children(await _run(bench))))
         assert _descriptors(command).keys() == {"0", "1", "2"}
     finally:
         os.close(left)

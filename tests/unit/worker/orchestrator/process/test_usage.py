@@ -47,6 +47,7 @@ class Proc:
         (process / "net").mkdir()
         namespace.touch()
         (process / "ns/pid").hardlink_to(namespace)
+        (process / "ns/pid_for_children").hardlink_to(namespace)
         fields = ("S", parent, *[0] * 9, *ticks, 20, 0, threads, 0, 0)
         (process / "stat").write_bytes(b"%d (a (b) \xc3) %b" % (pid, " ".join(map(str, fields)).encode()))
         (process / "statm").write_text(f"900 {own_pages + 7} 7 0 0 0 0\n")
@@ -76,7 +77,7 @@ def test_processes_with_unreadable_namespace_are_attributed_by_ancestry(
 ) -> None:
     """Reading a namespace needs ptrace access, which a worker under systemd or in a container lacks."""
 
-    def read_namespace(process: Path) -> int:
+    def read_namespace(process: Path, kind: str = "pid") -> int:
         raise PermissionError(process)
 
     monkeypatch.setattr(usage, "_namespace", read_namespace)

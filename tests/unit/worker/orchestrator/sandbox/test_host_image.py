@@ -127,7 +127,7 @@ from swarmnet.worker.orchestrator.shim.etc_watch import EtcWatch
 rootfs.make_mounts_private()
 os.system("mount --bind etc /etc")
 rootfs.set_up_host_root([], [], {"resolv.conf": b"own"})
-watch = EtcWatch(["resolv.conf"])
+watch = EtcWatch(["resolv.conf"], os.open("/proc/self/mountinfo", os.O_RDONLY))
 print(flush=True)
 watch.wait(None)
 """

@@ -151,7 +151,7 @@ def test_each_limit_is_set_where_the_host_has_its_controller(
     groups = cgroups.limit("t", _LIMITS, host_with(tmp_path, first, second, at))
     assert (tmp_path / memory).read_text() == str(64 << 20)
     (pids,) = (each for each in groups if (each / "pids.max").exists())
-    assert (pids / "pids.max").read_text() == "7"
+    assert (pids / "pids.max").read_text() == "8"  # with the keeper
     assert len(groups) == len({*groups})
     assert {each.name for each in groups} == {"t"}
     assert set(cgroups._groups("t", tmp_path)) == set(groups)

@@ -124,7 +124,7 @@ def for_task(
             ],
             # The engine sets its own defaults only in network namespaces that it creates.
             "Sysctls": dict(each.split("=", 1) for each in (*DEFAULT_SYSCTLS, *service_spec.sysctls)),
-            "Init": service_spec.init or None,
+            "Init": service_spec.init or (False if service_spec.no_init else None),
             "RestartPolicy": _NO_RESTART,
         },
     }

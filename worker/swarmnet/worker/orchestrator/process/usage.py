@@ -30,15 +30,20 @@ _RECEIVED, _SENT = 0, 8
 def read_usage(init_pids: Mapping[str, int], proc: Path = PROC) -> list[TaskUsage]:
     """Return the CPU, memory, thread and network usage of each task that is still running.
 
-    `init_pids` maps task ids to the pids of their inits.
+    `init_pids` maps task ids to the pids of their keepers, or of containers' first processes. A keeper is
+    outside its task, and adds only CPU time, which includes that of health checks.
     """
     usages: dict[int, TaskUsage] = {}
     by_namespace: dict[int, int] = {}
+    keepers = set()
     for task_id, pid in init_pids.items():
         with suppress(OSError):
             usages[pid] = _network_usage(task_id, proc / str(pid))
             with suppress(PermissionError):
-                by_namespace[_namespace(proc / str(pid))] = pid
+                inner = _namespace(proc / str(pid), "pid_for_children")
+                by_namespace[inner] = pid
+                if inner != _namespace(proc / str(pid)):
+                    keepers.add(pid)
     cpu_ticks = dict.fromkeys(usages, 0)
     processes = dict(_processes(proc))
     for pid, fields in processes.items():
@@ -48,6 +53,8 @@ def read_usage(init_pids: Mapping[str, int], proc: Path = PROC) -> list[TaskUsag
             ) is not None:
                 resident, shared = map(int, (proc / str(pid) / "statm").read_text().split()[1:3])
                 cpu_ticks[init] += sum(map(int, fields[_CPU]))
+                if pid in keepers:
+                    continue
                 usage.threads += int(fields[_THREADS])
                 usage.memory_bytes += (resident - shared) * _PAGE_BYTES
     for pid, usage in usages.items():
@@ -97,5 +104,5 @@ def _processes(proc: Path) -> Iterator[tuple[int, list[bytes]]]:
                 yield int(process.name), (process / "stat").read_bytes().rpartition(b")")[2].split()
 
 
-def _namespace(process: Path) -> int:
-    return os.stat(process / "ns/pid").st_ino
+def _namespace(process: Path, kind: str = "pid") -> int:
+    return os.stat(process / "ns" / kind).st_ino

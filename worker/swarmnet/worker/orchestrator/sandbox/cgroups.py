@@ -25,6 +25,8 @@ KERNEL: Final = Path("/proc/sys/kernel")
 _PARENT: Final = "swarmnet"
 _SHARES: Final = 4
 """A task without a pids limit may use 1/_SHARES of the host's processes."""
+_MAX_PIDS: Final = 1 << 22
+"""The highest pids limit that the kernel accepts."""
 _PERIOD_US: Final = 100_000
 _UNLIMITED: Final = "unlimited"
 """The cgroup shared by all tasks without limits."""
@@ -151,7 +153,8 @@ def _settings(limits: types.Resources) -> Iterator[tuple[str, tuple[dict[str, st
         swappiness = {"memory.swappiness": str(limits.swappiness)}
         yield "memory", (swappiness, swappiness)
     if limits.pids:
-        yield "pids", ({"pids.max": str(limits.pids)}, {"pids.max": str(limits.pids)})
+        pids = {"pids.max": str(limits.pids + (limits.pids != _MAX_PIDS))}  # one more for the task's keeper
+        yield "pids", (pids, pids)
 
 
 def _v2_root(root: Path) -> Path:

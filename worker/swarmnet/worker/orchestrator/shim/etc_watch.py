@@ -6,7 +6,6 @@ namespaces.
 
 from __future__ import annotations
 
-import os
 import select
 import time
 
@@ -22,13 +21,13 @@ _RETRY_MS = 1000
 
 
 class EtcWatch:
-    """A watch on the mount table in a task's init. It ignores files that the service's own mounts cover."""
+    """A watch on a task's open `mountinfo` file. It ignores files that the service's own mounts cover."""
 
-    def __init__(self, names: Iterable[str]) -> None:
+    def __init__(self, names: Iterable[str], mountinfo: int) -> None:
         self._signals = open_signalfd()
         self._poll = select.poll()
         self._poll.register(self._signals, select.POLLIN)
-        self._poll.register(os.open("/proc/self/mountinfo", os.O_RDONLY | os.O_CLOEXEC), select.POLLPRI)
+        self._poll.register(mountinfo, select.POLLPRI)
         self._names = [name for name in names if rootfs.is_etc_file_mounted(name)]
 
     def wait(self, deadline: float | None) -> None:

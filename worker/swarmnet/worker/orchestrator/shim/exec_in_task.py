@@ -19,7 +19,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import NoReturn
 
-_NAMESPACES = ("pid", "net", "ipc", "uts", "cgroup", "mnt")
+_NAMESPACES = ("pid_for_children", "net", "ipc", "uts", "cgroup", "mnt")
 """The namespaces to enter, in order. The mount namespace must be last."""
 _STDERR = 2
 
@@ -40,7 +40,7 @@ def run() -> NoReturn:
 
 
 def enter(spec: shim.Spec, init: str) -> None:
-    """Join the cgroups and namespaces of the task's init. The pid namespace applies only to children."""
+    """Join the cgroups and namespaces of the task's keeper. The pid namespace applies only to children."""
     shim.join_cgroups(spec)
     with open(f"{spec.directory}/status", "rb") as file:
         shim_pid = shim.decode(file.read())["pid"][0]

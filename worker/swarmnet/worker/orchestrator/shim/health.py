@@ -1,9 +1,9 @@
-"""Health checks, which a task's init runs inside the task's namespaces.
+"""Health checks, which a task's keeper runs inside the task's namespaces.
 
       starting ── first success ──► healthy ── `retries` consecutive failures ──► unhealthy (stopped)
 
-Until the first success, checks run in quick succession so that a ready task is detected early. Failures do
-not count before the time at which docker would run its first check.
+The schedule is docker's. Each check, including the first, waits one interval. While a task is starting and
+within its start period, the start interval applies instead, and failures do not count.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 else:
     import _signal as signal  # avoids importing enum; see shim.py
 
-_FIRST_S = 0.1
+_EXIT_MARGIN_S = 1.0
+"""The time that a task gets to finish exiting, if its exit may be the reason why a check failed."""
 MAX_OUTPUT_BYTES = 200
 _PIPE_BYTES = 64 * 1024
 
@@ -33,22 +34,24 @@ class Health:
         """Start in the `starting` state. `times` is (interval, timeout, start period, start interval)."""
         self._interval_s, self.timeout_s, start_period_s, self._start_interval_s = times
         self._retries = retries
-        self._lenient_until = now + max(start_period_s, self._interval_s)
-        self._backoff_s = _FIRST_S
+        self._start_period_end = now + start_period_s
         self._failures = 0
         self.healthy = False
-        self.due = now + _FIRST_S
+        self.due = self._next_check(now)
+
+    def _is_starting(self, at: float) -> bool:
+        return not self.healthy and at < self._start_period_end
+
+    def _next_check(self, now: float) -> float:
+        return now + (self._start_interval_s if self._is_starting(now) else self._interval_s)
 
     def record(self, success: bool, now: float) -> bool:
-        """Record the result of a check, and report whether the task is now unhealthy."""
-        self.due = now + self._interval_s
+        """Record the result of the check that was due, and report whether the task is now unhealthy."""
         if success:
             self.healthy, self._failures = True, 0
-        elif not self.healthy and now < self._lenient_until:
-            self._backoff_s = min(2 * self._backoff_s, self._start_interval_s)
-            self.due = min(now + self._backoff_s, max(self._lenient_until, now))
-        else:
+        elif not self._is_starting(self.due):
             self._failures += 1
+        self.due = self._next_check(now)
         return self._failures >= self._retries
 
 
@@ -65,14 +68,21 @@ class Checks:
         self._captured = b""
         self._timed_out = self._unhealthy = False
         self._kill_at = 0.0
+        self._deferred: tuple[float, bytes] | None = None
 
     def deadline(self) -> float | None:
         """Return the monotonic time at which to call `on_time`, or None once the task is unhealthy."""
         if self._unhealthy:
             return None
+        if self._deferred:
+            return self._deferred[0]
         return self._kill_at if self._child else self._health.due
 
     def on_time(self) -> None:
+        if self._deferred:
+            reason, self._deferred = self._deferred[1], None
+            self._record(False, reason)
+            return
         if self._child:
             self._timed_out, self._kill_at = True, time.monotonic() + 3600
             _kill_group(self._child)
@@ -80,9 +90,15 @@ class Checks:
         self._output, write_end = _signalling_pipe()
         self._captured = b""
         self._timed_out, self._kill_at = False, time.monotonic() + self._health.timeout_s
-        self._child = os.fork()
+        try:
+            self._child = os.fork()
+        except OSError as error:  # the task is exiting, or has reached its limit of processes
+            os.close(self._output)
+            os.close(write_end)
+            self._defer_failure(f"cannot start the check: {error.strerror}".encode())
+            return
         if self._child == 0:
-            os.setpgid(0, 0)
+            os.setsid()
             self._run(write_end)
             os._exit(127)
         os.close(write_end)
@@ -97,20 +113,29 @@ class Checks:
             return
 
     def on_exit(self, pid: int, status: int) -> None:
-        """Handle the exit of a child of init. If it was the check, record and report the result."""
+        """Handle the exit of a child of the keeper. If it was the check, record and report the result."""
         if pid != self._child:
             return
         self.on_output()
         output = b" ".join(self._captured.split())
         os.close(self._output)
         self._child = 0
-        was_healthy = self._health.healthy
         reason = (
             b"the check timed out"
             if self._timed_out
             else output or b"exit status %d" % os.waitstatus_to_exitcode(status)
         )
-        if self._health.record(status == 0, time.monotonic()):
+        if status == signal.SIGKILL and not self._timed_out:
+            self._defer_failure(reason)
+        else:
+            self._record(status == 0, reason)
+
+    def _defer_failure(self, reason: bytes) -> None:
+        self._deferred = time.monotonic() + _EXIT_MARGIN_S, reason
+
+    def _record(self, success: bool, reason: bytes) -> None:
+        was_healthy = self._health.healthy
+        if self._health.record(success, time.monotonic()):
             self._unhealthy = True
             self._report(b"unhealthy: " + reason)
         elif not was_healthy:
@@ -118,7 +143,7 @@ class Checks:
 
 
 def _signalling_pipe() -> tuple[int, int]:
-    """Return a pipe whose non-blocking read end raises SIGIO, because init waits only for signals."""
+    """Return a pipe whose non-blocking read end raises SIGIO, as the keeper waits only for signals."""
     reading, writing = os.pipe()
     fcntl.fcntl(reading, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(reading, fcntl.F_SETFL, os.O_ASYNC | os.O_NONBLOCK)

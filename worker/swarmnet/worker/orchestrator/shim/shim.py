@@ -3,9 +3,13 @@
       python -I -S -c "... shim.run()" TASK_DIRECTORY READY_FD LOCK_FD
 
       worker ── shim (in the host's namespaces; writes the status file and the log; stops the task)
-                 └─ init (pid 1 of the task; reaps children and forwards signals; dies with the shim)
-                     ├─ the task's command
-                     └─ its health checks
+                 └─ keeper (runs health checks; restores files in /etc; dies with the shim)
+                     ├─ pid 1 of the task: the command, or an init that runs it (task_init.py)
+                     └─ the task's health checks
+
+The keeper is pid 1 of a pid namespace around the task's own. The task can therefore neither see nor signal
+it, and the kernel kills the task when it exits. It shares the task's other namespaces and its cgroups. The
+status file calls it `init`: up to release 0.3.0, it was the task's pid 1.
 
 A shim is forked from the fork server (fork_server.py) or has its own interpreter, and imports as little as
 possible. It reads the task's `spec` file and rewrites the `status` file on every change. It closes READY_FD
@@ -26,8 +30,9 @@ from swarmnet.host.system.libc import libc, numbers
 from swarmnet.worker.orchestrator.sandbox import rootfs
 from swarmnet.worker.orchestrator.sandbox.restrictions import restrict, switch_user
 from swarmnet.worker.orchestrator.sandbox.rootfs import call
-from swarmnet.worker.orchestrator.shim import bencode, supervision, tasklog
+from swarmnet.worker.orchestrator.shim import bencode, supervision, task_init, tasklog
 from swarmnet.worker.orchestrator.shim.etc_watch import EtcWatch
+from swarmnet.worker.orchestrator.shim.task_mounts import FILES_FD, TaskMounts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing typing, collections and enum would add a third to the start-up time
@@ -36,7 +41,6 @@ if TYPE_CHECKING:  # importing typing, collections and enum would add a third to
     from typing import NoReturn
 
     from swarmnet.worker.orchestrator.shim.health import Checks
-    from swarmnet.worker.orchestrator.shim.task_mounts import TaskMounts
 else:
     import _signal as signal  # `signal` without the enum around it
 
@@ -55,7 +59,7 @@ trap an ignored signal.
 ETC_FILES = ("resolv.conf", "hosts", "hostname")
 """The files in the task directory that the task sees in /etc."""
 NOT_STARTED = 125
-"""The init's exit status when the command was never run."""
+"""The keeper's exit status when the command was never run."""
 
 
 def encode(fields: Iterable[tuple[str, str]]) -> bytes:
@@ -110,6 +114,8 @@ class Spec:
         self.sysctls = [each.split("=", 1) for each in fields.get("sysctl", ())]
         self.oom_score_adj = fields.get("oom_score_adj", [""])[0]
         self.log = tuple(int(fields[name][0]) if name in fields else 0 for name in ("log_bytes", "log_files"))
+        self.init = fields.get("init", ["auto"])[0]
+        self.init_program = fields.get("init_program", [""])[0]
         self.check = fields.get("check", [])
         self.check_times = [float(each) for each in fields.get("check_times_s", [])]
         self.check_retries = int(fields.get("check_retries", ["0"])[0])
@@ -134,18 +140,18 @@ def main(directory: str, ready: int, lock: int) -> NoReturn:
     try:
         spec = Spec(directory)
         out, err, reports = os.pipe(), os.pipe(), os.pipe()
-        init, failure = start_init(spec, ready, (out[1], err[1], reports[1]))
+        keeper, failure = _start_keeper(spec, ready, (out[1], err[1], reports[1]))
 
         def mark_running() -> None:
-            write_status(directory, state="running", init=init)
+            write_status(directory, state="running", init=keeper)
             os.close(ready)
 
         def mark_starting(output: str) -> None:
-            write_status(directory, state="starting", init=init, check_output=output)
+            write_status(directory, state="starting", init=keeper, check_output=output)
 
         pipes = {out[0]: "o", err[0]: "e", reports[0]: supervision.REPORTS}
         supervisor = supervision.Supervisor(
-            init,
+            keeper,
             spec.grace_s,
             tasklog.Writer(directory, *spec.log),
             pipes,
@@ -192,50 +198,109 @@ def write_status(directory: str, *, synced: bool = False, **fields: object) -> N
         os.close(folder)
 
 
-def start_init(spec: Spec, ready: int, pipes: tuple[int, int, int]) -> tuple[int, str]:
-    """Fork the task's init and wait until it has started the command. Return init's pid and an error message,
-    which is empty on success.
+def _start_keeper(spec: Spec, ready: int, pipes: tuple[int, int, int]) -> tuple[int, str]:
+    """Fork the keeper and wait until it has started the command. Return its pid and an error message, which
+    is empty on success.
 
     `pipes` are the write ends for the task's stdout, its stderr and its health reports.
     """
     call("unshare", _CLONE_NEWPID)
     receive, send = os.pipe()
     shim = os.getpid()
-    init = os.fork()
-    if init == 0:
+    keeper = os.fork()
+    if keeper == 0:
         os.close(receive)
         os.close(ready)
         for write_end, number in zip(pipes, (1, 2), strict=False):
             os.dup2(write_end, number)
-        run_init(spec, shim, send, pipes[2])
+        _run_keeper(spec, shim, send, pipes[2])
     for each in (send, *pipes):
         os.close(each)
     with open(receive, "rb") as file:
-        return init, file.read().decode(errors="replace").rstrip()
+        return keeper, file.read().decode(errors="replace").rstrip()
 
 
-def run_init(spec: Spec, shim: int, errors: int, reports: int) -> NoReturn:
-    """Run as pid 1 of the task: enter the sandbox, start the command and supervise it."""
+def _run_keeper(spec: Spec, shim: int, errors: int, reports: int) -> NoReturn:
+    """Run as the keeper: enter the task's namespaces, start its pid 1 and supervise it."""
     try:
         libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if not os.path.exists(f"/proc/{shim}"):
             os._exit(NOT_STARTED)
         if spec.check:  # import now: the module is not reachable from an image's root
             import swarmnet.worker.orchestrator.shim.health  # noqa: F401
-        _enter(spec)
-        watch = EtcWatch(ETC_FILES) if spec.root == "/" else None
-        task = os.fork()
-        if task == 0:
-            execute(spec, spec.arguments, errors)
+        init = task_init.open_program(spec.init_program)
+        mounts, cgroups = _enter(spec)
+        mountinfo = os.open("/proc/self/mountinfo", os.O_RDONLY)  # the task's /proc does not show the keeper
+        task = _start_task(spec, mounts, cgroups, init, errors)
+        watch = EtcWatch(ETC_FILES, mountinfo) if spec.root == "/" else None
     except Exception as error:
         os.write(errors, describe_error(error).encode(errors="replace"))
         os._exit(NOT_STARTED)
     os.close(errors)
-    _init_loop(spec, task, _checks(spec, reports), watch)
+    _keeper_loop(spec, task, _checks(spec, reports), watch)
 
 
-def _init_loop(spec: Spec, task: int, checks: Checks | None, watch: EtcWatch | None) -> NoReturn:
-    """Run init's main loop: reap children, forward signals and run health checks until the command exits."""
+def _start_task(
+    spec: Spec, mounts: TaskMounts | None, cgroups: dict[str, bool], init: int, errors: int
+) -> int:
+    """Fork the task's pid 1 and return its pid once the command runs. On failure, report it and exit."""
+    call("unshare", _CLONE_NEWPID)
+    receive, send = os.pipe()
+    task = os.fork()
+    if task == 0:
+        try:
+            os.setsid()  # signals to a process group cross pid namespaces
+            # Only a process of the task can mount its /proc. The keeper's root changes with this one's.
+            _set_up_file_system(spec, mounts, cgroups)
+            _run_pid_1(spec, init, send)
+        except Exception as error:
+            os.write(send, describe_error(error).encode(errors="replace"))
+            os._exit(NOT_STARTED)
+    os.close(send)
+    if spec.files:
+        os.close(FILES_FD)
+    with open(receive, "rb") as file:
+        failure = file.read()
+    if failure:
+        os.write(errors, failure)
+        os._exit(exit_code(os.waitpid(task, 0)[1]))
+    if _needs_init(spec):
+        task_init.wait_for_command(task)
+    return task
+
+
+def _needs_init(spec: Spec) -> bool:
+    return not task_init.is_init(spec.arguments[0]) if spec.init == "auto" else spec.init == "yes"
+
+
+def _run_pid_1(spec: Spec, init: int, errors: int) -> NoReturn:
+    if not _needs_init(spec):
+        execute(spec, spec.arguments, errors)
+    if init >= 0:
+        execute(spec, spec.arguments, errors, init)
+    _run_fallback_init(spec, errors)
+
+
+def _run_fallback_init(spec: Spec, errors: int) -> NoReturn:
+    """Act as the init on a host without tini. This process has the host's interpreter mapped, so it keeps its
+    capabilities, which deny the task access to /proc/1.
+    """
+    signal.pthread_sigmask(signal.SIG_BLOCK, _RESET_SIGNALS)
+    command = os.fork()
+    if command == 0:
+        os.setpgid(0, 0)
+        execute(spec, spec.arguments, errors)
+    close_above(2)
+    while True:
+        if (caught := signal.sigwaitinfo(_RESET_SIGNALS).si_signo) != signal.SIGCHLD:
+            os.kill(command, caught)
+        while (ended := _reap()) is not None:
+            if ended[0] == command:
+                os._exit(exit_code(ended[1]))
+
+
+def _keeper_loop(spec: Spec, task: int, checks: Checks | None, watch: EtcWatch | None) -> NoReturn:
+    """Forward signals and run health checks until the task's pid 1 exits."""
     while True:
         caught = _next_signal(checks.deadline() if checks is not None else None, watch)
         if caught is None and checks is not None:
@@ -295,8 +360,8 @@ def _reap() -> tuple[int, int] | None:
     return (pid, status) if pid else None
 
 
-def _enter(spec: Spec) -> None:
-    """Move this process into the task's cgroups and namespaces, and then set up its file system."""
+def _enter(spec: Spec) -> tuple[TaskMounts | None, dict[str, bool]]:
+    """Move this process into the task's cgroups and namespaces. Return the mounts and cgroups to set up."""
     join_cgroups(spec)
     mounts = _task_mounts(spec)
     cgroups = rootfs.read_cgroups(os.path.basename(spec.directory))
@@ -307,7 +372,7 @@ def _enter(spec: Spec) -> None:
         _set_sysctl(setting, value)
     name = spec.hostname.encode()
     call("sethostname", name, len(name))
-    _set_up_file_system(spec, mounts, cgroups)
+    return mounts, cgroups
 
 
 def _set_up_file_system(spec: Spec, mounts: TaskMounts | None, cgroups: dict[str, bool]) -> None:
@@ -319,7 +384,7 @@ def _set_up_file_system(spec: Spec, mounts: TaskMounts | None, cgroups: dict[str
         rootfs.set_up_host_root(spec.hidden, spec.sockets, etc_files)
     else:
         rootfs.set_up_image_root(spec.root, f"{spec.directory}/layer", etc_files, in_memory=not spec.writable)
-        rootfs.make_image_scratch(for_all_users=spec.user[0] != 0, separate=not spec.writable)
+        rootfs.make_image_scratch(spec.user[0], separate=not spec.writable)
     rootfs.mount_cgroups(cgroups)
     rootfs.block_devices()
     if mounts is not None:
@@ -374,14 +439,12 @@ def _task_mounts(spec: Spec) -> TaskMounts | None:
     """Prepare the task's mounts, secrets and configs while still in the host's namespaces, if it has any."""
     if not spec.mounts and not spec.files:
         return None
-    from swarmnet.worker.orchestrator.shim.task_mounts import TaskMounts  # most tasks have none
-
     return TaskMounts(spec.mounts, spec.files)
 
 
-def execute(spec: Spec, arguments: list[str], errors: int) -> NoReturn:
+def execute(spec: Spec, arguments: list[str], errors: int, init: int = -1) -> NoReturn:
     """Apply the task's limits, user and restrictions, then exec `arguments`. On failure, write the error to
-    `errors` and exit with 127.
+    `errors` and exit with 127. `init` is the descriptor of an init to run the command with.
     """
     program = arguments[0]
     try:
@@ -399,7 +462,7 @@ def execute(spec: Spec, arguments: list[str], errors: int) -> NoReturn:
         for number in _RESET_SIGNALS:
             signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
-        _exec_from_path(program, arguments, spec.environment)
+        _exec_from_path(program, arguments, spec.environment, init)
     except OSError as error:
         os.write(errors, f"{program}: {error.strerror}\n".encode())
     os._exit(127)
@@ -436,7 +499,7 @@ def _chown_output(user: int) -> None:
             os.fchown(descriptor, user, -1)
 
 
-def _exec_from_path(program: str, arguments: list[str], environment: dict[str, str]) -> None:
+def _exec_from_path(program: str, arguments: list[str], environment: dict[str, str], init: int) -> None:
     """Exec `program`, searching the task's PATH, or raise OSError. Any other error takes priority over
     ENOENT.
 
@@ -448,6 +511,8 @@ def _exec_from_path(program: str, arguments: list[str], environment: dict[str, s
     failure: OSError = FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
     for folder in folders:
         try:
+            if init >= 0:
+                task_init.execute(init, folder + program, arguments, environment)
             os.execve(folder + program, arguments, environment)  # noqa: S606 - running it is the point
         except OSError as error:
             if error.errno not in (errno.ENOENT, errno.ENOTDIR):
@@ -466,7 +531,5 @@ def close_above(last: int) -> None:
 
 
 def run() -> NoReturn:
-    from swarmnet.worker.orchestrator.shim.task_mounts import FILES_FD
-
     close_above(FILES_FD)
     main(sys.argv[1], *(int(each) for each in sys.argv[2:]))

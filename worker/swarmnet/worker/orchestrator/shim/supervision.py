@@ -30,7 +30,7 @@ MAX_POLL_MS = 3_600_000
 
 
 class Supervisor:
-    """The supervisor of a task's `init` process. The caller must have blocked the WAITED_FOR signals.
+    """The supervisor of a task's keeper, `init`. The caller must have blocked the WAITED_FOR signals.
 
     `pipes` maps descriptors to log stream names, or to REPORTS for the health reports. `healthy` is called
     after the first successful health check, and `starting` with the output of each check before it.

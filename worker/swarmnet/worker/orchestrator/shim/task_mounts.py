@@ -277,6 +277,13 @@ def _kernel_message(context: int) -> str:
     return lines[-1] if lines else ""
 
 
+def open_read_only(path: str) -> int:
+    """Return a descriptor of a file on a detached, read-only mount of its own."""
+    tree = _open_tree(_AT_FDCWD, path)
+    _set_attributes(tree, _RDONLY | _NOSUID | _NODEV, _MS_PRIVATE)
+    return tree
+
+
 def _open_with_links(path: str) -> int:
     return _open_tree(_AT_FDCWD, path, _AT_RECURSIVE)
 
