@@ -191,3 +191,10 @@ async def test_nothing_is_pulled_while_older_nodes_remain(swarm: Swarm) -> None:
     swarm.set_version(V0_2)
     with pytest.raises(FailedPrecondition, match="no node has the image"):
         await swarm.create()
+
+
+async def test_option_that_needs_an_engine_warns_if_no_worker_has_one(swarm: Swarm) -> None:
+    (warning,) = (await create_service(image=IMAGE, tty=True)(swarm.api)).warnings
+    assert warning == "no worker has a Docker engine, and process tasks have no terminal: remove --tty"
+    swarm.add_capabilities("node-w1", executors=["docker"])
+    assert not (await create_service(name="second", image=IMAGE, tty=True)(swarm.api)).warnings

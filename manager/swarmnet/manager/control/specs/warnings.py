@@ -8,6 +8,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.networks import ENCRYPTED
 from swarmnet.core.orchestrator import service_egress
+from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
@@ -16,7 +17,19 @@ from swarmnet.manager.control.specs.ports import INGRESS
 
 def warnings_of(transaction: Transaction, spec: types.ServiceSpec) -> list[str]:
     networks = [lookup.network(transaction, ref) for ref in spec.networks]
-    return [*_esp_warnings(transaction, spec, networks), *_rule_warnings(transaction, spec, networks)]
+    return [
+        *_esp_warnings(transaction, spec, networks),
+        *_rule_warnings(transaction, spec, networks),
+        *_engine_warnings(transaction, spec),
+    ]
+
+
+def _engine_warnings(transaction: Transaction, spec: types.ServiceSpec) -> Iterator[str]:
+    """Yield a warning for each option that needs a Docker engine, if no worker has one."""
+    for reason in unsupported_options(spec):
+        workers = [each for each in transaction.scan(types.Node) if each.role == types.ROLE_WORKER]
+        if workers and not any("docker" in each.capabilities.executors for each in workers):
+            yield f"no worker has a Docker engine, and {reason}"
 
 
 def _rule_warnings(
