@@ -79,6 +79,7 @@ async def test_tasks_share_one_pull_of_this_hosts_variant(
     assert (tmp_path / "log").read_text().count(f'"GET /v2/library/app/manifests/{digest}') == 1
     assert [each.name for each in store.stored()] == [name]
     assert store.names() == ("host",), "a pulled image does not count as loaded"
+    assert not list(store.folder.glob(".blobs/*"))
 
     app.path(digest_of(LAYER)).unlink()  # a layer that the node has is not downloaded again
     assert (await store.prepare("app:1", "c")).root == images[0].root

@@ -158,6 +158,8 @@ async def test_layers_arrive_in_parallel_and_once_for_all_pulls(registry: Regist
     both, layers = Barrier(2, timeout=20), (digest_of(BIG), digest_of(SMALL))
 
     def meet(request: Request) -> None:
+        if request.command == "HEAD":  # start the pulls together
+            both.wait()
         if request.path.endswith(layers):
             both.wait()
 

@@ -14,6 +14,7 @@ import hashlib
 import os
 import sys
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -97,13 +98,17 @@ class Download:
         """Hard-link an intact copy of a blob from the store into the layout, and report success."""
         if (target := oci.blob_path(self._layout, digest)).exists():
             return True
-        in_images = (oci.blob_path(each, digest) for each in self._layout.parent.glob("[!.]*"))
-        for path in (*in_images, self._kept(digest)):
+        for path in self._copies(digest):
             with suppress(OSError), path.open("rb") as file:
                 if hashlib.file_digest(file, "sha256").hexdigest() == target.name:
                     os.link(path, target)
                     return True
         return False
+
+    def _copies(self, digest: str) -> Iterator[Path]:
+        """Yield the places of a blob, in the order in which a concurrent pull moves it."""
+        yield self._kept(digest)
+        yield from (oci.blob_path(each, digest) for each in self._layout.parent.glob("[!.]*"))
 
     def _report(self, digest: str, size_bytes: int) -> None:
         self._received[digest] = size_bytes

@@ -19,7 +19,7 @@ from swarmnet.core.orchestrator.registries import registry_of
 from swarmnet.core.orchestrator.task_display import PULLING
 from swarmnet.host.registry import jobs, settings
 from swarmnet.host.system.files import make_folder, sync_folder
-from swarmnet.worker.orchestrator.images.leftovers import temporary_folder
+from swarmnet.worker.orchestrator.images.leftovers import BLOBS, temporary_folder
 from swarmnet.worker.orchestrator.single_flight import SingleFlight
 from swarmnet.worker.threads import Threads
 
@@ -117,3 +117,5 @@ def _install(layout: Path, target: Path) -> None:
         if not target.is_dir():  # otherwise another pull has installed the same digest
             raise
     sync_folder(target.parent)
+    for blob in target.glob("blobs/sha256/*"):  # removing the image must free them
+        (target.parent / BLOBS / blob.name).unlink(missing_ok=True)
