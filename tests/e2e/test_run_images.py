@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -17,12 +16,10 @@ def test_run_pulls_and_then_falls_back_to_its_copy(swarm: Swarm, tmp_path: Path)
     storage.tag("latest", storage.image(packed(busybox())))
     swarm.ask("network create --attachable pulling")
     run = f"swarmnet run --network pulling --add-host gw.test:host-gateway {address}/app busybox".split()
-    with ExitStack() as stack:
-        for host in swarm.lab.hosts:
-            stack.enter_context(serving(tmp_path, address, partial(swarm.lab.popen, host.name)))
+    with serving(tmp_path, address, partial(swarm.lab.popen, "w1")):  # out of the managers' reach
         routes = swarm.lab.run("w1", [*run, "ip", "route"]).stdout
     gateway = routes.partition("default via ")[2].split()[0]
-    shutil.rmtree(tmp_path / "docker")  # the registries run until the lab ends
+    shutil.rmtree(tmp_path / "docker")  # the registry runs until the lab ends
     script = "busybox cat /etc/hosts; busybox nslookup gw.test"
     again = swarm.lab.run("w1", [*run, "sh", "-c", script])
     assert "Using the last known digest" in again.stderr

@@ -288,12 +288,13 @@ async def test_exec_returns_output_and_exit_code(bench: Bench) -> None:
     assert (done.out, done.err, done.exit_code) == (b"web.1\n", b"bad\n", 3)
 
 
-async def test_healthy_task_is_running_before_first_engine_health_check(bench: Bench) -> None:
-    check = types.HealthCheck(test=["CMD-SHELL", "test -e /up"])
-    check.interval.FromSeconds(3600)
+async def test_first_health_check_waits_one_interval(bench: Bench) -> None:
+    check = types.HealthCheck(test=["CMD-SHELL", "test -e /up || touch /early"])
+    check.interval.FromSeconds(5)
     script = "sleep 1; touch /up; sleep 600"
     bench.start("sh", "-c", script, grace_s=0, service_spec=types.ServiceSpec(health=check))
     await bench.reached(types.TASK_STATE_RUNNING)
+    assert (await bench.containers.execute(TASK, ["sh", "-c", "test -e /early"])).exit_code == 1
 
 
 async def test_unhealthy_task_fails(bench: Bench) -> None:

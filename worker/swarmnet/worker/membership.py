@@ -138,7 +138,9 @@ class Membership:
             on_change=self._describe,
             pair_key=pair_key,
             external=self.attacher,
+            look_up_images=not config.network_only,
         )
+        runtime.executors.keep_all_images()
         self._agent, self.executor, self.attachments = runtime.agent, runtime.executors, runtime.attachments
         self.conditions = runtime.conditions
         self._reachability = Reachability(datapath)
@@ -390,8 +392,7 @@ class Membership:
                 if each.task.meta.id not in attached.leases.assigned:
                     each.task.desired_state = types.TASK_STATE_SHUTDOWN
         self._saved.save(assignment)
-        if assignment.has_kept_images:
-            self.executor.keep_images(assignment.kept_images)
+        self.executor.keep_images(assignment.kept_images if assignment.has_kept_images else None)
         self.attacher.assign(attached.leases)
         self._agent.assign(assignment)
         self._show(assignment)

@@ -86,12 +86,18 @@ class Runtime:
         on_change: Callable[[], None] = lambda: None,
         pair_key: PairKey | None = None,
         external: ExternalContainers | None = None,
+        look_up_images: bool = False,
     ) -> None:
         self._on_report, self._on_change = report, on_change
         self.conditions = Conditions(on_change)
         self.executors = executors = make_executors(config, self._changed)
         self.attachments = Attachments(
-            config.state_dir, ask, executors.statuses, executors.read_container, executors.wait_until_unused
+            config.state_dir,
+            ask,
+            executors.statuses,
+            executors.read_container,
+            executors.wait_until_unused,
+            look_up=executors.look_up if look_up_images else None,
         )
         self._query_sockets = QuerySockets(datapath.run_in_sandbox)
         self.resolvers = Resolvers(

@@ -29,7 +29,7 @@ from swarmnet.core import limits
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.network.datapath.layout import endpoint_mtu
-from swarmnet.host.system import disk, libc, own_address
+from swarmnet.host.system import disk, libc, own_address, tini
 from swarmnet.host.system.boot import is_in_memory
 
 _ETHERNET_MTU: Final = 1500
@@ -137,6 +137,9 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
     if "worker" in infos and infos["worker"].esp_offload in _OFFLOAD:
         message, fix = _OFFLOAD[infos["worker"].esp_offload]
         yield Finding("ESP offload", message, "warning" if fix else "ok", fix)
+    if ("worker" in running or not running) and not tini.find_program():
+        message = "tini-static is not installed: process tasks cannot write to /proc/1/fd/1"
+        yield Finding("init", message, "warning", "apt-get install tini")
     yield from _old_kernel(running)
     yield _ports(running)
     address = _data_path(infos.get("worker"))

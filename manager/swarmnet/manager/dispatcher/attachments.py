@@ -21,6 +21,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -36,7 +37,6 @@ from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
 from swarmnet.core.network.addresses import TakenAddresses, bare, fixed_addresses
 from swarmnet.core.orchestrator.attached import (
     EXTERNAL_IMAGE,
-    HOLDER_IMAGE,
     RUN_SPEC_FIELDS,
     is_external,
     owner_of,
@@ -50,8 +50,7 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.compat.task_attachments import wait_until_placed
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.context import Ask
-from swarmnet.manager.control.specs.image_digests import Lookup, Resolver
+from swarmnet.manager.control.specs.image_digests import DIGEST
 from swarmnet.manager.control.specs.releases import check_extra_hosts
 from swarmnet.manager.control.specs.service_spec import validated_spec
 from swarmnet.manager.control.specs.templates import check_templates
@@ -89,11 +88,9 @@ def not_attachable(network: types.Network, image: str, command: Sequence[str]) -
 class Attachments:
     """The attachments' RPC handlers. `refused` is called for each request on a non-attachable network."""
 
-    def __init__(self, store: Store, refused: Refused, ask: Ask | None = None) -> None:
+    def __init__(self, store: Store, refused: Refused) -> None:
         self._store = store
         self._refused = refused
-        self._resolver = Resolver(ask)
-        """Not the control API's, so that workers cannot delay the operators' lookups."""
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """One lock per node, so that concurrent requests cannot exceed its quota."""
 
@@ -117,7 +114,6 @@ class Attachments:
             self._refused(error, network)
             raise error
         address = fixed_addresses(network, request.address)[0] if request.address else ""
-        image = await self._look_up(node_id, spec.image)
 
         def matches(found: types.Task | types.NetworkEndpoint) -> bool:
             task = found if isinstance(found, types.Task) else task_view(found)
@@ -140,7 +136,9 @@ class Attachments:
             if stored:
                 id_, exists = find(types.NetworkEndpoint)
             if not exists:
-                image.record(transaction, spec)
+                spec.image_digest = (
+                    request.image_digest if is_enabled(transaction, Feature.IMAGE_PULLS) else ""
+                )
                 task = _new_task(transaction, id_, node_id, network, spec)
                 _check_quota(transaction, task, network, address)
                 if stored:
@@ -155,13 +153,7 @@ class Attachments:
         if problem := await wait_until_placed(self._store, task_id):
             await self.detach(node_id, task_id)
             raise _cannot_run(problem)
-        return dispatcher.AttachTaskResponse(task_id=task_id, warnings=image.warnings(spec))
-
-    async def _look_up(self, node_id: str, image: str) -> Lookup:
-        node = self._store.state.get(types.Node, node_id)
-        if node is None or image in (EXTERNAL_IMAGE, HOLDER_IMAGE):
-            return Lookup()
-        return await self._resolver.for_command(self._store.state, image, node)
+        return dispatcher.AttachTaskResponse(task_id=task_id)
 
     def _check(self, node_id: str, network_ref: str) -> None:
         if not (network := lookup.network(self._store.state, network_ref)).attachable:
@@ -319,6 +311,8 @@ def _spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:
     """Build the attachment's spec. Raise InvalidArgument for invalid options and those that only services
     have.
     """
+    if request.image_digest and not (request.image and DIGEST.fullmatch(request.image_digest)):
+        raise InvalidArgument("invalid image digest", hint="Write it as IMAGE@sha256:DIGEST, with 64 digits.")
     if request.external_names:
         return _external_spec(request)
     if request.address:

@@ -94,7 +94,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._sessions: dict[str, WorkerSession] = {}
         self._pusher = Pusher(store, managers, self._sessions, self._forget)
         self.queries = NodeQueries(self._sessions, self._pusher.flush)
-        self._attachments = Attachments(store, refused, self.queries.ask)
+        self._attachments = Attachments(store, refused)
         self.exec_sessions = ExecSessions(self.queries.ask, self._is_worker)
         self._subscriptions = ExitStack()
         """The subscriptions to node changes, open while this manager is the leader."""

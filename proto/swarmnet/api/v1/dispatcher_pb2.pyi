@@ -74,6 +74,7 @@ class AttachTaskRequest(_message.Message):
     EXTERNAL_NAMES_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     CHECK_ONLY_FIELD_NUMBER: _builtins.int
+    IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """name or id"""
     image: _builtins.str
@@ -87,6 +88,8 @@ class AttachTaskRequest(_message.Message):
     """
     check_only: _builtins.bool
     """Create nothing, and only verify that the network is attachable and the node is active. Since 0.4.0."""
+    image_digest: _builtins.str
+    """The digest to pull, which the worker has looked up: managers contact no registry for it. Since 0.4.0."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -111,10 +114,11 @@ class AttachTaskRequest(_message.Message):
         external_names: _abc.Iterable[_builtins.str] | None = ...,
         address: _builtins.str = ...,
         check_only: _builtins.bool = ...,
+        image_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "check_only", b"check_only", "command", b"command", "external_names", b"external_names", "image", b"image", "name", b"name", "network", b"network", "request_id", b"request_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "check_only", b"check_only", "command", b"command", "external_names", b"external_names", "image", b"image", "image_digest", b"image_digest", "name", b"name", "network", b"network", "request_id", b"request_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -125,19 +129,15 @@ class AttachTaskResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TASK_ID_FIELD_NUMBER: _builtins.int
-    WARNINGS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
-    @_builtins.property
-    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         task_id: _builtins.str = ...,
-        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["task_id", b"task_id", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

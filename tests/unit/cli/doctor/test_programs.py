@@ -30,10 +30,12 @@ def test_missing_program_is_not_blamed_on_the_kernel(tmp_path: Path, monkeypatch
     install(tmp_path, monkeypatch, "unshare", "nsenter")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(host_checks, "_ENGINES", (str(tmp_path / "docker.sock"),))
+    monkeypatch.setattr("swarmnet.host.system.tini.find_program", str)
     findings = {each.subject: each for each in host_checks.host_findings(str(tmp_path), str(tmp_path))}
 
     assert findings["programs"].fix == "apt-get install iproute2"
     assert "not installed: ip, tc" in findings["programs"].message
+    assert findings["init"].fix == "apt-get install tini"
     assert "kernel" not in findings
     with pytest.raises(NotSupportedHere, match="not installed: ip, tc"):
         programs.require()

@@ -15,7 +15,6 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_2, V0_3, V0_4
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.registry import jobs
-from swarmnet.manager.control.specs.image_digests import Resolver
 
 ONE, TWO = (f"sha256:{each * 64}" for each in "12")
 IMAGE = "registry.test/app:1"
@@ -154,17 +153,6 @@ async def test_outage_uses_a_copy_on_which_all_workers_agree(swarm: Swarm) -> No
             await swarm.create()
     swarm.pulled["node-w2"] = TWO
     assert (await swarm.create(), len(swarm.warnings)) == (TWO, 1)
-
-
-async def test_run_depends_only_on_its_own_node(swarm: Swarm) -> None:
-    resolver, state, node = Resolver(swarm.ask), swarm.store.state, local.node("w1", 1)
-    swarm.add_capabilities("node-w2", images=[IMAGE])
-    assert (await resolver.for_command(state, IMAGE, node)).digest == ONE
-    swarm.tags.clear()
-    with pytest.raises(FailedPrecondition, match="cannot be pulled: not found"):
-        await resolver.for_command(state, IMAGE, node)
-    swarm.pulled["node-w1"] = TWO
-    assert (await resolver.for_command(state, IMAGE, node)).digest == TWO
 
 
 async def test_host_gateway_is_refused_while_older_nodes_remain(swarm: Swarm) -> None:

@@ -324,3 +324,18 @@ async def test_draining_a_node_stops_its_attachment_and_losing_it_removes_it(sce
     await edit_node(scene, state=types.NODE_STATE_DOWN)
     await scene.gone()
     assert state.get(types.KeyScope, "net-open").again_reason == "node down"
+
+
+@pytest.mark.parametrize("scene", [V0_3], indirect=True)
+async def test_digest_comes_from_the_worker(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("swarmnet.host.registry.jobs.run")  # the leader may contact no registry
+    request = dispatcher.AttachTaskRequest(network="open", image="registry.test/app")
+    with pytest.raises(FailedPrecondition, match="not on 1 node"):
+        await scene.attachments.attach("node-w1", request)
+    request.image_digest = "sha256:short"
+    with pytest.raises(InvalidArgument, match="invalid image digest"):
+        await scene.attachments.attach("node-w1", request)
+    request.image_digest = f"sha256:{'1' * 64}"
+    task = find_task(scene.store.state, (await scene.attachments.attach("node-w1", request)).task_id)
+    assert task is not None
+    assert task.spec.image_digest == request.image_digest

@@ -37,6 +37,7 @@ log = structlog.get_logger()
 Ask = Callable[[Callable[[Any], Awaitable[Any]]], Awaitable[Any]]
 ReadContainer = Callable[[dispatcher.LogPosition], Awaitable[dispatcher.LogAnswer | None]]
 WaitUntilUnused = Callable[[str], Awaitable[None]]
+LookUp = Callable[[str], Awaitable[tuple[str, str]]]
 _CALL_S: Final = 15.0
 _RETRY_S: Final = 5.0
 _READY_S: Final = 60.0
@@ -52,7 +53,7 @@ class Attachments:
 
     `ask` calls a manager through the dispatcher stub, and `statuses` returns the status of every local task.
     `read_container` reads a task's log, or gives None for a process task. `wait_until_unused` waits until a
-    standalone container is gone.
+    standalone container is gone. `look_up` returns an image's digest and a warning.
     """
 
     def __init__(
@@ -62,7 +63,10 @@ class Attachments:
         statuses: Callable[[], Mapping[str, dispatcher.TaskStatus]],
         read_container: ReadContainer,
         wait_until_unused: WaitUntilUnused,
+        *,
+        look_up: LookUp | None = None,
     ) -> None:
+        self._look_up = look_up
         self._state_dir = state_dir
         self._ask = ask
         self._statuses = statuses
@@ -94,6 +98,10 @@ class Attachments:
         )
         if request.HasField("spec"):
             attach.spec.CopyFrom(request.spec)
+        if self._look_up is not None:
+            attach.image_digest, warning = await self._look_up(request.image)
+            if warning:
+                yield local.AttachEvent(warnings=[warning])
         self._pending_calls += 1
         try:
             answer = await self._ask(lambda stub: _attach(stub, attach))
@@ -103,8 +111,6 @@ class Attachments:
             self._detach_abandoned()
         self.on_status_change()
         try:
-            if answer.warnings:
-                yield local.AttachEvent(warnings=answer.warnings)
             async for event in self._events(ended, answer.task_id):
                 yield event
             last = ended.result()

@@ -147,8 +147,16 @@ class Executors:
                 log.warning("failed to delete unused images", error=str(error))
             await asyncio.sleep(_SWEEP_S)
 
-    def keep_images(self, names: Iterable[str]) -> None:
-        """Set the images that services and their rollbacks need."""
+    async def look_up(self, image: str) -> tuple[str, str]:
+        """Return the digest for `swarmnet run` and a warning. An engine finds its images itself."""
+        return await self._store.look_up(image) if self._containers is None else ("", "")
+
+    def keep_all_images(self) -> None:
+        """Collect no image until `keep_images` is called."""
+        self._store.keep_all()
+
+    def keep_images(self, names: Iterable[str] | None) -> None:
+        """Set the images that services and their rollbacks need; None if the managers do not list them."""
         self._store.keep(names)
 
     def start(self, spec: TaskSpec) -> None:

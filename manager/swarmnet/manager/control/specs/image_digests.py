@@ -36,7 +36,7 @@ _PLATFORMS_S: Final = 3.0
 """The time limit for the platforms of a given digest, whose registry the managers need not reach."""
 _WORKERS_S: Final = 1.0
 """The time limit for the workers' lists of images. The registry may have used most of the client's time."""
-_DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
+DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 _PLATFORM: Final = re.compile(r"\w{1,32}/\w{1,32}", re.ASCII)
 
 
@@ -129,27 +129,6 @@ class Resolver:
             found = known[0] if known else await self._on_all(runners, image)
             return replace(found, error=error.message)
 
-    async def for_command(self, state: State, image: str, node: types.Node) -> Lookup:
-        """Look up the image of `swarmnet run`. Raise FailedPrecondition if the node cannot get it.
-
-        The command has no credentials, so the node's own copy also stands in for a private image.
-        """
-        if node.capabilities.network_only or not _is_pulled(state, image, [node]):
-            return Lookup()
-        try:
-            return await self._look_up(state, image, types.RegistryAuth())
-        except FailedPrecondition as error:
-            found = await self._on_all([node], image)
-            if not found.digest and isinstance(error, jobs.RegistryDown):
-                found = next(iter(self._known(state, image)), found)
-            if found.digest:
-                return replace(found, error=error.message)
-            raise FailedPrecondition(
-                f"image {image} is not on this node, and it cannot be pulled: {error.message}",
-                hint=f"Check the name, or run `docker save {shlex.quote(image)} | swarmnet image load`. "
-                "If only the workers can reach the registry, specify IMAGE@sha256:DIGEST.",
-            ) from None
-
     async def _look_up(self, state: State, image: str, auth: types.RegistryAuth) -> Lookup:
         """Return an image's digest and platforms. Raise FailedPrecondition if a tag's lookup fails."""
         if not (digest := image.partition("@")[2]):
@@ -191,7 +170,7 @@ class Resolver:
             async with asyncio.timeout(_WORKERS_S):
                 answers = await self._ask([each.meta.id for each in nodes], question)
             digests = {_newest_digest(each, image) for each in answers.values()}
-            if len(digests) == 1 and _DIGEST.fullmatch(digest := digests.pop()):
+            if len(digests) == 1 and DIGEST.fullmatch(digest := digests.pop()):
                 return Lookup(digest)
         return Lookup()
 

@@ -9,11 +9,13 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from tarfile import LNKTYPE
+from unittest.mock import AsyncMock
 
 import pytest
 from tests.unit.image_layouts import Layer, Layout, file, folder, link
 
 from swarmnet.core.errors import FailedPrecondition, InUse
+from swarmnet.host.registry import jobs
 from swarmnet.worker.orchestrator.images import leftovers, merged, oci
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process import volumes
@@ -151,6 +153,32 @@ async def test_image_that_does_not_fit_displaces_only_unneeded_ones(store: Image
     store.keep([])
     await store.prepare("new", "task")
     assert names(store) == ["new@sha256:0"]
+
+
+async def test_nothing_is_collected_before_a_manager_answers(store: ImageStore) -> None:
+    add(store, "old:1@sha256:0", [file("a", bytes(12 * MIB))])
+    add(store, "old:2@sha256:0", [file("a")])
+    add(store, "new@sha256:0", [file("b", bytes(12 * MIB))], compressed=True)
+    store.keep_all()
+    with pytest.raises(FailedPrecondition, match="not enough disk space"):
+        await store.prepare("new", "task")
+    with pytest.raises(FailedPrecondition, match="cannot prune"):
+        await store.prune()
+    store.keep(None)
+    await store.prepare("new", "task")
+    assert names(store) == ["new@sha256:0", "old:2@sha256:0"]
+
+
+async def test_lookup_in_an_outage(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "resolve", AsyncMock(side_effect=jobs.RegistryDown("status 503")))
+    for name in ("loaded", "app@sha256:1"):
+        add(store, name, [file("a")])
+    for name, digest in {"host": "", "loaded": "", "a b": "", "app@sha256:2": "sha256:2"}.items():
+        assert await store.look_up(name) == (digest, "")
+    warning = "cannot look up image app: status 503. Using the last known digest, sha256:1"
+    assert await store.look_up("app") == ("sha256:1", warning)
+    with pytest.raises(FailedPrecondition, match="cannot be pulled: status 503"):
+        await store.look_up("other")
 
 
 async def test_previous_version_is_kept_without_a_list_from_a_manager(store: ImageStore) -> None:

@@ -20,7 +20,6 @@ from tests.unit.worker.orchestrator.process.test_executor import (
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.process import shims, taskdir
-from swarmnet.worker.orchestrator.shim import task_init
 
 pytestmark = pytest.mark.root
 
@@ -57,7 +56,7 @@ async def test_init_forwards_signals(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, has_tini: bool, user: str
 ) -> None:
     if not has_tini:
-        monkeypatch.setattr(task_init, "find_program", str)
+        monkeypatch.setattr("swarmnet.host.system.tini.find_program", str)
     bench.start("sh", "-c", "trap 'echo got; exit 0' USR2; kill -USR2 1; sleep 99 & wait", user=user)
     assert await output(bench) == ["got"]
 

@@ -30,6 +30,38 @@ def sysctls(values: Mapping[str, int]) -> Iterator[Setting]:
         yield Setting(f"net.{name.replace('/', '.')}", value, found, partial(path.write_text, str(value)))
 
 
+class ModuleSysctls:
+    """The sysctls of a kernel module that may be loaded later. Replacing their defaults is no repair.
+
+    `name` is that of the calling thread's namespace.
+    """
+
+    def __init__(self, values: Mapping[str, int]) -> None:
+        self._values = values
+        self._unset: set[str] = set()
+
+    def apply(self, name: str) -> None:
+        """Set them now, or in the first call of `settings` that finds them."""
+        self._unset.add(name)
+        self.settings(name)
+
+    def settings(self, name: str) -> list[Setting]:
+        """Return the settings to compare, or set them if they have only just appeared."""
+        found = list(sysctls(self._values))
+        if len(found) < len(self._values):
+            self._unset.add(name)
+        elif name not in self._unset:
+            return found
+        else:
+            for each in found:
+                each.restore()
+            self.forget(name)
+        return []
+
+    def forget(self, name: str) -> None:
+        self._unset.discard(name)
+
+
 def restore(read: Callable[[], Iterable[Setting]]) -> tuple[list[str], list[str]]:
     """Restore the settings that differ. Return the kinds of those that changed, and the errors.
 

@@ -29,7 +29,7 @@ from swarmnet.core.network.datapath.egress import EGRESS, Gateway, blocked_subne
 from swarmnet.core.network.datapath.interface import Interface, neighbour_subnets, on_link
 from swarmnet.core.network.datapath.layout import VXLAN, Forward, Layout, NetworkLinks
 from swarmnet.core.text.cidr import subnet_of
-from swarmnet.worker.network.datapath.settings import Setting, sysctls
+from swarmnet.worker.network.datapath.settings import ModuleSysctls, Setting, sysctls
 from swarmnet.worker.network.nat import egress
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
@@ -54,8 +54,9 @@ log = structlog.get_logger()
 NETWORK_PREFIX: Final = "sn-"
 SANDBOX_PREFIX: Final = "t-"
 BRIDGE: Final = "br0"
+_BYPASS_NETFILTER: Final = {f"bridge/bridge-nf-call-{family}tables": 0 for family in ("ip", "ip6", "arp")}
+"""br_netfilter costs bridged frames a tenth of their CPU time. At boot, dockerd loads it after the worker."""
 _NETWORK_SYSCTLS: Final = {
-    **{f"bridge/bridge-nf-call-{family}tables": 0 for family in ("ip", "ip6", "arp")},
     f"ipv6/conf/{VXLAN}/accept_ra": 0,
     f"ipv6/conf/{VXLAN}/addr_gen_mode": 1,
     f"ipv6/conf/{VXLAN}/disable_ipv6": 0,
@@ -97,6 +98,7 @@ class Links:
         self._namespaces = namespaces
         self._underlay = underlay
         self._foreign = ForeignLinks(namespaces, self)
+        self._bypass = ModuleSysctls(_BYPASS_NETFILTER)
         self._binds = False
         self._splits_batches = False
         """True if encrypted networks must not hand batches to ESP (ipsec/offload.py)."""
@@ -124,7 +126,8 @@ class Links:
     def build_network(self, name: str, wanted: NetworkLinks) -> None:
         """Create a network's namespace and bridge if missing, and recreate its VXLAN device."""
         self._namespaces.create(name)
-        self._namespaces.bypass_netfilter(name)
+        with self._namespaces.entered(name):
+            self._bypass.apply(name)
         netlink = self._namespaces.netlink(name)
         if (vxlan := rt.find_link(netlink, VXLAN)) is not None:
             netlink.execute(rt.delete_link(vxlan.index))
@@ -192,6 +195,7 @@ class Links:
         own = [link for link in present.values() if link.name in (VXLAN, BRIDGE) or link.kind == "veth"]
         netlink.execute(*(rt.delete_link(link.index) for link in own))
         self._namespaces.remove(name)
+        self._bypass.forget(name)
 
     def put_forwards(self, name: str, forwards: Sequence[Forward]) -> list[NetlinkError | None]:
         """Add forwarding entries, each MAC before its ARP entry. Return None or the error for each."""
@@ -441,6 +445,7 @@ class Links:
         )
         yield from _bridge_settings(netlink, state.present[BRIDGE], mtu)
         with self._namespaces.entered(name):
+            yield from self._bypass.settings(name)
             yield from sysctls(_NETWORK_SYSCTLS)
 
     def egress_settings(self, layout: Layout, address: str) -> Iterator[Setting]:

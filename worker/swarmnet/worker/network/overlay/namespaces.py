@@ -182,12 +182,6 @@ class Namespaces:
         with self.entered(name), suppress(FileNotFoundError):
             forbid_ipv6(links)
 
-    def bypass_netfilter(self, name: str) -> None:
-        """Keep the namespace's bridged frames out of br_netfilter, which costs a tenth of their CPU time."""
-        with self.entered(name), suppress(FileNotFoundError):  # the module is not loaded
-            for family in ("ip", "ip6", "arp"):
-                Path(f"/proc/sys/net/bridge/bridge-nf-call-{family}tables").write_text("0")
-
     def release(self, name: str) -> None:
         netlink = self._sockets.pop(name, None)
         if netlink is not None:

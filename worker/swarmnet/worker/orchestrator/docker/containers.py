@@ -352,13 +352,13 @@ class EngineContainers:
     async def _follow(self, run: Run) -> None:
         run.started.set()
         self._supervise(run, self._follow_container)
-        self._jobs.start(self._check_early(run))  # optional, so its errors do not fail the task
         await self._watch(run)
 
     async def _follow_container(self, run: Run) -> None:
         """Report the task as running once it is healthy or has no health check. Stop it if it turns
         unhealthy.
         """
+        progress = long_waits.Progress(partial(self._set_status, run, types.TASK_STATE_PREPARING))
         while not run.ended.is_set():
             with suppress(DockerError, ClientError):
                 state = await _read_state(run)
@@ -367,32 +367,12 @@ class EngineContainers:
                     self._mark_running(run)
                 if health == "none":
                     return
+                if health == "starting" and run.status.state < _RUNNING:
+                    progress.update(starting_message(_check_output(state)))
                 if health == "unhealthy" and not run.stopping:
-                    last = state["Health"]["Log"][-1:]
-                    run.unhealthy = (
-                        f"unhealthy: {' '.join(' '.join(each['Output'].split()) for each in last)}"
-                    )
+                    run.unhealthy = f"unhealthy: {_check_output(state)}"
                     await run.container.stop()
             await asyncio.sleep(_HEALTH_POLL_S)
-
-    async def _check_early(self, run: Run) -> None:
-        """Run the health check directly until it passes, because the engine waits a full interval first."""
-        with suppress(DockerError, ClientError, TimeoutError):  # fall back to the engine's own checks
-            health = (await run.container.show())["Config"].get("Healthcheck") or {}
-            kind, *words = health.get("Test") or ["NONE"]
-            command = ["/bin/sh", "-c", *words] if kind == "CMD-SHELL" else words
-            progress = long_waits.Progress(partial(self._set_status, run, types.TASK_STATE_PREPARING))
-            output = ""
-            while kind != "NONE" and run.status.state < _RUNNING:
-                progress.update(starting_message(output))
-                async with asyncio.timeout(EXECUTION_TIMEOUT_S):
-                    result = await exec_container.run_to_completion(run.container, command)
-                if result.exit_code == 0:
-                    self._mark_running(run)
-                else:
-                    words = (result.out + result.err)[:MAX_OUTPUT_BYTES].decode(errors="replace").split()
-                    output = " ".join(words) or f"exit status {result.exit_code}"
-                    await asyncio.sleep(_HEALTH_POLL_S)
 
     def _mark_running(self, run: Run) -> None:
         """Set the task's state to RUNNING, unless it has ended in the meantime."""
@@ -503,3 +483,12 @@ async def _read_state(run: Run) -> Any:
     shown = await run.container.show()
     run.container_id = shown["Id"]
     return shown["State"]
+
+
+def _check_output(state: Mapping[str, Any]) -> str:
+    """Return the output of the last health check on one line; empty before the first."""
+    if not (checks := state["Health"].get("Log")):
+        return ""
+    return (
+        " ".join(checks[-1]["Output"][:MAX_OUTPUT_BYTES].split()) or f"exit status {checks[-1]['ExitCode']}"
+    )

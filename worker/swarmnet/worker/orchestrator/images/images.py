@@ -20,6 +20,7 @@ import json
 import os
 import re
 import secrets
+import shlex
 import shutil
 import signal
 import time
@@ -35,6 +36,7 @@ from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, Not
 from swarmnet.core.orchestrator import image_names
 from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.core.text.signals import signal_of
+from swarmnet.host.registry import jobs
 from swarmnet.host.system import disk
 from swarmnet.host.system.files import sync_folder
 from swarmnet.worker.orchestrator.images import leftovers, merged, oci
@@ -118,7 +120,8 @@ class ImageStore:
         """The image that each task uses, by task id: a store directory, or the root of an adopted task."""
         self._preparing: list[str] = []
         self._kept: frozenset[str] | None = None
-        """The images of services and their rollbacks, or None until a manager has listed them."""
+        """The images of services and their rollbacks, or None if no manager has listed them."""
+        self._keeps_all = False
         self._disks = (store, unpacked)
         self._deletions = 0
         self._sweep_lock = asyncio.Lock()
@@ -143,6 +146,34 @@ class ImageStore:
     def _find(self, name: str) -> Path | None:
         """Return the directory of the loaded image with this name, or else of its latest pull, or None."""
         return _lookup(self._folders(), name)
+
+    async def look_up(self, name: str) -> tuple[str, str]:
+        """Return a registry image's digest, and a warning if it is that of this node's copy instead.
+
+        The digest is empty for other images. Raise FailedPrecondition if the node cannot get the image.
+        """
+        try:
+            image_names.pulled_folder_of(name, "")
+        except ValueError:  # `host`, or a name that the managers will refuse
+            return "", ""
+        if given := name.partition("@")[2]:
+            return given, ""
+        folder = await self._threads.run(self._find, name)
+        own = folder.name.partition("@")[2] if folder else ""
+        if folder and not own:
+            return "", ""
+        try:
+            return (await jobs.resolve(name, types.RegistryAuth(), [own] if own else [])).digest, ""
+        except FailedPrecondition as error:
+            if own:  # also after a refusal, since `swarmnet run` has no credentials for a private image
+                return (
+                    own,
+                    f"cannot look up image {name}: {error.message}. Using the last known digest, {own}",
+                )
+            raise FailedPrecondition(
+                f"image {name} is not on this node, and it cannot be pulled: {error.message}",
+                hint=f"Check the name, or run `docker save {shlex.quote(name)} | swarmnet image load`.",
+            ) from None
 
     async def prepare(
         self, name: str, task_id: str, auth: bytes = b"", progress: Callable[[str], None] = lambda _: None
@@ -298,9 +329,17 @@ class ImageStore:
         self._users.pop(task_id, None)
         self._unpacked.release(task_id)
 
-    def keep(self, names: Iterable[str]) -> None:
-        """Set the images that services and their rollbacks need, which are never collected or pruned."""
-        self._kept = frozenset(names)
+    def keep_all(self) -> None:
+        """Collect and prune no image until `keep` is called."""
+        self._keeps_all = True
+
+    def keep(self, names: Iterable[str] | None) -> None:
+        """Set the images that services and their rollbacks need, which are never collected or pruned.
+
+        None stands for managers before 0.4.0, which do not list them.
+        """
+        self._kept = None if names is None else frozenset(names)
+        self._keeps_all = False
 
     async def sweep(self) -> None:
         """Delete the files that belong to no image and no task, and collect images while space is short."""
@@ -310,8 +349,13 @@ class ImageStore:
     async def prune(self, *, loaded: bool = False) -> tuple[list[str], int]:
         """Remove the pulled images that nothing needs, and with `loaded` the others too.
 
-        Return their names and the bytes freed.
+        Return their names and the bytes freed. Raise FailedPrecondition while `keep_all` applies.
         """
+        if self._keeps_all:
+            raise FailedPrecondition(
+                "cannot prune: no manager has told this worker which images services need",
+                hint="Wait until it has connected, or use `swarmnet image rm`.",
+            )
         before = await self._threads.run(self.disk_usage)
         names = await self._collect(time.time(), everything=True, loaded=loaded)
         return names, max(0, before - await self._threads.run(self.disk_usage))
@@ -344,6 +388,8 @@ class ImageStore:
 
     def _remove_unneeded(self, *, everything: bool, loaded: bool) -> list[str]:
         """Rename the oldest image that nothing needs, or all of them, and return their names."""
+        if self._keeps_all:
+            return []
         available = self._folders()
         needed = {_lookup(available, name) for name in {*self._preparing, *(self._kept or ())}}
         by_age = sorted(set(available.values()), key=_stored_at)

@@ -23,14 +23,13 @@ from swarmnet.core.orchestrator.privileges import ALL, DEFAULT_SYSCTLS, LIMITS, 
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.text.signals import signal_of
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.host.system import libc
+from swarmnet.host.system import libc, tini
 from swarmnet.worker.orchestrator.images import merged
 from swarmnet.worker.orchestrator.images.images import HOST_IMAGE, Image
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.sandbox.syscalls import filter_for
-from swarmnet.worker.orchestrator.shim import task_init
 from swarmnet.worker.orchestrator.shim.task_mounts import ATTRIBUTES, encode_file, encode_mount
 
 log = structlog.get_logger()
@@ -191,7 +190,7 @@ def _privileges(spec: types.ServiceSpec) -> Iterator[tuple[str, str]]:
 def _init_fields(spec: types.ServiceSpec) -> Fields:
     if spec.no_init and not spec.init:
         return [("init", "no")]
-    if not (program := task_init.find_program()):
+    if not (program := tini.find_program()):
         _warn_of_missing_init()
     return [("init", "yes" if spec.init else "auto"), ("init_program", program)]
 

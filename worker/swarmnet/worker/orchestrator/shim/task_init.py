@@ -12,12 +12,6 @@ import time
 
 from swarmnet.worker.orchestrator.shim.task_mounts import open_read_only
 
-_PROGRAMS = (
-    "/usr/bin/tini-static",
-    "/usr/local/bin/tini-static",
-    "/sbin/tini-static",
-    "/usr/libexec/docker/docker-init",
-)
 _INITS = ("tini", "tini-static", "docker-init", "dumb-init", "catatonit", "s6-svscan", "my_init")
 _S6_OVERLAY = ("/package/admin/s6-overlay", "/etc/s6/init")
 """The directories of s6-overlay 3 and of its earlier versions."""
@@ -25,11 +19,6 @@ _FLAGS, _PF_FORKNOEXEC = 6, 0x40
 """The flags in /proc/PID/stat, counting from the field after the name, and the one that exec clears."""
 _START_TIMEOUT_S = 5.0
 _POLL_S = 0.001
-
-
-def find_program() -> str:
-    """Return the path of the host's static tini, or an empty string."""
-    return next((path for path in _PROGRAMS if os.access(path, os.X_OK)), "")
 
 
 def open_program(path: str) -> int:
