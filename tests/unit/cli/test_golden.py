@@ -79,6 +79,8 @@ def forms(path: str, command: click.Command) -> Iterator[tuple[str, ...]]:
     """Yield the argument lists that exercise the command's output options."""
     options = {option for each in command.params for option in each.opts}
     operands = [each for each in command.params if isinstance(each, click.Argument)]
+    if path == "image ls":  # its argument is only a filter
+        operands = []
     known = (OBJECTS[path.split(maxsplit=1)[0]],) if operands else SPAN if path == "events" else ()
     known = ("--no-stream", *known) if "--no-stream" in options else known
     yield known

@@ -15,8 +15,8 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network import policy
 
-_RESOURCES: Final = "env mounts limits ulimits sysctls dns"
-_PROCESS: Final = "user groups workdir entrypoint init health stop_signal stop_grace_period oom_score_adj"
+_RESOURCES: Final = "env mounts limits ulimits sysctls dns oom_score_adj"
+_PROCESS: Final = "user groups workdir entrypoint init no_init health stop_signal stop_grace_period"
 _PRIVILEGES: Final = "cap_add cap_drop read_only container_labels"
 RUN_SPEC_FIELDS: Final = frozenset(" ".join((_RESOURCES, _PROCESS, _PRIVILEGES)).split())
 """The ServiceSpec fields that the command of `swarmnet run` may set."""

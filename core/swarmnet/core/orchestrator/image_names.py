@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from fnmatch import fnmatchcase
 from typing import Final
 
 from swarmnet.core.errors import InvalidArgument
@@ -74,6 +75,15 @@ def refers_to(ref: str, stored: str) -> bool:
     name, _, digest = ref.partition("@")
     stored_name, _, stored_digest = stored.partition("@")
     return untagged(name) == untagged(stored_name) and digest in ("", stored_digest)
+
+
+def matches_pattern(pattern: str, stored: str) -> bool:
+    """Report whether `REPOSITORY[:TAG]`, which may have shell wildcards, selects a stored image."""
+    name = familiar(stored.partition("@")[0])
+    if ":" not in name.rpartition("/")[2]:
+        name += _LATEST
+    forms = name, name.rpartition(":")[0]
+    return refers_to(pattern, stored) or any(fnmatchcase(each, familiar(pattern)) for each in forms)
 
 
 def complete_id(ref: str, ids: Iterable[str]) -> str | None:

@@ -151,3 +151,23 @@ def test_prune_fails_if_the_local_worker_ignores_it(host: Host) -> None:
     worker(host)
     done = host.swarmnet("image", "prune")
     assert (done.status, "older than 0.4.0" in done.err) == (1, True)
+
+
+def test_ls_selects_by_reference(host: Host) -> None:
+    names = ["web@sha256:00", "web:2", "webapp:2", "hub:5000/web"]
+    images = [Image(name=each) for each in names]
+    host.manager().answers["ListImages"] = [control.ListImagesResponse(images=images)]
+    for argument, expected in {
+        "web": names[:2],
+        "docker.io/library/web:latest": names[:1],
+        "--filter=reference=web*:2": names[1:3],
+        "hub:5000/web": names[3:],
+        "hub": [],
+    }.items():
+        assert host.swarmnet("image", "ls", "-q", argument).out.split() == expected
+
+
+def test_rm_prints_warnings(host: Host) -> None:
+    host.manager().answers["RemoveImage"] = [control.RemoveResponse(warnings=["needed"])]
+    done = host.swarmnet("image", "rm", "web")
+    assert (done.status, done.out, done.err) == (0, "web\n", "Warning: needed\n")

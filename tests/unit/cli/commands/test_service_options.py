@@ -11,7 +11,9 @@ import pytest
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.service.command import create, update
+from swarmnet.cli.commands.service.document import service_summary
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.orchestrator.attached import RUN_SPEC_FIELDS
 
 
 class Manager:
@@ -157,3 +159,17 @@ def test_init_false_differs_from_unset() -> None:
     assert updated("--no-init").no_init
     assert not updated("--user root").no_init
     assert not updated("--init", no_init=True).no_init
+
+
+@pytest.mark.parametrize("switch", ["--init", "--no-init", "--read-only", "--no-healthcheck"])
+def test_managers_accept_the_switches_of_run(switch: str) -> None:
+    plain = created("").ListFields()
+    (changed,) = (each[0].name for each in created(switch).ListFields() if each not in plain)
+    assert changed in RUN_SPEC_FIELDS
+
+
+@pytest.mark.parametrize(("switch", "shown"), [("", None), ("--init", "true"), ("--no-init", "false")])
+def test_summary_shows_init_and_hosts(switch: str, shown: str | None) -> None:
+    service = types.Service(spec=created(f"{switch} --host h:host-gateway"))
+    lines = dict(service_summary(control.ServiceView(service=service), {}))
+    assert (lines.get("Init"), lines["Hosts"]) == (shown, ["h:host-gateway"])

@@ -179,3 +179,20 @@ async def test_prune_names_silent_and_old_workers(api: Control, nodes: Nodes) ->
     silent, old = (await api.PruneImages(control.PruneImagesRequest(), NO_CONTEXT)).errors
     assert "w1: silent" in silent
     assert "w2: its worker is older" in old
+
+
+@pytest.mark.parametrize(
+    ("current", "previous", "purposes"),
+    [("web:2", "web", ["a rollback"]), ("web", "web", ["new tasks"]), ("web:2", "", [])],
+)
+async def test_removal_warns_of_services_that_need_the_image(
+    api: Control, swarm: Store, current: str, previous: str, purposes: list[str]
+) -> None:
+    def update(service: types.Service) -> None:
+        service.spec.image, service.previous_spec.image = current, previous
+
+    edit(swarm.state, types.Service, "svc-web", update)
+    answer = await api.RemoveImage(control.ImageRequest(ref="abcd01", node="w2"), NO_CONTEXT)
+    assert answer.warnings == [
+        f"service web needs image web for {each}; it must be loaded again" for each in purposes
+    ]

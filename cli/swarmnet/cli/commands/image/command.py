@@ -22,6 +22,7 @@ from swarmnet.cli.parsing.filters import Filter, Matcher
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.cli.parsing.values import size_text
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.orchestrator.image_names import matches_pattern
 
 IMAGES: Final = Listing(
     {
@@ -40,6 +41,7 @@ IMAGES: Final = Listing(
 _FILTERS: Final[Mapping[str, Matcher[images_pb2.Image]]] = {
     "name": lambda each, text: text in each.name,
     "node": lambda each, text: each.hostname == text or each.node_id.startswith(text),
+    "reference": lambda each, text: matches_pattern(text, each.name),
 }
 _SHORT_ID: Final = 12
 _HERE: Final = "this node"
@@ -142,15 +144,22 @@ def _print_result(loading: Upload) -> None:
 
 
 @image.command()
-@list_options("name, node")
+@click.argument("reference", default="", metavar="[REPOSITORY[:TAG]]")
+@list_options("name, node, reference")
 @click.pass_obj
-def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
+def ls(
+    session: Session, reference: str, *, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool
+) -> None:
     """List the images of all nodes. On a worker, list only its own.
+
+    --quiet prints full names, with the digest of each pulled image.
 
     \b
     Example:
       swarmnet image ls --filter node=w1
     """
+    if reference:
+        filters += (f"reference={reference}",)
     matches = Filter(resolve_filters(session, filters), _FILTERS)
     if (worker := _local_worker(session)) is not None:
         images = list(worker.manage_images(images_pb2.ImagesQuestion()).images)
@@ -206,7 +215,9 @@ def rm(session: Session, images: tuple[str, ...], node: str) -> None:
         if worker is not None:
             worker.manage_images(images_pb2.ImagesQuestion(remove=name))
         else:
-            session.manager.RemoveImage(control_pb2.ImageRequest(ref=name, node=worker_ref(session, node)))
+            request = control_pb2.ImageRequest(ref=name, node=worker_ref(session, node))
+            for warning in session.manager.RemoveImage(request).warnings:
+                echo(f"Warning: {warning}", err=True)
         return name
 
     act_on_each(images, remove)

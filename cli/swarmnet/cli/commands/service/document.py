@@ -89,6 +89,8 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("Image Digest", spec.image_digest),
         ("Args", " ".join(spec.command)),
         ("Env", list(spec.env)),
+        ("Init", "true" if spec.init else "false" if spec.no_init else ""),
+        ("Hosts", list(spec.dns.hosts)),
         ("Mounts", [f"{each.target} ({_mount_text(each)})" for each in spec.mounts]),
         ("Secrets", [f"{each.target} ({each.name})" for each in spec.secrets]),
         ("Configs", [f"{each.target} ({each.name})" for each in spec.configs]),

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable, Iterator
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.api.v1.images_pb2 import ImagePortion, ImagePrune, ImagesQuestion
+from swarmnet.api.v1.images_pb2 import Image, ImagePortion, ImagePrune, ImagesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.orchestrator.image_names import complete_id, pinned, refers_to, untagged
 from swarmnet.manager.control import lookup
@@ -52,11 +53,10 @@ class ImageHandlers(HandlerGroup):
                 hint="Run `swarmnet image ls` to list images.",
             )
         if used := sorted({task for each in images for task in each.tasks}):
-            raise InUse(
-                f"image {request.ref} is in use by {', '.join(used)}",
-                hint="Remove the service first, or use --node to select a node without its tasks. "
-                "To remove a tag's older versions, give their IDs or run `swarmnet image prune`.",
-            )
+            hint = "Remove the service first, or use --node to select a node without its tasks."
+            if len({each.id for each in images}) > 1:
+                hint += " To remove a tag's older versions, give their IDs or run `swarmnet image prune`."
+            raise InUse(f"image {request.ref} is in use by {', '.join(used)}", hint=hint)
         errors = []
         for name in sorted({each.name for each in images}):
             holders = {each.node_id: each.hostname for each in images if each.name == name}
@@ -70,7 +70,19 @@ class ImageHandlers(HandlerGroup):
             raise FailedPrecondition(
                 prefix + "; ".join(failures), hint="Try again when these nodes respond or have been removed."
             )
-        return control.RemoveResponse(id=request.ref)
+        return control.RemoveResponse(id=request.ref, warnings=sorted(self._still_needed(images)))
+
+    def _still_needed(self, removed: Iterable[Image]) -> Iterator[str]:
+        """Yield a warning for each service that specifies a removed image, or would roll back to one."""
+        names = {untagged(each.name) for each in removed}
+        for service in self._store.state.all(types.Service):
+            for spec, purpose in ((service.spec, "new tasks"), (service.previous_spec, "a rollback")):
+                if untagged(pinned(spec.image, spec.image_digest)) in names:
+                    yield (
+                        f"service {service.spec.name} needs image {spec.image} for {purpose}; "
+                        f"it must be {'pulled' if spec.image_digest else 'loaded'} again"
+                    )
+                    break
 
     async def PruneImages(
         self, request: control.PruneImagesRequest, context: object
