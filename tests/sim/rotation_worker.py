@@ -64,6 +64,7 @@ class SimDatapath(Datapath):
         netlink: Any = kernel
         balancers: Any = kernel
         self._links = links
+        self._sockets.append(netlink)
         self._offload = NoOffload(wanted=False)
         self._ipsec = Ipsec(netlink, self._ledger)
         self._kernel = Kernel(links, self._ipsec, balancers)

@@ -288,7 +288,6 @@ def test_task_document_has_dockers_fields() -> None:
         if not each.startswith(".NetworksAttachments[].Network")
     ]
     assert missing == [
-        ".Spec.ContainerSpec.Init",
         ".Spec.ContainerSpec.DNSConfig",
         ".Spec.ContainerSpec.Isolation",
     ]

@@ -307,11 +307,12 @@ async def test_malformed_message_or_duplicate_id_ends_the_stream(
 ) -> None:
     """Earlier calls are answered first, and other streams are unaffected."""
     swarm.answers.gate.clear()
-    await stream.send(make_call(7, "GetConfig", get("before")))
+    before = make_call(7, "GetConfig", get("before"))
     if kind == "garbage":
+        await stream.send(before)
         await stream.call.write(b"\xff\xff\xff")
-    else:
-        await stream.send(make_call(7, "GetConfig", get("again")))
+    else:  # in one message, so that the first call cannot end before the second arrives
+        await stream.send(before, make_call(7, "GetConfig", get("again")))
     await pipe.call("GetCluster", GET_CLUSTER)
     swarm.answers.gate.set()
     assert [types.Config.FromString(each.response).name for each in await stream.receive()] == ["before"]
