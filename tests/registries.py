@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.e2e.labs import eventually
 from tests.unit.image_layouts import Layer, file, folder, link, packed
+from tests.waiting import eventually
 
 from swarmnet.host.registry import settings
 from swarmnet.worker.orchestrator.images.oci import this_architecture

@@ -8,20 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import os
 import random
 import signal
 import sys
 import time
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Final
 
 import grpc.aio
 from tests.chaos.commands import environment, run
 from tests.chaos.control import Controls
 from tests.chaos.relay import Cable, Quality
+from tests.faults import fill_disk, free_disk
 
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
@@ -116,7 +115,10 @@ class Machine:
         async with self._settling:
             self.controls.sync_delay_s = max(self.slow.values(), default=0.0)
             self.controls.clock_offset_s = sum(self.clocks.values())
-            self._settle_disk()
+            if self.full:
+                fill_disk(self.host)
+            else:
+                free_disk(self.host)
             await self._settle_network()
             await self._settle_process()
 
@@ -222,35 +224,6 @@ class Machine:
         lines = [f"-A INPUT -s {address} -j DROP" for address in cut]
         lines += [f"-A INPUT -s {address} -p tcp -j REJECT --reject-with tcp-reset" for address in reset]
         return "\n".join(("*filter", ":INPUT ACCEPT", *lines, "COMMIT", ""))
-
-    # The disk
-
-    @property
-    def disk(self) -> Path:
-        return Path(f"/proc/{self.host.pid}/root{STATE_DIR}")
-
-    def _settle_disk(self) -> None:
-        filler = self.disk / "filler"
-        if not self.full:
-            filler.unlink(missing_ok=True)
-        elif not filler.exists():
-            with filler.open("wb") as file:
-                self._fill(file.fileno())
-
-    def _fill(self, file: int) -> None:
-        """Allocate all free space, although the manager may be allocating at the same time."""
-        while True:
-            free = os.statvfs(self.disk)
-            taken = 512 * os.fstat(file).st_blocks
-            try:
-                os.posix_fallocate(file, 0, max(taken + free.f_bavail * free.f_bsize, 1))
-            except OSError as error:
-                if error.errno != errno.ENOSPC:
-                    raise
-                if os.statvfs(self.disk).f_bavail == 0:
-                    return
-            else:
-                return
 
     async def _run(self, *argv: str, text: str = "") -> None:
         await run(*self.lab.entered(self.host, argv), text=text)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from tests.drills.stage import TIMEOUT_S, Outcome, Stage, stage
-from tests.e2e.labs import eventually
+from tests.waiting import eventually
 
 Drill: TypeAlias = Callable[..., Outcome]
 _PASSPHRASE: Final = "correct horse battery staple\n"

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from tests.e2e.cli import Result
-from tests.e2e.labs import Swarm, eventually, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.waiting import eventually
 
 from swarmnet.cli.lab import cables
 from swarmnet.cli.lab.instance import Lab

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.e2e.cli import run_cli
-from tests.e2e.labs import Swarm, eventually
+from tests.e2e.labs import Swarm
+from tests.waiting import eventually
 
 from swarmnet.cli.lab.instance import Lab
 

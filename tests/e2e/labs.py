@@ -5,15 +5,13 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 from tests.e2e.cli import Result, run_cli, shorten_retire_grace
-from tests.e2e.pauses import pauses
-from tests.timeouts import TIMEOUT_S
+from tests.waiting import eventually
 
 from swarmnet.cli.lab.instance import Lab
 from swarmnet.core.limits import BOOTSTRAP_PORT, HEARTBEAT_PERIOD_S
@@ -130,11 +128,3 @@ def address(task: Mapping[str, str]) -> str:
 
 def sandbox_namespace(task: Mapping[str, str]) -> str:
     return f"/run/swarmnet/netns/t-{task['ID'][:12]}"
-
-
-def eventually(condition: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S) -> None:
-    """Poll `condition` until it holds. On timeout, fail with the description `what`."""
-    deadline, pause_s = time.monotonic() + timeout_s, pauses()
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {timeout_s:.0f} s: {what}"
-        time.sleep(next(pause_s))

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 import grpc.aio
 from tests.e2e.forked import Forked, fork_manager
-from tests.e2e.pauses import pauses
 from tests.ports import free_port
 from tests.timeouts import TIMEOUT_S
+from tests.waiting import poll
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.client.client import Identity
@@ -167,18 +167,4 @@ async def await_rpc(call: Awaitable[T]) -> T:
         raise
 
 
-async def eventually(ask: Callable[[], Awaitable[T]], within_s: float = TIMEOUT_S, every_s: float = 0.0) -> T:
-    """Poll `ask` until it returns a true value without an error, and return that value.
-
-    A non-zero `every_s` replaces the backoff with a fixed interval, for callers that measure the wait.
-    """
-    deadline, pause_s = time.monotonic() + within_s, pauses()
-    while True:
-        try:
-            if (answer := await ask()) or time.monotonic() > deadline:
-                assert answer, f"condition not met within {within_s:.0f} s"
-                return answer
-        except (grpc.aio.AioRpcError, SwarmnetError):
-            if time.monotonic() > deadline:
-                raise
-        await asyncio.sleep(every_s or next(pause_s))
+eventually = partial(poll, ignoring=(grpc.aio.AioRpcError, SwarmnetError))

@@ -19,7 +19,8 @@ from pathlib import Path
 import grpc.aio
 import structlog
 from tests.e2e.forked import Forked
-from tests.unit.raft_cluster import Manager, eventually, until
+from tests.unit.raft_cluster import Manager
+from tests.waiting import retry, until
 
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.secret import SecretBytes
@@ -156,7 +157,7 @@ async def run(commands: Connection) -> None:
     if "join" in config:
         leader = Manager(config["join"][0], own, Path())
         leader.port = int(config["join"][1].rpartition(":")[2])
-        await eventually(lambda: manager.join(leader), grpc.aio.AioRpcError)
+        await retry(lambda: manager.join(leader), grpc.aio.AioRpcError)
     else:
         await manager.start(bootstrap=config["bootstrap"])
     write_line("started")

@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -14,9 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from tests import waiting
 from tests.e2e.cli import Result, run_cli
 from tests.e2e.forked import Forked, fork_manager
-from tests.e2e.pauses import pauses
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, local_pb2
@@ -199,13 +198,4 @@ def has_ended(task: TaskDirectory) -> bool:
 
 def eventually(condition: Callable[[], object], timeout_s: float = TIMEOUT_S) -> None:
     """Poll `condition` until it returns a true value, retrying on SwarmnetError until the timeout."""
-    deadline = time.monotonic() + timeout_s
-    for pause_s in pauses():
-        try:
-            if condition():
-                return
-        except SwarmnetError:
-            if time.monotonic() > deadline:
-                raise
-        assert time.monotonic() < deadline, f"condition not met within {timeout_s} s"
-        time.sleep(pause_s)
+    waiting.eventually(condition, timeout_s=timeout_s, ignoring=(SwarmnetError,))

@@ -13,10 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests.e2e.labs import SWARMNET, eventually
+from tests.e2e.labs import SWARMNET
 from tests.kv.certificates import write_certificates
 from tests.kv.servers import command
 from tests.timeouts import TIMEOUT_S
+from tests.waiting import eventually
 
 from swarmnet.api.v1 import control_pb2, local_pb2
 from swarmnet.cli.connection.channels import connect_error

@@ -1,6 +1,7 @@
 """`status` names a port that the underlay blocks, and blames no firewall for a stopped worker."""
 
-from tests.e2e.labs import Swarm, eventually, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.waiting import eventually
 
 BLOCK = "table inet provider { chain c { type filter hook postrouting priority 0; udp dport 4789 drop; }; }"
 

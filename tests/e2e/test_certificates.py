@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from tests.e2e.labs import Swarm, eventually, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on, running
 from tests.e2e.test_roles import daemon_state, inspected, is_manager, is_worker, leader, nodes
 from tests.timeouts import TIMEOUT_S
+from tests.waiting import eventually
 
 from swarmnet.cli.lab.instance import Lab
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.e2e.labs import Swarm, eventually, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.waiting import eventually
 
 _CHANGE = "ip address flush dev eth0 scope global; ip address add 10.133.0.77/24 dev eth0"
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from typing import Final
 
 import pytest
-from tests.e2e.labs import eventually
 from tests.e2e.store_hosts import STORE, Hosts, running
+from tests.waiting import eventually
 
 MANAGER: Final = ("-H", "unix:///run/lab/m1/run/manager.sock")
 EXCLUSIVE: Final = "daemon configurations are incompatible with swarm mode"

@@ -6,8 +6,8 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from tests.e2e.labs import eventually
 from tests.e2e.store_hosts import Hosts, running
+from tests.waiting import eventually
 
 from swarmnet.api.v1 import control_pb2
 

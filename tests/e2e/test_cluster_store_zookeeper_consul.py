@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.e2e.labs import eventually
 from tests.e2e.store_hosts import STORE, running
+from tests.waiting import eventually
 
 
 @pytest.mark.parametrize("kind", ["zk", "consul"])

@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 from aiohttp import ClientSession, UnixConnector
-from tests.e2e.labs import Swarm, eventually, run_dir, running
+from tests.e2e.labs import Swarm, run_dir, running
 from tests.e2e.manager_process import Manager, managers
 from tests.tools.client import Docker, gateway
 from tests.tools.swarm import CLIENTS
+from tests.waiting import eventually
 
 STACK = """
 version: "3.8"

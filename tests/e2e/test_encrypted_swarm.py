@@ -1,7 +1,8 @@
 """Real daemons carry encrypted traffic through a key rotation and a worker's restart."""
 
 import pytest
-from tests.e2e.labs import Swarm, address, eventually, run_cli_on, running, sandbox_namespace
+from tests.e2e.labs import Swarm, address, run_cli_on, running, sandbox_namespace
+from tests.waiting import eventually
 
 from swarmnet.cli.lab.demo.pinger import Pinger
 

@@ -17,9 +17,10 @@ import pytest
 from tests.e2e import forensics
 from tests.e2e.dashboard_tunnels import check_tunnels_during_rotation
 from tests.e2e.forensics import found
-from tests.e2e.labs import Swarm, eventually, run_dir, running
+from tests.e2e.labs import Swarm, run_dir, running
 from tests.e2e.swarm_secrets import PASSPHRASE, state_in
 from tests.epoch_pair_keys import pair_keys_in
+from tests.waiting import eventually
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.keys.pair_key import PairKey

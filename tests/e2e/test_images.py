@@ -13,9 +13,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.e2e.labs import Swarm, eventually
+from tests.e2e.labs import Swarm
 from tests.registries import Storage, busybox, password_auth, serving
 from tests.unit.image_layouts import file, packed
+from tests.waiting import eventually
 
 from swarmnet.worker.orchestrator.images.oci import this_architecture
 

@@ -8,7 +8,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tests.e2e.labs import SWARMNET, eventually, running
+from tests.e2e.labs import SWARMNET, running
+from tests.waiting import eventually
 
 BARE = ("--managers", "0", "--workers", "0", "--host", "alice", "--host", "bob")
 _ALICE = """

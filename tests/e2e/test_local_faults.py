@@ -1,8 +1,9 @@
 """A worker keeps its guarantees with a full or read-only disk, and after a restart without managers."""
 
 import pytest
-from tests.e2e.labs import Swarm, eventually, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on, running
 from tests.e2e.test_encrypted_swarm import pinger
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.kernel
 STATE = "/var/lib/swarmnet"

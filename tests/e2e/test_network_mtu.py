@@ -1,7 +1,8 @@
 """Running tasks follow their network's MTU, and subnets avoid the hosts' routes."""
 
 import pytest
-from tests.e2e.labs import Swarm, eventually, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.waiting import eventually
 
 SERVE = "service create -q --name web --mode global --network net -p 8080:80 host busybox httpd -f"
 

@@ -15,7 +15,8 @@ from subprocess import CompletedProcess
 from typing import Any, Final
 
 import pytest
-from tests.e2e.labs import Swarm, address, eventually, running
+from tests.e2e.labs import Swarm, address, running
+from tests.waiting import eventually
 
 from swarmnet.cli.lab.profiles import PROFILES
 

@@ -5,7 +5,8 @@ import sys
 from contextlib import contextmanager
 
 import yaml
-from tests.e2e.labs import Swarm, eventually, running
+from tests.e2e.labs import Swarm, running
+from tests.waiting import eventually
 
 # Resolves every name to its own address, and accepts connections on two ports.
 OUTSIDE = r"""

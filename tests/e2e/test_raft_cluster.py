@@ -12,7 +12,8 @@ from pathlib import Path
 
 from tests.e2e.raft_process import RaftProcess
 from tests.timeouts import TIMEOUT_S
-from tests.unit.raft_cluster import CLUSTER, Cluster, until
+from tests.unit.raft_cluster import CLUSTER, Cluster
+from tests.waiting import until
 
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.raft.node import Tuning

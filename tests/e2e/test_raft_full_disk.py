@@ -11,7 +11,8 @@ from pathlib import Path
 from tests.e2e.raft_process import RaftProcess
 from tests.e2e.small_disk import SmallDisk, small_disk
 from tests.e2e.test_raft_cluster import Swarm, swarm
-from tests.unit.raft_cluster import eventually, name_of
+from tests.unit.raft_cluster import name_of
+from tests.waiting import retry
 
 DISK_MIB = 80
 WORD_BYTES = 8_000
@@ -36,7 +37,7 @@ async def wait_caught_up(follower: RaftProcess, leader: RaftProcess) -> None:
         if len(await follower.dump()) < wanted:
             raise TimeoutError
 
-    await eventually(check, TimeoutError)
+    await retry(check, TimeoutError)
 
 
 async def test_full_disks_pause_writes_without_data_loss(tmp_path: Path) -> None:

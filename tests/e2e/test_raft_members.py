@@ -10,16 +10,9 @@ import grpc.aio
 import pytest
 from tests.ports import free_port
 from tests.timeouts import TIMEOUT_S
-from tests.unit.raft_cluster import (
-    Lines,
-    Manager,
-    certificate,
-    cluster,
-    eventually,
-    name_of,
-    until,
-)
+from tests.unit.raft_cluster import Lines, Manager, certificate, cluster, name_of
 from tests.unit.raft_peer import Peer
+from tests.waiting import retry, until
 
 from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
 from swarmnet.core.errors import (
@@ -217,7 +210,7 @@ async def test_member_that_sends_invalid_message_is_disconnected(tmp_path: Path)
             if not leader.refused["INVALID_ARGUMENT"]:
                 raise TimeoutError
 
-        await eventually(send_invalid, TimeoutError)
+        await retry(send_invalid, TimeoutError)
         assert leader.refused["INVALID_ARGUMENT"] == 1
         await group.put(b"after")
 
@@ -287,7 +280,7 @@ async def test_a_manager_that_was_away_follows_a_leader_that_joined_meanwhile(tm
             if await (await group.leader()).node.transfer(joined.node_id) != joined.node_id:
                 raise Unavailable("another manager leads")
 
-        await eventually(hand_over, SwarmnetError)
+        await retry(hand_over, SwarmnetError)
         await until(lambda: joined.node.is_leader)
         await joined.node.propose(b"word")
         await away.start()

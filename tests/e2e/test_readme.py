@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from tests import registries
 from tests.e2e.cli import shorten_retire_grace
-from tests.e2e.labs import eventually, run_cli_on, run_dir, running
+from tests.e2e.labs import run_cli_on, run_dir, running
+from tests.waiting import eventually
 
 from swarmnet.cli.lab.instance import Lab
 

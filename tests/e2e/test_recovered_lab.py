@@ -9,7 +9,8 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.e2e.labs import Swarm, address, eventually, run_cli_on, running, sandbox_namespace
+from tests.e2e.labs import Swarm, address, run_cli_on, running, sandbox_namespace
+from tests.waiting import eventually
 
 from swarmnet.cli.lab.demo.pinger import Pinger
 

@@ -13,9 +13,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.e2e.labs import Swarm, eventually, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on, running
 from tests.registries import Storage, busybox, serving
 from tests.unit.image_layouts import Layout, file, packed
+from tests.waiting import eventually
 
 from swarmnet.cli.lab.instance import Lab
 

@@ -6,8 +6,9 @@ import signal
 from collections.abc import Iterator, Mapping
 
 import pytest
-from tests.e2e.labs import Swarm, eventually, running
+from tests.e2e.labs import Swarm, running
 from tests.hitless.swarm import Swarm as Operator
+from tests.waiting import eventually
 
 
 @pytest.fixture

@@ -6,7 +6,8 @@ import struct
 from collections.abc import Iterator
 
 import pytest
-from tests.e2e.labs import Swarm, eventually, running
+from tests.e2e.labs import Swarm, running
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.kernel
 _OWN_DEVICES = """

@@ -5,7 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from tests.e2e.labs import Swarm, eventually
+from tests.e2e.labs import Swarm
+from tests.waiting import eventually
 
 from swarmnet.cli.lab.instance import Lab
 

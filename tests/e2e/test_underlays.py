@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 from tests import registries
-from tests.e2e.labs import Swarm, address, eventually, run_cli_on, running
+from tests.e2e.labs import Swarm, address, run_cli_on, running
+from tests.waiting import eventually
 
 from swarmnet.host.registry import settings
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 from tests.e2e import store_hosts
-from tests.e2e.labs import eventually
 from tests.engine import engine as engines
 from tests.engine.engine import IMAGE
+from tests.waiting import eventually
 
 
 def test_docker_and_swarmnet_containers_reach_another_host_by_name(

@@ -10,12 +10,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.e2e.labs import SWARMNET, Swarm, address, eventually, run_dir, running
+from tests.e2e.labs import SWARMNET, Swarm, address, run_dir, running
 from tests.e2e.terminal import Terminal
 from tests.engine import engine as engines
 from tests.engine import registry
 from tests.engine.engine import IMAGE, Engine
 from tests.tools.client import gateway
+from tests.waiting import eventually
 
 from swarmnet.core.orchestrator.registries import registry_of
 

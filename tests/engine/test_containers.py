@@ -12,6 +12,7 @@ import pytest
 from tests.engine import registry
 from tests.engine.engine import IMAGE, Engine, private_network, running
 from tests.timeouts import TIMEOUT_S
+from tests.waiting import until_notified
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -85,10 +86,7 @@ class Bench:
         )
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(TIMEOUT_S):
-            while not condition():
-                await self.changes.wait()
-                self.changes.clear()
+        await until_notified(self.changes, condition)
 
     async def reached(self, state: types.TaskState.ValueType) -> TaskStatus:
         await self.until(lambda: self.status().state == state or has_ended(self.status()))

@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from tests.e2e.labs import Swarm, eventually, running
+from tests.e2e.labs import Swarm, running
 from tests.engine import engine as engines
 from tests.engine.engine import IMAGE, Engine
+from tests.waiting import eventually
 
 _HOST = "e1"
 _SERVE = f"--stop-signal KILL {IMAGE} httpd -f -p 8000 -h /etc"

@@ -15,9 +15,9 @@ from itertools import count
 from types import TracebackType
 from typing import Final, Self
 
+from tests.faults import disconnected, killed
 from tests.hitless.swarm import Swarm, eventually
 
-from swarmnet.cli.lab import cables
 from swarmnet.cli.lab.instance import Host
 
 _KINDS: Final = ("leader", "manager", "worker", "two workers", "leader and worker")
@@ -82,21 +82,15 @@ class Nemesis:
         return victims[kind]
 
     def _disconnect(self, host: Host) -> None:
-        cables.disconnect(self._swarm.lab, host.name)
-        time.sleep(self._rng.uniform(*_DISCONNECTED_S))
-        cables.connect(self._swarm.lab, host.name)
+        with disconnected(self._swarm.lab, host):
+            time.sleep(self._rng.uniform(*_DISCONNECTED_S))
         eventually(self._swarm.all_managers_reachable, "all managers are reachable")
 
     def _kill_and_restart(self, victims: Sequence[Host]) -> None:
         lab = self._swarm.lab
-        for host in victims:
-            lab.kill_daemon(host.name)
-            # so that the socket's existence shows that the daemon is up
-            lab.socket(host).unlink(missing_ok=True)
-            self.killed[host.name] += 1
-        time.sleep(self._rng.uniform(*_DEAD_S))
-        for host in victims:
-            lab.start_daemon(host)
+        with killed(lab, *victims):
+            self.killed.update(host.name for host in victims)
+            time.sleep(self._rng.uniform(*_DEAD_S))
         for host in victims:
             eventually(lab.socket(host).exists, f"{host.name} is up again")
         if any(host.kind == "manager" for host in victims):

@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar
 
 import grpc
 from google.protobuf.duration_pb2 import Duration
+from tests import waiting
 
 from swarmnet.api.v1 import control_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub
@@ -126,8 +127,4 @@ def _channel(lab: Lab, host: Host) -> grpc.Channel:
 
 def eventually(condition: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S) -> None:
     """Poll until `condition` is true. On timeout, raise ExperimentError with the description `what`."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() > deadline:
-            raise ExperimentError(f"timed out after {timeout_s:.0f} s waiting until {what}")
-        time.sleep(_POLL_S)
+    waiting.eventually(condition, what, timeout_s, every_s=_POLL_S, failure=ExperimentError)

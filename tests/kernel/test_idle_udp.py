@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import socket
 import subprocess
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
@@ -18,6 +17,7 @@ import pytest
 from tests.kernel.hosts import TASK_PORT, Host, desired, task_id, task_ip
 from tests.kernel.test_published_ports import add_ipv6, hosts, publishing, task_ipv6
 from tests.timeouts import TIMEOUT_S
+from tests.waiting import eventually
 
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.datapath.desired import Desired
@@ -51,10 +51,7 @@ def wait_for_default_expiry(host: Host, client: Host) -> None:
     with host.underlay_socket(OWN_PORT) as own, client.underlay_socket(0) as asking:
         asking.sendto(b"?", (host.address, OWN_PORT))
         own.recv(1)
-        until = time.monotonic() + TIMEOUT_S
-        while f"dport={OWN_PORT}" in host.here(_TABLE.read_text):
-            assert time.monotonic() < until
-            time.sleep(0.05)
+        eventually(lambda: f"dport={OWN_PORT}" not in host.here(_TABLE.read_text), every_s=0.05)
 
 
 def send_request(client: socket.socket, where: tuple[str, int], server: socket.socket) -> Any:

@@ -19,7 +19,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final
@@ -28,6 +28,7 @@ import structlog
 from bench.report import Target, line
 from tests.kernel.hosts import TASK_PORT, Host, Lab
 from tests.kills.steps import Step, generate_steps, ip, task_id
+from tests.waiting import eventually
 
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.layout import layout
@@ -181,17 +182,12 @@ def lost_without_policies(one: Host, two: Host, step: Step) -> int:
     """Return the datagrams lost while the IPsec policies are deleted, to show that loss is detected."""
     with run_flows(one, two) as flows, closing(one.xfrm()) as netlink:
         netlink.execute(*(xfrm.delete_policy(each) for each in xfrm.list_policies(netlink)))
-        _wait_for(lambda: flows[0].sent > _CONTROL)
+        eventually(
+            lambda: flows[0].sent > _CONTROL, "the control datagrams are sent", _TIMEOUT_S, every_s=_PERIOD_S
+        )
         one.apply(step.desired("w1"))
         one.run(one.datapath.reconcile())
     return sum(each.lost for each in flows)
-
-
-def _wait_for(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + _TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        threading.Event().wait(_PERIOD_S)
 
 
 def kills(directory: Path, number: int, seed: int) -> list[str]:

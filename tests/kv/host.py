@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.timeouts import TIMEOUT_S
+from tests.waiting import until_notified
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -72,10 +73,7 @@ class Host:
         await self.until(lambda: self.registry.cache.is_present(self.registry.host_id))
 
     async def until(self, condition: Callable[[], object], within_s: float = TIMEOUT_S) -> None:
-        async with asyncio.timeout(within_s):
-            while not condition():
-                self._updated.clear()
-                await self._updated.wait()
+        await until_notified(self._updated, condition, within_s)
 
     async def close(self) -> None:
         for job in self._jobs:

@@ -15,12 +15,12 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-import time
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from bench.previous_release import install_release
+from tests.waiting import eventually
 
 from swarmnet.cli.lab.instance import HOSTS, Lab
 
@@ -30,12 +30,7 @@ SECRET: Final = "the data of a secret"
 _TIMEOUT_S: Final = 30.0
 
 
-def _wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + _TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError
-        time.sleep(0.2)
+_wait_until = partial(eventually, timeout_s=_TIMEOUT_S, every_s=0.2)
 
 
 def _record(release: str, command: str, work: Path) -> None:

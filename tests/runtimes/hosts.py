@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.e2e.cni import FOLDER, hide_result_cache, sh
-from tests.e2e.labs import eventually
+from tests.waiting import eventually
 
 from swarmnet.cli.lab.instance import Lab
 

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.cni import Box, configure, hide_result_cache, sh
-from tests.e2e.labs import Swarm, eventually, running
+from tests.e2e.labs import Swarm, running
 from tests.timeouts import TIMEOUT_S
+from tests.waiting import eventually
 
 from swarmnet.worker.attach.attacher import RETAIN_S
 

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 from tests.e2e.cni import Box, attached, plugin, prepare, sh, wait_until_released
-from tests.e2e.labs import Swarm, address, eventually, run_cli_on, running
+from tests.e2e.labs import Swarm, address, run_cli_on, running
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.runtimes
 

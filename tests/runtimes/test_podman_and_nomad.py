@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.cni import attached, configure
-from tests.e2e.labs import Swarm, eventually, running
+from tests.e2e.labs import Swarm, running
 from tests.runtimes.hosts import HOSTS, Nomad, Podman
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.runtimes
 

@@ -23,9 +23,10 @@ from typing import Final
 
 import pytest
 from tests.e2e.cni import FOLDER, attached, sh
-from tests.e2e.labs import Swarm, eventually, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on, running
 from tests.engine import engine as docker
 from tests.runtimes.hosts import HOSTS, Nomad, Podman
+from tests.waiting import eventually
 
 from swarmnet.cli.lab import cables
 from swarmnet.cli.lab.instance import Lab

@@ -6,14 +6,13 @@ are never killed, so that they show any growth over the whole run.
 
 from __future__ import annotations
 
-import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
 import grpc
-from tests.soak import disks
+from tests.faults import disconnected, fill_disk, free_disk, killed, move_to_own_disk, suspended
 from tests.soak.actors import TIMEOUT_S, Actor, Context, WaitTimeout
 from tests.soak.clock import Clocks
 from tests.soak.journal import Check
@@ -23,7 +22,6 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
-from swarmnet.cli.lab import cables
 from swarmnet.cli.lab.instance import Host
 
 DISKS_FILLED: Final = "disks filled"
@@ -33,6 +31,7 @@ _DEAD_S: Final = (0.1, 3.0)
 _SHORT_S: Final = (0.5, 5.0)
 """Shorter than two heartbeats, so the node must not be marked down."""
 _LONG_S: Final = (22.0, 40.0)
+_DISK_BYTES: Final = 32 * 1024 * 1024
 _POLL_S: Final = 0.1
 _STEP_S: Final = (30.0, 2700.0)
 """Certificates tolerate one hour of clock skew."""
@@ -77,7 +76,7 @@ class Faults(Actor):
         """Give the first worker a disk that can be filled. Call this before any task exists."""
         host = self.context.workers[0]
         with self._killed(host):
-            disks.move_to_own_disk(self.context.lab, host)
+            move_to_own_disk(self.context.lab, host, _DISK_BYTES)
         self._await_swarm(host)
 
     def act(self) -> None:
@@ -115,14 +114,8 @@ class Faults(Actor):
     @contextmanager
     def _killed(self, *hosts: Host) -> Iterator[None]:
         """Kill the hosts' daemons, and afterwards start them and wait until they respond."""
-        for host in hosts:
-            self.context.lab.kill_daemon(host.name)
-            self.context.lab.socket(host).unlink(missing_ok=True)
-        try:
+        with killed(self.context.lab, *hosts):
             yield
-        finally:
-            for host in hosts:
-                self.context.lab.start_daemon(host)
         for host in hosts:
             self._await(host, lambda info: info.state in ("active", "pending"), "responds again")
 
@@ -132,14 +125,10 @@ class Faults(Actor):
         with self.context.disruption_lock:
             self.journal.record_action(WITHOUT_MANAGERS, f"all managers stop, and {host.name} is restarted")
             outages = [self.context.outages.begin(e.name, self.journal.now_s()) for e in (host, *others)]
-            with self._killed(*others):
-                self.context.lab.kill_daemon(last.name, signal.SIGSTOP)
-                try:
-                    with self._killed(host):
-                        time.sleep(_DEAD_S[0])
-                    time.sleep(self.rng.uniform(*_DEAD_S))
-                finally:
-                    self.context.lab.kill_daemon(last.name, signal.SIGCONT)
+            with self._killed(*others), suspended(self.context.lab, last):
+                with self._killed(host):
+                    time.sleep(_DEAD_S[0])
+                time.sleep(self.rng.uniform(*_DEAD_S))
             for each in (*self.context.managers, *self.context.workers):
                 self._await_swarm(each)
             for outage in outages:
@@ -165,14 +154,13 @@ class Faults(Actor):
             self.journal.record_action(DISKS_FILLED, f"the disk of {host.name} is full", host.name)
             period = self.cache.full_disks.begin(host.name, self.journal.now_s())
             try:
-                with disks.filled(self.context.lab, host):
-                    old = {id_: each.epochs[-1].number for id_, each in list(self.cache.scopes.items())}
-                    self.context.extra_rotations += 1
-                    self.retry_call(
-                        self.client.RotateKeys, control.RotateKeysRequest(), "all keys are rotated"
-                    )
-                    self.wait(lambda: have_retired(self.cache.scopes, old), "keys rotate despite a full disk")
+                fill_disk(host)
+                old = {id_: each.epochs[-1].number for id_, each in list(self.cache.scopes.items())}
+                self.context.extra_rotations += 1
+                self.retry_call(self.client.RotateKeys, control.RotateKeysRequest(), "all keys are rotated")
+                self.wait(lambda: have_retired(self.cache.scopes, old), "keys rotate despite a full disk")
             finally:
+                free_disk(host)
                 period.end_s = self.journal.note(f"the disk of {host.name} has space", host.name).at_s
 
     # Links and addresses
@@ -197,11 +185,8 @@ class Faults(Actor):
             self.journal.record_action(
                 what, f"{host.name} is disconnected for {duration_s:.1f} s", *_subjects(host)
             )
-            cables.disconnect(self.context.lab, host.name)
-            try:
+            with disconnected(self.context.lab, host):
                 time.sleep(duration_s)
-            finally:
-                cables.connect(self.context.lab, host.name)
             self.journal.note(f"{host.name} is back on the network", *_subjects(host))
             if outage is not None:
                 outage.end_s = self.journal.now_s()

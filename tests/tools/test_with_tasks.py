@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import pytest
-from tests.e2e.labs import Swarm, eventually, run_dir, running
+from tests.e2e.labs import Swarm, run_dir, running
 from tests.tools.client import gateway
 from tests.tools.test_programs import play, run
+from tests.waiting import eventually
 
 from swarmnet.cli.lab import kernel
 

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TypeVar
 
 import grpc.aio
 from tests.ports import free_port
-from tests.timeouts import TIMEOUT_S
+from tests.waiting import retry, until
 
 from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
 from swarmnet.core.errors import NotLeader
@@ -29,7 +28,6 @@ from swarmnet.manager.server.interceptor import Interceptor
 from swarmnet.manager.server.peer_tls import PeerSecurity
 from swarmnet.manager.server.tls import SERVER_OPTIONS, nodes_server
 
-T = TypeVar("T")
 CLUSTER = "c" * 25
 KEK = SecretBytes(b"k" * 32)
 
@@ -175,7 +173,7 @@ class Cluster:
         async def propose() -> object:
             return await (await self.leader()).node.propose(command)
 
-        return await eventually(propose, NotLeader)
+        return await retry(propose, NotLeader)
 
     async def grow(self, size: int) -> Manager:
         """Found a cluster, add managers until it has `size`, and return the leader."""
@@ -195,7 +193,7 @@ class Cluster:
         async def join() -> None:
             await new.join(await self.leader())
 
-        await eventually(join, grpc.aio.AioRpcError)
+        await retry(join, grpc.aio.AioRpcError)
         return new
 
 
@@ -208,26 +206,3 @@ async def cluster(folder: Path, size: int = 0, tuning: Tuning | None = None) -> 
         yield made
     finally:
         await asyncio.gather(*(each.stop() for each in made.managers))
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait until `condition` is true. Raise TimeoutError otherwise."""
-
-    async def check() -> None:
-        if not condition():
-            raise TimeoutError
-
-    await eventually(check, TimeoutError)
-
-
-async def eventually(act: Callable[[], Awaitable[T]], error: type[Exception]) -> T:
-    """Retry `act` until it stops raising `error`, and return its result. Re-raise on timeout."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + TIMEOUT_S
-    while True:
-        try:
-            return await act()
-        except error:
-            if loop.time() > deadline:
-                raise
-        await asyncio.sleep(0.005)

@@ -15,6 +15,7 @@ import pytest
 from tests.ports import free_port, silent_address
 from tests.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import AS_CLIENT, Listeners, MadeUpSwarm, open_listeners
+from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -162,11 +163,7 @@ async def test_identity_comes_from_files(tmp_path: Path) -> None:
 
 
 async def wait_for_calls(swarm: MadeUpSwarm, count: int) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while True:
-            if len(swarm.answers.begun) == count:
-                return
-            await asyncio.sleep(0.005)
+    await until(lambda: len(swarm.answers.begun) == count)
 
 
 @pytest.mark.parametrize("method", ["GetConfig", "UpdateConfig"])

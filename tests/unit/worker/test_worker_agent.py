@@ -14,6 +14,7 @@ import pytest
 from structlog.testing import capture_logs
 from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import WORKER
+from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -199,9 +200,7 @@ class Bench:
 
     async def settle(self) -> None:
         """Wait until the agent has no retry pending."""
-        async with asyncio.timeout(TIMEOUT_S):
-            while self.agent._retry_s:  # noqa: ASYNC110 - no event to wait for
-                await asyncio.sleep(0.001)
+        await until(lambda: not self.agent._retry_s, every_s=0.001)
 
     async def after(
         self, assignment: dispatcher.Assignment
@@ -574,9 +573,7 @@ async def test_drain_period_that_ends_during_a_pass_triggers_the_next(
 
     monkeypatch.setattr(bench.agent, "_report", take_long)
     bench.agent.assign(assigned(task(NET, desired_state=types.TASK_STATE_SHUTDOWN)))
-    async with asyncio.timeout(TIMEOUT_S):
-        while not bench.tasks.stopped:  # noqa: ASYNC110 - no event to wait for
-            await asyncio.sleep(0.001)
+    await until(lambda: bench.tasks.stopped, every_s=0.001)
 
 
 async def test_task_drains_longer_only_if_its_clients_can_move(
@@ -608,9 +605,7 @@ async def test_superseded_task_has_a_longer_drain_period(
     for assigned_task in both:
         assigned_task.task.desired_state = types.TASK_STATE_SHUTDOWN
     bench.agent.assign(assigned(*both))
-    async with asyncio.timeout(TIMEOUT_S):
-        while not bench.tasks.stopped:  # noqa: ASYNC110 - no event to wait for
-            await asyncio.sleep(0.001)
+    await until(lambda: bench.tasks.stopped, every_s=0.001)
     assert bench.tasks.stopped == [other]
 
 
@@ -648,9 +643,7 @@ async def test_unconfirmed_period_that_ends_during_a_pass_triggers_the_next(
     monkeypatch.setattr(bench.agent, "_report", take_long)
     bench.gossip.remote = ()
     bench.agent.wake()
-    async with asyncio.timeout(TIMEOUT_S):
-        while bench.views[TASK].find("web"):  # noqa: ASYNC110 - no event to wait for
-            await asyncio.sleep(0.001)
+    await until(lambda: not bench.views[TASK].find("web"), every_s=0.001)
     assert bench.kernel.desired[-1].networks[0].endpoints == remote
 
 

@@ -18,9 +18,9 @@ import grpc
 import grpc.aio
 import pytest
 from tests.timeouts import TIMEOUT_S
-from tests.unit.raft_cluster import until
 from tests.unit.stand_in_manager import CLUSTER, WORKER, StandIn, assignment, running
 from tests.unit.worker.test_worker_agent import Gossip, Kernel
+from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types

@@ -10,7 +10,7 @@ import pytest
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import MANAGERS, Bench, assigned, new_worker, running
 from tests.unit.obedient_worker import ObedientWorker
-from tests.unit.raft_cluster import until
+from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 from tests.ports import free_port
-from tests.unit.raft_cluster import Cluster, Manager, cluster, name_of, until
+from tests.unit.raft_cluster import Cluster, Manager, cluster, name_of
+from tests.waiting import until
 
 from swarmnet.manager.cluster.addresses import reconnect
 from swarmnet.manager.raft.member import Member

@@ -9,8 +9,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from tests.unit.raft_cluster import Cluster, Manager, cluster, until
+from tests.unit.raft_cluster import Cluster, Manager, cluster
 from tests.unit.raft_replay import Net
+from tests.waiting import until
 
 from swarmnet.host.system import libc
 from swarmnet.manager.raft.storage.anchor import is_copy, since, write_anchor

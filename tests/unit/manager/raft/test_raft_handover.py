@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Self
 
 import pytest
-from tests.unit.raft_cluster import Cluster, cluster, eventually, until
+from tests.unit.raft_cluster import Cluster, cluster
+from tests.waiting import retry, until
 
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.manager.raft.handover import HANDOVER_S, Handover
@@ -124,7 +125,7 @@ async def test_status_reports_each_managers_progress(tmp_path: Path) -> None:
             if not now.matched[follower.node_id] == now.last_index > now.matched[gone.node_id]:
                 raise TimeoutError
 
-        await eventually(matched, TimeoutError)
+        await retry(matched, TimeoutError)
         mine, theirs = await leader.node.status(), await follower.node.status()
         assert (mine.leads, theirs.leads, theirs.matched) == (True, False, {})
         assert mine.leader_id == theirs.leader_id == leader.node_id
@@ -141,4 +142,4 @@ async def test_status_reports_each_managers_progress(tmp_path: Path) -> None:
             if (await follower.node.status()).leader_id is not None:
                 raise TimeoutError
 
-        await eventually(alone, TimeoutError)
+        await retry(alone, TimeoutError)

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.unit.raft_cluster import cluster, until
+from tests.unit.raft_cluster import cluster
 from tests.unit.raft_replay import KEK, Net
+from tests.waiting import until
 
 from swarmnet.manager.raft import rollback_detection
 from swarmnet.manager.raft.member import Age, LogEnd

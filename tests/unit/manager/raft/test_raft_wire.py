@@ -18,6 +18,7 @@ from tests.ports import free_port, silent_address
 from tests.timeouts import TIMEOUT_S
 from tests.unit.raft_cluster import CLUSTER, certificate, name_of
 from tests.unit.raft_peer import Peer
+from tests.waiting import until
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.core.compat.version import V0_3
@@ -418,9 +419,8 @@ async def test_connections_use_linear_retransmission_timeouts() -> None:
 
 async def wait_for_absence(other: Member, wanted: Absence) -> None:
     """Wait until the reason for the peer's absence is `wanted`. Raise TimeoutError otherwise."""
-    async with wire_of(HERE, other) as (here, _), asyncio.timeout(TIMEOUT_S):
-        while here.absence(other.node_id) is not wanted:  # noqa: ASYNC110 - a failed attempt raises no event
-            await asyncio.sleep(0.01)
+    async with wire_of(HERE, other) as (here, _):
+        await until(lambda: here.absence(other.node_id) is wanted)
 
 
 @pytest.mark.slow

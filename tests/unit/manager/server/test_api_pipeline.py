@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -11,7 +11,6 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import (
     AS_CLIENT,
     AS_MANAGER,
@@ -24,6 +23,7 @@ from tests.unit.manager_listeners import (
     open_listeners,
     said,
 )
+from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -110,14 +110,6 @@ async def stream(listeners: Listeners) -> AsyncIterator[Stream]:
 
 def make_call(number: int, method: str, request: bytes, timeout_ms: int = 0) -> control.PipelineCall:
     return control.PipelineCall(id=number, method=method, request=request, timeout_ms=timeout_ms)
-
-
-async def until(true: Callable[[], bool]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while True:
-            if true():
-                return
-            await asyncio.sleep(0.005)
 
 
 async def refused(call: Awaitable[bytes]) -> SwarmnetError:

@@ -13,6 +13,7 @@ import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import CLUSTER, WORKER, StandIn, Stream, assignment, running
 from tests.unit.worker.test_worker_local import Host, info, refused
+from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2, local_pb2_grpc
@@ -162,9 +163,7 @@ async def test_identity_is_handed_over_when_the_managers_request_it(host: Host, 
             while (said := await info(stub)).state != "inactive":  # noqa: ASYNC110 - seen from outside
                 await asyncio.sleep(0.01)
         assert (said.error, said.node_id) == ("", "")
-        async with asyncio.timeout(TIMEOUT_S):
-            while host.kernel.calls[-2:] != ["remove_all", "close"]:  # noqa: ASYNC110 - no event to wait for
-                await asyncio.sleep(0.01)
+        await until(lambda: host.kernel.calls[-2:] == ["remove_all", "close"])
         assert host.kernel.kept_ledger  # once demoted, it has the same id, and so the same keys
     async with host.up() as stub:
         assert (await info(stub)).state == "inactive"

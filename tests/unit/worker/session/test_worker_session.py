@@ -16,6 +16,7 @@ from tests.e2e.manager_process import eventually
 from tests.ports import free_port, silent_address
 from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import StandIn, Stream, assignment, running
+from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -504,9 +505,7 @@ async def test_manager_of_another_swarm_is_rejected(manager: StandIn, tmp_path: 
     worker = Worker(tmp_path, StandIn(), manager)
     worker.managers.replace(assignment(manager).managers)
     async with worker.running():
-        async with asyncio.timeout(TIMEOUT_S):
-            while not worker.session.last_error:  # noqa: ASYNC110 - no event to wait for
-                await asyncio.sleep(0.01)
+        await until(lambda: worker.session.last_error)
         assert manager.streams.empty()
         assert "certificate" in worker.session.last_error.lower()
 
@@ -571,9 +570,7 @@ async def test_worker_reconnects_at_an_address_from_the_operator(manager: StandI
     worker = Worker(tmp_path, manager)
     worker.managers.replace_addresses(["127.0.0.1:1", "127.0.0.1:2"])
     async with worker.running():
-        async with asyncio.timeout(TIMEOUT_S):
-            while not worker.session.last_error:  # noqa: ASYNC110 - no event to wait for
-                await asyncio.sleep(0.01)
+        await until(lambda: worker.session.last_error)
         assert "swarmnet swarm reconnect ADDRESS" in worker.session.last_error
         worker.managers.remember([manager.address])
         worker.session.renew()

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from tests.sim.cluster import MANAGERS_KEY, NETWORK, scope_epochs, signed
 from tests.timeouts import TIMEOUT_S
+from tests.waiting import until_notified
 
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.endpoints import public_key
@@ -39,10 +40,7 @@ class Changes:
         self._event.set()
 
     async def until(self, holds: Callable[[], bool]) -> None:
-        async with asyncio.timeout(TIMEOUT_S):
-            while not holds():
-                await self._event.wait()
-                self._event.clear()
+        await until_notified(self._event, holds)
 
 
 def free_address() -> str:

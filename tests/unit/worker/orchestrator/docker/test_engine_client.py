@@ -9,6 +9,7 @@ import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit import raft_cluster
 from tests.unit.fake_engine import FakeEngine
+from tests.waiting import until_notified
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecSpec
@@ -46,10 +47,7 @@ async def test_container_exit_during_engine_upgrade_is_detected(engine: FakeEngi
     client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
 
     async def until(state: types.TaskState.ValueType) -> None:
-        async with asyncio.timeout(TIMEOUT_S):
-            while client.statuses()["t"].state != state:
-                await changed.wait()
-                changed.clear()
+        await until_notified(changed, lambda: client.statuses()["t"].state == state)
 
     async with engine.serving():
         await client.adopt()
@@ -110,10 +108,7 @@ async def test_task_status_reports_waiting_for_engine(
     client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
 
     async def until(task_id: str, message: str) -> None:
-        async with asyncio.timeout(TIMEOUT_S):
-            while client.statuses()[task_id].message != message:
-                await changed.wait()
-                changed.clear()
+        await until_notified(changed, lambda: client.statuses()[task_id].message == message)
 
     async with engine.serving():
         await client.adopt()

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from pathlib import Path
 
 import pytest
-from tests.timeouts import TIMEOUT_S
 from tests.unit.image_layouts import Layer, Layout, file, folder
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, mini, namespace
+from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.image_names import HOST
@@ -47,9 +46,7 @@ async def test_image_sets_user_file_capabilities_and_stop_signal(bench: Bench, m
     layout.finish(layout.layer(_layer(mini)), layout.layer(names), config=config)
     bench.start(image="web", cap_add=["SETUID"])
     await bench.reached(types.TASK_STATE_RUNNING)
-    async with asyncio.timeout(TIMEOUT_S):
-        while not bench.log().endswith("up\n"):  # noqa: ASYNC110 - there is no event for this
-            await asyncio.sleep(0.01)
+    await until(lambda: bench.log().endswith("up\n"))
     bench.executor.stop(TASK)
     await bench.reached(types.TASK_STATE_SHUTDOWN)
     assert bench.log().splitlines() == ["1000 1000 1000 1000", "7", f"{_NET_BIND_SERVICE:016x}", "up", "bye"]
@@ -104,9 +101,7 @@ async def test_store_changes_are_noticed_while_running(bench: Bench, monkeypatch
     layout.path.rename(store / "web")
     await bench.until(lambda: both.images == (HOST, "web"))
     (unpacked / "left").mkdir(parents=True)
-    async with asyncio.timeout(TIMEOUT_S):
-        while os.listdir(unpacked):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await until(lambda: not os.listdir(unpacked))
     (store / "web").rename(store / ".web")
     await bench.until(lambda: both.images == (HOST,))
     await both.close()

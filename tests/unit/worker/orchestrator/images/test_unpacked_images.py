@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit.image_layouts import Layout, file
+from tests.waiting import until
 
 from swarmnet.worker.orchestrator.images import oci, unpacked_images, unpacking
 from swarmnet.worker.orchestrator.images.images import ImageStore
@@ -105,9 +106,7 @@ async def test_unpacking_is_cancelled_with_its_last_waiter(bench: Bench) -> None
         await asyncio.sleep(0.001)
     only.cancel()
     await asyncio.wait((only,))
-    async with asyncio.timeout(TIMEOUT_S):
-        while any(each.startswith(".new-") for each in bench.entries()):  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+    await until(lambda: not any(each.startswith(".new-") for each in bench.entries()), every_s=0.001)
     assert is_complete(await bench.prepare("web"))
 
 

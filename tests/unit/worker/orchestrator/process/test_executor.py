@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.waiting import until, until_notified
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
@@ -81,10 +81,7 @@ class Bench:
         self.executor.start(replace(spec, hostname=hostname, service_spec=service, blobs=blobs or {}))
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(TIMEOUT_S):
-            while not condition():
-                await self.changes.wait()
-                self.changes.clear()
+        await until_notified(self.changes, condition)
 
     async def reached(self, state: types.TaskState.ValueType) -> TaskStatus:
         await self.until(lambda: self.status().state == state or has_ended(self.status()))
@@ -310,15 +307,11 @@ async def test_an_image_may_have_a_link_for_tmp(bench: Bench, mini: Path, to: st
 
 
 async def _written(bench: Bench, text: str) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while bench.log() != text:  # noqa: ASYNC110 - there is no event for this
-            await asyncio.sleep(0.01)
+    await until(lambda: bench.log() == text)
 
 
 async def _until_dead(directory: taskdir.TaskDirectory) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while directory.is_alive():  # noqa: ASYNC110 - there is no event for this
-            await asyncio.sleep(0.01)
+    await until(lambda: not directory.is_alive())
 
 
 PASSWORD = b"correct horse" * 10_000
@@ -601,9 +594,7 @@ async def test_health_check_with_endless_output_times_out(bench: Bench) -> None:
 async def test_adopted_task_is_preparing_until_healthy(bench: Bench, flag: Flag) -> None:
     check = health(flag.check, start_period=600, start_interval=0.1)
     bench.start("sleep", "100", health=check, mounts=flag.mounts)
-    async with asyncio.timeout(TIMEOUT_S):
-        while taskdir.directory(bench.state_dir, TASK).status().state != "starting":  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await until(lambda: taskdir.directory(bench.state_dir, TASK).status().state == "starting")
     await bench.executor.close()
     bench.executor = bench.make()
     await bench.executor.adopt()

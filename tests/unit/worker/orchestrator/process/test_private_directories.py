@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
 import socket
@@ -15,8 +14,8 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.manager_process import Manager
-from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, mini, namespace
+from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import private, private_watch
@@ -152,9 +151,7 @@ async def test_task_posing_as_a_manager_hides_nothing(bench: Bench, usual: Path)
     mounts = [types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/run")]
     bench.start("python3", "-c", script, "swarmnet-manager", "--state-dir=/etc", mounts=mounts)
     await bench.reached(types.TASK_STATE_RUNNING)
-    async with asyncio.timeout(TIMEOUT_S):
-        while not bench.log():  # noqa: ASYNC110 - there is no event for this
-            await asyncio.sleep(0.01)
+    await until(bench.log)
     assert Path("/etc") not in private.directories([])
 
 

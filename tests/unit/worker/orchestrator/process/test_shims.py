@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import fcntl
 import os
 import re
@@ -12,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.orchestrator.process.test_executor import BLOBS, FILES, TASK, Bench, bench, namespace
+from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import shims, taskdir
@@ -99,9 +98,7 @@ async def test_forked_shim_matches_directly_started_shim(bench: Bench) -> None:
 async def test_fork_server_keeps_no_descriptors(bench: Bench) -> None:
     await _run(bench)
     (server,) = _children_running("fork_server")
-    async with asyncio.timeout(TIMEOUT_S):
-        while _descriptors(server).keys() != {"0", "1", "2", str(SOCKET_FD)}:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await until(lambda: _descriptors(server).keys() == {"0", "1", "2", str(SOCKET_FD)})
     assert os.readlink(f"/proc/{server}/cwd") == "/"
 
 

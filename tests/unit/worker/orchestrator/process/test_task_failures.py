@@ -12,6 +12,7 @@ import pytest
 from tests.power import Power
 from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.orchestrator.process.test_executor import PASSWORD, TASK, Bench, bench, namespace
+from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import ImagesQuestion
@@ -124,9 +125,7 @@ async def test_unexpected_error_fails_an_adopted_task(bench: Bench, monkeypatch:
     assert await _adopted(bench) == types.TASK_STATE_FAILED
     assert "KeyError('surprise')" in bench.status().message
     directory = taskdir.directory(bench.state_dir, TASK)
-    async with asyncio.timeout(TIMEOUT_S):
-        while directory.is_alive():  # noqa: ASYNC110 - there is no event for this
-            await asyncio.sleep(0.01)
+    await until(lambda: not directory.is_alive())
 
 
 async def test_worker_drops_secrets_once_the_task_runs(bench: Bench) -> None:
