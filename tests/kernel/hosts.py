@@ -217,7 +217,7 @@ class Host:
 
     def close(self) -> None:
         """Stop the host. Its kernel objects vanish with its namespaces, so no commands need to run."""
-        self.datapath._encapsulation.close()  # its process would keep the namespace alive
+        self.datapath._writer._encapsulation.close()  # its process would keep the namespace alive
         self.run(self.datapath.close())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(THREAD_TIMEOUT_S)

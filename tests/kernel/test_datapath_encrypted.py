@@ -44,7 +44,7 @@ from swarmnet.core.network.keys.derivation import Derivation, esp_key, spi
 from swarmnet.core.network.keys.epochs import Epoch, Role
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.network.datapath import datapath
+from swarmnet.worker.network.datapath import writer
 from swarmnet.worker.network.datapath.datapath import Capability
 from swarmnet.worker.network.datapath.report import NetworkReport
 from swarmnet.worker.network.ipsec import xfrm
@@ -248,7 +248,7 @@ def test_no_plaintext_passes_whichever_step_is_omitted(lab: Lab, monkeypatch: py
     def shortened(wanted: Layout, actual: Layout) -> list[Step]:
         return [each for each in plan(wanted, actual) if each not in left_out]
 
-    monkeypatch.setattr(datapath, "plan", shortened)
+    monkeypatch.setattr(writer, "plan", shortened)
     for missing in (None, *plan(layout(state, 1500), Layout())):
         left_out[:] = [missing]
         one.apply(state)

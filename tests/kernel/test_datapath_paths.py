@@ -134,7 +134,7 @@ def test_esp_in_udp_is_used_when_one_side_requests_it(lab: Lab) -> None:
     with connected(lab, only_first) as (one, two, sockets), lab.capture(one) as frames:
         assert exchange(*sockets, task_ip(two)) == b"hello back"
         assert esp_count(frames) == 0
-        os.kill(two.datapath._encapsulation._child, signal.SIGKILL)
+        os.kill(two.datapath._writer._encapsulation._child, signal.SIGKILL)
         two.run(two.datapath.reconcile())
         assert exchange(*sockets, task_ip(two)) == b"hello back"
         one.run(one.datapath.close())

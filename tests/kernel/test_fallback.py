@@ -86,7 +86,7 @@ def test_switching_back_and_forth_repeats_no_nonce(tmp_path: Path, version: int)
                         one.restart()
                     switch(one, two, fallback)
                     assert exchange(*sockets, task_ip(two)) == b"hello back"
-        keys = {sa.spi: sa.fingerprint for sa, _ in one.datapath._ipsec.sas()}
+        keys = {sa.spi: sa.fingerprint for sa, _ in one.datapath._writer.ipsec.sas()}
     sent = [struct.unpack_from("!IIQ", esp) for esp in map(esp_of, frames) if esp]
     assert len(set(keys.values())) == 4
     assert len({(keys[spi], iv) for spi, _, iv in sent}) == len(sent) == 18

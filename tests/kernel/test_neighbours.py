@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 from tests.kernel.hosts import Lab
 
-from swarmnet.worker.network.datapath import datapath
+from swarmnet.worker.network.datapath import writer
 from swarmnet.worker.network.overlay import neighbours
 
 
@@ -27,9 +27,9 @@ def test_worker_raises_only_limits_that_are_too_low(
     old = settings(tmp_path / "sysctl", "ipv4", 128, 512, 1024)
     large = settings(tmp_path / "sysctl", "ipv6", 128, 100_000, 200_000)
     monkeypatch.setattr(
-        datapath, "raise_neighbour_limits", lambda: neighbours.raise_neighbour_limits(tmp_path / "sysctl")
+        writer, "raise_neighbour_limits", lambda: neighbours.raise_neighbour_limits(tmp_path / "sysctl")
     )
-    monkeypatch.setattr(datapath, "limit_settings", lambda: neighbours.limit_settings(tmp_path / "sysctl"))
+    monkeypatch.setattr(writer, "limit_settings", lambda: neighbours.limit_settings(tmp_path / "sysctl"))
     host = lab.host("w1")
     assert [int(each.read_text()) for each in old] == [8192, 49152, 65536]
     old[2].write_text("1024\n")  # as `sysctl --system` does

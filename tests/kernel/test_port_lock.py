@@ -128,5 +128,5 @@ def test_missing_lock_support_is_logged_for_encrypted_networks(
             disable_port_locking(monkeypatch)
         links = NetworkLinks(VNI + number, PORT + number, host.address, 1400, bound=bound)
         with capture_logs() as logs:
-            host.run(host.datapath._run(host.datapath._links.build_network, f"sn-{number}", links))
+            host.run(host.datapath._run(host.datapath._writer.links.build_network, f"sn-{number}", links))
         assert ["Linux 5.18" in each["reason"] for each in logs] == [True] * (bound and not locks)

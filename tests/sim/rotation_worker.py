@@ -58,21 +58,19 @@ class SimDatapath(Datapath):
 
     def __init__(self, kernel: FakeKernel, folder: Path) -> None:
         super().__init__(folder / "run", folder / "state")
-        self._writer.shutdown()
-        self._ledger = self._open_ledger()
+        self._thread.shutdown()
+        writer = self._writer
+        writer.ledger = writer._open_ledger()
         links: Any = kernel
         netlink: Any = kernel
         balancers: Any = kernel
-        self._links = links
-        self._sockets.append(netlink)
-        self._offload = NoOffload(wanted=False)
-        self._ipsec = Ipsec(netlink, self._ledger)
-        self._kernel = Kernel(links, self._ipsec, balancers)
+        writer.links = links
+        writer._sockets.append(netlink)
+        writer.offload = NoOffload(wanted=False)
+        writer.ipsec = Ipsec(netlink, writer.ledger)
+        writer._kernel = Kernel(links, writer.ipsec, balancers)
         self._capability = Capability(esp=True)
         self._gateway = SimGateway()
-
-    async def _read_ahead(self, sandboxes: object) -> None:
-        """Do nothing: the fake kernel has no namespaces."""
 
     async def _run(self, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         return work(*args, **kwargs)

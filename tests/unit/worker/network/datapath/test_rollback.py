@@ -10,7 +10,7 @@ import pytest
 from tests.unit.datapath_cases import desired, network
 
 from swarmnet.core.network.datapath.layout import Layout, layout
-from swarmnet.worker.network.datapath.datapath import Datapath
+from swarmnet.worker.network.datapath.writer import Writer
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
 from swarmnet.worker.network.ipsec.ledger import Ledger
 from swarmnet.worker.network.netlink.netlink import Netlink, NetlinkError
@@ -18,18 +18,18 @@ from swarmnet.worker.network.netlink.netlink import Netlink, NetlinkError
 LATER = 1 << 60
 
 
-async def test_repeated_rollback_notice_rereads_the_kernel_only_once(
+def test_repeated_rollback_notice_rereads_the_kernel_only_once(
     tmp_path: Path,
 ) -> None:
-    datapath = Datapath(tmp_path / "run", tmp_path / "state")
-    datapath._ledger = Ledger(tmp_path, tmp_path)
-    datapath._ipsec = Ipsec(None, datapath._ledger)
-    datapath._actual = Layout()
-    assert await datapath.handle_rollback(LATER)
-    assert datapath._actual is None
-    datapath._actual = known = Layout()
-    assert not await datapath.handle_rollback(LATER)
-    assert datapath._actual is known
+    writer = Writer(tmp_path / "run", tmp_path / "state", offload=False)
+    writer.ledger = Ledger(tmp_path, tmp_path)
+    writer.ipsec = Ipsec(None, writer.ledger)
+    writer._actual = Layout()
+    assert writer.handle_rollback(LATER)
+    assert writer._actual is None
+    writer._actual = known = Layout()
+    assert not writer.handle_rollback(LATER)
+    assert writer._actual is known
 
 
 def test_rollback_stays_unhandled_if_an_sa_cannot_be_deleted(

@@ -98,10 +98,6 @@ class EgressGateway:
             self._routing_error = str(error)
         return self._reply_marks != before
 
-    def refusal_for(self, *, has_egress: bool) -> str:
-        """Return why a sandbox cannot get egress, or "" if it can or it already `has_egress`."""
-        return "" if has_egress and self.subnets else self.refusal
-
     async def remove(self) -> None:
         if self._reply_marks:
             await self._route_replies(())

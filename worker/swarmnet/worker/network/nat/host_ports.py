@@ -27,7 +27,6 @@ from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.ports import is_published_on, reserved_port_use, share_addresses
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
 from swarmnet.host.system.files import replace_file
-from swarmnet.worker.network.datapath.settings import Setting, sysctls
 from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, update
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.nat.port_owners import forwarded_ports, is_taken
@@ -108,10 +107,11 @@ class HostPorts:
         notices, self._notices = self._notices, []
         return notices
 
-    def settings(self) -> Iterator[Setting]:
-        """Yield the sysctl that published ports need. Without any, it must be off: no rule restricts it."""
-        if self._done is not None:
-            yield from sysctls({f"ipv4/conf/{EGRESS}/route_localnet": int(self.firewall is not None)})
+    def sysctls(self) -> dict[str, int]:
+        """Return the sysctl that published ports need. Without any, it must be off: no rule restricts it."""
+        if self._done is None:
+            return {}
+        return {f"ipv4/conf/{EGRESS}/route_localnet": int(self.firewall is not None)}
 
     async def close(self) -> None:
         """Close the IPv6 relays and their connections. The firewall rules stay."""

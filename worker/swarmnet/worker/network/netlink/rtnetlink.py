@@ -10,11 +10,13 @@ import struct
 import sys
 from dataclasses import dataclass
 from functools import cache, lru_cache
-from importlib.util import find_spec
 from ipaddress import IPv6Network, ip_interface, ip_network
 from typing import Any, Final
 
-from swarmnet.host.runtime.imports import lazy_module
+from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
+from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
+from pyroute2.netlink.rtnl.rtmsg import rtmsg
+
 from swarmnet.worker.network.netlink import netlink as nl
 from swarmnet.worker.network.netlink.netlink import (
     AF_INET,
@@ -33,16 +35,6 @@ from swarmnet.worker.network.netlink.netlink import (
     u32,
 )
 from swarmnet.worker.network.netlink.reader import Reader
-
-_PYROUTE2: Final = find_spec("pyroute2")
-assert _PYROUTE2 is not None
-with lazy_module(
-    "pyroute2", __path__=_PYROUTE2.submodule_search_locations
-):  # its __init__ imports everything
-    import pyroute2.config  # noqa: F401 (the modules below expect it to be loaded)
-    from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
-    from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
-    from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 NEW_LINK: Final = 16
 DELETE_LINK: Final = 17
@@ -70,7 +62,7 @@ _IFINFOMSG: Final = struct.Struct("=4xiII")
 _MAC, _IFNAME, _MTU, _MASTER, _NAMESPACE, _GSO_MAX_SEGS = 1, 3, 4, 10, 28, 40
 _NO_STATISTICS: Final = u32(29, 8)
 """IFLA_EXT_MASK with RTEXT_FILTER_SKIP_STATS."""
-_CACHED_LINKS: Final = 8192
+_CACHED_LINKS: Final = 1024
 _ENTRIES_MAX: Final = 1 << 17
 """The limit on static and learned forwarding entries: twice the addresses of a /16."""
 AGEING_S: Final = 1
@@ -365,18 +357,6 @@ def _route(family: int, attrs: dict[str, Any], **fields: int) -> Message:
     )
     message.update(fields)
     return _message(NEW_ROUTE, message, CREATE | REPLACE)
-
-
-def warm_up() -> None:
-    """Encode one message of each kind, because pyroute2 builds its tables on first use."""
-    address, mac = "192.0.2.1", "02:00:00:00:00:01"
-    new_bridge("example", 1500)
-    new_vxlan("example", 0, vni=1, local=address, port=1, mtu=1500, checksum=True, bound=True)
-    new_veth("example", "example", bridge=1, mtu=1500, mac=mac, namespace=0)
-    new_address(1, f"{address}/24")
-    new_default_route(1, address)
-    for isolated in (False, True):
-        set_port(1, isolated=isolated)
 
 
 def _ip(raw: bytes) -> str:

@@ -11,7 +11,6 @@ import os
 import socket
 import struct
 from collections.abc import Iterator
-from contextlib import suppress
 from enum import IntEnum
 from functools import cache, lru_cache, partial
 from typing import Final, NamedTuple
@@ -91,12 +90,6 @@ def guard_port(
             os.close(loaded)
 
 
-def warm_up() -> None:
-    """Load the port filter that all sandboxes share. `guard_port` handles a kernel that refuses it."""
-    with suppress(OSError):
-        _loaded()
-
-
 @cache
 def _loaded() -> int:
     """Return a descriptor of the default anti-spoofing eBPF filter, shared by the sandboxes' bridge ports."""
@@ -156,7 +149,7 @@ def _is_current(installed: bytes, guard: Guard) -> bool:
     )
 
 
-@lru_cache(4096)
+@lru_cache(1024)
 def _likely_tags(guard: Guard) -> tuple[bytes, ...]:
     """Return a port filter's tags before and since Linux 6.18. Asking the kernel takes a millisecond."""
     code = ebpf.program(*guard)
@@ -228,7 +221,7 @@ def _programs_with_handles(
             yield _HEADER.unpack_from(body)[2], options
 
 
-@lru_cache(4096)
+@lru_cache(1024)
 def _options(described: bytes) -> dict[int, memoryview]:
     found = attributes(memoryview(described))
     return attributes(found[_OPTIONS]) if _OPTIONS in found else {}

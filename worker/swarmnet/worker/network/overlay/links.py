@@ -391,13 +391,6 @@ class Links:
         # Copied, because the data path updates these as it programs the kernel.
         return replace(state, forwards=dict(state.forwards), filters=dict(state.filters))
 
-    def read_ahead(self, sandbox: str) -> None:
-        """Cache a sandbox's links, addresses and routes for `read_sandbox`."""
-        if self._namespaces.is_adopted(sandbox):
-            return
-        self._namespaces.cached(sandbox, _read_namespace)
-        self._namespaces.cached(sandbox, rt.list_prefix_routes)
-
     def read_sandbox(self, name: str, networks: dict[str, NetworkState]) -> tuple[Interface, ...]:
         """Return a sandbox's interfaces in order, up to the first one that is incomplete."""
         if self._namespaces.is_adopted(name):
@@ -506,7 +499,7 @@ def _has_port(networks: Mapping[str, NetworkState], sandbox: str, interface: Int
     return port is not None and interface.mac in port.macs
 
 
-@lru_cache(4096)
+@lru_cache(1024)
 def _on_link(interfaces: tuple[Interface, ...], *, narrow: bool) -> tuple[str, ...]:
     return tuple(chain.from_iterable(on_link(e.addresses, e.routes, narrow=narrow) for e in interfaces))
 

@@ -1,0 +1,446 @@
+"""The half of the data path that talks to the kernel, enters namespaces and caches their state.
+
+The kernel is read at the first `apply`, after any failure and on `reconcile`; otherwise a change costs only
+its difference. Nothing is undone when the worker exits, and the next worker adopts what it finds.
+
+Repair is the same pass on a fresh reading: the plan recreates the objects whose content differs, and their
+settings are then restored in place (settings.py). `reconcile` reports what any pass has repaired.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+import structlog
+
+from swarmnet.api.v1.flows_pb2 import NodeFlows
+from swarmnet.core.errors import FailedPrecondition, NotSupportedHere, ResourceExhausted
+from swarmnet.core.network.datapath.desired import (
+    Desired,
+    DesiredNetwork,
+    DesiredSandbox,
+    network_name,
+    sandbox_name,
+    without_refused,
+    without_stale_peers,
+)
+from swarmnet.core.network.datapath.egress import EGRESS, EgressPool, is_open
+from swarmnet.core.network.datapath.interface import Interface
+from swarmnet.core.network.datapath.layout import Layout, LayoutCache, fit_mtu
+from swarmnet.core.network.datapath.plan import PutPolicy, RemoveSandbox, plan
+from swarmnet.core.network.datapath.repairs import Repairs, leave_alone
+from swarmnet.core.network.datapath.xfrm import guards
+from swarmnet.core.network.firewall.model import version_of
+from swarmnet.worker.network.datapath import settings, stop_record
+from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
+from swarmnet.worker.network.datapath.report import Report, all_failed, report
+from swarmnet.worker.network.firewall.quota_drops import Counts, QuotaCounters
+from swarmnet.worker.network.ipsec.encapsulation import Encapsulation
+from swarmnet.worker.network.ipsec.ipsec import Ipsec
+from swarmnet.worker.network.ipsec.ledger import Ledger
+from swarmnet.worker.network.ipsec.offload import Offload
+from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, network_tunnels
+from swarmnet.worker.network.nat.balancers import Balancers
+from swarmnet.worker.network.nat.docker_egress import DockerEgress
+from swarmnet.worker.network.nat.egress import stop_forwarding
+from swarmnet.worker.network.nat.egress_gateway import HostState, read_host
+from swarmnet.worker.network.netlink.conntrack import (
+    extend_half_closed_timeout,
+    half_closed_setting,
+    restore_half_closed_timeout,
+)
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.worker.network.overlay.links import Links
+from swarmnet.worker.network.overlay.namespaces import Namespaces
+from swarmnet.worker.network.overlay.neighbours import limit_settings, raise_neighbour_limits
+from swarmnet.worker.network.policy.archive import EGRESS_SCOPE, FlowArchive
+from swarmnet.worker.network.policy.egress import EgressEnforcer
+from swarmnet.worker.network.policy.enforcer import Enforcer
+
+log = structlog.get_logger()
+
+T = TypeVar("T")
+_ATTEMPTS: Final = 2
+"""A step can fail because the cached state is outdated. The second attempt rereads the kernel."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostSetup:
+    """What the event loop had set up when it asked for a pass. A refusal is empty if the feature works."""
+
+    esp_refusal: str
+    egress_refusal: str
+    egress_subnets: tuple[str, ...]
+    is_isolated: bool
+    sysctls: Mapping[str, int]
+
+
+class Writer:
+    """The state of the data path's thread. `Datapath` documents the operations that it forwards.
+
+    Other threads may use only `namespaces.path` and `.adoption`, `offload.state`, `ledger.number`,
+    `ipsec.invalidate_usage` and `egress_rules.unknown`, which must not wait for a pass.
+    """
+
+    def __init__(self, run_dir: Path, state_dir: Path, *, offload: bool) -> None:
+        self.offload = Offload(wanted=offload)
+        self.namespaces = Namespaces(run_dir / "netns")
+        self._repairs = Repairs()
+        self._flow_archive = FlowArchive(state_dir / "flows")
+        self.enforcer = Enforcer(
+            self.namespaces,
+            self._flow_archive,
+            partial(self._repairs.add, what="network policy reinstalled"),
+        )
+        self.egress_rules = EgressEnforcer(
+            self.namespaces,
+            run_dir / "egress",
+            partial(self._repairs.add, what="egress policy reinstalled"),
+            partial(self._flow_archive.add, EGRESS_SCOPE),
+        )
+        self._docker_egress = DockerEgress(self.namespaces)
+        self._balancers = Balancers(self.namespaces)
+        self._quota_counters = QuotaCounters(self.namespaces)
+        self._open_ledger = partial(Ledger, run_dir, state_dir)
+        self._encapsulation = Encapsulation(run_dir / "esp-in-udp", offload=offload)
+        self._non_forwarding, self._half_closed = run_dir / "quiet-links", run_dir / "half-closed"
+        self._sockets: list[Netlink] = []
+        self._actual: Layout | None = None
+        self._is_fresh = False
+        """True from a reading of the kernel until it is compared with `_programmed`."""
+        self._programmed: Layout | None = None
+        self._failures: dict[str, str] = {}
+        """The networks and sandboxes that did not reach `_programmed`, the layout of the last pass."""
+        self._stop_record = run_dir / "stopped.json"
+        self._is_open = self._follows_stop = self._is_prepared = False
+        self._last_mtu: dict[str, int] = {}
+        self._desired: Desired | None = None
+        self._layouts = LayoutCache(release_gil)
+        self._egress_of: dict[str, tuple[Interface, ...]] = {}
+        self._egress_addresses: dict[str, tuple[str, ...]] = {}
+
+    def open(self) -> None:
+        raise_neighbour_limits()
+        self.namespaces.clean()
+        self.egress_rules.resume()
+        underlay = Netlink(NETLINK_ROUTE)
+        self._sockets.append(underlay)
+        self.ledger = self._open_ledger()
+        self.links = Links(self.namespaces, underlay)
+        self.ipsec = Ipsec(None, self.ledger)
+        self._kernel = Kernel(self.links, self.ipsec, self._balancers)
+        self._is_open = True
+
+    def prepare(self) -> None:
+        extend_half_closed_timeout(self._half_closed)
+        self._is_prepared = True
+
+    def read_host(self) -> HostState:
+        return read_host(self._sockets[0], self._non_forwarding)
+
+    def restore_sysctls(self) -> None:
+        """Give the host the forwarding settings and conntrack timeout that it had before swarmnet."""
+        stop_forwarding(self._sockets[0], self._non_forwarding)
+        restore_half_closed_timeout(self._half_closed)
+
+    def probe(self) -> str:
+        """Return the reason why this kernel cannot do ESP, or "" if it can."""
+        try:
+            self.ipsec.probe()
+        except NotSupportedHere as error:
+            return str(error)
+        self._actual = None  # SAs and policies may not have been read yet
+        return ""
+
+    def handle_rollback(self, number: int) -> bool:
+        if number <= self.ledger.number:
+            return False  # managers repeat the notice for the whole session
+        self._actual = self._programmed = None
+        return self.ipsec.handle_rollback(number)
+
+    def run_in_sandbox(self, id_: str, work: Callable[[], T]) -> T:
+        if self._desired is not None and not self.namespaces.exists(sandbox_name(id_)):
+            id_ = next(
+                (each.id for each in self._desired.sandboxes for e in each.endpoints if e.id == id_), id_
+            )
+        with self.namespaces.entered(sandbox_name(id_)):
+            return work()
+
+    def compare_with_stop_record(self) -> None:
+        with suppress(OSError, ValueError):  # only the event depends on the record
+            if self._stop_record.exists():
+                for name in stop_record.take_changed(self._stop_record, self._kernel.read(), self.namespaces):
+                    self._repairs.add(name, "state restored that changed while the worker was stopped")
+                self._follows_stop = True
+
+    def close(self) -> None:
+        if self._is_open and self._programmed is not None:
+            with suppress(OSError):
+                stop_record.save(self._stop_record, self._kernel.read(), self.namespaces)
+        self.enforcer.close()
+        self.egress_rules.collect()
+        self.egress_rules.close()
+        self._flow_archive.flush()
+        self._balancers.close()
+        self.namespaces.close()
+        for each in self._sockets:
+            each.close()
+        self._sockets.clear()
+        if self._is_open:
+            self.ipsec.close()
+
+    def reconcile(self, host: HostSetup) -> Report:
+        if (desired := self._desired) is None:
+            self._restore_settings(repairs := Repairs(), host)
+            return Report(repairs=repairs.take(()))
+        self._actual = None
+        found = self.apply(desired, host, restoring=True)
+        self.enforcer.collect_flows()
+        self.egress_rules.collect()
+        return replace(found, repairs=self._repairs.take(desired.networks, self._failures))
+
+    def _restore_settings(self, repairs: Repairs, host: HostSetup) -> bool:
+        """Restore the settings that differ, and report whether any did. A failure disconnects nothing."""
+        changed = False
+        for owner, read in self._settings(host) if self._is_open else ():
+            restored, errors = settings.restore(read)
+            changed |= bool(restored)
+            for kind in restored:
+                repairs.add(owner, f"{kind} restored")
+            for error in errors:
+                log.warning("data path step failed", where=owner, reason=error)
+                repairs.add(owner, f"setting NOT restored ({error})")
+        return changed
+
+    def _settings(self, host: HostSetup) -> Iterator[tuple[str, Callable[[], Iterator[settings.Setting]]]]:
+        """Yield the readers of the settings of all that is built, by the name of its network or sandbox."""
+        yield "", limit_settings
+        yield "", partial(settings.sysctls, host.sysctls)
+        if self._is_prepared:
+            yield "", lambda: iter([half_closed_setting(self._half_closed)])
+        if (wanted := self._programmed) is None or self._desired is None:
+            return
+        actual = self._cached_layout()
+        built = {name: each for name, each in wanted.sandboxes.items() if actual.sandboxes.get(name) == each}
+        wanted = replace(wanted, sandboxes=built)
+        for name, links in wanted.networks.items():
+            if actual.networks.get(name) == links:
+                yield name, partial(self.links.network_settings, name, wanted)
+        yield EGRESS, partial(self.links.egress_settings, wanted, self._desired.address)
+        for name, interfaces in built.items():
+            yield name, partial(self.links.sandbox_settings, name, interfaces)
+            yield name, partial(self._balancers.settings, name)
+
+    def apply(self, desired: Desired, host: HostSetup, *, restoring: bool = False) -> Report:
+        """Program the kernel. Settings are compared in the first pass, and if `restoring`."""
+        self._desired = desired = without_stale_peers(desired)
+        if not host.esp_refusal:
+            self.offload.update(version_of(desired.address))
+            encrypted = (network_name(each.id) for each in desired.networks if each.encrypted)
+            self.links.split_batches(encrypted, split=self.offload.splits_batches)  # before any new SA
+        self.ledger.follow(each.epochs for each in desired.networks if each.encrypted)
+        self._docker_egress.update(desired, self._sockets[0])
+        self._follow_namespaces(desired)
+        mtu = self.links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0
+        offline: dict[str, str] = {}
+        if mtu is None:
+            reason = f"no interface has the data-path address {desired.address}"
+            if not (mtu := self._last_mtu.get(desired.address)):
+                self._restore_guards(desired)
+                return all_failed(desired, reason)
+            offline = {network_name(each.id): reason for each in desired.networks}
+            offline |= {sandbox_name(each.id): reason for each in desired.sandboxes if each.endpoints}
+        self._last_mtu = {desired.address: mtu}
+        fitting, too_large = fit_mtu(desired, mtu, self._cached_layout().networks)
+        allowed, refused = self._allowed(fitting, too_large, host)
+        assigned = {name: each[0] for name, each in self._egress().items()}
+        pool = EgressPool(
+            host.egress_subnets, assigned, gated=host.is_isolated, vxlan_port=desired.vxlan_port
+        )
+        held: dict[str, str] = {}
+        try:
+            wanted, allowed, no_address = self._layouts.fit_egress(allowed, mtu, pool)
+        except (FailedPrecondition, ResourceExhausted) as error:  # running sandboxes do not fit the pool
+            names = (sandbox_name(each.id) for each in allowed.sandboxes if each.egress)
+            held = no_address = dict.fromkeys((EGRESS, *names), str(error))
+            internal = tuple(replace(each, egress=False) for each in allowed.sandboxes)
+            wanted = self._layouts.of(replace(allowed, sandboxes=internal), mtu)
+        is_first = self._programmed is None
+        unenforced = self.egress_rules.release(desired.sandboxes)
+        failures = self._converge(wanted, allowed, held)
+        # Without a stop record, a first difference may be the work of a killed worker or a previous release.
+        repairs = Repairs() if is_first and not self._follows_stop else self._repairs
+        if (is_first or restoring) and self._restore_settings(repairs, host) and failures:
+            failures = self._converge(wanted, allowed, held)  # a wrong setting can make steps fail
+        built = self._cached_layout().sandboxes
+        unenforced |= self.egress_rules.enforce(desired.sandboxes, built, verify=restoring)
+        return self._report(desired, wanted, unenforced | refused | no_address | failures | offline)
+
+    def _follow_namespaces(self, desired: Desired) -> None:
+        """Note the foreign namespaces, and remove each sandbox whose container now has another one."""
+        foreign = {sandbox_name(each.id): each.foreign for each in desired.sandboxes if each.foreign}
+        for name, each in foreign.items():
+            if each != self.namespaces.foreign.get(name) and self.namespaces.is_other_than(name, each.path):
+                self._kernel.execute([RemoveSandbox(name, ())], self._cached_layout(), {})
+        self.namespaces.foreign = foreign
+
+    def _restore_guards(self, desired: Desired) -> None:
+        """Restore only the policies that block the existing networks' plaintext. They need no layout."""
+        actual = self._cached_layout()
+        networks = [e for e in desired.networks if e.encrypted and network_name(e.id) in actual.networks]
+        owners = {each.port: network_name(each.id) for each in networks}
+        wanted = (policy for each in networks for policy in guards(desired, each))
+        steps = [PutPolicy(each) for each in wanted if actual.policies.get(each.id) != each]
+        self._repairs.add_steps(steps, steps, owners, self._kernel.execute(steps, actual, owners))
+
+    def _allowed(
+        self, desired: Desired, refused: dict[str, str], host: HostSetup
+    ) -> tuple[Desired, dict[str, str]]:
+        """Return `desired` without the networks and sandboxes that cannot be set up, and why, by name."""
+        encrypted = [each for each in desired.networks if each.encrypted] if host.esp_refusal else ()
+        refused = refused | {network_name(each.id): host.esp_refusal for each in encrypted}
+        usable = replace(desired, networks=()) if host.esp_refusal else desired
+        refused |= self._encapsulation.update(usable, self._cached_layout().sas)
+        networks = tuple(each for each in desired.networks if network_name(each.id) not in refused)
+        names, with_egress = {network_name(each.id) for each in networks}, self._egress()
+        ids = {each.id for each in networks}
+        sandboxes = tuple(
+            self._unplug(e, ids, with_egress, host) if e.foreign else e for e in desired.sandboxes
+        )
+        for sandbox in sandboxes:
+            name = sandbox_name(sandbox.id)
+            if sandbox.egress and host.egress_refusal and not (name in with_egress and host.egress_subnets):
+                refused[name] = host.egress_refusal
+            if missing := _first_missing(sandbox, names):
+                refused[name] = refused.get(missing, f"{missing} is not set up on this node")
+        return replace(desired, networks=networks, sandboxes=without_refused(sandboxes, refused)), refused
+
+    def _unplug(
+        self,
+        sandbox: DesiredSandbox,
+        network_ids: set[str],
+        egress: Mapping[str, Sequence[str]],
+        host: HostSetup,
+    ) -> DesiredSandbox:
+        """Unplug a foreign sandbox from lost networks. Their options are unknown, so it keeps its egress."""
+        sandbox = sandbox.plugged_into(network_ids)
+        if not sandbox.unplugged or not (addresses := egress.get(sandbox_name(sandbox.id))):
+            return sandbox
+        opened = sandbox.open_egress or is_open(addresses[0], host.egress_subnets)
+        return replace(sandbox, egress=True, open_egress=opened)
+
+    def _converge(self, wanted: Layout, desired: Desired, held: Mapping[str, str]) -> dict[str, str]:
+        """Program all of `wanted` except what is `held` or cannot be read. Return the errors by name."""
+        owners = {each.port: network_name(each.id) for each in desired.networks if each.encrypted}
+        failures: dict[str, str] = {}
+        for _ in range(_ATTEMPTS):
+            actual = self._cached_layout()
+            release_gil()
+            steps, omitted = leave_alone(plan(wanted, actual), wanted, {**held, **self._kernel.unreadable})
+            previous = self._programmed if steps and self._is_fresh else None
+            drift = plan(previous, actual) if previous is not None else []
+            self._is_fresh, self._programmed = False, None
+            self._actual = None  # stays unknown if this is interrupted
+            enforce = partial(self.enforcer.update, desired, wanted, actual)
+            retried, failures = failures, self._kernel.execute(steps, actual, owners, enforce) | omitted
+            if drift:  # a step that fails until the kernel is reread has met drift too
+                self._repairs.add_steps(
+                    drift, steps, owners, self._failures.keys() | (retried.keys() & failures)
+                )
+            self._programmed = wanted
+            self._actual = actual if not failures else None
+            if steps:
+                log.info("data path programmed", steps=len(steps), failed=len(failures))
+            if not failures:
+                break
+        self._failures = dict(failures)
+        for name, reason in failures.items():
+            log.warning("data path step failed", where=name, reason=reason)
+        return failures
+
+    def _egress(self) -> dict[str, tuple[str, ...]]:
+        """Return the egress addresses of each sandbox by namespace name, IPv4 first."""
+        sandboxes = self._cached_layout().sandboxes
+        if sandboxes != self._egress_of:
+            self._egress_addresses = {
+                name: tuple(address.partition("/")[0] for address in interface.addresses)
+                for name, interfaces in sandboxes.items()
+                for interface in interfaces
+                if interface.network == EGRESS
+            }
+        self._egress_of = dict(sandboxes)
+        return self._egress_addresses
+
+    def _cached_layout(self) -> Layout:
+        if self._actual is None:
+            self._actual, self._is_fresh = self._kernel.read(), True
+        return self._actual
+
+    def _report(self, desired: Desired, wanted: Layout, failures: dict[str, str]) -> Report:
+        release_gil()
+        current = {each.id: each.epochs.current.number for each in desired.networks if each.epochs.current}
+        used_up, lost = self.ipsec.scopes_to_rekey(
+            [sa for sa in wanted.sas.values() if current.get(sa.scope) == sa.epoch]
+        )
+        networks = report(desired, wanted, self._cached_layout(), failures, used_up | lost)
+        names = {sandbox_name(sandbox.id): sandbox.id for sandbox in desired.sandboxes}
+        bridge = self._cached_layout().egress
+        return Report(
+            networks,
+            {id_: failures[name] for name, id_ in names.items() if name in failures},
+            egress={names[name]: found for name, found in self._egress().items() if name in names},
+            lost_keys=lost,
+            gateway=bridge.addresses[0].partition("/")[0] if bridge and bridge.addresses else "",
+        )
+
+    def flows(self, network_id: str, egress_of: Sequence[str]) -> NodeFlows:
+        self.enforcer.refresh_flows(network_id)
+        self.egress_rules.collect()
+        return self._flow_archive.answer(network_id, egress_of)
+
+    def quota_drops(self) -> Counts | None:
+        if self._programmed is None:
+            return None
+        built = self._programmed.sandboxes.items()
+        return self._quota_counters.read({name: (each, name in self._failures) for name, each in built})
+
+    def tunnels(self) -> tuple[NetworkTunnels, ...]:
+        if self._desired is None:
+            return ()
+        return network_tunnels(self._desired, self._cached_layout(), self.ipsec.sas())
+
+    def encrypted_network(self, network_id: str) -> tuple[Desired, DesiredNetwork]:
+        for network in self._desired.networks if self._desired is not None else ():
+            if network.id == network_id and network.encrypted:
+                assert self._desired is not None
+                return self._desired, network
+        raise FailedPrecondition(
+            f"{network_id} is not an encrypted network on this node",
+            hint="The network may have just been removed. Try again.",
+        )
+
+    def remove_all(self, *, comes_back: bool) -> dict[str, str]:
+        self._desired = self._programmed = None
+        self._is_prepared = False
+        self.egress_rules.release(())
+        self._docker_egress.update(None, self._sockets[0])
+        self.enforcer.close()
+        self._layouts = LayoutCache(release_gil)
+        self._actual = None
+        actual = self._kernel.read()
+        failures = self._kernel.execute(plan(Layout(), actual), actual, {})
+        self._encapsulation.close()
+        if not comes_back:
+            self._flow_archive.clear()
+            self.ledger.erase()
+        return failures
+
+
+def _first_missing(sandbox: DesiredSandbox, networks: set[str]) -> str:
+    names = (network_name(each.network_id) for each in sandbox.endpoints)
+    return next((name for name in names if name not in networks), "")
