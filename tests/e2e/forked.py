@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from swarmnet.cli.lab import linux
+from swarmnet.host.system import libc
 
 _CONTEXT: Final = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(["tests.e2e.preloaded", __name__])
@@ -63,7 +63,7 @@ def _run_manager(arguments: list[str], log: Path, network_namespace: str, enviro
     with log.open("ab") as file:
         os.dup2(file.fileno(), 2)
     if network_namespace:
-        linux.setns(network_namespace, linux.CLONE_NEWNET)
+        libc.setns(network_namespace, libc.CLONE_NEWNET)
     os.environ.clear()
     os.environ.update(environ)
     sys.argv = ["swarmnet-manager", *arguments]

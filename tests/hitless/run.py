@@ -16,7 +16,7 @@ from typing import Final
 
 from tests.hitless.workload import ATTACKER
 
-from swarmnet.cli.lab import linux
+from swarmnet.host.system import libc
 
 _SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 FIGURES: Final = "figures.jsonl"
@@ -46,7 +46,7 @@ def hitless(
         cwd=_ROOT,
         stdout=sys.stderr,
         check=False,
-        preexec_fn=linux.die_with_parent,
+        preexec_fn=libc.die_with_parent,
     ).returncode
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from tests.kills.steps import Step
 
-from swarmnet.cli.lab import linux
+from swarmnet.host.system import libc
 from swarmnet.worker.network.datapath.datapath import Datapath
 
 
@@ -36,7 +36,7 @@ def main() -> None:
 
 
 async def _apply_and_pause(out: int, root: Path, step: Step) -> None:
-    linux.die_with_parent()
+    libc.die_with_parent()
     _reply(out, {"pid": os.getpid()})
     datapath = Datapath(root / "run", root / "state")
     await datapath.start()

@@ -25,7 +25,7 @@ from typing import Final
 from tests.soak.clock import Clocks
 from tests.soak.experiment import FIGURES
 
-from swarmnet.cli.lab import linux
+from swarmnet.host.system import libc
 
 _SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 _ROOT: Final = Path(__file__).parents[2]
@@ -49,7 +49,7 @@ def begin(
         cwd=_ROOT,
         env=os.environ | clocks.environment(),
         stdout=sys.stderr,
-        preexec_fn=linux.die_with_parent,  # noqa: PLW1509 - this process has no other threads
+        preexec_fn=libc.die_with_parent,  # noqa: PLW1509 - this process has no other threads
     )
 
 

@@ -19,8 +19,8 @@ from tests.soak.web_server import PORT
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.lab import linux
 from swarmnet.core.ids import SHORT_ID_LENGTH
+from swarmnet.host.system import libc
 
 WEB: Final = "web"
 CALLERS: Final = "callers"
@@ -80,7 +80,7 @@ class Requests:
     def _send_requests(self, route: Route) -> None:
         try:
             if route.namespace:
-                linux.setns(route.namespace, linux.CLONE_NEWNET)  # affects only this thread
+                libc.setns(route.namespace, libc.CLONE_NEWNET)  # affects only this thread
         except FileNotFoundError:  # the client task has exited
             self._opened.add(route)
             return

@@ -18,7 +18,7 @@ from swarmnet.core.docker.http_errors import status_of, with_docker_commands
 from swarmnet.core.docker.routing import MAX_HEAD_BYTES, Head, read_head
 from swarmnet.core.docker.streams import stream_error_trailer
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unauthenticated
-from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.host.aio.jobs import Jobs
 
 _PIECE_BYTES: Final = 1 << 16
 _ROLES: Final = "swarmnet-"
@@ -36,7 +36,7 @@ class Router:
         self.handlers = handlers
         self.engine = engine
         self.clients = clients
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Jobs()
 
     def __call__(self) -> asyncio.Protocol:
         return _Connection(self)
@@ -46,12 +46,10 @@ class Router:
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background until it ends or the router is closed."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(work)
 
     async def close(self) -> None:
-        await cancel_and_wait(*self._tasks)
+        await self._tasks.cancel()
 
 
 class _Connection(asyncio.Protocol):

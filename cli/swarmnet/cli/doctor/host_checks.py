@@ -343,7 +343,7 @@ def _mtu(underlay: tuple[str, int], running: Sequence[str], ip_version: int = 4)
 
 
 def _clock() -> Finding:
-    synchronized = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES)) != _TIME_ERROR
+    synchronized = libc.libc.adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES)) != _TIME_ERROR
     wrong = "" if synchronized else "not synchronized"
     fix = "Run a time service: apt-get install chrony."
     return make_finding("clock", "synchronized", wrong, fix, "warning")

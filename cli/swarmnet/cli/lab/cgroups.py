@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from swarmnet.cli.lab import linux
+from swarmnet.host.system import libc
 
 ROOT: Final = Path("/sys/fs/cgroup")
 _LABS: Final = "swarmnet-lab-*"
@@ -60,12 +60,12 @@ def mount_sys(name: str) -> None:
         opened = {tree: os.open(group, os.O_PATH | os.O_CLOEXEC) for tree, group in groups.items()}
         for descriptor in opened.values():
             until_mounted.callback(os.close, descriptor)
-        linux.mount("sys", "/sys", "sysfs")
+        libc.mount("sys", "/sys", "sysfs")
         if opened and ROOT not in opened:
-            linux.mount("cgroup", ROOT, "tmpfs", options="mode=755")
+            libc.mount("cgroup", ROOT, "tmpfs", options="mode=755")
         for tree, descriptor in opened.items():
             tree.mkdir(exist_ok=True)
-            linux.mount(f"/proc/self/fd/{descriptor}", tree, flags=linux.MS_BIND)
+            libc.mount(f"/proc/self/fd/{descriptor}", tree, flags=libc.MS_BIND)
 
 
 def _trees(root: Path) -> Iterator[Path]:

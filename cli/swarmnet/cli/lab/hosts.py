@@ -15,9 +15,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
-from swarmnet.cli.lab import cgroups, layouts, linux
+from swarmnet.cli.lab import cgroups, layouts
 from swarmnet.cli.lab.instance import HOSTS, RUN_DIR, STATE_DIR, Host, Kind, Layout
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.host.system import libc
 
 _FIRST: Final[dict[Kind, int]] = {"manager": 11, "worker": 21, "bare": 31}
 MAX_OF_A_KIND: Final = 10
@@ -63,7 +64,7 @@ def make(sites: Sequence[HostPlan], folder: Path, layout: Layout) -> tuple[Host,
     """Create the hosts, connect them to the underlay, and return them once they are up."""
     names = "".join(f"{site.address} {site.name}\n" for site in sites)
     (folder / "etc-hosts").write_text(f"127.0.0.1 localhost\n{names}")
-    linux.mount(folder / "etc-hosts", "/etc/hosts", flags=linux.MS_BIND)
+    libc.mount(folder / "etc-hosts", "/etc/hosts", flags=libc.MS_BIND)
     hosts = tuple(Host(*site, pid=_start_holder(site.name)) for site in sites)
     layouts.build(layout, hosts)
     return hosts
@@ -85,21 +86,21 @@ def _start_holder(name: str) -> int:
             raise OSError(f"cannot create host {name}: {answer}")
     handle = Path("/run/netns", name)
     handle.touch()
-    linux.mount(f"/proc/{pid}/ns/net", handle, flags=linux.MS_BIND)
+    libc.mount(f"/proc/{pid}/ns/net", handle, flags=libc.MS_BIND)
     return pid
 
 
 def _run_holder(name: str, folder: Path, status_fd: int) -> NoReturn:
     try:
-        linux.die_with_parent()
+        libc.die_with_parent()
         os.setsid()
-        linux.unshare(linux.CLONE_NEWNET | linux.CLONE_NEWNS | linux.CLONE_NEWUTS)
-        linux.mount("none", "/", flags=linux.MS_REC | linux.MS_PRIVATE)
+        libc.unshare(libc.CLONE_NEWNET | libc.CLONE_NEWNS | libc.CLONE_NEWUTS)
+        libc.mount("none", "/", flags=libc.MS_REC | libc.MS_PRIVATE)
         socket.sethostname(name)
         cgroups.mount_sys(name)
         for source, target in ((folder / "run", RUN_DIR), (folder / "state", STATE_DIR)):
             target.mkdir(parents=True, exist_ok=True)
-            linux.mount(source, target, flags=linux.MS_BIND)
+            libc.mount(source, target, flags=libc.MS_BIND)
     except OSError as error:
         os.write(status_fd, str(error).encode())
         os._exit(1)

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from swarmnet.cli.lab import linux
 from swarmnet.core.errors import FailedPrecondition
+from swarmnet.host.system import libc
 
 _HANDLE: Final = Path("/run/outside")
 """A bind mount of the machine's network namespace. It exists only inside a lab."""
@@ -22,7 +22,7 @@ _ONLY_IN_UML: Final = Path("/proc/exitcode")
 def mount_machine_namespace(namespace: int) -> None:
     """Bind-mount the machine's network namespace, given as a file descriptor, into the new lab."""
     _HANDLE.touch()
-    linux.mount(f"/proc/self/fd/{namespace}", _HANDLE, flags=linux.MS_BIND)
+    libc.mount(f"/proc/self/fd/{namespace}", _HANDLE, flags=libc.MS_BIND)
 
 
 def is_lab() -> bool:
@@ -42,7 +42,7 @@ def outside() -> Generator[None]:
         return
     here = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
-        linux.setns(_HANDLE, linux.CLONE_NEWNET)
+        libc.setns(_HANDLE, libc.CLONE_NEWNET)
     except PermissionError:
         raise FailedPrecondition(
             "only root can open a port outside the lab", hint="Run the command as root."
@@ -50,5 +50,5 @@ def outside() -> Generator[None]:
     try:
         yield
     finally:
-        linux.setns(f"/proc/self/fd/{here}", linux.CLONE_NEWNET)
+        libc.setns(f"/proc/self/fd/{here}", libc.CLONE_NEWNET)
         os.close(here)

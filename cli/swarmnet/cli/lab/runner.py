@@ -25,9 +25,10 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
-from swarmnet.cli.lab import cgroups, hosts, layouts, linux, outside, profiles, scratch
+from swarmnet.cli.lab import cgroups, hosts, layouts, outside, profiles, scratch
 from swarmnet.cli.lab.instance import Lab, Layout
 from swarmnet.core.errors import SwarmnetError
+from swarmnet.host.system import libc
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +58,7 @@ def run(wanted: LabConfig, command: Sequence[str], report: Callable[[str], None]
     """Start a lab, run `command` in it, and return its exit status."""
     layouts.check(wanted.layout, wanted.profiles().values())
     with scratch.folder("swarmnet-lab-") as folder, cgroups.lab_cgroups(folder.name):
-        linux.unshare(linux.CLONE_NEWPID)
+        libc.unshare(libc.CLONE_NEWPID)
         pid = os.fork()
         if pid == 0:
             _run_init(wanted, folder, command, report)
@@ -104,7 +105,7 @@ def _run_init(
 ) -> NoReturn:
     status = 1
     try:
-        linux.die_with_parent()
+        libc.die_with_parent()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         lab = _build(wanted, folder)
         profiles.prepare(lab, wanted.profiles())
@@ -124,7 +125,7 @@ def _run_init(
 
 def _build(wanted: LabConfig, folder: Path) -> Lab:
     with open("/proc/self/ns/net", "rb") as machine:
-        linux.unshare(linux.CLONE_NEWNS | linux.CLONE_NEWNET)
+        libc.unshare(libc.CLONE_NEWNS | libc.CLONE_NEWNET)
         _mount(folder.name)
         outside.mount_machine_namespace(machine.fileno())
     (folder / "pids").mkdir()
@@ -135,10 +136,10 @@ def _build(wanted: LabConfig, folder: Path) -> Lab:
 
 
 def _mount(name: str) -> None:
-    linux.mount("none", "/", flags=linux.MS_REC | linux.MS_PRIVATE)
-    linux.mount("proc", "/proc", "proc")
+    libc.mount("none", "/", flags=libc.MS_REC | libc.MS_PRIVATE)
+    libc.mount("proc", "/proc", "proc")
     cgroups.mount_sys(name)
-    linux.mount("lab", "/run", "tmpfs", options="mode=755")
+    libc.mount("lab", "/run", "tmpfs", options="mode=755")
     Path("/run/netns").mkdir()
 
 

@@ -18,8 +18,8 @@ from pathlib import Path
 from threading import Thread
 from typing import Final, TypedDict
 
-from swarmnet.cli.lab import linux
 from swarmnet.cli.lab.instance import STATE_DIR
+from swarmnet.host.system import libc
 
 MODULES: Final = (
     "xfrm_user", "esp4", "gcm", "seqiv", "vxlan", "bridge", "veth", "dummy", "nf_tables",
@@ -46,7 +46,7 @@ def main(folder: Path) -> None:
     try:
         job: Job = json.loads((folder / "job.json").read_text())
         _mount_all()
-        linux.mount("tmp", folder / "tmp", "tmpfs")
+        libc.mount("tmp", folder / "tmp", "tmpfs")
         _load_modules()
         _make_mount_point(STATE_DIR)
         _BACKLOG[0].write_text(_BACKLOG[1])
@@ -57,7 +57,7 @@ def main(folder: Path) -> None:
         os.sync()  # sync first: the status file signals that everything is on disk
         _write_atomically(folder / "status", str(status))
     os.sync()
-    linux.power_off()
+    libc.power_off()
 
 
 def _write_atomically(path: Path, text: str) -> None:
@@ -71,18 +71,18 @@ def _write_atomically(path: Path, text: str) -> None:
 
 
 def _mount_all() -> None:
-    linux.mount("proc", "/proc", "proc")
-    linux.mount("sysfs", "/sys", "sysfs")
-    linux.mount("cgroup", "/sys/fs/cgroup", "cgroup2")
+    libc.mount("proc", "/proc", "proc")
+    libc.mount("sysfs", "/sys", "sysfs")
+    libc.mount("cgroup", "/sys/fs/cgroup", "cgroup2")
     if not os.path.ismount("/dev"):
-        linux.mount("dev", "/dev", "devtmpfs")
+        libc.mount("dev", "/dev", "devtmpfs")
     for folder, kind in (("pts", "devpts"), ("shm", "tmpfs")):
         Path("/dev", folder).mkdir(exist_ok=True)
-        linux.mount(kind, f"/dev/{folder}", kind, options="ptmxmode=0666" if kind == "devpts" else "")
+        libc.mount(kind, f"/dev/{folder}", kind, options="ptmxmode=0666" if kind == "devpts" else "")
     for name, number in (("stdin", 0), ("stdout", 1), ("stderr", 2)):
         os.symlink(f"/proc/self/fd/{number}", f"/dev/{name}")
     os.symlink("/proc/self/fd", "/dev/fd")
-    linux.mount("run", "/run", "tmpfs")
+    libc.mount("run", "/run", "tmpfs")
 
 
 def _load_modules() -> None:
@@ -94,7 +94,7 @@ def _load_modules() -> None:
     path = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
     subprocess.run(["modprobe", "-d", _OWN, "-a", *MODULES], env=path, stderr=subprocess.STDOUT, check=True)
     _make_mount_point(Path("/lib/modules"))  # for the modules that the kernel loads on demand
-    linux.mount(modules, "/lib/modules", flags=linux.MS_BIND)
+    libc.mount(modules, "/lib/modules", flags=libc.MS_BIND)
     subprocess.run(["ip", "link", "set", "lo", "up"], env=path, check=True)
 
 
@@ -105,7 +105,7 @@ def _make_mount_point(path: Path) -> None:
         upper.mkdir(parents=True)
         work.mkdir()
         layers = f"lowerdir={path.parent},upperdir={upper},workdir={work}"
-        linux.mount("overlay", path.parent, "overlay", options=layers)
+        libc.mount("overlay", path.parent, "overlay", options=layers)
     path.mkdir(exist_ok=True)
 
 

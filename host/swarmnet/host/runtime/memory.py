@@ -11,11 +11,10 @@ the stack; LD_BIND_NOW prevents that. hkdf.py takes care of derived keys.
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Mapping
 from typing import Final
 
-from swarmnet.host.system.libc import libc
+from swarmnet.host.system.libc import check, libc
 
 _WIPING: Final[Mapping[str, str]] = {
     "GLIBC_TUNABLES": "glibc.malloc.perturb=165:glibc.malloc.tcache_count=0",
@@ -54,5 +53,4 @@ def trim_heap() -> None:
 
 def disable_core_dumps() -> None:
     """Disable core dumps for this process. Programs that it starts are not affected."""
-    if ctypes.CDLL(None, use_errno=True).prctl(_SET_DUMPABLE, 0, 0, 0, 0):
-        raise OSError(ctypes.get_errno(), "cannot disable core dumps for this process")
+    check(libc.prctl(_SET_DUMPABLE, 0, 0, 0, 0), "cannot disable core dumps for this process")

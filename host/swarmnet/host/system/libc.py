@@ -17,10 +17,16 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     import ctypes
     from collections.abc import Sequence
+    from pathlib import Path
     from typing import Any
 
+CLONE_NEWNS, CLONE_NEWCGROUP, CLONE_NEWUTS = 0x20000, 0x2000000, 0x4000000
+CLONE_NEWIPC, CLONE_NEWPID, CLONE_NEWNET = 0x8000000, 0x20000000, 0x40000000
+MS_BIND, MS_REC, MS_PRIVATE = 0x1000, 0x4000, 0x40000
 MNT_DETACH = 2
 """The umount2(2) flag for a lazy unmount, which works on a busy mount."""
+_PR_SET_PDEATHSIG, _SIGKILL = 1, 9
+_RB_POWER_OFF = 0x4321FEDC
 _MFD_CLOEXEC = 1
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
@@ -82,6 +88,35 @@ def check(result: int, what: str) -> int:
         errno = get_errno()
         raise OSError(errno, f"{what}: {os.strerror(errno)}")
     return result
+
+
+def unshare(flags: int) -> None:
+    """Move this thread (for CLONE_NEWPID, its future children) into new namespaces."""
+    check(libc.unshare(flags), "unshare")
+
+
+def setns(path: Path | str, kind: int) -> None:
+    """Move this thread into the namespace at `path`. `kind` is its CLONE_NEW… flag."""
+    descriptor = os.open(path, os.O_NONBLOCK | os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        check(libc.setns(descriptor, kind), f"setns {path}")
+    finally:
+        os.close(descriptor)
+
+
+def mount(source: Path | str, target: Path | str, kind: str = "", flags: int = 0, options: str = "") -> None:
+    names = os.fsencode(source), os.fsencode(target), kind.encode() or None
+    check(libc.mount(*names, flags, os.fsencode(options) or None), f"mount on {target}")
+
+
+def die_with_parent() -> None:
+    """Have the kernel send SIGKILL to this process when its parent thread exits."""
+    check(libc.prctl(_PR_SET_PDEATHSIG, _SIGKILL, 0, 0, 0), "prctl")
+
+
+def power_off() -> None:
+    """Power off the machine immediately. Only for the init process of a virtual machine."""
+    check(libc.reboot(_RB_POWER_OFF), "reboot")
 
 
 def memfd_create(name: str) -> int:

@@ -35,10 +35,10 @@ from swarmnet.core.ids import make_id
 from swarmnet.core.network.addresses import bare
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import LocalEndpoint
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.attach import mounts, sandboxes
 from swarmnet.worker.attach.records import Key, Lease, Namespace, Records, Request
 from swarmnet.worker.attach.source import Grants, LeaseSource
-from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.network.interface import NetworkStatus, Sandbox, SandboxStatus
 from swarmnet.worker.plugins.client import ATTACH_TIMEOUT_S
 

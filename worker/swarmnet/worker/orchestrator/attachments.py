@@ -14,7 +14,6 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
-    Coroutine,
     Mapping,
 )
 from pathlib import Path
@@ -26,7 +25,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, SwarmnetError
-from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.orchestrator.docker import holder
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.process.executor import has_ended
@@ -82,7 +81,7 @@ class Attachments:
         """The status message of each task that is still preparing."""
         self._pending_calls = 0
         self._detaching: set[str] = set()
-        self._jobs: set[asyncio.Task[None]] = set()
+        self._jobs = Jobs()
 
     async def run(self, request: local.AttachRequest, request_id: str) -> AsyncGenerator[local.AttachEvent]:
         """Run a command on an attachable network. Yield its waiting messages, its output and its exit status.
@@ -134,7 +133,7 @@ class Attachments:
                     self._status_changed.clear()
                     await self._status_changed.wait()
         except TimeoutError:
-            self._start(self._detach(task_id))
+            self._jobs.start(self._detach(task_id))
             reason = self._wait_reasons.get(task_id) or "the node is busy"
             raise DeadlineExceeded(f"timed out attaching to network {request.network}: {reason}") from None
         if has_ended(status):
@@ -163,14 +162,14 @@ class Attachments:
     def assigned(self, commands: set[str], holders: set[str]) -> None:
         """Track the attachments of a new assignment, by task id. Detach commands whose client is gone."""
         for task_id in holders - self._holders:
-            self._start(self._detach_when_unused(task_id))
+            self._jobs.start(self._detach_when_unused(task_id))
         self._holders = holders
         self._attached = commands
         self._detaching &= self._attached
         self._detach_abandoned()
 
     async def close(self) -> None:
-        await cancel_and_wait(*self._jobs)
+        await self._jobs.cancel()
 
     def _detach_abandoned(self) -> None:
         """Detach the commands that have no client. Do nothing while an Attach call is pending, because its
@@ -180,12 +179,7 @@ class Attachments:
             self._attached - self._waiting.keys() - self._detaching if not self._pending_calls else ()
         ):
             self._detaching.add(task_id)
-            self._start(self._detach(task_id))
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        job = asyncio.create_task(work)
-        self._jobs.add(job)
-        job.add_done_callback(self._jobs.discard)
+            self._jobs.start(self._detach(task_id))
 
     async def _detach_when_unused(self, task_id: str) -> None:
         """Remove a network attachment once the standalone container that uses it is gone."""

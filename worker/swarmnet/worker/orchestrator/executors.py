@@ -23,9 +23,9 @@ from swarmnet.api.v1.usage_pb2 import NodeUsage, UsageQuestion
 from swarmnet.api.v1.volumes_pb2 import NodeVolumes, Volume, VolumesQuestion
 from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.orchestrator.image_names import HOST
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.config import Config
-from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.log_queries import read_logs

@@ -23,8 +23,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.networks import MIRROR_DRIVER, MIRROR_LABEL
 from swarmnet.core.errors import DeadlineExceeded, InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.network.addresses import bare
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.attach.attacher import Attacher
-from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.orchestrator.docker.client import Engine, describe_error
 from swarmnet.worker.plugins.client import Document
 from swarmnet.worker.plugins.docker_endpoints import Endpoints

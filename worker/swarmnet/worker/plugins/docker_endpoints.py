@@ -25,9 +25,9 @@ from aiohttp import ClientError
 from swarmnet.core.docker.containers import dns_names
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.network.addresses import bare
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.attach.records import Key, Lease, Namespace
-from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.network.overlay.foreign import create_spare, delete_spare
 from swarmnet.worker.orchestrator.docker.client import NO_ENGINE
 from swarmnet.worker.plugins.client import Document

@@ -19,9 +19,9 @@ from swarmnet.core.limits import MAX_ATTACHMENTS, RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import network_name
 from swarmnet.core.network.datapath.ports import reserved_port_use
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.attach.records import Key, Namespace, Request
-from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.plugins import interfaces
 from swarmnet.worker.plugins.client import ATTACH_TIMEOUT_S, MAX_MESSAGE_BYTES, SOCKET_NAME, Document
 from swarmnet.worker.plugins.resolver_alias import add_alias

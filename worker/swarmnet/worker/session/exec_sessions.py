@@ -19,9 +19,9 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.errors import ResourceExhausted, SwarmnetError, Unavailable
 from swarmnet.core.limits import MAX_EXEC_SESSIONS, NODE_QUERY_TIMEOUT_S
 from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.host.aio.streams import preserve_status
 from swarmnet.host.node.channel import translate_rpc_error
-from swarmnet.worker.jobs import Jobs
 
 _DISCARD_PAUSE_S: Final = 0.05
 """The pause after each chunk of output that has no reader, which limits the CPU spent on discarding it."""

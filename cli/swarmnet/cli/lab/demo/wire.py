@@ -19,9 +19,9 @@ from ipaddress import IPv4Address
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
-from swarmnet.cli.lab import linux
 from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ENCRYPTED_PORT_LAST, ESP_IN_UDP_PORT, PLAIN_VXLAN_PORT
 from swarmnet.core.network.paths.probe import GROUP_MAC
+from swarmnet.host.system import libc
 
 MARKER: Final = b"swarmnet-demo-payload"
 _ETH_P_ALL: Final = 3
@@ -44,7 +44,7 @@ def in_namespace(namespace: str, make: Callable[[], MadeT]) -> MadeT:
 
     def go() -> None:
         try:
-            linux.setns(namespace, linux.CLONE_NEWNET)
+            libc.setns(namespace, libc.CLONE_NEWNET)
             results.append(make())
         except OSError as error:
             errors.append(error)

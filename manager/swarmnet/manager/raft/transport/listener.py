@@ -11,7 +11,7 @@ from typing import Final
 
 import structlog
 
-from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.manager.raft.member import host_and_port
 from swarmnet.manager.raft.transport.connection import Connection, Handler
 
@@ -40,7 +40,7 @@ class Listener:
         self._handler = handler
         self._context = context
         self._refused = refused
-        self._handshakes: set[asyncio.Task[None]] = set()
+        self._handshakes = Jobs()
         self._per_address: Counter[str] = Counter()  # handshakes in progress
         self._unstarted: set[socket.socket] = set()  # accepted, but the handshake has not started
         self._closed = False
@@ -50,7 +50,7 @@ class Listener:
     async def close(self) -> None:
         self._loop.remove_reader(self._socket)
         self._closed = True
-        await cancel_and_wait(*self._handshakes)
+        await self._handshakes.cancel()
         for each in (self._socket, *self._unstarted):
             each.close()
 
@@ -74,13 +74,11 @@ class Listener:
             return
         accepted.setblocking(False)
         self._unstarted.add(accepted)
-        task = self._loop.create_task(self._handshake(accepted))
-        self._handshakes.add(task)
+        task = self._handshakes.start(self._handshake(accepted))
         self._per_address[address] += 1
-        task.add_done_callback(lambda done: self._handshake_done(done, address))
+        task.add_done_callback(lambda _: self._handshake_done(address))
 
-    def _handshake_done(self, done: asyncio.Task[None], address: str) -> None:
-        self._handshakes.discard(done)
+    def _handshake_done(self, address: str) -> None:
         self._per_address[address] -= 1
         if not self._per_address[address]:
             del self._per_address[address]

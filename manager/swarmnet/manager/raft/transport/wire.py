@@ -23,6 +23,7 @@ from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.core.compat.version import CURRENT, UNKNOWN, requested_version
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.store.events import DUPLICATE, OUTDATED
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.manager.raft.guard import Message
 from swarmnet.manager.raft.member import Member, from_messages, member_of, message_of, to_proto
 from swarmnet.manager.raft.storage.directory import Storage
@@ -130,7 +131,7 @@ class Wire:
         self._alternatives: Mapping[str, Sequence[Member]] = {}
         self._sessions: dict[str, Connection] = {}
         self._links: dict[str, Link] = {}
-        self._closing_links: set[asyncio.Task[None]] = set()
+        self._closing_links = Jobs()
         self._closing = False
         self._speaker = os.urandom(16)
         self._recovering = False
@@ -283,8 +284,7 @@ class Wire:
 
     def _close_link(self, link: Link) -> None:
         link.close()
-        self._closing_links.add(ending := asyncio.get_running_loop().create_task(link.ended()))
-        ending.add_done_callback(self._closing_links.discard)
+        self._closing_links.start(link.ended())
 
     async def _close(self) -> None:
         self._closing = True
@@ -294,7 +294,7 @@ class Wire:
             self._close_link(self._links.popitem()[1])
         for connection in self._open:
             connection.abort("this manager is stopping")
-        await asyncio.gather(*self._closing_links)
+        await self._closing_links.finish()
         await self._all_closed.wait()
 
     # Incoming connections (connection.Handler)

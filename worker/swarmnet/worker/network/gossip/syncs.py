@@ -21,7 +21,7 @@ from swarmnet.core.network.gossip.limits import (
     SYNC_TIMEOUT_S,
 )
 from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES
-from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.network.gossip.datagrams import split_address
 
 Answer: TypeAlias = Callable[[bytes, bytes], bytes | None]
@@ -42,7 +42,7 @@ class Listener:
         self._answer = answer
         self._counters = counters
         self._hosts: Counter[str] = Counter()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Jobs()
         self._loop = asyncio.get_running_loop()
         self._closed = False
         self._listen()
@@ -51,7 +51,7 @@ class Listener:
         self._closed = True
         self._loop.remove_reader(self._socket)
         self._socket.close()
-        await cancel_and_wait(*self._tasks)
+        await self._tasks.cancel()
 
     def _listen(self) -> None:
         if not self._closed:
@@ -73,9 +73,7 @@ class Listener:
             return
         connection.setblocking(False)
         self._hosts[host] += 1
-        task = asyncio.create_task(self._serve(connection, host))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task = self._tasks.start(self._serve(connection, host))
         task.add_done_callback(lambda _: connection.close())  # a task cancelled before it starts runs no code
 
     async def _serve(self, connection: socket.socket, host: str) -> None:

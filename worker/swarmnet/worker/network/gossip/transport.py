@@ -31,7 +31,7 @@ from swarmnet.core.network.gossip.outbox import (
 )
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
-from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.network.gossip.datagrams import DatagramSocket, split_address
 from swarmnet.worker.network.gossip.syncs import Listener, request_sync
 
@@ -73,7 +73,7 @@ class Gossip:
         self._tcp: Listener | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf
-        self._syncs: set[asyncio.Task[None]] = set()
+        self._syncs = Jobs()
         self._counters: Counter[str] = Counter()
 
     async def start(self) -> None:
@@ -99,7 +99,7 @@ class Gossip:
             self._timer.cancel()
         if self._tcp is not None:
             await self._tcp.close()
-        await cancel_and_wait(*self._syncs)
+        await self._syncs.cancel()
         if self._udp is not None:
             asyncio.get_running_loop().remove_reader(self._udp)
             self._udp.close()
@@ -182,9 +182,7 @@ class Gossip:
             for max_bytes in self._udp.send(out.datagrams):
                 self._core.limit_datagrams(max_bytes)
         for request in out.syncs:
-            sync = asyncio.create_task(self._sync(request))
-            self._syncs.add(sync)
-            sync.add_done_callback(self._syncs.discard)
+            self._syncs.start(self._sync(request))
         self._arm(self._core.next_deadline())
         if out.events:
             self._dispatch(out.events)

@@ -15,13 +15,11 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar, cast
 
 from swarmnet.core.network.datapath.desired import ForeignNamespace
-from swarmnet.host.system.libc import MNT_DETACH, check, libc
+from swarmnet.host.system.libc import CLONE_NEWNET, MNT_DETACH, MS_BIND, check, libc, mount, setns, unshare
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.netlink.route_cache import RouteCache
 
 T = TypeVar("T")
-_CLONE_NEWNET: Final = 0x40000000
-_MS_BIND: Final = 0x1000
 _IPV6_SETTINGS: Final = (("accept_ra", "0"), ("addr_gen_mode", "1"), ("disable_ipv6", "0"))
 """Sysctls that allow only assigned IPv6 addresses: none from routers, and none derived from the MAC."""
 
@@ -94,11 +92,11 @@ class Namespaces:
         path.touch(mode=0o600)
         with _restoring_namespace():
             if (foreign := self.foreign.get(name)) is not None:
-                _enter(foreign.path)
+                setns(foreign.path, CLONE_NEWNET)
                 self._adoptions[name] = Adoption()
                 path.with_suffix(".lent").write_text("[]")
             else:
-                check(libc.unshare(_CLONE_NEWNET), "unshare")
+                unshare(CLONE_NEWNET)
                 _disable_ipv6()
             # A new namespace inherits the host's value. One with interfaces may have chosen its own.
             if foreign is None or (foreign.needs_egress and len(socket.if_nameindex()) == 1):
@@ -137,7 +135,7 @@ class Namespaces:
         descriptor = self.open(name)
         try:
             with _restoring_namespace():
-                check(libc.setns(descriptor, _CLONE_NEWNET), f"setns {name}")
+                check(libc.setns(descriptor, CLONE_NEWNET), f"setns {name}")
                 yield
         finally:
             os.close(descriptor)
@@ -215,7 +213,7 @@ def in_namespace_of(pid: int) -> Iterator[None]:
 def in_temporary_namespace() -> Iterator[None]:
     """Move the calling thread into a new, unnamed network namespace for the context."""
     with _restoring_namespace():
-        check(libc.unshare(_CLONE_NEWNET), "unshare")
+        unshare(CLONE_NEWNET)
         yield
 
 
@@ -223,26 +221,17 @@ def in_temporary_namespace() -> Iterator[None]:
 def in_namespace_at(path: str) -> Iterator[None]:
     """Move the calling thread into the network namespace at `path` for the context."""
     with _restoring_namespace():
-        _enter(path)
+        setns(path, CLONE_NEWNET)
         yield
 
 
 def mount_current(path: Path) -> None:
     """Mount the calling thread's network namespace on an existing file."""
-    source = b"/proc/thread-self/ns/net"
-    check(libc.mount(source, os.fsencode(path), b"none", _MS_BIND, None), f"mount on {path}")
+    mount("/proc/thread-self/ns/net", path, flags=MS_BIND)
 
 
 def enter_namespace_of(pid: int) -> None:
-    _enter(f"/proc/{pid}/ns/net")
-
-
-def _enter(path: str) -> None:
-    descriptor = os.open(path, os.O_NONBLOCK | os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        check(libc.setns(descriptor, _CLONE_NEWNET), f"setns {path}")
-    finally:
-        os.close(descriptor)
+    setns(f"/proc/{pid}/ns/net", CLONE_NEWNET)
 
 
 @contextmanager
@@ -252,7 +241,7 @@ def _restoring_namespace() -> Iterator[None]:
     try:
         yield
     finally:
-        if libc.setns(home, _CLONE_NEWNET) != 0:
+        if libc.setns(home, CLONE_NEWNET) != 0:
             os.abort()
         os.close(home)
 
@@ -261,7 +250,7 @@ def _restoring_namespace() -> Iterator[None]:
 def temporary_namespace() -> Iterator[None]:
     """Move the calling thread into a new, empty network namespace for the duration of the context."""
     with _restoring_namespace():
-        check(libc.unshare(_CLONE_NEWNET), "unshare")
+        unshare(CLONE_NEWNET)
         yield
 
 

@@ -32,7 +32,7 @@ from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.errors import DeadlineExceeded, SwarmnetError
 from swarmnet.core.limits import EXECUTION_TIMEOUT_S
 from swarmnet.core.orchestrator.task_display import starting_message
-from swarmnet.worker.jobs import Jobs
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.orchestrator import long_waits
 from swarmnet.worker.orchestrator.docker import engine_attachments, exec_container
 from swarmnet.worker.orchestrator.docker.client import (

@@ -13,7 +13,6 @@ from __future__ import annotations
 import fcntl
 import os
 import resource
-import signal
 import sys
 import tarfile
 import zlib
@@ -23,7 +22,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from swarmnet.host.system.files import sync_folder
-from swarmnet.host.system.libc import check, libc, syncfs
+from swarmnet.host.system.libc import CLONE_NEWNS, die_with_parent, syncfs
 from swarmnet.worker.orchestrator.images.layers import MAX_BYTES, Tree, decompressed
 from swarmnet.worker.orchestrator.images.merged import is_opaque
 from swarmnet.worker.orchestrator.images.oci import Contents, blob_path, open_blob
@@ -35,11 +34,9 @@ ROOT: Final = "rootfs"
 _SIZE: Final = "size"
 _MAX_STACKED: Final = 500
 """The kernel's limit on lower layers."""
-_CLONE_NEWNS: Final = 0x20000
 _MEMORY_BYTES: Final = 1 << 30
 _NICE: Final = 5
 """The niceness of image subprocesses, which gives running tasks priority."""
-_PR_SET_PDEATHSIG: Final = 1
 
 
 def find_root(cache: Path, key: str) -> Path | None:
@@ -94,7 +91,7 @@ def _can_stack(probe: Path) -> bool:
     """Enter a private mount namespace, and report whether overlayfs can record deletions on this disk."""
     (probe / "below/folder").mkdir(parents=True)
     try:
-        rootfs.call("unshare", _CLONE_NEWNS)
+        rootfs.call("unshare", CLONE_NEWNS)
         rootfs.make_mounts_private()
         with _overlay(probe / "below", probe) as root:
             (root / "folder").rmdir()
@@ -155,7 +152,7 @@ def _commit(root: Path, target: Path) -> None:
 
 def limit_process() -> None:
     """Lower this process's priority, limit its memory, and make it die with the worker."""
-    check(libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL), "prctl")
+    die_with_parent()
     os.nice(_NICE)
     resource.setrlimit(resource.RLIMIT_AS, (_MEMORY_BYTES, _MEMORY_BYTES))
 

@@ -29,10 +29,10 @@ from swarmnet.core.limits import STOP_GRACE_PERIOD_S
 from swarmnet.core.orchestrator.image_names import pinned
 from swarmnet.core.orchestrator.task_display import starting_message, task_name
 from swarmnet.core.orchestrator.task_names import host_entries, hostname_of, hosts_file
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.host.system import disk, libc
 from swarmnet.host.system.resolv_conf import read_resolv_conf, task_resolv_conf
 from swarmnet.worker.config import RESOLV_CONF
-from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.orchestrator import long_waits
 from swarmnet.worker.orchestrator.images.images import Image, ImageStore, arguments_of, groups_of, user_in
 from swarmnet.worker.orchestrator.process import (

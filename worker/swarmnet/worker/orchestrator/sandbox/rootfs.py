@@ -10,7 +10,7 @@ import errno
 import os
 import stat
 
-from swarmnet.host.system.libc import MNT_DETACH, check, libc, numbers
+from swarmnet.host.system.libc import MNT_DETACH, MS_BIND, MS_PRIVATE, MS_REC, check, libc, numbers
 from swarmnet.worker.orchestrator.sandbox.layer_stack import layers_of
 
 TYPE_CHECKING = False
@@ -22,9 +22,6 @@ _MS_NOSUID = 0x2
 _MS_NODEV = 0x4
 _MS_NOEXEC = 0x8
 _MS_REMOUNT = 0x20
-_MS_BIND = 0x1000
-_MS_REC = 0x4000
-_MS_PRIVATE = 0x40000
 _MOUNT_ATTR_RDONLY = 1
 _MOUNT_ATTR_NODEV = 4
 _AT_FDCWD = -100
@@ -58,7 +55,7 @@ _LAYER_IN_MEMORY = (
 
 def make_mounts_private() -> None:
     """Make all mounts private, so that later mounts do not propagate out of this mount namespace."""
-    _mount("none", "/", "", _MS_REC | _MS_PRIVATE)
+    _mount("none", "/", "", MS_REC | MS_PRIVATE)
 
 
 def set_up_host_root(hidden: Iterable[str], sockets: Iterable[str], etc_files: Mapping[str, bytes]) -> None:
@@ -147,7 +144,7 @@ def make_image_scratch(user: int, *, separate: bool) -> None:
             os.chown(folder, user, -1)
             os.chmod(folder, os.stat(folder).st_mode | stat.S_IRWXU)
         if separate:
-            _mount(folder, folder, "", _MS_BIND | _MS_REC)
+            _mount(folder, folder, "", MS_BIND | MS_REC)
 
 
 def make_root_read_only() -> None:
@@ -212,7 +209,7 @@ def is_etc_file_mounted(name: str) -> bool:
 
 def mount_etc_file(name: str) -> None:
     """Mount the task's copy on /etc/`name`. Raise OSError if that file is missing and cannot be created."""
-    _mount(_etc_source(name), _ensure_file(f"/etc/{name}"), "", _MS_BIND)
+    _mount(_etc_source(name), _ensure_file(f"/etc/{name}"), "", MS_BIND)
 
 
 def _ensure_file(path: str) -> str:
@@ -230,8 +227,8 @@ def _mount_proc_and_sys(root: str) -> None:
     _mount("proc", f"{root}proc", "proc", flags)
     _mount("sysfs", f"{root}sys", "sysfs", flags | _MS_RDONLY)
     for path in filter(os.path.exists, (f"{root}{each}" for each in _WRITABLE_BY_ROOT)):
-        _mount(path, path, "", _MS_BIND | _MS_REC)
-        _mount("none", path, "", _MS_REMOUNT | _MS_BIND | _MS_RDONLY)
+        _mount(path, path, "", MS_BIND | MS_REC)
+        _mount("none", path, "", _MS_REMOUNT | MS_BIND | _MS_RDONLY)
     hide(f"{root}{each}" for each in _MASKED)
     hide(_thermal_paths(f"{root}{_PROCESSORS}"))
 
@@ -246,7 +243,7 @@ def hide(paths: Iterable[str]) -> None:
         if os.path.isdir(path):
             _mount("tmpfs", path, "tmpfs", _MS_RDONLY | _MS_NOSUID | _MS_NODEV, "size=4k,mode=700")
         else:
-            _mount("/dev/null", path, "", _MS_BIND)
+            _mount("/dev/null", path, "", MS_BIND)
 
 
 def _mask_sockets(sockets: Iterable[str]) -> None:
@@ -258,7 +255,7 @@ def _mask_sockets(sockets: Iterable[str]) -> None:
             continue
         try:
             if stat.S_ISSOCK(os.fstat(found).st_mode):
-                _mount("/dev/null", f"/proc/self/fd/{found}", "", _MS_BIND)
+                _mount("/dev/null", f"/proc/self/fd/{found}", "", MS_BIND)
         except FileNotFoundError:  # removed since it was opened
             pass
         os.close(found)
@@ -270,7 +267,7 @@ def _make_devices(folder: str) -> None:
     _mount("tmpfs", folder, "tmpfs", _MS_NOSUID, "mode=755,size=1m")
     for name, device in host_devices.items():
         os.close(os.open(f"{folder}/{name}", os.O_WRONLY | os.O_CREAT, 0o666))
-        _mount(f"/proc/self/fd/{device}", f"{folder}/{name}", "", _MS_BIND)
+        _mount(f"/proc/self/fd/{device}", f"{folder}/{name}", "", MS_BIND)
         os.close(device)
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         os.symlink(f"/proc/self/fd/{number}", f"{folder}/{name}")

@@ -26,7 +26,15 @@ import os
 import sys
 import time
 
-from swarmnet.host.system.libc import libc, numbers
+from swarmnet.host.system.libc import (
+    CLONE_NEWCGROUP,
+    CLONE_NEWIPC,
+    CLONE_NEWNS,
+    CLONE_NEWPID,
+    CLONE_NEWUTS,
+    die_with_parent,
+    numbers,
+)
 from swarmnet.worker.orchestrator.sandbox import rootfs
 from swarmnet.worker.orchestrator.sandbox.restrictions import restrict, switch_user
 from swarmnet.worker.orchestrator.sandbox.rootfs import call
@@ -44,12 +52,6 @@ if TYPE_CHECKING:  # importing typing, collections and enum would add a third to
 else:
     import _signal as signal  # `signal` without the enum around it
 
-_CLONE_NEWNS = 0x00020000
-_CLONE_NEWCGROUP = 0x02000000
-_CLONE_NEWUTS = 0x04000000
-_CLONE_NEWIPC = 0x08000000
-_CLONE_NEWPID = 0x20000000
-_PR_SET_PDEATHSIG = 1
 _S_IFMT, _S_IFIFO = 0o170000, 0o010000
 _WAITED_FOR = supervision.WAITED_FOR
 _RESET_SIGNALS = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
@@ -204,7 +206,7 @@ def _start_keeper(spec: Spec, ready: int, pipes: tuple[int, int, int]) -> tuple[
 
     `pipes` are the write ends for the task's stdout, its stderr and its health reports.
     """
-    call("unshare", _CLONE_NEWPID)
+    call("unshare", CLONE_NEWPID)
     receive, send = os.pipe()
     shim = os.getpid()
     keeper = os.fork()
@@ -223,7 +225,7 @@ def _start_keeper(spec: Spec, ready: int, pipes: tuple[int, int, int]) -> tuple[
 def _run_keeper(spec: Spec, shim: int, errors: int, reports: int) -> NoReturn:
     """Run as the keeper: enter the task's namespaces, start its pid 1 and supervise it."""
     try:
-        libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        die_with_parent()
         if not os.path.exists(f"/proc/{shim}"):
             os._exit(NOT_STARTED)
         if spec.check:  # import now: the module is not reachable from an image's root
@@ -244,7 +246,7 @@ def _start_task(
     spec: Spec, mounts: TaskMounts | None, cgroups: dict[str, bool], init: int, errors: int
 ) -> int:
     """Fork the task's pid 1 and return its pid once the command runs. On failure, report it and exit."""
-    call("unshare", _CLONE_NEWPID)
+    call("unshare", CLONE_NEWPID)
     receive, send = os.pipe()
     task = os.fork()
     if task == 0:
@@ -367,7 +369,7 @@ def _enter(spec: Spec) -> tuple[TaskMounts | None, dict[str, bool]]:
     cgroups = rootfs.read_cgroups(os.path.basename(spec.directory))
     forbid_imports()
     enter_namespace(os.open(spec.namespace, os.O_RDONLY | os.O_CLOEXEC))
-    call("unshare", _CLONE_NEWNS | _CLONE_NEWUTS | _CLONE_NEWIPC | _CLONE_NEWCGROUP)
+    call("unshare", CLONE_NEWNS | CLONE_NEWUTS | CLONE_NEWIPC | CLONE_NEWCGROUP)
     for setting, value in spec.sysctls:
         _set_sysctl(setting, value)
     name = spec.hostname.encode()

@@ -19,10 +19,14 @@ class Jobs:
     def __init__(self) -> None:
         self._running: set[asyncio.Task[None]] = set()
 
-    def start(self, work: Coroutine[Any, Any, None]) -> None:
+    def __len__(self) -> int:
+        return len(self._running)
+
+    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         job = asyncio.create_task(work)
         self._running.add(job)
         job.add_done_callback(self._done)
+        return job
 
     async def finish(self) -> None:
         """Wait for the jobs that are running now."""
@@ -33,5 +37,6 @@ class Jobs:
 
     def _done(self, job: asyncio.Task[None]) -> None:
         self._running.discard(job)
-        if not job.cancelled() and (error := job.exception()) is not None:
+        # In the CLI, which has no log, asyncio prints the exception that nothing has retrieved.
+        if structlog.is_configured() and not job.cancelled() and (error := job.exception()) is not None:
             log.error("job failed", exc_info=error)
