@@ -10,11 +10,8 @@ from typing import Final, TypeAlias
 import click
 
 from swarmnet.api.v1.control_pb2 import GetRequest, ListRequest
-from swarmnet.cli.commands import config, volume
-from swarmnet.cli.commands.blobs import blob_document
+from swarmnet.cli.commands import blobs, node, volume
 from swarmnet.cli.commands.network import command as network
-from swarmnet.cli.commands.node import document as node_document
-from swarmnet.cli.commands.node_refs import find_node
 from swarmnet.cli.commands.service.document import service_document
 from swarmnet.cli.commands.service.show import find_service
 from swarmnet.cli.connection.session import Session
@@ -46,9 +43,9 @@ _KINDS: Final[Mapping[str, LookUp]] = {
     "network": network.inspect_one,
     "service": lambda session, ref: service_document(find_service(session, ref)),
     "task": _task,
-    "node": lambda session, ref: node_document(find_node(session, ref)),
-    "secret": lambda session, ref: blob_document(session.manager.GetSecret(GetRequest(ref=ref))),
-    "config": config.inspect_one,
+    "node": lambda session, ref: node.inspector(session)(ref),
+    "secret": partial(blobs.inspect_one, "secret"),
+    "config": partial(blobs.inspect_one, "config"),
     _VOLUME: _volume,
 }
 """Lookup functions in docker's order, except that volumes come last because they query every node."""

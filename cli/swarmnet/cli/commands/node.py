@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Any, Final
 
 import click
@@ -177,7 +178,7 @@ def inspect(session: Session, nodes: tuple[str, ...], pretty: bool, format_: str
       swarmnet node inspect self --pretty
     """
     if not check_pretty(pretty, format_):
-        inspect_each(nodes, lambda ref: document(find_node(session, ref)), format_)
+        inspect_each(nodes, inspector(session), format_)
         return
     found, errors = collect_results(nodes, lambda ref: find_node(session, ref))
     for each in found:
@@ -345,21 +346,20 @@ def _row(view: control_pb2.NodeView, same_host_as: str = "") -> Row:
     }
 
 
-def document(found: NamedNode) -> Mapping[str, Any]:
-    """Return the `inspect` document of a node: docker's fields plus swarmnet's."""
+def inspector(session: Session) -> Callable[[str], Mapping[str, Any]]:
+    """Return a function that fetches a node's `inspect` document."""
+    cluster = cache(lambda: session.manager.GetCluster(control_pb2.GetClusterRequest()).cluster)
+    return lambda ref: document(find_node(session, ref), cluster().root_certificate_pem)
+
+
+def document(found: NamedNode, root_pem: str = "") -> Mapping[str, Any]:
+    """Return the Docker API's document plus swarmnet's fields, with the desired role and API addresses."""
+    from swarmnet.core.docker import nodes, objects  # deferred for start-up time
+
     node, capabilities, role_view = found.view.node, found.view.node.capabilities, found.role_view
     shown: dict[str, Any] = {
-        "ID": node.meta.id,
-        "Version": {"Index": node.meta.version},
-        "CreatedAt": rfc3339(node.meta.created_at),
-        "UpdatedAt": rfc3339(node.meta.updated_at),
-        "Spec": {
-            "Labels": sorted_map(node.labels),
-            "Role": _desired_role_name(role_view.node),
-            "Availability": _availability_name(node),
-        },
+        "Spec": {"Role": _desired_role_name(role_view.node)},
         "Description": {
-            "Hostname": node.hostname,
             "Kernel": capabilities.kernel,
             "Executors": list(capabilities.executors),
             "NetworkOnly": capabilities.network_only,
@@ -382,7 +382,6 @@ def document(found: NamedNode) -> Mapping[str, Any]:
             },
         },
         "Status": {
-            "State": _state_name(node),
             "Message": status_message(node),
             "Addr": node.address,
             "DataPathAddr": node.data_path_address,
@@ -402,13 +401,11 @@ def document(found: NamedNode) -> Mapping[str, Any]:
         ]
     if role_view.manager_status:
         shown["ManagerStatus"] = {
-            "Leader": role_view.manager_status == "Leader",
-            "Reachability": "unreachable" if role_view.manager_status == "Unreachable" else "reachable",
             "Addr": role_view.node.address,
             "BootstrapAddr": role_view.node.bootstrap_address,
             "Lock": role_view.lock,
         }
-    return shown
+    return objects.overlay(nodes.named_document(found, root_pem), shown)
 
 
 def status_message(node: types.Node) -> str:

@@ -55,7 +55,7 @@ class Listing(NamedTuple):
         if format_.startswith("table ") or format_ in {"", "table"}:
             return self._table(rows, format_.removeprefix("table").strip())
         template = _parse(format_)
-        template.render(self.headings)  # reject unknown fields even if there are no rows
+        template.render(self.headings, headings=True)  # reject unknown fields even if there are no rows
         return [template.render(row) for row in rows]
 
     def _table(self, rows: Sequence[Row], fields: str) -> list[str]:
@@ -65,7 +65,8 @@ class Listing(NamedTuple):
             return align([heading, *(list(map(plain, each)) for each in cells)])
         template = _parse(fields)
         shown = [{name: plain(text) for name, text in row.items()} for row in rows]
-        return align([template.render(row).split("\t") for row in (self.headings, *shown)])
+        lines = [template.render(self.headings, headings=True), *map(template.render, shown)]
+        return align([line.split("\t") for line in lines])
 
     def _cells(self, row: Row) -> list[str]:
         first, *others = (row[name] for name in self.shown)

@@ -1,209 +1,229 @@
-"""The subset of Go templates supported by `--format`.
+"""The Go templates of `--format`, as described in docs/formatting.md.
 
-    {{.ID}}  {{.Spec.Name}}                     a field, by its path
-    {{json .}}  {{index .Labels "zone"}}        a function call (see FUNCTIONS)
-    {{.Name | upper | truncate 5}}              a pipeline: each value is the last argument of the next call
-    {{range .Subnets}}{{.}} {{else}}none{{end}} a loop
-    {{if .Internal}}closed{{else}}open{{end}}   a condition: true unless false, 0 or empty
-
-Any other syntax, and any unknown field, is an error, so that a script with a wrong field name fails
-immediately.
+An unknown field is an error, so that a script with a wrong field name fails immediately.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from collections import ChainMap
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple, TypeAlias
 
-from swarmnet.cli.output.formatting import escape_if_terminal, to_json, to_text
+from swarmnet.cli.output.formatting import escape_if_terminal, to_text
+from swarmnet.cli.output.template_functions import FUNCTIONS, is_true
 from swarmnet.core.errors import InvalidArgument
 
-_ACTION: Final = re.compile(r"(?:\s*\{\{-|\{\{)\s*(.*?)\s*(?:-\}\}\s*|\}\})", re.DOTALL)
-_WORD: Final = re.compile(r'"(?:[^"\\]|\\.)*"|\||[^\s|"]+|"')
-_PATH: Final = re.compile(r"\.(?:[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)?")
-
-
-def _index(value: Any, *keys: Any) -> object:
-    """Index into nested containers. As in Go, a missing map key gives an empty value."""
-    for key in keys:
-        value = value.get(key, "") if isinstance(value, Mapping) else value[key]
-    return value
-
-
-FUNCTIONS: Final[Mapping[str, Callable[..., object]]] = {
-    "json": to_json,
-    "upper": lambda value: to_text(value).upper(),
-    "lower": lambda value: to_text(value).lower(),
-    "title": lambda value: to_text(value).title(),
-    "truncate": lambda length, value: to_text(value)[:length],
-    "len": len,
-    "index": _index,
-    "join": lambda elements, between: between.join(map(to_text, elements)),
-    "split": lambda value, between: value.split(between),
-    "println": lambda *values: " ".join(map(to_text, values)) + "\n",
-    "eq": lambda value, *others: value in others,
-    "ne": lambda value, other: value != other,
-    "not": lambda value: not _is_true(value),
+_STRING: Final = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
+_ACTION: Final = re.compile(
+    r"(?:\s*\{\{-|\{\{)\s*(/\*.*?\*/|(?>" + _STRING + r"|.)*?)\s*(?:-\}\}\s*|\}\})", re.DOTALL
+)
+_PATH: Final = r"(?:\.[A-Za-z_]\w*)*"
+_WORD: Final = re.compile(rf'{_STRING}|:=|\){_PATH}|[^\s|"`(),:=]+|\S')
+_VARIABLES: Final = re.compile(r"(\$\w+)(?: , (\$\w+))? (:?=) ")
+_MAX_NESTING: Final = 100
+_OPTIONAL: Final = {
+    *("ManagerStatus", "UpdateStatus", "JobStatus", "PreviousSpec", "Healthcheck", "LogDriver", "Templating"),
+    *("Replicated", "Global", "ReplicatedJob", "GlobalJob"),
 }
+"""Sections that documents omit when unset, and that a condition may test for."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Field:
-    path: tuple[str, ...]
+class _Scope(NamedTuple):
+    dot: object
+    variables: ChainMap[str, object]
+    headings: bool
+    condition: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class _Call:
-    """A function call in a pipeline, or a bare operand if `function` is empty."""
-
-    function: str
-    operands: tuple[_Field | str | int, ...]
+_Node: TypeAlias = Callable[[_Scope], object]
 
 
-@dataclass(frozen=True, slots=True)
-class _Block:
-    keyword: str
-    subject: _Pipeline
-    body: tuple[_Part, ...]
-    otherwise: tuple[_Part, ...]
+class Template(NamedTuple):
+    """A parsed template."""
 
+    parts: Sequence[str | _Node]
 
-_Pipeline: TypeAlias = tuple[_Call, ...]
-_Part: TypeAlias = "str | _Pipeline | _Block"
+    def render(self, data: object, *, headings: bool = False) -> str:
+        """Return the output. Raise InvalidArgument for an unknown field or an invalid call.
 
-
-@dataclass(frozen=True, slots=True)
-class Template:
-    """A parsed template. `render` raises InvalidArgument for an unknown field."""
-
-    parts: tuple[_Part, ...]
-
-    def render(self, data: object) -> str:
-        return _render(self.parts, data)
+        With `headings`, `data` is a table's first row, which need not split into as many parts as a value.
+        """
+        return _render(self.parts, _Scope(data, ChainMap({"$": data}), headings))
 
 
 def parse(text: str) -> Template:
     """Parse a template, expanding `\\t` and `\\n`. Raise InvalidArgument for unsupported syntax."""
     pieces = iter(_ACTION.split(text.replace("\\t", "\t").replace("\\n", "\n")))
-    return Template(_parse_body(pieces, "")[0])
+    return Template(_parse_body(pieces, ())[0])
 
 
-def _parse_body(pieces: Iterator[str], block: str) -> tuple[tuple[_Part, ...], str]:
-    """Parse up to the block's `else` or `end`. Return the parts and the keyword that ended them."""
-    parts: list[_Part] = []
+def _parse_body(pieces: Iterator[str], blocks: Sequence[str]) -> tuple[list[str | _Node], list[str]]:
+    """Parse up to the innermost block's `else` or `end`. Return the parts and the words of that action."""
+    parts: list[str | _Node] = []
     for literal in pieces:
-        if "{{" in literal or "}}" in literal:
-            raise _invalid_format("unbalanced {{ and }} in the template")
+        if "{{" in literal:
+            raise _invalid("unbalanced {{ and }} in the template")
         parts.append(literal)
         action = next(pieces, None)
-        if action is None:
-            break
+        if action is None or (action.startswith("/*") and action.endswith("*/")):
+            continue
         words = _WORD.findall(action)
-        if block and words in (["end"], ["else"]):
-            return tuple(parts), words[0]
-        parts.append(_parse_block(words, pieces) if words[:1] in (["range"], ["if"]) else _pipeline(words))
-    if block:
-        raise _invalid_format(f"the template has a {{{{{block}}}}} without its {{{{end}}}}")
-    return tuple(parts), ""
+        if len(blocks) + words.count("(") + words.count("|") > _MAX_NESTING:
+            raise _invalid("the template is nested too deeply")
+        if blocks and (words == ["end"] or words[:2] in (["else"], ["else", "if"], ["else", "with"])):
+            return parts, words
+        if words[:1] in (["range"], ["if"], ["with"]):
+            parts.append(_parse_block(words, pieces, (*blocks, words[0])))
+        else:
+            parts.append(_parse_action(words).render)
+    if blocks:
+        raise _invalid(f"the template has a {{{{{blocks[-1]}}}}} without its {{{{end}}}}")
+    return parts, []
 
 
-def _parse_block(words: Sequence[str], pieces: Iterator[str]) -> _Block:
-    keyword, *subject = words
-    body, ended_by = _parse_body(pieces, keyword)
-    otherwise: tuple[_Part, ...] = ()
-    if ended_by == "else":
-        otherwise, ended_by = _parse_body(pieces, keyword)
-        if ended_by == "else":
-            raise _invalid_format("a template block has a second {{else}}")
-    return _Block(keyword, _pipeline(subject), body, otherwise)
+def _parse_block(words: list[str], pieces: Iterator[str], blocks: Sequence[str]) -> _Node:
+    keyword, subject = words[0], _parse_action(words[1:], words[0])
+    body, ending = _parse_body(pieces, blocks)
+    otherwise: list[str | _Node] = []
+    if ending[1:]:
+        otherwise = [_parse_block(ending[1:], pieces, (*blocks, ending[1]))]
+    elif ending == ["else"]:
+        otherwise, ending = _parse_body(pieces, blocks)
+        if ending != ["end"]:
+            raise _invalid("a template block has a second {{else}}")
+
+    def render(outer: _Scope) -> str:
+        value = subject.value(outer._replace(condition=True))
+
+        def branch(parts: Sequence[str | _Node], dot: object, *bound: object) -> str:
+            scope = outer._replace(dot=dot, variables=outer.variables.new_child())
+            subject.bind(scope, *bound)
+            return _render(parts, scope)
+
+        if keyword == "range" and (entries := _entries(value)):
+            return "".join(branch(body, element, key, element) for key, element in entries)
+        if is_true(value):
+            return branch(body, value if keyword == "with" else outer.dot, value)
+        return branch(otherwise, outer.dot, value)
+
+    return render
 
 
-def _pipeline(words: Sequence[str]) -> _Pipeline:
-    calls, left = [], list(words)
-    while "|" in left:
-        end = left.index("|")
-        calls.append(_call(left[:end]))
-        left = left[end + 1 :]
-    return (*calls, _call(left))
+class _Action(NamedTuple):
+    """A pipeline, and the variables that receive its value."""
+
+    value: _Node
+    names: Sequence[str] = ()
+    declares: bool = False
+
+    def bind(self, scope: _Scope, *values: object) -> None:
+        for name, value in zip(reversed(self.names), reversed(values), strict=False):
+            (scope.variables if self.declares else _frame(scope, name))[name] = value
+
+    def render(self, scope: _Scope) -> str:
+        value = self.value(scope)
+        self.bind(scope, value)
+        return "" if self.names else escape_if_terminal(to_text(value))
 
 
-def _call(words: Sequence[str]) -> _Call:
-    if words and words[0] in FUNCTIONS:
-        return _Call(words[0], tuple(map(_operand, words[1:])))
-    if len(words) != 1:
-        raise _invalid_format(f"{' '.join(words) or 'an empty action'} is not understood in a template")
-    return _Call("", (_operand(words[0]),))
+def _parse_action(words: list[str], keyword: str = "") -> _Action:
+    match = _VARIABLES.match(" ".join(words))
+    if match and match[2] and keyword != "range":
+        raise _invalid("only range can set two variables")
+    names = [name for name in match.group(1, 2) if name] if match else []
+    left = words[2 * len(names) :]
+    value = _parse_pipeline(left)
+    if left:
+        raise _invalid("unbalanced parentheses in the template")
+    return _Action(value, names, ":=" in words)
 
 
-def _operand(word: str) -> _Field | str | int:
-    if word.startswith('"') and len(word) > 1:
-        try:
-            return str(json.loads(word))
-        except ValueError:
-            raise _invalid_format(f"{word} is not a valid quoted string") from None
-    if word.isascii() and word.isdecimal():
-        return int(word)
-    if not _PATH.fullmatch(word):
-        raise _invalid_format(f"{word} is not a field, such as .Name")
-    return _Field(tuple(name for name in word.split(".") if name))
+def _parse_pipeline(words: list[str], *piped: _Node) -> _Node:
+    """Consume words up to a closing parenthesis. `piped` is the last argument of the first call."""
+    text = " ".join(words)
+    function = words.pop(0) if words and words[0] in FUNCTIONS else ""
+    operands = []
+    while words and words[0][0] not in "|)":
+        operands.append(_parse_operand(words))
+    if not function and piped:
+        raise _invalid("only a function can follow a | in a template pipeline")
+    if not function and len(operands) != 1:
+        raise _invalid(f"{text or 'an empty action'} is not understood in a template")
+    node = partial(_call, function, [*operands, *piped]) if function else operands[0]
+    if words[:1] != ["|"]:
+        return node
+    del words[0]
+    return _parse_pipeline(words, node)
 
 
-def _invalid_format(why: str) -> InvalidArgument:
-    return InvalidArgument(
-        f"invalid --format: {why}", hint="For example: --format '{{.ID}} {{.Name}}', or --format json."
-    )
+def _parse_operand(words: list[str]) -> _Node:
+    word = words.pop(0)
+    if word == "(":
+        inner = _parse_pipeline(words)
+        if not words:
+            raise _invalid("unbalanced parentheses in the template")
+        return partial(_lookup, inner, words.pop(0).split(".")[1:])
+    if re.fullmatch(rf"\.|(\$\w*)?{_PATH}", word):
+        name, *path = word.removesuffix(".").split(".")
+        return partial(_lookup, lambda scope: _frame(scope, name)[name] if name else scope.dot, path)
+    if not re.fullmatch(rf"{_STRING}|true|false|-?[0-9]+(\.[0-9]+)?", word):
+        raise _invalid(f"{word} is not a field, such as .Name, or a known function")
+    try:
+        value = word[1:-1] if word[0] == "`" else json.loads(re.sub(r"^0+\B", "", word), strict=False)
+    except ValueError:
+        raise _invalid(f"{word} is not a valid quoted string or number") from None
+    return lambda _: value
 
 
-def _render(parts: Sequence[_Part], data: object) -> str:
-    return "".join(_render_part(part, data) for part in parts)
+def _invalid(why: str, hint: str = "") -> InvalidArgument:
+    hint = hint or "For example: --format '{{.ID}} {{.Name}}', or --format json."
+    return InvalidArgument(f"invalid --format: {why}", hint=hint)
 
 
-def _render_part(part: _Part, data: object) -> str:
-    if isinstance(part, str):
-        return part
-    if not isinstance(part, _Block):
-        return escape_if_terminal(to_text(_evaluate(part, data)))
-    subject = _evaluate(part.subject, data)
-    if part.keyword == "if":
-        return _render(part.body if _is_true(subject) else part.otherwise, data)
-    if not isinstance(subject, list | tuple):
-        raise _invalid_format("range needs a list to iterate over")
-    return "".join(_render(part.body, element) for element in subject) or _render(part.otherwise, data)
+def _render(parts: Sequence[str | _Node], scope: _Scope) -> str:
+    return "".join(part if isinstance(part, str) else str(part(scope)) for part in parts)
 
 
-def _evaluate(pipeline: _Pipeline, data: object) -> object:
-    value: list[object] = []
-    for call in pipeline:
-        given = [_lookup(data, each.path) if isinstance(each, _Field) else each for each in call.operands]
-        value = [_apply(call.function, given + value)]
-    return value[0]
+def _entries(value: object) -> Sequence[tuple[object, object]]:
+    if isinstance(value, Mapping):
+        return sorted(value.items())
+    if not isinstance(value, list | tuple | None):
+        raise _invalid("range needs a list or a map to iterate over")
+    return list(enumerate(value or ()))
 
 
-def _apply(function: str, arguments: list[Any]) -> object:
-    if not function:
-        if len(arguments) != 1:
-            raise _invalid_format("only a function can follow a | in a template pipeline")
-        return arguments[0]
+def _frame(scope: _Scope, name: str) -> MutableMapping[str, object]:
+    """Return the variables of the innermost block that declares `name`."""
+    for frame in scope.variables.maps:
+        if name in frame:
+            return frame
+    raise _invalid(f"undefined variable {name}", f"Declare it first: {{{{{name} := .ID}}}}.")
+
+
+def _call(function: str, operands: Sequence[_Node], scope: _Scope) -> object:
+    arguments: list[object] = []
+    for operand in operands:
+        arguments.append(operand(scope))
+        if function == ("or" if is_true(arguments[-1]) else "and"):
+            break
     try:
         return FUNCTIONS[function](*arguments)
-    except (TypeError, AttributeError, LookupError, ValueError) as error:
-        raise _invalid_format(f"invalid call of {function}: {error}") from None
+    except (TypeError, AttributeError, LookupError, ValueError, OverflowError, MemoryError) as error:
+        if scope.headings and isinstance(error, IndexError):
+            return FUNCTIONS["join"](arguments[0], "")
+        raise _invalid(f"invalid call of {function}: {error}") from None
 
 
-def _is_true(value: object) -> bool:
-    """Report whether a condition holds. List rows contain only strings, so "false" also counts as false."""
-    return bool(value) and value != "false"
-
-
-def _lookup(data: object, path: tuple[str, ...]) -> object:
+def _lookup(start: _Node, path: Sequence[str], scope: _Scope) -> object:
+    data = start(scope)
     for name in path:
-        if not isinstance(data, Mapping) or name not in data:
-            known = " ".join(f".{key}" for key in data) if isinstance(data, Mapping) else "none"
-            raise InvalidArgument(
-                f"invalid --format: unknown field .{name}", hint=f"Available fields: {known}"
-            )
-        data = data[name]
+        fields = data if isinstance(data, Mapping) else {}
+        key = "Id" if name == "ID" and name not in fields else name  # Docker accepts both for a network
+        if key not in fields and not (scope.condition and name in _OPTIONAL):
+            known = " ".join(f".{each}" for each in fields) or "none"
+            raise _invalid(f"unknown field .{name}", f"Available fields: {known}")
+        data = fields.get(key)
     return data

@@ -71,15 +71,16 @@ def network_document(network: types.Network, containers: Document | None = None)
 
 def containers_document(network_id: str, tasks: Iterable[types.Task]) -> Document:
     """Return the `Containers` field of `docker network inspect`: the network's running tasks by ID."""
+    return {task.meta.id: container_document(task, on) for task, on in _running_on(network_id, tasks)}
+
+
+def container_document(task: types.Task, on: types.Attachment) -> Document:
     return {
-        task.meta.id: {
-            "Name": task.spec.hostname if is_external(task) else full_name(task),
-            "EndpointID": task.meta.id,
-            "MacAddress": on.mac,
-            "IPv4Address": "" if ":" in on.address else on.address,
-            "IPv6Address": on.address if ":" in on.address else on.address_v6,
-        }
-        for task, on in _running_on(network_id, tasks)
+        "Name": task.spec.hostname if is_external(task) else full_name(task),
+        "EndpointID": task.meta.id,
+        "MacAddress": on.mac,
+        "IPv4Address": "" if ":" in on.address else on.address,
+        "IPv6Address": on.address if ":" in on.address else on.address_v6,
     }
 
 

@@ -27,6 +27,12 @@ def meta(of: types.Meta) -> Document:
     }
 
 
+def overlay(base: Document, top: Document) -> Document:
+    """Merge two documents recursively. Where they disagree, `top` wins."""
+    nested = (name for name in top if isinstance(top[name], dict) and isinstance(base.get(name), dict))
+    return base | top | {name: overlay(base[name], top[name]) for name in nested}
+
+
 def ordered(pairs: Mapping[str, str]) -> dict[str, str]:
     """Return a protobuf map as a dict sorted by key, for stable output."""
     return dict(sorted(pairs.items()))

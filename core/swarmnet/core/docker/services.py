@@ -8,7 +8,7 @@ from typing import Final
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.filters import Predicates, has_label
-from swarmnet.core.docker.objects import Document, enum_name, format_time, meta
+from swarmnet.core.docker.objects import Document, enum_name, format_time, meta, overlay
 from swarmnet.core.docker.option_labels import labels_with_options
 from swarmnet.core.docker.service_document import endpoint_document, networks_document, spec_document
 from swarmnet.core.orchestrator.modes import is_job, max_concurrent, mode_name
@@ -80,18 +80,4 @@ def sent_spec_document(spec: types.ServiceSpec, *, defaults: bool = False) -> Do
     sent["Mode"] = whole["Mode"]
     endpoint = sent.setdefault("EndpointSpec", {})
     endpoint["Mode"] = endpoint.get("Mode") or "vip"
-    return _with_defaults(whole, sent) if defaults else sent
-
-
-def _with_defaults(whole: Document, given: Document) -> Document:
-    """Return `given` with its missing fields filled in recursively from `whole`."""
-    common = {
-        name: _with_defaults(whole[name], given[name])
-        for name in whole.keys() & given.keys()
-        if _are_objects(whole[name], given[name])
-    }
-    return whole | given | common
-
-
-def _are_objects(*values: object) -> bool:
-    return all(isinstance(each, dict) for each in values)
+    return overlay(whole, sent) if defaults else sent

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from swarmnet.cli.main import cli, main
 from swarmnet.cli.output import durations
-from swarmnet.cli.output.printing import align, shorten
+from swarmnet.cli.output.printing import Listing, align, shorten
 from swarmnet.cli.output.template import parse
 from swarmnet.core.errors import InvalidArgument
 
@@ -54,6 +54,23 @@ DATA = {
         ("{{range .None}}x{{else}}nothing{{end}}", "nothing"),
         ("{{range .List}}{{if .X}}{{.X}}{{end}}{{end}}", "12"),
         ("a {{- .N -}} b", "a3b"),
+        ("{{truncate .ID 2}} {{truncate 02 .ID}} {{slice .ID 1 2}}{{pad .ID 1 2}}", "ab ab b abc  "),
+        (
+            r'{{printf "%-5s|%.2s|%03d|%q|%v|%.1f%%\n" .ID .ID .N .ID .Up 1.5}}',
+            'abc  |ab|003|"abc"|true|1.5%\n',
+        ),
+        ('{{.N | printf "%x"}} {{print .ID 1 -2 "x"}}', "3 abc1 -2x"),
+        ("{{(index .List 0).X}}{{len (index (.Words) 1 | upper)}}", "11"),
+        ("{{range $k,$v := .Spec}}{{$k}}={{$v}}{{$.N}}{{end}}", "Name=web3"),
+        ("{{range $i, $e := .List}}{{if $i}},{{end}}{{$e.X}}{{end}}", "1,2"),
+        ("{{$x := 0}}{{range $w := .Words}}{{$x = $w}}{{end}}{{$x}}", "b"),
+        ("{{$x:=0}}{{if .Up}}{{$x := 1}}{{$x}}{{end}}{{$x}}", "10"),
+        ("{{with .Spec}}{{.Name}}{{end}}{{with .None}}x{{else}}{{.N}}{{end}}", "web3"),
+        ("{{if lt .N 3}}a{{else if and (ge .N 3) (eq .Up true)}}b{{else}}c{{end}}", "b"),
+        ('{{or .None "x"}}{{if and .ManagerStatus .ManagerStatus.Leader}}y{{end}}', "x"),
+        ("{{range .Words}}{{else}}nothing{{end}}", ""),
+        ('{{/* a "note */}}{{"}}"}}{{`"|`}}', '}}"|'),
+        ('{"a":{"b":{{.N}}}}', '{"a":{"b":3}}'),
     ],
 )
 def test_templates(template: str, text: str) -> None:
@@ -67,10 +84,19 @@ def test_templates(template: str, text: str) -> None:
         ("{{.ID.Name}}", "unknown field .Name"),
         ("{{.Spec.name}}", "unknown field .name"),
         ("{{.ID", "unbalanced"),
-        ("ID}}", "unbalanced"),
+        ("{{(.ID}}", "unbalanced parentheses"),
+        ("{{.ID)}}", "unbalanced parentheses"),
+        ("{{if .Upp}}{{end}}", "unknown field .Upp"),
+        ("{{.ManagerStatus}}", "unknown field .ManagerStatus"),
+        ("{{with $x := 1}}{{end}}{{$x}}", "undefined variable $x"),
+        ("{{$a, $b := .List}}", "only range"),
+        ('{{printf "%s %s" .ID}}', "expected 2, got 1"),
+        ('{{printf "%d" .ID}}', "invalid call of printf"),
+        ("{{index .Words 2}}", "invalid call of index"),
+        pytest.param("{{" + "(" * 2000 + "}}", "too deeply", id="nesting"),
         ("{{ID}}", "ID is not a field"),
         ("{{}}", "an empty action"),
-        ("{{print .ID}}", "not understood"),
+        ("{{.ID .N}}", "not understood"),
         ("{{if .Up}}x", "a {{if}} without its"),
         ("{{if .Up}}{{else}}{{else}}{{end}}", "a second {{else}}"),
         ("{{.ID | .N}}", "only a function"),
@@ -89,7 +115,13 @@ def test_invalid_templates(template: str, why: str) -> None:
     assert raised.value.hint
 
 
-@given(st.text(alphabet='{}. aIDrangeendifls|"1-\\t', max_size=30))
+def test_a_heading_need_not_split_like_its_values() -> None:
+    listing, tag = Listing({"Image": "IMAGE"}, ()), '{{index (split .Image ":") 1}}'
+    assert listing.lines([{"Image": "web:2"}], tag, quiet=False) == ["2"]
+    assert listing.lines([{"Image": "web:2"}], f"table {tag}", quiet=False) == ["IMAGE", "2"]
+
+
+@given(st.text(alphabet='$():=,`{}. aIDrangeendifls|"1-\\t', max_size=30))
 def test_any_template_renders_or_raises_invalid_argument(template: str) -> None:
     with suppress(InvalidArgument):
         assert isinstance(parse(template).render(DATA), str)

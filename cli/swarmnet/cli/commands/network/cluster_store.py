@@ -10,7 +10,6 @@ import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.commands.network.document import document
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import echo
@@ -22,30 +21,28 @@ SCOPE: Final = "global"
 """Docker's scope name for networks in a cluster store."""
 
 
-def containers(session: Session, network: types.Network) -> Mapping[str, Any]:
-    """Return the `Containers` section of `inspect` for a cluster-store network, including each host."""
+def store_document(session: Session, network: types.Network) -> Mapping[str, Any]:
+    """Return the `inspect` document of a cluster-store network, with the containers of every host."""
     from swarmnet.api.v1 import local_pb2
+    from swarmnet.cli.commands.network.document import document
+    from swarmnet.core.docker.networks import container_document
 
     request = local_pb2.ListEndpointsRequest(network=network.meta.id)
     answer = find_daemon(session.run_dir, "worker").call_endpoints(lambda stub: stub.List, request)
-    return {
-        "Containers": {
-            entry.endpoint.task.meta.id: {
-                "Name": entry.endpoint.name,
-                "MacAddress": attachment.mac,
-                "IPv4Address": attachment.address if ":" not in attachment.address else "",
-                "IPv6Address": attachment.address_v6
-                or (attachment.address if ":" in attachment.address else ""),
-                "Image": entry.endpoint.task.spec.image,
-                "Command": list(entry.endpoint.task.spec.command),
-                "Pid": entry.endpoint.pid,
-                "Host": entry.hostname,
-                "HostPresent": entry.present,
-            }
-            for entry in answer.endpoints
-            for attachment in entry.endpoint.task.attachments
+    containers = {
+        entry.endpoint.task.meta.id: container_document(entry.endpoint.task, attachment)
+        | {
+            "Name": entry.endpoint.name,
+            "Image": entry.endpoint.task.spec.image,
+            "Command": list(entry.endpoint.task.spec.command),
+            "Pid": entry.endpoint.pid,
+            "Host": entry.hostname,
+            "HostPresent": entry.present,
         }
+        for entry in answer.endpoints
+        for attachment in entry.endpoint.task.attachments
     }
+    return document(network, containers)
 
 
 @click.command(cls=DockerCommand)
@@ -120,7 +117,7 @@ def _inspect_local(session: Session, ref: str) -> Mapping[str, Any]:
         network = worker.GetNetwork(control_pb2.GetRequest(ref=ref))
     finally:
         worker.close()
-    return {**document(network), **containers(session, network)}
+    return store_document(session, network)
 
 
 def _read(file: TextIO, ref: str) -> Mapping[str, Any]:

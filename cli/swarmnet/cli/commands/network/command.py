@@ -15,7 +15,6 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network import cluster_store as shared
 from swarmnet.cli.commands.network.configure import configure
 from swarmnet.cli.commands.network.confirmation import confirm_policy
-from swarmnet.cli.commands.network.document import attachments, document
 from swarmnet.cli.commands.network.flows import flows
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import rfc3339
@@ -339,13 +338,13 @@ def inspect(session: Session, networks: tuple[str, ...], format_: str) -> None:
 
 def inspect_one(session: Session, ref: str) -> Mapping[str, Any]:
     """Return the `inspect` document of a network, including its standalone containers."""
+    from swarmnet.cli.commands.network.document import attachments, document  # deferred for start-up time
+
     network = session.manager.GetNetwork(control_pb2.GetRequest(ref=ref))
     if network.scope == shared.SCOPE:
-        return {**document(network), **shared.containers(session, network)}
-    if not network.attachable:
-        return document(network)
-    tasks = session.manager.ListTasks(control_pb2.ListTasksRequest()).tasks
-    return {**document(network), "Containers": attachments(network, tasks)}
+        return shared.store_document(session, network)
+    tasks = session.manager.ListTasks(control_pb2.ListTasksRequest()).tasks if network.attachable else ()
+    return document(network, attachments(network, tasks))
 
 
 @network.command()

@@ -12,13 +12,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.output.durations import ago, rfc3339
 from swarmnet.cli.output.printing import sorted_map
 from swarmnet.cli.parsing.values import port_text
-from swarmnet.core.docker.objects import enum_name
-from swarmnet.core.docker.service_document import (
-    endpoint_document,
-    mount_document,
-    policy_document,
-    spec_document,
-)
+from swarmnet.core.docker.objects import enum_name, overlay
+from swarmnet.core.docker.service_document import mount_document, policy_document, spec_document
 from swarmnet.core.network import egress_policy
 from swarmnet.core.network.policy import format_rule
 from swarmnet.core.orchestrator import service_egress
@@ -35,39 +30,25 @@ def replicas_text(view: control_pb2.ServiceView) -> str:
 
 
 def service_document(view: control_pb2.ServiceView) -> Mapping[str, Any]:
-    service = view.service
-    spec = spec_document(service.spec)
-    document: dict[str, Any] = {
-        "ID": service.meta.id,
-        "Version": {"Index": service.meta.version},
-        "CreatedAt": rfc3339(service.meta.created_at),
-        "UpdatedAt": rfc3339(service.meta.updated_at),
-        "Spec": spec,
-        "Endpoint": endpoint_document(service, spec["EndpointSpec"]),
-    }
+    """Return the Docker API's document, with the specs as the managers store them and "" for unset times."""
+    from swarmnet.core.docker import services  # deferred for start-up time
+
+    service, document = view.service, services.service_document(view, status=True, defaults=True)
+    for name, spec in (("Spec", service.spec), ("PreviousSpec", service.previous_spec)):
+        if name in document:
+            stored = spec_document(spec)
+            document[name] = overlay(document[name], stored) | {"Labels": stored["Labels"]}
+    document["Endpoint"]["Spec"] = document["Spec"]["EndpointSpec"]
+    document["ServiceStatus"]["DesiredTasks"] = view.desired
     if service.spec.image_digest:
         document["ImageDigest"] = service.spec.image_digest
-    if service.HasField("previous_spec"):
-        document["PreviousSpec"] = spec_document(service.previous_spec)
-    if (status := service.update_status).state:
-        document["UpdateStatus"] = {
-            "State": _update_state(status),
-            "StartedAt": rfc3339(status.started_at),
-            "CompletedAt": rfc3339(status.completed_at),
-            "Message": status.message,
-        }
-    document["ServiceStatus"] = {"RunningTasks": view.running, "DesiredTasks": view.desired}
+    if service.update_status.state:
+        document["UpdateStatus"] = {"State": "", "StartedAt": "", "CompletedAt": ""} | document[
+            "UpdateStatus"
+        ]
     if is_job(service.spec):
-        document["ServiceStatus"]["CompletedTasks"] = view.completed
-        document["JobStatus"] = {
-            "JobIteration": {"Index": service.spec_version},
-            "LastExecution": rfc3339(service.run_at),
-        }
+        document["JobStatus"]["LastExecution"] = rfc3339(service.run_at)
     return document
-
-
-def _update_state(status: types.UpdateStatus) -> str:
-    return enum_name(types.UpdateState, status.state, "UPDATE_STATE_", "_")
 
 
 def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) -> list[tuple[str, object]]:
@@ -122,7 +103,7 @@ def _mount_text(mount: types.Mount) -> str:
 
 def _status_lines(status: types.UpdateStatus) -> Mapping[str, str]:
     lines = {
-        "State": _update_state(status),
+        "State": enum_name(types.UpdateState, status.state, "UPDATE_STATE_", "_"),
         "Started": ago(status.started_at),
         "Completed": ago(status.completed_at),
         "Message": status.message,
