@@ -1,58 +1,52 @@
-"""Benchmark of CLI latency: the time from process start to exit, one command at a time.
+"""Benchmark of CLI start-up: the CPU time from process start to exit, one command at a time.
 
     python -m bench.cli [--runs 30]
 
-The list commands query a lab manager over its unix socket. Each figure is compared with an empty Python
-program, which shows the speed of the machine.
+The list commands query a lab manager over its unix socket. Each command takes turns with that of release
+0.3.0, or with itself in a smoke run.
 """
 
 from __future__ import annotations
 
 import os
+import resource
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Final
 
-from bench.report import new_parser, parse, reporting
+from bench.previous_release import BASELINE, install_release
+from bench.report import Target, new_parser, parse, reporting
 
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
-EMPTY_PROGRAM: Final = (sys.executable, "-c", "pass")
 INSIDE: Final = "SWARMNET_LAB"
-TARGET_S: Final = {
-    "--help": 0.15,
-    "network --help": 0.15,
-    "network ls": 0.25,
-    "node ls": 0.25,
-    "service ls": 0.25,
-    "key ls": 0.25,
-}
+COMMANDS: Final = ("--help", "network --help", "network ls", "node ls", "service ls", "key ls")
+TARGET: Final = Target(1.4, of="ratio")
 
 
 def measure(*argv: str) -> float:
-    started = time.perf_counter()
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
     subprocess.run(argv, stdout=subprocess.DEVNULL, check=True)
-    return time.perf_counter() - started
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--runs", type=int, default=30)
     options = parse(parser, runs=1)
+    programs = SWARMNET, SWARMNET if options.smoke else str(install_release(BASELINE))
     if INSIDE not in os.environ:
         lab = [SWARMNET, "lab", "run", "--kernel", "host", "--managers", "1", "--workers", "1", "--"]
         rerun = [sys.executable, "-m", "bench.cli", *sys.argv[1:]]
         sys.exit(subprocess.run([*lab, *rerun], check=False, cwd=Path(__file__).parents[1]).returncode)
     with reporting("cli", smoke=options.smoke) as report:
-        for command, target_s in TARGET_S.items():
-            argv = (SWARMNET, *command.split())
-            if not options.smoke:
-                measure(*argv)  # warm the page cache
-            times, bare = zip(
-                *((measure(*argv), measure(*EMPTY_PROGRAM)) for _ in range(options.runs)), strict=True
+        for command in COMMANDS:
+            turns = [[measure(each, *command.split()) for each in programs] for _ in range(options.runs)]
+            ours, theirs = zip(*turns, strict=True)
+            report.figure(
+                f"swarmnet {command}", "s", ours, TARGET, peer=theirs, peer_name=BASELINE, in_turns=True
             )
-            report.figure(f"swarmnet {command}", "s", times, target_s, peer=bare, peer_name="python -c pass")
 
 
 if __name__ == "__main__":

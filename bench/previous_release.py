@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
+BASELINE: Final = "0.3.0"
+"""The release that benchmarks compare with."""
 _SYNC: Final = "sync --frozen --quiet --no-dev --compile-bytecode --python /usr/bin/python3"
 
 

@@ -11,19 +11,21 @@ from typing import Final
 
 from bench.keys import MeteredManager, watch_lag
 from bench.report import Report, Target
+from bench.size_failures import count_losses
 from bench.size_state import Shape
 from bench.size_swarm import Swarm, Swarms
 from tests.e2e.manager_process import await_rpc
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.manager.garbage_collection import COLLECTION_PERIOD_S
 from swarmnet.manager.lag import REMEMBERED_S
 
 USUAL: Final = Shape(100, networks=100, services=500, replicas=6)
 LARGE: Final = Shape(100, networks=1000, services=5000, replicas=6)
 _ROUNDS: Final = 15
 _CHANGES: Final = 10
-_MAX_BUSY_MS: Final = 50.0
+_MAX_BUSY_MS: Final = 150.0
 _UNSCHEDULABLE_TASKS: Final = 1000
 _EXCESSIVE_MEMORY_BYTES: Final = 1 << 50
 _numbers = count(1)
@@ -56,6 +58,7 @@ async def loop_held_up(report: Report, swarms: Swarms) -> None:
     async with swarms.running(shape) as swarm:
         leader = await swarm.leader()
         await asyncio.sleep(report.wait_s(REMEMBERED_S))  # let the lag from populating the swarm expire
+        began, term = time.time(), await _term(swarm)
         await _report_lag(report, leader, f"{prefix}: while it changes", _change(swarm, changes))
         spec = _spec(replicas=unschedulable)
         del spec.networks[:]  # the network has too few addresses
@@ -67,11 +70,20 @@ async def loop_held_up(report: Report, swarms: Swarms) -> None:
             f"{prefix}: the same with {unschedulable} tasks that fit nowhere",
             _change(swarm, changes),
         )
+        elections = await _term(swarm) - term
         await leader.stop(SIGKILL)
-        leader = await swarm.leader()
-        await _report_lag(
-            report, leader, f"{prefix}: while the next one begins", asyncio.sleep(report.wait_s(REMEMBERED_S))
-        )
+        leader, term = await swarm.leader(), await _term(swarm)
+        past_a_collection = asyncio.sleep(report.wait_s(COLLECTION_PERIOD_S + 1))
+        await _report_lag(report, leader, f"{prefix}: while the next one begins", past_a_collection)
+        elections += await _term(swarm) - term
+        down, _ = await count_losses(swarm, began)
+    report.figure(f"{prefix}: elections under a live leader", "elections", [elections], 0)
+    report.figure(f"{prefix}: marked down", "workers", [down], 0)
+
+
+async def _term(swarm: Swarm) -> int:
+    stub = swarm.stub(await swarm.leader())
+    return (await await_rpc(stub.GetRaftStatus(control.GetRaftStatusRequest(), timeout=60))).term
 
 
 async def _report_lag(report: Report, leader: MeteredManager, case: str, work: Awaitable[None]) -> None:

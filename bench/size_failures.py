@@ -44,7 +44,7 @@ async def leader_dies(report: Report, swarms: Swarms) -> None:
             ready_s = await _all_ready(swarm, died)
             cpu_s = leader.cpu_s() - cpu_s
             await asyncio.sleep(max(0.0, elected + report.wait_s(_WATCHED_S) - time.monotonic()))
-            down, replaced = await _count_losses(swarm, at)
+            down, replaced = await count_losses(swarm, at)
         what = f"the leader of {shape.workers} workers dies"
         if ready_s >= _TIMEOUT_S:
             report.fail(f"{what}: the workers did not become ready again")
@@ -83,7 +83,7 @@ async def managers_restart(report: Report, swarms: Swarms) -> None:
             await swarm.wait_until_quiet(report.wait_s(_QUIET_S), _TIMEOUT_S) - started, _TIMEOUT_S
         )
         cpu_s = (await swarm.leader()).cpu_s()
-        down, replaced = await _count_losses(swarm, at)
+        down, replaced = await count_losses(swarm, at)
     what = f"all managers restart, {shape.describe()}"
     _report(report, f"{what}: until nothing changes", "s", settled_s, 15.0)
     _report(report, f"{what}: workers marked down", "workers", down, 0)
@@ -121,7 +121,7 @@ async def _until(condition: Callable[[], Awaitable[bool]], since: float, timeout
     return time.monotonic() - since
 
 
-async def _count_losses(swarm: Swarm, at: float) -> tuple[int, int]:
+async def count_losses(swarm: Swarm, at: float) -> tuple[int, int]:
     """Return the number of workers marked down since `at`, and the number of orphaned tasks."""
     stub = swarm.stub(await swarm.leader())
     request = control.EventsRequest(since=stamp(at), types=[types.EVENT_TYPE_NODE])

@@ -32,7 +32,7 @@ FIGURES: Final = {
     "probes": 2,
     "raft": 17,
     "scale": 7,
-    "size": 18,
+    "size": 20,
 }
 """The number of figures that each benchmark prints in a smoke run."""
 PUBLIC_NAMES: Final = {"docker_api": "docker-api", "idle_connections": "strangers"}

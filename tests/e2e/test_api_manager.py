@@ -32,7 +32,7 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.identity.tokens import parse_token
 from swarmnet.host.node.channel import node_channel
-from swarmnet.host.node.enrol import enrol, prepare
+from swarmnet.host.node.enrol import enrol
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
@@ -209,7 +209,7 @@ async def test_worker_cannot_call_control_api(manager: Manager) -> None:
     await manager.init()
     token = parse_token((await manager.tokens()).worker)
     request = ca_pb2.IssueCertificateRequest(hostname="w1", role=types.ROLE_WORKER)
-    enrolment = await enrol(token, [manager.bootstrap], request, prepare())
+    enrolment = await enrol(token, [manager.bootstrap], request)
     async with node_channel(enrolment.identity, manager.address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)
         with pytest.raises(PermissionDenied):
@@ -220,7 +220,7 @@ async def test_a_removed_node_gets_no_new_certificate(manager: Manager) -> None:
     await manager.init()
     token = parse_token((await manager.tokens()).worker)
     request = ca_pb2.IssueCertificateRequest(hostname="w1", role=types.ROLE_WORKER)
-    enrolment = await enrol(token, [manager.bootstrap], request, prepare())
+    enrolment = await enrol(token, [manager.bootstrap], request)
     renewal = ca_pb2.RenewCertificateRequest(csr_pem=signing_request(new_key()).decode())
     async with node_channel(enrolment.identity, manager.address) as channel:
         stub = ca_pb2_grpc.CertificateAuthorityStub(channel)

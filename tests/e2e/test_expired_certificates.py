@@ -19,7 +19,7 @@ from swarmnet.core.errors import Unauthenticated
 from swarmnet.core.identity.tokens import parse_token
 from swarmnet.core.store.state import Transaction
 from swarmnet.host.node.channel import node_channel
-from swarmnet.host.node.enrol import enrol, prepare
+from swarmnet.host.node.enrol import enrol
 from swarmnet.host.node.identity import Identity, make_request
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.node.renewal import Renewal
@@ -58,7 +58,7 @@ def age(stopped: Manager, files: ManagerFiles | IdentityFiles, by: timedelta) ->
 async def joined_worker(manager: Manager, files: IdentityFiles) -> Renewal:
     token = parse_token((await eventually(manager.tokens)).worker)
     request = ca_pb2.IssueCertificateRequest(hostname="w1", role=types.ROLE_WORKER)
-    files.save(identity := (await enrol(token, [manager.bootstrap], request, prepare())).identity)
+    files.save(identity := (await enrol(token, [manager.bootstrap], request)).identity)
     renewal = Renewal(identity, files, lambda: [manager.address], random.Random(1))
     await renewal.reconcile()
     return renewal

@@ -13,7 +13,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import PermissionDenied
 from swarmnet.core.identity.tokens import parse_token
 from swarmnet.host.node.channel import node_channel
-from swarmnet.host.node.enrol import enrol, prepare
+from swarmnet.host.node.enrol import enrol
 from swarmnet.host.node.identity import Identity
 
 
@@ -41,7 +41,7 @@ async def test_only_manager_can_report_worker_on_its_host(tmp_path: Path) -> Non
         tokens = await leader.tokens()
         follower_id = (await follower.join(tokens.manager, leader.bootstrap)).node_id
         request = ca_pb2.IssueCertificateRequest(hostname="w1", role=types.ROLE_WORKER)
-        worker = (await enrol(parse_token(tokens.worker), [leader.bootstrap], request, prepare())).identity
+        worker = (await enrol(parse_token(tokens.worker), [leader.bootstrap], request)).identity
 
         for manager in (leader, follower):
             async with node_channel(worker, manager.address) as channel:

@@ -12,14 +12,12 @@ import sys
 from typing import NoReturn
 
 from swarmnet.host.runtime.encoding import ensure_utf8_mode
-from swarmnet.host.runtime.imports import lazy_module
 
 
 def program() -> NoReturn:
     ensure_utf8_mode()
     gc.set_threshold(10_000)
     try:
-        _import_click()
         from swarmnet.cli.main import main
 
         status = main()
@@ -32,27 +30,6 @@ def program() -> NoReturn:
     except BrokenPipeError:
         status = 1
     os._exit(status)
-
-
-def _import_click() -> None:
-    """Import click while deferring `inspect` and `platform`, which saves a tenth of a command's run time.
-
-    click needs them only to dedent help texts and to get the system's name.
-    """
-    with (
-        lazy_module("inspect", cleandoc=_cleandoc),
-        lazy_module("platform", system=lambda: os.uname().sysname),
-    ):
-        import click  # noqa: F401
-
-
-def _cleandoc(text: str) -> str:
-    """Dedent text like inspect.cleandoc, importing `inspect` only for multi-line text."""
-    if "\n" not in text:
-        return text.expandtabs().lstrip()
-    from inspect import cleandoc
-
-    return cleandoc(text)
 
 
 if __name__ == "__main__":

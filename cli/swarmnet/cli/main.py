@@ -17,11 +17,8 @@ from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import echo, print_error
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import Internal, InvalidArgument, SwarmnetError
-from swarmnet.host.runtime.imports import lazy_module
 
 if TYPE_CHECKING:
-    from types import ModuleType
-
     from click.shell_completion import CompletionItem
 
 INTERRUPTED: Final = 128 + 2
@@ -51,8 +48,8 @@ _SECTIONS: Final[Mapping[str, Mapping[str, _Lazy]]] = {
         "logs": _Lazy("swarmnet.cli.commands.logs:logs", "Fetch the logs of several services."),
         "exec": _Lazy("swarmnet.cli.commands.execute:execute", "Execute a command in a running task."),
         "stats": _Lazy("swarmnet.cli.commands.stats:stats", "Display the resource usage of tasks."),
-        "config": _Lazy("swarmnet.cli.commands.config:config", "Manage configs."),
-        "secret": _Lazy("swarmnet.cli.commands.secret:secret", "Manage secrets."),
+        "config": _Lazy("swarmnet.cli.commands.blobs:config", "Manage configs."),
+        "secret": _Lazy("swarmnet.cli.commands.blobs:secret", "Manage secrets."),
         "image": _Lazy(
             "swarmnet.cli.commands.image.command:image", "Manage images on nodes without a Docker engine."
         ),
@@ -109,7 +106,6 @@ _SECTIONS: Final[Mapping[str, Mapping[str, _Lazy]]] = {
 _COMMANDS: Final = {name: lazy for section in _SECTIONS.values() for name, lazy in section.items()}
 
 
-_PYTHON_MESSAGES: Final = "google.protobuf.internal.python_message"
 _VERBS: Final = frozenset({"create", "ls", "rm", "update"})
 """Subcommands that users may type without their group. Suggesting a group requires importing all."""
 
@@ -124,7 +120,7 @@ class LazyGroup(CommandGroup):
         if (lazy := _COMMANDS.get(cmd_name)) is None:
             return None
         module, name = lazy.target.split(":")
-        command = getattr(_import(module), name)
+        command = getattr(import_module(module), name)
         assert isinstance(command, click.Command)
         return command
 
@@ -148,12 +144,6 @@ class LazyGroup(CommandGroup):
         for title, section in _SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl([(name.ljust(widest), lazy.help) for name, lazy in section.items()])
-
-
-def _import(module: str) -> ModuleType:
-    """Import a module while deferring protobuf's pure-Python messages, which its C backend does not need."""
-    with lazy_module(_PYTHON_MESSAGES):
-        return import_module(module)
 
 
 def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:

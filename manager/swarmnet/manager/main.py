@@ -18,6 +18,7 @@ from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.limits import BOOTSTRAP_PORT, MANAGER_PORT, METRICS_PORT, RAFT_PORT
 from swarmnet.core.text import hostport
 from swarmnet.host.aio.grpc_loop import HasFileno, Ts, wrap_grpc_reader
+from swarmnet.host.aio.ticks import call_every
 from swarmnet.host.daemon import logs
 from swarmnet.host.daemon.directories import claim, prepare
 from swarmnet.host.daemon.metrics import parse_loopback_address
@@ -25,12 +26,11 @@ from swarmnet.host.daemon.options import add_common_options
 from swarmnet.host.daemon.systemd import notify
 from swarmnet.host.daemon.tracing import TRACING
 from swarmnet.host.node import address_choice
-from swarmnet.host.runtime.cache_pruning import prune_caches_forever
 from swarmnet.host.runtime.encoding import ensure_utf8_mode
 from swarmnet.host.runtime.memory import disable_core_dumps, keep_heap_small
 from swarmnet.host.runtime.switch_interval import set_switch_interval
 from swarmnet.host.system import own_address
-from swarmnet.manager.garbage_collection import collect_incrementally, freeze_startup_objects
+from swarmnet.manager.garbage_collection import COLLECTION_PERIOD_S, collect_garbage, freeze_startup_objects
 from swarmnet.manager.settings import ADVERTISE, Settings
 
 _NAME: Final = "swarmnet-manager"
@@ -145,12 +145,11 @@ async def _serve(settings: Settings) -> None:
     stopping = asyncio.create_task(stopped.wait())
     try:
         await daemon.start()
-        collecting = asyncio.create_task(collect_incrementally())
+        collecting = asyncio.create_task(call_every(COLLECTION_PERIOD_S, collect_garbage))
         following = asyncio.create_task(follow_host(lambda: daemon.settings, daemon.move))
-        forgetting = asyncio.create_task(prune_caches_forever())
         notify("READY=1")
         ended, _ = await asyncio.wait(
-            (stopping, daemon.failed, collecting, following, forgetting), return_when=asyncio.FIRST_COMPLETED
+            (stopping, daemon.failed, collecting, following), return_when=asyncio.FIRST_COMPLETED
         )
         for each in ended:
             await each

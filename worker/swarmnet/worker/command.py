@@ -26,12 +26,13 @@ from swarmnet.core.orchestrator.generic_resources import parse_owned
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text import hostport
 from swarmnet.host.aio.grpc_loop import GrpcLoop
+from swarmnet.host.aio.ticks import call_every
 from swarmnet.host.daemon import logs
 from swarmnet.host.daemon.directories import claim, prepare
 from swarmnet.host.daemon.metrics import MetricsServer, parse_loopback_address
 from swarmnet.host.daemon.options import add_common_options
 from swarmnet.host.daemon.systemd import notify
-from swarmnet.host.runtime.cache_pruning import prune_caches_forever
+from swarmnet.host.runtime.memory import trim_heap
 from swarmnet.worker.config import RESOLV_CONF, Config
 from swarmnet.worker.host_address import FLAG as _ADVERTISE
 from swarmnet.worker.host_address import choose
@@ -334,8 +335,8 @@ async def serve(config: Config) -> None:
         await server.start()
         make_full_collections_rare()  # again, because the data path and gRPC were imported since startup
         notify("READY=1")
-        erasure = asyncio.create_task(prune_caches_forever())
-        ends = (stopping, worker.failed, erasure)
+        trimming = asyncio.create_task(call_every(period_s=60.0, function=trim_heap))
+        ends = (stopping, worker.failed, trimming)
         ended, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         await server.stop(grace=0.2)
         for each in ended:

@@ -32,7 +32,7 @@ from swarmnet.core.text import hostport
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node import address_choice
-from swarmnet.host.node.enrol import Enrolment, Preparation, enrol, identity_from_take_over, prepare
+from swarmnet.host.node.enrol import Enrolment, enrol, identity_from_take_over
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.system import own_address
@@ -84,7 +84,6 @@ class Worker:
         self._leaving = config.state_dir / "leaving"
         self._member: Membership | None = None
         self._prepared: Datapath | None = None
-        self._preparation: Preparation | None = None
         self._image_service: ImageService | None = None
         """Used only outside a swarm."""
         self._offered: SigningRequest | None = None
@@ -170,11 +169,8 @@ class Worker:
             token = parse_token(request.token)
             self._pending, self._error = True, ""
             try:
-                prepared = self._preparation
-                if prepared is None:
-                    prepared = await asyncio.to_thread(prepare)
                 asked = ca_pb2.IssueCertificateRequest(hostname=self.config.hostname, role=types.ROLE_WORKER)
-                enrolment = await enrol(token, await self._join_addresses(request.addresses), asked, prepared)
+                enrolment = await enrol(token, await self._join_addresses(request.addresses), asked)
                 if not request.keep_address:
                     self.config = await for_joining(self.config, request.addresses, enrolment.managers)
                 member = await self._join(enrolment, request.addresses)
@@ -316,7 +312,6 @@ class Worker:
         await asyncio.to_thread(remember, self.config)
         # Saved last, so that a worker with an identity always knows its managers.
         await asyncio.to_thread(self._files.save, enrolment.identity)
-        self._preparation = None
         try:
             return await self._activate(enrolment.identity, managers)
         except OSError as error:
@@ -387,10 +382,7 @@ class Worker:
         managers.erase()
 
     async def _prepare(self) -> None:
-        """Do the slow parts of joining in advance: create a key, probe the kernel and install the firewall
-        rules.
-        """
-        self._preparation = await asyncio.to_thread(prepare)
+        """Do the slow parts of joining in advance: probe the kernel and install the firewall rules."""
         datapath = self._make_datapath(self.config)
         QuerySockets(datapath.run_in_sandbox).keep_only(
             ()

@@ -19,7 +19,6 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.grpc_channels import DIRECT, MANAGER_NAME
 from swarmnet.core.limits import MAX_ANSWER_BYTES
-from swarmnet.host.runtime.imports import lazy_module
 
 if TYPE_CHECKING:
     import grpc
@@ -75,7 +74,7 @@ def connect_error(endpoint: Endpoint) -> str:
 
 def open_channel(endpoint: Endpoint, credentials: Credentials | None) -> grpc.Channel:
     """Open a gRPC channel. Raise InvalidArgument if a TCP endpoint lacks readable credentials."""
-    _load_grpc()
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # keep grpc's C core from logging to stderr
     import grpc
 
     if endpoint.path:
@@ -94,19 +93,6 @@ def open_channel(endpoint: Endpoint, credentials: Credentials | None) -> grpc.Ch
     )
     options = (*_CHANNEL_OPTIONS, *_KEEPALIVE, ("grpc.ssl_target_name_override", MANAGER_NAME))
     return grpc.secure_channel(str(endpoint), tls, options)
-
-
-def _load_grpc() -> None:
-    """Import grpc, deferring its slow asyncio and traceback imports, which few commands need."""
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # keep grpc's C core from logging to stderr
-    with (
-        lazy_module("asyncio"),
-        lazy_module("grpc.aio"),
-        lazy_module("traceback"),
-        lazy_module("pkgutil"),
-        lazy_module("inspect"),
-    ):
-        import grpc  # noqa: F401
 
 
 def invoke(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
 _EARLY_S: Final = 0.002
@@ -12,3 +13,10 @@ _EARLY_S: Final = 0.002
 def until_tick_s(period_s: float) -> float:
     """Return the seconds until the event loop's clock reaches the next multiple of `period_s`."""
     return period_s + _EARLY_S - (asyncio.get_running_loop().time() + _EARLY_S) % period_s
+
+
+async def call_every(period_s: float, function: Callable[[], object]) -> None:
+    """Call `function` at each multiple of `period_s`, until cancelled."""
+    while True:
+        await asyncio.sleep(until_tick_s(period_s))
+        function()

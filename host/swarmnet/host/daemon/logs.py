@@ -16,12 +16,10 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
-from swarmnet.core.text.plain import plain
-from swarmnet.host.runtime.imports import without
+import structlog
+from structlog.typing import Processor
 
-with without("rich"):  # daemons have no console, and importing rich takes a quarter of their start-up
-    import structlog
-    from structlog.typing import Processor
+from swarmnet.core.text.plain import plain
 
 FORMATS: Final = ("logfmt", "json")
 LEVELS: Final = ("debug", "info", "warning", "error")

@@ -9,7 +9,6 @@ unauthenticated, so its error texts are neither shown nor trusted.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ssl
 from collections.abc import Sequence
 from contextlib import aclosing
@@ -43,23 +42,7 @@ class Enrolment:
     managers: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Preparation:
-    """A signing request and a non-verifying TLS context, both created before contacting a manager."""
-
-    request: SigningRequest
-    probe: ssl.SSLContext
-
-
-def prepare() -> Preparation:
-    """Generate a key and warm up the TLS library, ahead of a join. Blocks for about 10 ms."""
-    probe = make_probe()
-    with contextlib.suppress(ssl.SSLWantReadError):  # a dummy handshake initializes the library
-        probe.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO()).do_handshake()
-    return Preparation(make_request(), probe)
-
-
-def make_probe() -> ssl.SSLContext:
+def _make_probe() -> ssl.SSLContext:
     """Return a TLS client context that accepts any server certificate."""
     probe = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     probe.check_hostname = False
@@ -70,10 +53,7 @@ def make_probe() -> ssl.SSLContext:
 
 
 async def enrol(
-    token: JoinToken,
-    addresses: Sequence[str],
-    request: ca_pb2.IssueCertificateRequest,
-    prepared: Preparation,
+    token: JoinToken, addresses: Sequence[str], request: ca_pb2.IssueCertificateRequest
 ) -> Enrolment:
     """Request a node certificate from the first reachable manager's bootstrap port.
 
@@ -86,13 +66,14 @@ async def enrol(
             hint="Run `swarmnet swarm join-token` on a manager to print the join command.",
         )
     targets = [hostport.with_port(each, BOOTSTRAP_PORT) for each in addresses]
+    signing = await asyncio.to_thread(make_request)
     failures = []
     async with aclosing(probe_addresses(targets)) as probes:
         async for address, port in probes:
             try:
                 if port is Port.SILENT:
                     raise unreachable(address, port)
-                return await _enrol_at(address, token, request, prepared)
+                return await _enrol_at(address, token, request, signing)
             except Unavailable as error:
                 failures.append(error)
     if len(failures) == 1:
@@ -101,17 +82,17 @@ async def enrol(
 
 
 async def _enrol_at(
-    address: str, token: JoinToken, request: ca_pb2.IssueCertificateRequest, prepared: Preparation
+    address: str, token: JoinToken, request: ca_pb2.IssueCertificateRequest, signing: SigningRequest
 ) -> Enrolment:
-    root_pem = await _pinned_root(address, token, prepared.probe)
+    root_pem = await _pinned_root(address, token)
     full = ca_pb2.IssueCertificateRequest()
     full.CopyFrom(request)
-    full.token, full.csr_pem = token.text(), prepared.request.pem.decode()
+    full.token, full.csr_pem = token.text(), signing.pem.decode()
     full.cluster_version = CURRENT
     async with bootstrap_channel(root_pem, address) as channel:
         stub = ca_pb2_grpc.BootstrapStub(channel)
         answer = await await_response(stub.IssueCertificate(full, timeout=CALL_S), address)
-    identity = identity_from_response(answer, prepared.request, root_pem)
+    identity = identity_from_response(answer, signing, root_pem)
     if identity.role != _ROLES[request.role]:
         given, wanted = (each.removeprefix("swarmnet-") for each in (identity.role, _ROLES[request.role]))
         raise InvalidArgument(
@@ -135,8 +116,8 @@ def identity_from_response(
     return identity
 
 
-async def _pinned_root(address: str, token: JoinToken, probe: ssl.SSLContext) -> bytes:
-    presented = await presented_certificate(address, probe)
+async def _pinned_root(address: str, token: JoinToken) -> bytes:
+    presented = await presented_certificate(address)
     async with bootstrap_channel(presented, address) as channel:
         stub = ca_pb2_grpc.BootstrapStub(channel)
         try:
@@ -155,9 +136,10 @@ async def _pinned_root(address: str, token: JoinToken, probe: ssl.SSLContext) ->
         ) from None
 
 
-async def presented_certificate(address: str, probe: ssl.SSLContext) -> bytes:
+async def presented_certificate(address: str) -> bytes:
     """Return the server's TLS certificate as PEM, unverified. Raise Unavailable if the connection fails."""
     host, port = hostport.split(address, BOOTSTRAP_PORT)
+    probe = await asyncio.to_thread(_make_probe)
     try:
         async with asyncio.timeout(CONNECT_S):
             _, writer = await asyncio.open_connection(host, port, ssl=probe)

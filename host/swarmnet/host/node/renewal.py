@@ -28,7 +28,7 @@ from swarmnet.core.identity.session_proof import renewal_message
 from swarmnet.core.limits import BOOTSTRAP_PORT
 from swarmnet.core.text import hostport
 from swarmnet.host.node.channel import ask_any, bootstrap_channel, node_channel
-from swarmnet.host.node.enrol import identity_from_response, make_probe, presented_certificate
+from swarmnet.host.node.enrol import identity_from_response, presented_certificate
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
 
 log = structlog.get_logger()
@@ -112,7 +112,7 @@ class Renewal:
         `error`.
         """
         try:
-            presented = await presented_certificate(address, await asyncio.to_thread(make_probe))
+            presented = await presented_certificate(address)
             known = is_anchored(presented, self.identity.root_pem)
         except (Unavailable, ValueError):
             return error

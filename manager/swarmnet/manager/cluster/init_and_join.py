@@ -18,7 +18,7 @@ from swarmnet.core.ids import make_id
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.node.channel import ask_any, node_channel
-from swarmnet.host.node.enrol import Enrolment, enrol, prepare
+from swarmnet.host.node.enrol import Enrolment, enrol
 from swarmnet.host.node.identity import Identity, make_request
 from swarmnet.manager.active import ActiveManager
 from swarmnet.manager.ca.authority import Authority, Subject
@@ -93,7 +93,7 @@ async def join_swarm(
         bootstrap_address=settings.bootstrap_address,
         key_derivation=types.KEY_DERIVATION_GOSSIP,
     )
-    enrolment = await enrol(token, addresses, request, await asyncio.to_thread(prepare))
+    enrolment = await enrol(token, addresses, request)
     active = ActiveManager(settings, files, enrolment.identity)
     me = settings.member(active.node_id)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, aclosing, nullcontext, suppress
@@ -18,7 +17,6 @@ from google.protobuf.message import DecodeError, Message
 from swarmnet.core.errors import Internal, SwarmnetError
 from swarmnet.core.status import RENEW, Refusal, refusal_of
 from swarmnet.host.daemon.tracing import TRACING
-from swarmnet.manager.garbage_collection import CLOSED_CONNECTIONS
 from swarmnet.manager.server.admission import Admit, PeerContext, service_of
 from swarmnet.manager.server.forward import is_from_leader
 from swarmnet.manager.server.identity import Caller, UnlistedKey, current_caller, set_caller
@@ -131,14 +129,12 @@ class Interceptor(grpc.aio.ServerInterceptor):
 
     def _wrap_stream(self, path: str, method: Any, *, client_streams: bool = False) -> Any:
         async def call(request: Any, context: Context) -> None:
-            began, stream, refusal = time.monotonic(), StreamContext(context), None
+            stream, refusal = StreamContext(context), None
             try:
                 await self._admit_stream(path, request, context, client_streams=client_streams)
                 await self._write_responses(path, method(request, stream), stream)
             except Exception as error:
                 refusal = self._refusal(path, context, error)
-            finally:
-                CLOSED_CONNECTIONS.note(time.monotonic() - began)
             await stream.may_end()
             if refusal is not None:
                 await refuse(context, refusal)

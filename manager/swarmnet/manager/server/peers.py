@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -13,7 +12,6 @@ from swarmnet.client.pipe import Pipe
 from swarmnet.core.errors import NoLeader, Unavailable
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity
-from swarmnet.manager.garbage_collection import CLOSED_CONNECTIONS
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.node import RaftNode
 
@@ -31,7 +29,6 @@ class Peers:
         self._raft: RaftNode | None = None
         self._channel: grpc.aio.Channel | None = None
         self._channel_for: tuple[Member, Identity] | None = None
-        self._opened_at = 0.0
         self._pipe: Pipe | None = None
         self._closing: dict[asyncio.Task[None], float] = {}
         """The tasks that close replaced channels and pipes, each with its grace period."""
@@ -92,7 +89,6 @@ class Peers:
             renewed = self._channel_for is not None and self._channel_for[0] == leader
             self._drop_channel(_UNTIL_ITS_CALLS_END_S if renewed else _GRACE_S)
             self._channel, self._channel_for = self.dial(leader), wanted
-            self._opened_at = time.monotonic()
         return self._channel
 
     def leader_pipe(self) -> Pipe:
@@ -113,7 +109,7 @@ class Peers:
 
         The grace period cannot be shortened later: gRPC never closes a channel whose `close` was cancelled.
         """
-        closings = [_close(self._channel, grace_s, self._opened_at)] if self._channel is not None else []
+        closings = [self._channel.close(grace_s)] if self._channel is not None else []
         if self._pipe is not None:
             closings.append(self._pipe.close(grace_s))
         for task in map(asyncio.create_task, closings):
@@ -127,8 +123,3 @@ class Peers:
             if grace_s > _GRACE_S:
                 task.cancel()
         await asyncio.gather(*self._closing, return_exceptions=True)
-
-
-async def _close(channel: grpc.aio.Channel, grace_s: float, opened_at: float) -> None:
-    await channel.close(grace_s)
-    CLOSED_CONNECTIONS.note(time.monotonic() - opened_at, least_s=0.0)

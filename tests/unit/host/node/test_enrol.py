@@ -20,7 +20,7 @@ from swarmnet.core.errors import BadToken, Internal, InvalidArgument, SwarmnetEr
 from swarmnet.core.identity.certificates import pinned_root
 from swarmnet.core.identity.tokens import JoinToken
 from swarmnet.host.node import enrol as enrol_module
-from swarmnet.host.node.enrol import Enrolment, enrol, prepare
+from swarmnet.host.node.enrol import Enrolment, enrol
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.server.identity import CallerRole
 
@@ -39,7 +39,7 @@ def role(request: pytest.FixtureRequest) -> types.Role.ValueType:
 def join(role: types.Role.ValueType) -> Join:
     async def join(token: JoinToken, *addresses: str) -> Enrolment:
         request = ca_pb2.IssueCertificateRequest(hostname="n1", role=role)
-        return await enrol(token, addresses, request, prepare())
+        return await enrol(token, addresses, request)
 
     return join
 

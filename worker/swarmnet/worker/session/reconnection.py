@@ -13,7 +13,7 @@ from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unauthenticated
 from swarmnet.core.limits import MANAGER_PORT
 from swarmnet.core.text import hostport
 from swarmnet.host.node.channel import await_response
-from swarmnet.host.node.enrol import make_probe, presented_certificate
+from swarmnet.host.node.enrol import presented_certificate
 
 MAX_ADDRESSES: Final = 16
 _TIMEOUT_S: Final = 5.0
@@ -65,7 +65,7 @@ async def _probe(
 async def _probe_certificate(address: str, explain: Explain) -> Unavailable | None:
     """Return None if the server at an address presents a valid certificate of this swarm."""
     try:
-        await presented_certificate(address, await asyncio.to_thread(make_probe))
+        await presented_certificate(address)
     except Unavailable as error:
         return error
     unusable = Unavailable(f"the server at {address} has no valid certificate of this swarm")

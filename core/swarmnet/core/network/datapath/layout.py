@@ -63,7 +63,7 @@ _ESP_OUTSIDE_BYTES: Final = 8 + 8 + 16
 _ESP_INSIDE_BYTES: Final = 8 + 8 + 14 + 2
 """UDP, VXLAN and Ethernet headers, and ESP's pad length and next header."""
 _ESP_IN_UDP_BYTES: Final = 8
-_CACHED_ADDRESSES: Final = 1 << 16
+_CACHED_ADDRESSES: Final = 1 << 14
 """The size of the cache of subnet checks on endpoint addresses."""
 
 

@@ -15,7 +15,7 @@ MIN_DATAGRAM_BYTES: Final = 1200
 """The smallest path MTU payload that gossip adapts to. QUIC requires the same (RFC 9000, section 14)."""
 MAX_DELTA_BYTES: Final = 1100
 """The largest table delta, chosen to fit the smallest datagram. Larger changes are split."""
-MAX_DECODED: Final = 4096
+MAX_DECODED: Final = 1024
 """The size of the LRU caches of encoded and decoded rumors and deltas, most of which arrive repeatedly."""
 MAX_SYNC_BYTES: Final = 4 * 1024 * 1024
 MAX_ID_BYTES: Final = 64

@@ -12,7 +12,7 @@ from swarmnet.core.network.gossip.limits import MAX_ID_BYTES
 
 SCOPE_TAG_BYTES: Final = 6
 HANDLE_BYTES: Final = 8
-_CACHE_SIZE: Final = 16_384
+_CACHE_SIZE: Final = 4096
 
 
 class Malformed(Exception):

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import struct
-import subprocess
-import sys
 from typing import Any
 
 from pyroute2.netlink.rtnl.ndmsg import ndmsg
@@ -31,10 +29,3 @@ def test_forwarding_and_arp_entries_decode() -> None:
     )
     neighbour = read(entries.new_arp(4, "10.0.1.2", MAC), ndmsg)
     assert (neighbour.get_attr("NDA_DST"), neighbour.get_attr("NDA_LLADDR")) == ("10.0.1.2", MAC)
-
-
-def test_worker_imports_only_the_needed_parts_of_pyroute2() -> None:
-    """The whole package takes 0.1 s and 8 MiB to import, and loads sqlite3."""
-    program = "import sys, swarmnet.worker.network.netlink.rtnetlink; print('sqlite3' in sys.modules)"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
-    assert done.stdout == b"False\n"

@@ -108,7 +108,7 @@ def never_fragment(sock: socket.socket, mode: int) -> None:
         sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, mode)
 
 
-@lru_cache(65_536)
+@lru_cache(4096)
 def split_address(address: str) -> tuple[str, int]:
     """Split IP:port into host and port. Results are cached because this runs for every datagram."""
     return hostport.split(address, 0)

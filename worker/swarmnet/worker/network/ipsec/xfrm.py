@@ -84,7 +84,7 @@ _WINDOWS: Final = (ESP_REPLAY_WINDOW_PACKETS, 1024)
 _PORT_MASKS: Final = {0: 0, MARKED_PORTS: socket.htons(0xE000)}
 _WHOLE_MARK: Final = struct.pack("=II", DECRYPTED_MARK, 0xFFFF_FFFF)
 _SETS_MARK: Final = attribute(_SET_MARK, _WHOLE_MARK[:4])
-_CACHED_PEERS: Final = 1 << 13
+_CACHED_PEERS: Final = 4096
 """The size of the caches of encoded addresses and selectors, which are the same in every epoch."""
 
 _SELECTOR: Final = struct.Struct("=16s16sHHHHHBBB3xiI")
@@ -221,7 +221,7 @@ def _common_parts(source: str, destination: str, port: int, reqid: int) -> tuple
     )
 
 
-@lru_cache(_CACHED_PEERS)
+@lru_cache(256)
 def _replay_state(sent: int, received: int) -> bytes:
     """Encode the replay state of an SA that starts after these sequence numbers."""
     words = ESP_REPLAY_WINDOW_PACKETS // 32

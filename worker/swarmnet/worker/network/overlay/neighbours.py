@@ -52,7 +52,7 @@ def quota_settings(namespaces: Namespaces, sandbox: str, subnets: tuple[str, ...
             yield Setting("neighbour quota", [], differing, partial(libnftables.run, commands))
 
 
-@lru_cache(4096)
+@lru_cache(1024)
 def _quota(subnets: tuple[str, ...], size_v4: int, size_v6: int) -> str:
     rules = neighbour_quota(subnets, {4: size_v4, 6: size_v6})
     return transaction(rules) if rules else ""
