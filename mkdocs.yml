@@ -12,12 +12,14 @@ theme:
 markdown_extensions: [tables, fenced_code, {toc: {permalink: true}}]
 validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
 nav:
-  - Getting started: [index.md, tutorial.md, install.md, concepts.md]
+  - Getting started: [index.md, tutorial.md, labs.md, install.md, concepts.md]
   - Usage: [networks.md, underlay.md, encryption.md, policy.md, egress-policy.md, services.md, stacks.md, images.md, docker.md, runtimes.md, runtime-dns.md, store-mode.md]
-  - Operations: [cluster.md, certificates.md, recovery.md, upgrade.md, monitoring.md, troubleshooting.md]
+  - Operations: [production.md, cluster.md, remote-access.md, certificates.md, recovery.md, upgrade.md, monitoring.md, troubleshooting.md]
   - Background: [security.md, security-testing.md, performance.md]
+  - Design: [design/raft.md, design/gossip.md, design/threading.md]
   - Reference:
       - Commands: commands.md
+      - formatting.md
       - docker-options.md
       - api.md
       - API reference: api-reference.md

@@ -108,7 +108,7 @@ def messages(roots: tuple[str, ...] = ROOTS) -> Iterator[tuple[str, str]]:
 
 
 def pages() -> Iterator[tuple[str, str]]:
-    for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")):
+    for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")):
         text = path.read_text()
         yield from ((path.name, each) for each in (*NAMED.findall(text), *TYPED.findall(text)))
 
