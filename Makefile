@@ -88,7 +88,8 @@ Inject faults:
 
 Benchmark (prints JSON lines):
   bench-balancer          Cost of an endpoint change, and failed connections while tasks stop
-  bench-cli               Command latency
+  bench-baseline          DNS, gossip, policy and joining a network, compared with 0.3.0 [ARGS="--only dns"]
+  bench-cli               Command start-up, compared with 0.3.0
   bench-cluster           A small cluster, then bench-scale [ARGS="--beside COMMIT" to compare]
   bench-cni               Attaching a container, compared with scaling a service and with the bridge plugin
   bench-datapath          Programming the data path, compared with `ip` [ARGS=--quick]

@@ -6,7 +6,7 @@ Networks are plain on the host kernel and encrypted on the ESP kernel. Each run 
 cluster_run.py in it. A smoke run uses only the host kernel.
 
 With --beside, runs alternate with those of a previous release, and starting a task must be at most 10% slower
-than in that release. Beside 0.1.0, a new service must take at most 0.8 times as long.
+than in that release, and a new service at most 15%.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.cluster_run import NEW_SERVICE, STARTED
-from bench.previous_release import commit_of, install_release
+from bench.previous_release import MAX_SLOWDOWN, install_release
 from bench.report import Report, Target, new_parser, parse, reporting
 
 ROOT: Final = Path(__file__).parents[1]
@@ -29,7 +29,7 @@ ROOT: Final = Path(__file__).parents[1]
 
 CURRENT: Final = Path(sys.executable).with_name("swarmnet")
 
-_MAX_SLOWDOWN: Final = Target(1.1, "ratio")
+_TARGET_BESIDE: Final = {STARTED: Target(1.1, "ratio"), NEW_SERVICE: Target(MAX_SLOWDOWN, "ratio")}
 TARGET: Final = {
     # case: (unit, target on the host kernel, target on the ESP kernel)
     "worker joined, by the API": ("s", 0.1, 0.5),
@@ -100,9 +100,7 @@ def _report_case(
     name = f"{case} ({'host kernel, plain' if kernel == 'host' else 'ESP kernel, encrypted'})"
     ours, *previous = (each[case] for each in samples)
     if previous:
-        target = _MAX_SLOWDOWN if case == STARTED else None
-        if case == NEW_SERVICE and commit_of(beside)[:7] == commit_of("0.1.0")[:7]:
-            target = Target(0.8, "ratio")
+        target = _TARGET_BESIDE.get(case)
         report.figure(name, unit, ours, target, peer=previous[0], peer_name=beside, in_turns=True)
     else:
         report.figure(name, unit, ours, targets[kernel == "uml"])

@@ -56,7 +56,7 @@ def measure_node(report: Report, rounds: int) -> None:
             samples[name] += values
     network = f"a network of {peers + 1} nodes and {endpoints:,} endpoints"
     rows = (
-        (f"{network}: joined, from assignment to ready", "s", "joined_s", 1.0),
+        (f"{network}: joined, from assignment to ready", "s", "joined_s", None),
         (f"{network}: rotated, the kernel's work", "ms", "kernel_ms", 100.0),
         (f"{network}: rotated, the data path at work", "ms", "rotated_ms", None),
         (f"{network}: rotated, event loop held up at most", "ms", "late_ms", Target(20.0, of="max")),

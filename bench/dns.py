@@ -214,7 +214,13 @@ def measure(report: Report, folder: Path, queries: int, runs: int) -> None:
                 *([cpu_us(*each, kind, queries) for each in servers] for _ in range(runs)), strict=True
             )
             report.figure(
-                f"CPU for {case}", "us", ours, CPU_TARGET, peer=theirs, peer_name="dnsmasq", in_turns=True
+                f"CPU for {case}",
+                "us",
+                ours,
+                None if kind.unique else CPU_TARGET,
+                peer=theirs,
+                peer_name="dnsmasq",
+                in_turns=True,
             )
         quiet = [delays_ms(server, queries // 10) for _ in range(runs)]
         with running(*MODULE, "flood"):

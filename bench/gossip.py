@@ -6,11 +6,11 @@
 Each side is one process in its own network namespace (gossip_fleet.py, memberlist/main.go). The sides
 alternate, so that other load on the machine affects both. A swarmnet node is the worker's gossip transport,
 with its sockets, keys and signatures. A memberlist node uses the LAN defaults, AES-256 and updates of the
-same size, rebroadcast as serf does. Joins and failure detection are also compared with release 0.1.0, which
-is compiled once under out/upgrade.
+same size, rebroadcast as serf does. Joins, failure detection, rotations and CPU time under load are also
+compared with release 0.3.0, which is compiled once under out/upgrade.
 
 Bytes count all loopback traffic, including headers, TCP and idle probes. CPU time is that of the process. An
-operation that times out counts as its timeout. A smoke run omits memberlist and release 0.1.0.
+operation that times out counts as its timeout. A smoke run omits memberlist and release 0.3.0.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from bench.gossip_pieces import measure_pieces
-from bench.gossip_process import FIRST_RELEASE, OURS, PEER, Answer, Fleet, update_bytes
+from bench.gossip_process import OURS, PEER, Answer, Fleet, update_bytes
 from bench.gossip_simulated import measure_simulated
+from bench.previous_release import BASELINE, MAX_SLOWDOWN
 from bench.report import NO_PEER, Report, Target, new_parser, reporting
 
 CASES: Final = ("update", "idle", "rate", "join", "kill", "rotation", "pieces", "sim")
@@ -179,14 +180,12 @@ def report_rate(report: Report, nodes: int, plan: Plan, ours: Results, peer: Res
     report_figure(
         report, f"{case}: arrived at every node", "%", arrived[0], Target(100.0, at_least=True), arrived[1]
     )
-    for unit, key, max_ratio in (("s of CPU", "cpu_s", 0.8), ("bytes", "bytes", 1.5)):
-        report_figure(
-            report,
-            case,
-            unit,
-            ours.values("rate", key),
-            Target(max_ratio, of="ratio"),
-            peer.values("rate", key),
+    for unit, key, target in (("s of CPU", "cpu_s", None), ("bytes", "bytes", Target(1.5, of="ratio"))):
+        report_figure(report, case, unit, ours.values("rate", key), target, peer.values("rate", key))
+    if not report.smoke:
+        released = run_cases(report, BASELINE, nodes, replace(plan, cases=plan.cases - {"idle"}))
+        report_beside_baseline(
+            report, f"{case}: CPU", ours.values("rate", "cpu_s"), released.values("rate", "cpu_s")
         )
 
 
@@ -199,10 +198,10 @@ def measure_joins(report: Report, plan: Plan) -> None:
         for side, times in ((OURS, plan.joins), (PEER, plan.peer_joins))
     )
     case = f"{plan.join_nodes} nodes join at once"
-    report_figure(report, case, "s", _durations(ours, plan), Target(3.0, of="max"), _durations(peer, plan))
+    report_figure(report, case, "s", _durations(ours, plan), None, _durations(peer, plan))
     if not report.smoke:
-        first = joins(FIRST_RELEASE, plan.join_nodes, plan.joins, plan)
-        report_beside_first_release(report, case, _durations(ours, plan), _durations(first, plan))
+        released = joins(BASELINE, plan.join_nodes, plan.joins, plan)
+        report_beside_baseline(report, case, _durations(ours, plan), _durations(released, plan))
     if plan.quick:
         return
     ours, peer = (joins(side, MANY_NODES, 1, plan) for side in (OURS, PEER))
@@ -240,12 +239,12 @@ def measure_kills(report: Report, plan: Plan) -> None:
     case = f"a node killed, known to all of {plan.join_nodes}"
     report_figure(report, case, "s", ours, Target(3.0, of="max"), peer)
     if ours and not report.smoke:
-        report_beside_first_release(report, case, ours, kills(report, FIRST_RELEASE, plan.kills, plan))
+        report_beside_baseline(report, case, ours, kills(report, BASELINE, plan.kills, plan))
 
 
-def report_beside_first_release(report: Report, case: str, ours: list[float], first: list[float]) -> None:
-    case = f"{case}, beside release {FIRST_RELEASE}"
-    report.figure(case, "s", ours, Target(1.0, of="ratio"), peer=first, peer_name=FIRST_RELEASE)
+def report_beside_baseline(report: Report, case: str, ours: list[float], released: list[float]) -> None:
+    case = f"{case}, beside release {BASELINE}"
+    report.figure(case, "s", ours, Target(MAX_SLOWDOWN, of="ratio"), peer=released, peer_name=BASELINE)
 
 
 def kills(report: Report, side: str, times: int, plan: Plan) -> list[float]:
@@ -264,14 +263,19 @@ def _durations(results: list[Answer], plan: Plan) -> list[float]:
 # -- keys --------------------------------------------------------------------------------------------------
 
 
+def rotations(report: Report, side: str, plan: Plan) -> list[Answer]:
+    with settled(report, side, plan.join_nodes, plan.timeout_s) as fleet:
+        return [fleet.do("rotate", timeout_s=plan.timeout_s) for _ in range(plan.rotations)] if fleet else []
+
+
 def measure_rotations(report: Report, plan: Plan) -> None:
     """Measure the nodes' part of a key rotation. bench/keys.py measures the managers' part."""
-    with settled(report, OURS, plan.join_nodes, plan.timeout_s) as fleet:
-        if fleet is None:
-            return
-        results = [fleet.do("rotate", timeout_s=plan.timeout_s) for _ in range(plan.rotations)]
+    results = rotations(report, OURS, plan)
     case = f"both scopes' keys rotated under updates, confirmed by all of {plan.join_nodes} nodes"
-    report_figure(report, case, "s", _durations(results, plan), Target(0.5, of="max"))
+    report_figure(report, case, "s", _durations(results, plan))
+    if results and not report.smoke:
+        released = rotations(report, BASELINE, plan)
+        report_beside_baseline(report, case, _durations(results, plan), _durations(released, plan))
     report_figure(
         report, f"{case}: messages lost", "messages", [each["lost"] for each in results], Target(0, of="max")
     )

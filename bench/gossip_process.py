@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from bench.gossip_fleet import NETWORK, Managers
-from bench.previous_release import install_release
+from bench.previous_release import BASELINE, install_release
 
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.gossip.messages import delta_frames
@@ -19,7 +19,6 @@ from swarmnet.core.network.gossip.table import Delta, Entry
 ROOT: Final = Path(__file__).parents[1]
 OURS: Final = "swarmnet"
 PEER: Final = "memberlist"
-FIRST_RELEASE: Final = "0.1.0"
 _COMMANDS: Final = {
     OURS: [sys.executable, "-m", "bench.gossip_fleet"],
     PEER: [str(ROOT / "out/bench-memberlist")],
@@ -30,10 +29,10 @@ Answer = dict[str, Any]
 
 
 def _command(side: str) -> list[str]:
-    if side != FIRST_RELEASE:
+    if side != BASELINE:
         return _COMMANDS[side]
     python = install_release(side, compiled=True).with_name("python")
-    return ["env", f"PYTHONPATH={python.parents[2]}", str(python), "-P", "bench/gossip_first_release.py"]
+    return ["env", f"--chdir={python.parents[2]}", str(python), "-m", "bench.gossip_fleet"]
 
 
 class Fleet:

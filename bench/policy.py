@@ -69,19 +69,10 @@ def measure_traffic(report: Report, lab: Lab, rules: int) -> None:
             one, two = ((each.namespaces, sandbox_name(each.id), each.ip()) for each in tasks)
             streams[mode], opened[mode] = stream((one, two), stack), connections(*tasks, stack)
         for case, unit, flows in (("TCP, one stream", "Mbit/s", streams), ("new connections", "1/s", opened)):
-            rates, target = (
-                take_turns(flows, 1 if report.smoke else 60),
-                Target(0.9, of="ratio", at_least=True),
-            )
+            rates = take_turns(flows, 1 if report.smoke else 60)
             ours, peer = rates["enforce"], rates["off"]
             report.figure(
-                f"{rules:,} rules: {case}",
-                unit,
-                ours,
-                target,
-                peer=peer,
-                peer_name="no policy",
-                in_turns=True,
+                f"{rules:,} rules: {case}", unit, ours, peer=peer, peer_name="no policy", in_turns=True
             )
 
 

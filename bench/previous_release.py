@@ -12,7 +12,8 @@ from typing import Final
 ROOT: Final = Path(__file__).parents[1]
 BASELINE: Final = "0.3.0"
 """The release that benchmarks compare with."""
-_SYNC: Final = "sync --frozen --quiet --no-dev --compile-bytecode --python /usr/bin/python3"
+MAX_SLOWDOWN: Final = 1.15
+_SYNC: Final = "sync --frozen --quiet --compile-bytecode --python /usr/bin/python3"
 
 
 def commit_of(release: str) -> str:
@@ -26,6 +27,7 @@ def install_release(release: str, *, compiled: bool = False) -> Path:
     """Install a release or commit if necessary, and return its `swarmnet` executable.
 
     The installation takes half a minute, or several minutes if it is `compiled` with mypyc as in production.
+    A compiled release also gets the development packages, which its benchmarks import.
     """
     commit = commit_of(release)
     name = subprocess.check_output(["git", "rev-parse", "--short", commit], cwd=ROOT, text=True).strip()
@@ -37,5 +39,7 @@ def install_release(release: str, *, compiled: bool = False) -> Path:
         subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
         uv = str(Path(sys.executable).with_name("uv"))
         variables = os.environ | {"HATCH_BUILD_NO_HOOKS": "0" if compiled else "1"}
-        subprocess.run([uv, *_SYNC.split()], cwd=folder, env=variables, check=True)
+        subprocess.run(
+            [uv, *_SYNC.split(), "--dev" if compiled else "--no-dev"], cwd=folder, env=variables, check=True
+        )
     return command

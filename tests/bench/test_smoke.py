@@ -14,6 +14,7 @@ import pytest
 ROOT: Final = Path(__file__).parents[2]
 FIGURES: Final = {
     "balancer": 3,
+    "baseline": 2,
     "cli": 6,
     "cluster": 10,
     "cni": 4,

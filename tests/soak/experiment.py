@@ -2,7 +2,7 @@
 
     python -m tests.soak.experiment FOLDER SECONDS SEED [--light]      (run.py creates the lab)
 
-The cycle runs twice. The first, shorter one sets the baseline: one-time allocations have happened and bounded
+The cycle runs twice. The first one sets the baseline: one-time allocations have happened and bounded
 tables are full. Logs to standard error, and writes the figures and failure reports to FOLDER.
 """
 
@@ -26,6 +26,7 @@ from tests.soak.judge import BYSTANDER, FAILS, Outages
 from tests.soak.objects import Clients, Keys, Objects
 from tests.soak.services import SHARED, Services, make_spec
 from tests.soak.state_cache import StateCache
+from tests.soak.viewers import Viewers
 from tests.soak.web import CALLERS, INGRESS, WEB, Web
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -43,8 +44,6 @@ LONG_S: Final = 1200.0
 _BRIEF_S: Final = 60.0
 """Runs of at most this length inject faults in quick succession."""
 _LIGHT_PAUSE_S: Final = (5.0, 20.0)
-_WARM_UP_FRACTION: Final = 0.25
-"""The fraction of the run that precedes the baseline measurement."""
 _AFTER_FILLING_S: Final = 360.0
 """The time for the churn to displace the filler's much smaller changes from the managers' history."""
 _PROGRESS_S: Final = 30.0
@@ -70,11 +69,12 @@ class Experiment:
         ]
         self._faults = Faults(context, Clocks.of_lab())
         self._actors += [Clients(context), self._web, self._faults]
+        self._servers: dict[str, int] = {}
         self._long = False
         self.ok = True
 
-    def figure(self, case: str, count: int, target: int | None = None) -> None:
-        record = line("soak", case, "times", [count], target)
+    def figure(self, case: str, count: int, target: int | None = None, unit: str = "times") -> None:
+        record = line("soak", case, unit, [count], target)
         self.ok = self.ok and '"ok": false' not in record
         with (self._folder / FIGURES).open("a") as file:
             file.write(f"{record}\n")
@@ -85,6 +85,9 @@ class Experiment:
             for actor in self._actors:
                 if isinstance(actor, Services | Objects | Clients):
                     actor.pause_s = _LIGHT_PAUSE_S
+        else:
+            self._actors.append(viewers := Viewers(self._context))
+            self._servers = {name: server.pid for name, server in viewers.servers.items()}
         if seconds <= _BRIEF_S:
             self._faults.shorten()
         self._cache.begin()
@@ -93,11 +96,10 @@ class Experiment:
                 control.UpdateClusterRequest(retire_grace=duration(_RETIRE_GRACE_S))
             )
             self._faults.prepare()
-            self._churn(
-                seconds * _WARM_UP_FRACTION, history.begin(self._context.sockets()) if self._long else None
-            )
+            first_s = seconds / (2 if self._long else 4)
+            self._churn(first_s, history.begin(self._context.sockets()) if self._long else None)
             before = self._measure_when_settled({})
-            self._churn(seconds * (1 - _WARM_UP_FRACTION))
+            self._churn(seconds - first_s)
             self._compare(before, self._measure_when_settled(before))
         except WaitTimeout:
             self._journal.announce("the run cannot continue")
@@ -171,10 +173,13 @@ class Experiment:
 
     def _measure_when_settled(self, before: Footprint) -> Footprint:
         """Return the usage once it is back to `before` (or stable, without a baseline), or on timeout."""
-        until, last = time.monotonic() + _SETTLE_TIMEOUT_S, footprint.measure(self._context.lab)
+        until, last = (
+            time.monotonic() + _SETTLE_TIMEOUT_S,
+            footprint.measure(self._context.lab, self._servers),
+        )
         while time.monotonic() < until:
             time.sleep(_POLL_S)
-            now = footprint.measure(self._context.lab)
+            now = footprint.measure(self._context.lab, self._servers)
             if now == last if not before else not self._grown(before, now):
                 return now
             last = now
@@ -186,6 +191,10 @@ class Experiment:
         return {(host, what): now for (host, what), now in growth.items() if what not in fills}
 
     def _compare(self, before: Footprint, after: Footprint) -> None:
+        for cycle, usage in (("first", before), ("second", after)):
+            for (host, what), mib in usage.items():
+                if what == MEMORY:
+                    self.figure(f"memory of {host} after the {cycle} cycle", mib, unit="MiB")
         left = self._grown(before, after)
         for (host, what), now in footprint.grown(before, after).items():
             text = f"{host}: {what}: {before.get((host, what), 0)}, now {now}"

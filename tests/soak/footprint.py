@@ -32,8 +32,8 @@ MEMORY: Final = "memory, MiB"
 STATE: Final = "state on disk, MiB"
 
 
-def measure(lab: Lab) -> Footprint:
-    """Measure every host and the lab as a whole. Must be called inside the lab.
+def measure(lab: Lab, servers: Mapping[str, int]) -> Footprint:
+    """Measure every host, the `servers` (PIDs by name) and the whole lab. Must be called inside the lab.
 
     Memory is measured only on the last manager and the last worker, which are never killed (faults.py),
     because a daemon's memory grows for about ten minutes after it starts while its tables fill.
@@ -43,6 +43,8 @@ def measure(lab: Lab) -> Footprint:
         for host in hosts:
             footprint.update({(host.name, resource): count for resource, count in _of_host(lab, host)})
         footprint[hosts[-1].name, MEMORY] = _resident(_daemon(lab, hosts[-1])) // _MIB
+    for name, pid in servers.items():
+        footprint[name, MEMORY] = _resident(Path(f"/proc/{pid}")) // _MIB
     footprint.update({("lab", resource): count for resource, count in _of_lab()})
     return footprint
 

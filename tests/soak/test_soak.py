@@ -11,6 +11,7 @@ from tests.soak.experiment import FIGURES
 from tests.soak.faults import DISKS_FILLED, WITHOUT_MANAGERS
 from tests.soak.journal import Check
 from tests.soak.run import begin
+from tests.soak.viewers import ANSWERED, VIEWED
 
 SECONDS: Final = 30.0
 SEED: Final = 490
@@ -24,6 +25,8 @@ def test_short_soak_loses_no_node_task_or_command(tmp_path: Path) -> None:
     assert counts["services made"] > 0
     assert counts["start-first updates under requests"] > 0
     assert counts["requests answered in start-first updates"] > 0
+    assert counts[ANSWERED] > 0
+    assert counts[VIEWED] > 0
     assert counts[DISKS_FILLED] > 0
     assert counts[WITHOUT_MANAGERS] > 0
     assert [counts[each] for each in (Check.DOWN, Check.REPLACED, Check.BYSTANDER, Check.COMMAND)] == [
