@@ -96,7 +96,7 @@ def _group(kind: str, **file_argument: Any) -> click.Group:
         help='Template driver. golang expands {{.Task.Slot}}, {{env "PORT"}} and others for each task.',
     )
     @click.pass_obj
-    def create(session: Session, *, file: str, labels: tuple[str, ...], **fields: Any) -> None:
+    def create(session: Session, /, *, file: str, labels: tuple[str, ...], **fields: Any) -> None:
         fields |= {"data": read_content(file), "labels": parse_pairs(labels, "--label")}
         if is_secret:
             echo(session.manager.CreateSecret(control.CreateSecretRequest(**fields)).id)
