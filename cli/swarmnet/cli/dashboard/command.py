@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import secrets
 import threading
 from typing import Final
@@ -42,6 +43,7 @@ def dashboard(session: Session, port: int) -> None:
       ssh -t -L 8377:127.0.0.1:8377 m1 swarmnet dashboard    # from another machine
     """
     session.manager.GetRaftStatus(control_pb2.GetRaftStatusRequest())  # fail early if no manager is reachable
+    gc.set_threshold(2_000)  # the entry point's threshold suits short commands
     with asyncio.Runner(loop_factory=GrpcLoop) as runner:
         runner.run(_serve(session, port))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 from collections.abc import Mapping
@@ -78,6 +79,7 @@ def docker_api(
     ]
     tls = _tls(Tls(tlscacert, tlscert, tlskey), addresses)
     engine_path = "" if read_only or not engine else _engine(engine, addresses)
+    gc.set_threshold(2_000)  # the entry point's threshold suits short commands
     with asyncio.Runner(loop_factory=GrpcLoop) as runner:
         runner.run(_serve(session, addresses, inherited, tls, engine_path, read_only=read_only))
 
