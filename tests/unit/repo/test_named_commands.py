@@ -68,10 +68,13 @@ def find_unknown(command_line: str) -> str:
     """Return a description of the first unknown subcommand or option, or an empty string."""
     command: click.Command = cli
     path = "swarmnet"
-    for word in _words(command_line):
+    words = iter(_words(command_line))
+    for word in words:
         if word.startswith("-") and word.strip("-"):
             if not _has_option(command, word):
                 return f"{path} has no {word}"
+            if command is cli and word in ("-c", "--context"):
+                next(words, None)  # the context's name is not a subcommand
         elif isinstance(command, click.Group):
             subcommand = command.get_command(click.Context(command), word)
             if subcommand is not None:
