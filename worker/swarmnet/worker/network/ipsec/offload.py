@@ -24,7 +24,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, NETLINK_XFRM, Netlink, family_of
-from swarmnet.worker.network.overlay.namespaces import temporary_namespace
+from swarmnet.worker.network.overlay.namespaces import in_temporary_namespace
 
 _MODULES: Final = {4: "esp4_offload", 6: "esp6_offload"}
 _LOOPBACK: Final = {4: "127.0.0.1", 6: "::1"}
@@ -97,7 +97,7 @@ def send_across_wrap(version: int) -> Batches:
     sa = Sa(address, address, _SPI, 0, 0, "", key=key)
     policy = Policy(Direction.OUT, address, address, 0, Action.ESP, 0, spi=_SPI)
     with (
-        temporary_namespace(),
+        in_temporary_namespace(),
         closing(Netlink(NETLINK_ROUTE)) as links,
         closing(Netlink(NETLINK_XFRM)) as ipsec,
         socket.socket(family_of(address)) as listener,

@@ -246,14 +246,6 @@ def _restoring_namespace() -> Iterator[None]:
         os.close(home)
 
 
-@contextmanager
-def temporary_namespace() -> Iterator[None]:
-    """Move the calling thread into a new, empty network namespace for the duration of the context."""
-    with _restoring_namespace():
-        unshare(CLONE_NEWNET)
-        yield
-
-
 def allow_ipv6(links: Iterable[str]) -> None:
     """Turn on IPv6 for links in the calling thread's namespace, without autoconfiguration."""
     for link in links:
