@@ -8,7 +8,7 @@ from typing import Final, Literal, TypeAlias, TypedDict
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.commands.service.document import replicas_text
+from swarmnet.cli.commands.service.view import replicas_text
 from swarmnet.cli.dashboard.restarts import ENDED
 from swarmnet.cli.dashboard.snapshot import memoized
 from swarmnet.core.ids import SHORT_ID_LENGTH

@@ -9,6 +9,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.service.view import replicas_text
 from swarmnet.cli.output.durations import ago, rfc3339
 from swarmnet.cli.output.printing import sorted_map
 from swarmnet.cli.parsing.values import port_text
@@ -17,16 +18,7 @@ from swarmnet.core.docker.service_document import mount_document, policy_documen
 from swarmnet.core.network import egress_policy
 from swarmnet.core.network.policy import format_rule
 from swarmnet.core.orchestrator import service_egress
-from swarmnet.core.orchestrator.modes import is_job, max_concurrent, mode_name
-
-
-def replicas_text(view: control_pb2.ServiceView) -> str:
-    """Return the REPLICAS column: running/desired such as `2/3`, or `1/1 (2/5 completed)` for a job."""
-    spec = view.service.spec
-    if not is_job(spec):
-        return f"{view.running}/{view.desired}"
-    total = spec.replicas or view.desired + view.completed
-    return f"{view.running}/{max_concurrent(spec) or view.desired} ({view.completed}/{total} completed)"
+from swarmnet.core.orchestrator.modes import is_job, mode_name
 
 
 def service_document(view: control_pb2.ServiceView) -> Mapping[str, Any]:

@@ -8,7 +8,6 @@ import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.cli.commands.node_refs import resolve_filters
-from swarmnet.cli.commands.service.document import service_document, service_summary
 from swarmnet.cli.commands.service.view import (
     SERVICE_FILTERS,
     SERVICES,
@@ -109,6 +108,8 @@ def inspect(session: Session, services: tuple[str, ...], pretty: bool, format_: 
     Example:
       swarmnet service inspect --pretty web
     """
+    from swarmnet.cli.commands.service.document import service_document, service_summary
+
     if not check_pretty(pretty, format_):
         inspect_each(services, lambda ref: service_document(find_service(session, ref)), format_)
         return

@@ -8,13 +8,12 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.commands.service.document import replicas_text
 from swarmnet.cli.output.durations import ago, rfc3339
 from swarmnet.cli.output.printing import Listing, Row, first_few, labels_text, shorten
 from swarmnet.cli.parsing.filters import Matcher, has_label
 from swarmnet.cli.parsing.values import port_text
 from swarmnet.core.ids import SHORT_ID_LENGTH
-from swarmnet.core.orchestrator.modes import mode_name
+from swarmnet.core.orchestrator.modes import is_job, max_concurrent, mode_name
 from swarmnet.core.orchestrator.task_display import (
     desired_state,
     published_on_node,
@@ -69,6 +68,15 @@ TASK_FILTERS: Final[Mapping[str, Matcher[Row]]] = {
 HISTORY_PREFIX: Final = " \\_ "
 _NO_HINTS: Final[Mapping[str, str]] = MappingProxyType({})
 _NAMED_TASKS: Final = 3
+
+
+def replicas_text(view: control_pb2.ServiceView) -> str:
+    """Return the REPLICAS column: running/desired such as `2/3`, or `1/1 (2/5 completed)` for a job."""
+    spec = view.service.spec
+    if not is_job(spec):
+        return f"{view.running}/{view.desired}"
+    total = spec.replicas or view.desired + view.completed
+    return f"{view.running}/{max_concurrent(spec) or view.desired} ({view.completed}/{total} completed)"
 
 
 def service_row(view: control_pb2.ServiceView, *, no_trunc: bool) -> Row:
