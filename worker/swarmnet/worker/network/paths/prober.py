@@ -91,6 +91,8 @@ class Prober:
         self._down: frozenset[str] = frozenset()
         self._excused: dict[str, int] = {}
         """The tick until which silence is no fault of the path, for each peer that is or was down."""
+        self._unreachable: dict[str, int] = {}
+        """The tick until which silence may be due to a lost link, for each peer that gossip has lost too."""
         self._results: dict[tuple[str, bool], tuple[Fallback, int]] = {}
         self._conditions: dict[bytes, types.NodeCondition] = {}
         self._ticks = 0
@@ -143,6 +145,7 @@ class Prober:
                 sender.path.receive(probe)
         self._read_members()
         changed |= self._count_absences()
+        changed |= self._update_unreachable()
         mtu, absent = self._mtu, self._absent | self._restarting
         for tunnel in self._tunnels.values():
             path = tunnel.path
@@ -187,8 +190,9 @@ class Prober:
         return tunnel
 
     def _blocked(self, tunnels: Iterable[Tunnel]) -> list[str]:
-        """Return the names of the tunnels that are silent although their peer is up."""
-        return [each.name for each in tunnels if each.path.blocked and each.peer.node_id not in self._excused]
+        """Return the names of the tunnels that are silent although their peer is up and reachable."""
+        explained = self._excused.keys() | self._unreachable.keys()
+        return [each.name for each in tunnels if each.path.blocked and each.peer.node_id not in explained]
 
     def _with_results(self, network: DesiredNetwork) -> DesiredNetwork:
         results = ((each, self._results.get((each.node_id, network.encrypted))) for each in network.peers)
@@ -234,6 +238,13 @@ class Prober:
         self._excused |= dict.fromkeys(down, self._ticks + BLOCKED_TICKS)
         changed = absent != before.keys() or excused.keys() != self._excused.keys()
         return changed or BLOCKED_TICKS in self._absent.values()
+
+    def _update_unreachable(self) -> bool:
+        """Track the peers that have been absent for longer than a restart takes. Report any change."""
+        before, lost = self._unreachable, (id_ for id_, n in self._absent.items() if n > _RESTART_TICKS)
+        self._unreachable = {id_: until for id_, until in before.items() if until > self._ticks}
+        self._unreachable |= dict.fromkeys(lost, self._ticks + BLOCKED_TICKS)
+        return before.keys() != self._unreachable.keys()
 
     def _update_results(self) -> bool:
         before, self._results = self._results, {}

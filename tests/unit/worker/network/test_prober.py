@@ -1,0 +1,64 @@
+"""The blocks that the prober remembers for a tunnel that is removed and created again."""
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from swarmnet.core.network.conditions import subject_of
+from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.paths.path import TICK_S
+from swarmnet.worker.network.datapath.report import NetworkReport, Report
+from swarmnet.worker.network.paths.prober import Prober
+
+VXLAN = "UDP port 4789"
+NETWORK = DesiredNetwork("net", 1, 4097, 4789, False, (), (Peer("w2", 2, "192.0.2.2"),), Mock())
+DESIRED = Desired("w1", 1, "192.0.2.1", (NETWORK,))
+
+
+class Worker:
+    """A prober that receives no probes."""
+
+    def __init__(self, file):
+        self.reports = [[]]
+        self.prober = Prober(
+            Mock(listen=AsyncMock(side_effect=frozenset), receive=list),
+            AsyncMock(return_value=1500),
+            file,
+            may_fall_back=True,
+            gossip_port=7946,
+            wake=Mock(),
+            report=self.reports.append,
+            notify=Mock(),
+        )
+
+    async def run(self, seconds, peer=State.ALIVE, probed=("w2",)):
+        """Tick with the peer in the given gossip state, and return what is then reported as blocked."""
+        self.prober.adjust(DESIRED, frozenset(probed), frozenset())
+        self.prober.applied(DESIRED, Report({"net": NetworkReport()}), lambda: [Rumor("w2", "", 1, peer)])
+        for _ in range(int(seconds / TICK_S)):
+            await self.prober.tick()
+        return [subject_of(each) for each in self.reports[-1]]
+
+
+@pytest.mark.parametrize("restart", [False, True], ids=["reassigned", "restarted"])
+@pytest.mark.parametrize(
+    ("no_gossip_s", "gossip_s", "remembered"),
+    [
+        pytest.param(30, 0, [], id="link lost"),
+        pytest.param(30, 3, [], id="gossip returns first"),
+        pytest.param(30, 25, [VXLAN], id="only gossip returns"),
+        pytest.param(2, 0, [VXLAN], id="brief suspicion"),
+    ],
+)
+async def test_a_lost_link_is_not_remembered_as_a_block(tmp_path, restart, no_gossip_s, gossip_s, remembered):
+    worker = Worker(tmp_path / "paths.json")
+    await worker.run(30 - no_gossip_s)
+    await worker.run(no_gossip_s, State.SUSPECT)
+    assert VXLAN in await worker.run(gossip_s)
+    if restart:
+        worker = Worker(tmp_path / "paths.json")
+    else:
+        await worker.run(1, probed=())
+    assert await worker.run(1) == remembered
+    assert await worker.run(25) == [VXLAN]
