@@ -46,7 +46,6 @@ class Feature(Enum):
     OMITTED_ACKNOWLEDGE = V0_4, Needs.ALL_NODES, "no acknowledge event if a rotation skipped every holder"
     PATH_PROBES = V0_4, Needs.ALL_NODES, "workers probe their tunnels, and fall back to ESP in UDP"
     NETWORK_MTU = V0_4, Needs.ALL_NODES, "changing a network's MTU, by command or to fit its paths"
-    DATA_PATH_PORT = V0_4, Needs.ALL_NODES, "another VXLAN port than 4789"
     EGRESS_RULES = V0_4, Needs.ALL_NODES, "egress policy"
     PORT_SOURCES = V0_4, Needs.ALL_NODES, "source CIDRs on a published port"
     STACK_SOURCES = V0_4, Needs.ALL_NODES, "a stack as a rule's source"
