@@ -35,6 +35,10 @@ class Jobs:
     async def cancel(self) -> None:
         await cancel_and_wait(*self._running)
 
+    def cancel_nowait(self) -> None:
+        for job in self._running:
+            job.cancel()
+
     def _done(self, job: asyncio.Task[None]) -> None:
         self._running.discard(job)
         # In the CLI, which has no log, asyncio prints the exception that nothing has retrieved.

@@ -29,6 +29,7 @@ from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.identity.session_proof import proof_message
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_NODE_QUERIES
 from swarmnet.core.network.keys.key_chain import Opener
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.host.aio.reachability import Port, probe_addresses
 from swarmnet.host.aio.streams import preserve_status
 from swarmnet.host.node.channel import translate_rpc_error, unreachable
@@ -403,7 +404,7 @@ class _Queries:
 
     def __init__(self, answer: Answering, wake: Callable[[], None]) -> None:
         self._answer, self._wake = answer, wake
-        self._in_progress: set[asyncio.Task[dispatcher.Answer]] = set()
+        self._in_progress = Jobs()
         self._ready: list[dispatcher.Answer] = []
 
     def ask(self, question: dispatcher.Question) -> None:
@@ -413,9 +414,7 @@ class _Queries:
             )
             self._wake()
             return
-        job = asyncio.create_task(self._answer(question))
-        self._in_progress.add(job)
-        job.add_done_callback(self._done)
+        self._in_progress.start(self._run(question))
 
     def answers(self) -> list[dispatcher.Answer]:
         """Remove and return the answers that are ready."""
@@ -424,12 +423,10 @@ class _Queries:
 
     def forget(self) -> None:
         """Cancel the manager's queries that are in progress, and discard the unsent answers."""
-        for job in self._in_progress:
-            job.cancel()
+        self._in_progress.cancel_nowait()
         self._ready.clear()
 
-    def _done(self, job: asyncio.Task[dispatcher.Answer]) -> None:
-        self._in_progress.discard(job)
-        if not job.cancelled():
-            self._ready.append(job.result())
-            self._wake()
+    async def _run(self, question: dispatcher.Question) -> None:
+        answer = await self._answer(question)  # `answers` may replace the list meanwhile
+        self._ready.append(answer)
+        self._wake()
