@@ -20,12 +20,12 @@ import grpc.aio
 from tests.chaos.commands import environment, run
 from tests.chaos.control import Controls
 from tests.chaos.relay import Cable, Quality
-from tests.faults import fill_disk, free_disk
+from tests.faults import fill_disk, free_disk, move_to_own_disk
 
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
 from swarmnet.cli.lab import cables
-from swarmnet.cli.lab.instance import RUN_DIR, STATE_DIR, Host, Lab
+from swarmnet.cli.lab.instance import RUN_DIR, Host, Lab
 
 DISK_BYTES: Final = 96 * 1024 * 1024
 _OPTIONS: Final = (("grpc.max_reconnect_backoff_ms", 200), ("grpc.initial_reconnect_backoff_ms", 50))
@@ -97,8 +97,7 @@ class Machine:
 
     async def start(self) -> None:
         """Mount a private disk, and start the manager under a supervisor that restarts it."""
-        size = f"size={DISK_BYTES},mode=700"
-        await self._run("mount", "-t", "tmpfs", "-o", size, "chaos", str(STATE_DIR))
+        await asyncio.to_thread(move_to_own_disk, self.lab, self.host, DISK_BYTES)
         await self.cable.lay()
         self._wanted.set()
         self._supervisor = asyncio.create_task(self._supervise(await self._launcher()))

@@ -6,7 +6,6 @@ import errno
 import os
 import socket
 import subprocess
-import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -17,6 +16,7 @@ from typing import Any, TypeVar
 
 import pytest
 from tests.timeouts import TIMEOUT_S
+from tests.waiting import eventually
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp
@@ -362,19 +362,16 @@ def test_idle_connection_is_tracked_for_weeks_even_when_half_closed(
         return int(row[4])
 
     def is_kept() -> bool:
-        """Report whether the timeout exceeds two weeks once the last packet is acknowledged."""
-        until = time.monotonic() + TIMEOUT_S
-        while left_s() < 14 * 86400 and time.monotonic() < until:
-            time.sleep(0.01)
+        """Report whether the timeout exceeds two weeks, as it does once the last packet is acknowledged."""
         return left_s() > 14 * 86400
 
     with task.connected() as client:
         accepted, _ = server.accept()
         with accepted:
-            assert is_kept()
+            eventually(is_kept)
             client.shutdown(socket.SHUT_WR)
             assert accepted.recv(10) == b""
-            assert is_kept()
+            eventually(is_kept)
             accepted.sendall(b"still here")
             assert client.recv(100) == b"still here"
 

@@ -17,6 +17,7 @@ from tests.soak.actors import TIMEOUT_S, Actor, Context, WaitTimeout
 from tests.soak.clock import Clocks
 from tests.soak.journal import Check
 from tests.soak.objects import have_retired
+from tests.waiting import eventually
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2
@@ -246,18 +247,17 @@ class Faults(Actor):
             self._await(host, lambda info: bool(info.manager_id), "knows the leader")
 
     def _await(self, host: Host, condition: Callable[[local_pb2.LocalInfo], bool], what: str) -> None:
-        deadline = time.monotonic() + TIMEOUT_S
         with grpc.insecure_channel(f"unix:{self.context.lab.socket(host)}") as channel:
-            while time.monotonic() < deadline:
-                try:
-                    if condition(LocalStub(channel).GetInfo(local_pb2.GetInfoRequest(), timeout=5)):
-                        self.journal.note(f"{host.name} {what}", *_subjects(host))
-                        return
-                except grpc.RpcError:
-                    pass
-                time.sleep(_POLL_S)
-        self.journal.fault(Check.WAIT, f"{host.name} {what}", host.name)
-        raise WaitTimeout(what)
+
+            def holds() -> bool:
+                return condition(LocalStub(channel).GetInfo(local_pb2.GetInfoRequest(), timeout=5))
+
+            try:
+                eventually(holds, what, TIMEOUT_S, every_s=_POLL_S, ignoring=(grpc.RpcError,))
+            except (AssertionError, grpc.RpcError):
+                self.journal.fault(Check.WAIT, f"{host.name} {what}", host.name)
+                raise WaitTimeout(what) from None
+        self.journal.note(f"{host.name} {what}", *_subjects(host))
 
 
 def _subjects(host: Host) -> tuple[str, ...]:

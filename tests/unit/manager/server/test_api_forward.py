@@ -31,6 +31,7 @@ from tests.unit.manager_listeners import (
     open_listeners,
     said,
 )
+from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, dispatcher_pb2, dispatcher_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
@@ -163,11 +164,7 @@ async def pipe_to(listeners: Listeners) -> AsyncIterator[Pipe]:
 
 
 async def begun(swarm: MadeUpSwarm, *refs: str) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while True:
-            if set(swarm.answers.begun) == set(refs):
-                return
-            await asyncio.sleep(0.005)
+    await until(lambda: set(swarm.answers.begun) == set(refs))
 
 
 async def test_all_calls_go_to_the_leader_over_one_stream(
