@@ -22,6 +22,16 @@ SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 INSIDE: Final = "SWARMNET_LAB"
 COMMANDS: Final = ("--help", "network --help", "network ls", "node ls", "service ls", "key ls")
 TARGET: Final = Target(1.4, of="ratio")
+LIBRARIES_ONLY: Final = """
+import gc, os
+gc.disable()
+import click, grpc
+from swarmnet.api.v1.control_pb2 import DESCRIPTOR
+path = f"/{DESCRIPTOR.services_by_name['Control'].full_name}/ListKeys"
+grpc.insecure_channel(os.environ["SWARMNET_HOST"]).unary_unary(path)(b"")
+os._exit(0)
+"""
+"""The call of `key ls` without any of the CLI's code, which gives a lower bound for that command."""
 
 
 def measure(*argv: str) -> float:
@@ -35,18 +45,20 @@ def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--runs", type=int, default=30)
     options = parse(parser, runs=1)
-    programs = SWARMNET, SWARMNET if options.smoke else str(install_release(BASELINE))
+    release = SWARMNET if options.smoke else str(install_release(BASELINE))
     if INSIDE not in os.environ:
         lab = [SWARMNET, "lab", "run", "--kernel", "host", "--managers", "1", "--workers", "1", "--"]
         rerun = [sys.executable, "-m", "bench.cli", *sys.argv[1:]]
         sys.exit(subprocess.run([*lab, *rerun], check=False, cwd=Path(__file__).parents[1]).returncode)
+    cases = [
+        *((f"swarmnet {each}", [SWARMNET, *each.split()], each, TARGET) for each in COMMANDS),
+        ("key ls, libraries only", [sys.executable, "-c", LIBRARIES_ONLY], "key ls", None),
+    ]
     with reporting("cli", smoke=options.smoke) as report:
-        for command in COMMANDS:
-            turns = [[measure(each, *command.split()) for each in programs] for _ in range(options.runs)]
+        for case, argv, command, target in cases:
+            turns = [(measure(*argv), measure(release, *command.split())) for _ in range(options.runs)]
             ours, theirs = zip(*turns, strict=True)
-            report.figure(
-                f"swarmnet {command}", "s", ours, TARGET, peer=theirs, peer_name=BASELINE, in_turns=True
-            )
+            report.figure(case, "s", ours, target, peer=theirs, peer_name=BASELINE, in_turns=True)
 
 
 if __name__ == "__main__":
