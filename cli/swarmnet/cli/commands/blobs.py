@@ -176,11 +176,12 @@ def blob_row(blob: Blob) -> Row:
 
 def inspect_one(kind: str, session: Session, ref: str) -> Mapping[str, Any]:
     """Return the Docker API's document. A config has a Data field even if the managers withhold its data."""
+    from swarmnet.cli.output.formatting import Base64Text
     from swarmnet.core.docker.blobs import blob_document  # deferred for start-up time
 
     document = blob_document(_find(kind, session, ref))
     if kind == "config":
-        document["Spec"].setdefault("Data", "")
+        document["Spec"]["Data"] = Base64Text(document["Spec"].get("Data", ""))
     return document
 
 

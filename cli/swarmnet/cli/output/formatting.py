@@ -9,6 +9,19 @@ import click
 from swarmnet.core.text.plain import CONTROL, plain
 
 
+class LabelsText(str):
+    """Labels as `key=value,...`. It keeps the pairs for `.Label`, because a value may contain commas."""
+
+    __slots__ = ("pairs",)
+    pairs: dict[str, str]
+
+
+class Base64Text(str):
+    """Bytes in base64, which a template's `printf "%s"` decodes."""
+
+    __slots__ = ()
+
+
 def escape_if_terminal(text: str) -> str:
     """Return the text unchanged for a pipe, or with control characters escaped if stdout is a terminal."""
     return plain(text, "\t\n") if sys.stdout.isatty() else text

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import click
 
-from swarmnet.cli.output.formatting import escape_if_terminal, print_line, to_json, to_text
+from swarmnet.cli.output.formatting import LabelsText, escape_if_terminal, print_line, to_json, to_text
 from swarmnet.core.errors import InvalidArgument, NotFound, SwarmnetError
 from swarmnet.core.text.plain import plain
 
@@ -64,13 +64,19 @@ class Listing(NamedTuple):
             cells = [self._cells(row) for row in rows]
             return align([heading, *(list(map(plain, each)) for each in cells)])
         template = _parse(fields)
-        shown = [{name: plain(text) for name, text in row.items()} for row in rows]
+        shown = [{name: _escape_field(text) for name, text in row.items()} for row in rows]
         lines = [template.render(self.headings, headings=True), *map(template.render, shown)]
         return align([line.split("\t") for line in lines])
 
     def _cells(self, row: Row) -> list[str]:
         first, *others = (row[name] for name in self.shown)
         return [f"{first} *" if self.marked and row[self.marked] == "true" else first, *others]
+
+
+def _escape_field(text: str) -> str:
+    if isinstance(text, LabelsText):
+        return labels_text({plain(key): plain(value) for key, value in text.pairs.items()})
+    return plain(text)
 
 
 def align(table: Sequence[Sequence[str]]) -> list[str]:
@@ -107,7 +113,9 @@ def sorted_map(pairs: Mapping[str, str]) -> dict[str, str]:
 
 
 def labels_text(labels: Mapping[str, str]) -> str:
-    return ",".join(f"{key}={value}" for key, value in sorted(labels.items()))
+    text = LabelsText(",".join(f"{key}={value}" for key, value in sorted(labels.items())))
+    text.pairs = dict(labels)
+    return text
 
 
 def _format_option(*flags: str, formats: str) -> Callable[[F], F]:

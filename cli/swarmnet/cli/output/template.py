@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequenc
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
-from swarmnet.cli.output.formatting import escape_if_terminal, to_text
+from swarmnet.cli.output.formatting import LabelsText, escape_if_terminal, to_text
 from swarmnet.cli.output.template_functions import FUNCTIONS, is_true
 from swarmnet.core.errors import InvalidArgument
 
@@ -28,14 +28,14 @@ _OPTIONAL: Final = {
     *("ManagerStatus", "UpdateStatus", "JobStatus", "PreviousSpec", "Healthcheck", "LogDriver", "Templating"),
     *("Replicated", "Global", "ReplicatedJob", "GlobalJob"),
 }
-"""Sections that documents omit when unset, and that a condition may test for."""
+"""Sections that documents omit when unset, and that a condition or `json` may read."""
 
 
 class _Scope(NamedTuple):
     dot: object
     variables: ChainMap[str, object]
     headings: bool
-    condition: bool = False
+    allow_unset: bool = False
 
 
 _Node: TypeAlias = Callable[[_Scope], object]
@@ -96,7 +96,7 @@ def _parse_block(words: list[str], pieces: Iterator[str], blocks: Sequence[str])
             raise _invalid("a template block has a second {{else}}")
 
     def render(outer: _Scope) -> str:
-        value = subject.value(outer._replace(condition=True))
+        value = subject.value(outer._replace(allow_unset=True))
 
         def branch(parts: Sequence[str | _Node], dot: object, *bound: object) -> str:
             scope = outer._replace(dot=dot, variables=outer.variables.new_child())
@@ -145,14 +145,21 @@ def _parse_pipeline(words: list[str], *piped: _Node) -> _Node:
     """Consume words up to a closing parenthesis. `piped` is the last argument of the first call."""
     text = " ".join(words)
     function = words.pop(0) if words and words[0] in FUNCTIONS else ""
+    method = re.fullmatch(r"(\$\w*)?\.Label", words[0]) if words and not function else None
     operands = []
     while words and words[0][0] not in "|)":
         operands.append(_parse_operand(words))
-    if not function and piped:
+    node: _Node
+    if function:
+        node = partial(_call, function, [*operands, *piped])
+    elif method and (arguments := [*operands[1:], *piped]):
+        node = partial(_label, _parse_operand([method[1] or "."]), arguments)
+    elif piped:
         raise _invalid("only a function can follow a | in a template pipeline")
-    if not function and len(operands) != 1:
+    elif len(operands) != 1:
         raise _invalid(f"{text or 'an empty action'} is not understood in a template")
-    node = partial(_call, function, [*operands, *piped]) if function else operands[0]
+    else:
+        node = operands[0]
     if words[:1] != ["|"]:
         return node
     del words[0]
@@ -206,7 +213,7 @@ def _frame(scope: _Scope, name: str) -> MutableMapping[str, object]:
 def _call(function: str, operands: Sequence[_Node], scope: _Scope) -> object:
     arguments: list[object] = []
     for operand in operands:
-        arguments.append(operand(scope))
+        arguments.append(operand(scope._replace(allow_unset=True) if function == "json" else scope))
         if function == ("or" if is_true(arguments[-1]) else "and"):
             break
     try:
@@ -217,12 +224,26 @@ def _call(function: str, operands: Sequence[_Node], scope: _Scope) -> object:
         raise _invalid(f"invalid call of {function}: {error}") from None
 
 
+def _label(receiver: _Node, operands: Sequence[_Node], scope: _Scope) -> str:
+    """Return one label of a row, or Docker's heading for it: the words of the name's last part."""
+    row, name = receiver(scope), operands[0](scope)
+    labels = row.get("Labels") if isinstance(row, Mapping) else None
+    if len(operands) > 1 or not isinstance(name, str):
+        raise _invalid(".Label takes one name", 'For example: {{.Label "zone"}}.')
+    if isinstance(labels, LabelsText):
+        return labels.pairs.get(name, "")
+    if labels and scope.headings:
+        return re.sub("[-_]", " ", name.rpartition(".")[2])
+    hint = 'With inspect, use index, as in {{index .Spec.Labels "zone"}}.'
+    raise _invalid(".Label needs a list command with the field .Labels", hint)
+
+
 def _lookup(start: _Node, path: Sequence[str], scope: _Scope) -> object:
     data = start(scope)
     for name in path:
         fields = data if isinstance(data, Mapping) else {}
         key = "Id" if name == "ID" and name not in fields else name  # Docker accepts both for a network
-        if key not in fields and not (scope.condition and name in _OPTIONAL):
+        if key not in fields and not (scope.allow_unset and name in _OPTIONAL):
             known = " ".join(f".{each}" for each in fields) or "none"
             raise _invalid(f"unknown field .{name}", f"Available fields: {known}")
         data = fields.get(key)

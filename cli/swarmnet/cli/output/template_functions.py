@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import base64
 import operator
 import re
 from collections.abc import Callable, Mapping
 from itertools import pairwise
 from typing import Any, Final
 
-from swarmnet.cli.output.formatting import to_json, to_text
+from swarmnet.cli.output.formatting import Base64Text, to_json, to_text
 
 _VERB: Final = re.compile(r"(%[-+ #0]*\d{0,4}(?:\.\d{0,4})?)(.?)")
 
@@ -37,7 +38,7 @@ def _truncate(first: Any, second: Any) -> str:
 def _print(*values: object) -> str:
     """Concatenate values, with a space between two of which neither is a string."""
     pairs = pairwise(("", *values))
-    return "".join(" " * (str not in map(type, pair)) + to_text(pair[1]) for pair in pairs)
+    return "".join(" " * (not isinstance(a, str) and not isinstance(b, str)) + to_text(b) for a, b in pairs)
 
 
 def _printf(text: str, *values: object) -> str:
@@ -48,7 +49,10 @@ def _printf(text: str, *values: object) -> str:
     def expand(match: re.Match[str]) -> str:
         flags, verb = match.groups()
         if verb in {"s", "v", "t", "q"}:
-            return f"{flags}s" % (to_json if verb == "q" else to_text)(next(left))
+            value = next(left)
+            if isinstance(value, Base64Text) and verb in {"s", "q"}:
+                value = base64.b64decode(value).decode(errors="surrogateescape")
+            return f"{flags}s" % (to_json if verb == "q" else to_text)(value)
         return "%" if verb == "%" else match[0] % (next(left),)
 
     return _VERB.sub(expand, text)

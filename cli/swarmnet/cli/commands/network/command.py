@@ -53,6 +53,8 @@ NETWORKS: Final = Listing(
         "Internal": "INTERNAL",
         "Labels": "LABELS",
         "CreatedAt": "CREATED AT",
+        "IPv4": "IPV4",
+        "IPv6": "IPV6",
     },
     shown=("ID", "Name", "Driver", "Scope"),
 )
@@ -386,4 +388,6 @@ def _row(network: types.Network, *, no_trunc: bool) -> Row:
         "Internal": str(network.internal).lower(),
         "Labels": labels_text(network.labels),
         "CreatedAt": rfc3339(network.meta.created_at),
+        "IPv4": str(any(":" not in subnet.cidr for subnet in network.subnets)).lower(),
+        "IPv6": str(any(":" in subnet.cidr for subnet in network.subnets)).lower(),
     }
