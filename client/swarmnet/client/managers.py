@@ -56,7 +56,7 @@ class Identity:
         except OSError as error:
             raise InvalidArgument(
                 f"cannot read {error.filename}: {error.strerror}",
-                hint="Run `swarmnet swarm credentials DIR` on a manager to create the files.",
+                hint="Run `swarmnet swarm credentials create DIR` on a manager to create the files.",
             ) from None
         return cls(root, certificate, SecretBytes(key))
 
@@ -178,7 +178,7 @@ def _credentials(address: str, identity: Identity | None) -> grpc.ChannelCredent
     if identity is None:
         raise InvalidArgument(
             f"no client certificate for {address}",
-            hint="Run `swarmnet swarm credentials DIR` on a manager to create one.",
+            hint="Run `swarmnet swarm credentials create DIR` on a manager to create one.",
         )
     return grpc.ssl_channel_credentials(
         identity.root_pem, identity.key_pem.reveal(), identity.certificate_pem

@@ -77,8 +77,8 @@ def create(
     echo(name)
     if created.credentials is None and not parse_endpoints(host)[0].path:
         echo(
-            "Warning: the context has no client certificate. Run `swarmnet swarm credentials DIR` on a "
-            "manager, then "
+            "Warning: the context has no client certificate. Run `swarmnet swarm credentials create DIR` "
+            "on a manager, then "
             f"`swarmnet context update --credentials DIR {shlex.quote(name)}`",
             err=True,
         )

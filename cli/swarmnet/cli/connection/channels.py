@@ -86,7 +86,7 @@ def open_channel(endpoint: Endpoint, credentials: Credentials | None) -> grpc.Ch
         raise InvalidArgument(
             f"no client certificate for {endpoint}",
             hint="Set SWARMNET_CACERT, SWARMNET_CERT and SWARMNET_KEY, or use a context with credentials. "
-            "To create the files, run `swarmnet swarm credentials DIR` on a manager.",
+            "To create the files, run `swarmnet swarm credentials create DIR` on a manager.",
         )
     tls = grpc.ssl_channel_credentials(
         read_pem(credentials.root), read_pem(credentials.key), read_pem(credentials.certificate)
@@ -151,7 +151,7 @@ def _connection_error(endpoint: Endpoint, credentials: Credentials | None, detai
         )
     return Unavailable(
         f"The connection to the swarmnet manager at {endpoint} failed: {why or details}",
-        hint="Run `swarmnet swarm credentials DIR` on a manager to create new files for "
+        hint="Run `swarmnet swarm credentials create DIR` on a manager to create new files for "
         "SWARMNET_CACERT, SWARMNET_CERT and SWARMNET_KEY.",
     )
 

@@ -132,7 +132,7 @@ def _contents(source: Credentials | None, target: Credentials) -> Mapping[str, b
         except OSError as error:
             raise InvalidArgument(
                 f"cannot read {path}: {error.strerror}",
-                hint="Run `swarmnet swarm credentials DIR` on a manager to create ca.pem, cert.pem and "
+                hint="Run `swarmnet swarm credentials create DIR` on a manager to get ca.pem, cert.pem and "
                 "key.pem.",
             ) from None
     return contents

@@ -65,7 +65,7 @@ def renew(certify: Callable[[str], IssueCertificateResponse], credentials: Crede
         why = error.message if isinstance(error, SwarmnetError) else str(error)
         echo(
             f"Warning: cannot renew {credentials.certificate}: {why}\n"
-            "Run `swarmnet swarm credentials DIR` on a manager to create new credentials.",
+            "Run `swarmnet swarm credentials create DIR` on a manager to create new credentials.",
             err=True,
         )
 

@@ -151,7 +151,7 @@ class Clients:
             if client.removed:
                 raise Unauthenticated(
                     f"client {peer.id} is no longer part of this swarm",
-                    hint="Run `swarmnet swarm credentials DIR` on a manager to create a new certificate.",
+                    hint="Run `swarmnet swarm credentials create DIR` on a manager to get a new certificate.",
                 ) from None
 
     def _store(self, peer: Peer, verdict: _Verdict) -> None:

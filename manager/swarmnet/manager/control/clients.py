@@ -87,7 +87,7 @@ def _client_from_certificate(certificate_pem: bytes, cluster: types.Cluster) -> 
         certificate = parse_certificates(certificate_pem)[0]
     except ValueError:
         raise InvalidArgument("cannot parse the client certificate", hint="Send it as PEM.") from None
-    hint = "Run `swarmnet swarm credentials DIR` on a manager to get a new certificate."
+    hint = "Run `swarmnet swarm credentials create DIR` on a manager to get a new certificate."
     if not is_anchored_directly(certificate, trusted_roots(cluster)):
         raise Unauthenticated(
             "the certificate was issued by another swarm or by a replaced root CA", hint=hint

@@ -74,7 +74,7 @@ def bootstrap_admission(limit: Callable[[str], None]) -> Admit:
             raise Unauthenticated(
                 f"{path} needs a certificate of this swarm",
                 hint="Call it on the managers' port 2377 with a client certificate: "
-                "create one with `swarmnet swarm credentials DIR`.",
+                "create one with `swarmnet swarm credentials create DIR`.",
             )
         _check_tls_version(context.auth_context())
         limit(peer_host(context.peer()))
@@ -124,7 +124,7 @@ def _caller_from_certificate(subject: bytes, certificate_pem: bytes, cluster_id:
     if match is None or match["cluster"] != cluster_id:
         raise Unauthenticated(
             "the certificate names no node of this swarm",
-            hint="Join this swarm, or create a client certificate with `swarmnet swarm credentials DIR`.",
+            hint="Join this swarm, or get a client certificate with `swarmnet swarm credentials create DIR`.",
         )
     credential = credential_in(certificate_pem) if certificate_pem else None
     return Caller(match["node"], _role(match["role"]), credential=credential)
@@ -166,7 +166,7 @@ def _check(path: str, caller: Caller, roles: Roles) -> None:
     raise PermissionDenied(
         f"a certificate of role {caller.role.value} may not call {path}",
         hint=f"It requires {named}. For an operator's certificate, run `swarmnet swarm credentials "
-        "DIR` on a manager.",
+        "create DIR` on a manager.",
     )
 
 

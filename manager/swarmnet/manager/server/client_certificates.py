@@ -75,7 +75,7 @@ class ClientIssuer:
         if caller.role is not CallerRole.CLIENT:
             raise PermissionDenied(
                 "a read-only client cannot create certificates",
-                hint="Run `swarmnet swarm credentials DIR` on a manager.",
+                hint="Run `swarmnet swarm credentials create DIR` on a manager.",
             )
         id_, role = new_id(), CallerRole.READER if request.read_only else CallerRole.CLIENT
         answer = self._answer(request.csr_pem, id_, role, CERTIFICATE_LIFETIME_S)

@@ -66,7 +66,7 @@ def check_key(view: State | Transaction, caller: Caller) -> None:
         raise UnlistedKey(
             f"this swarm does not list the certificate of client {caller.node_id}",
             hint="A restored copy of the swarm issued it, or it was not used between the upgrade and a root "
-            "rotation. Create a new one with `swarmnet swarm credentials DIR` on a manager.",
+            "rotation. Create a new one with `swarmnet swarm credentials create DIR` on a manager.",
         )
 
 

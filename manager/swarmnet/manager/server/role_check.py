@@ -49,7 +49,7 @@ def _check_client(state: State, client_id: str) -> None:
         raise Unauthenticated(
             f"client {known.name if known is not None else client_id} is no longer part of this swarm",
             hint="It was removed, or the swarm was restored from a backup. Create a new certificate with "
-            "`swarmnet swarm credentials DIR` on a manager.",
+            "`swarmnet swarm credentials create DIR` on a manager.",
         )
 
 

@@ -273,7 +273,7 @@ def test_certificate_problem_is_diagnosed(host: Host, monkeypatch: pytest.Monkey
     assert (result.status, result.out) == (1, "")
     assert result.err.startswith(f"Error: The connection to the swarmnet manager at {where} failed: ")
     assert expected in result.err
-    assert "`swarmnet swarm credentials DIR` on a manager" in result.err
+    assert "`swarmnet swarm credentials create DIR` on a manager" in result.err
 
 
 def _client_due_for_renewal(host: Host, monkeypatch: pytest.MonkeyPatch) -> tuple[FakeSwarm, dict[str, Path]]:
@@ -319,7 +319,7 @@ def test_failed_renewal_warns_but_the_command_succeeds(host: Host, monkeypatch: 
     assert result.status == 0
     assert result.err == (
         f"Warning: cannot renew {files['cert']}: the manager is leaving\n"
-        "Run `swarmnet swarm credentials DIR` on a manager to create new credentials.\n"
+        "Run `swarmnet swarm credentials create DIR` on a manager to create new credentials.\n"
     )
     assert {name: path.read_bytes() for name, path in files.items()} == before
 

@@ -43,7 +43,7 @@ def test_options_override_variables_which_override_the_current_context(
 def test_create_without_credentials_warns(host: Host) -> None:
     created = host.swarmnet("context", "create", "--host", "m1", "prod")
     assert (created.status, created.out) == (0, "prod\n")
-    assert "no client certificate. Run `swarmnet swarm credentials DIR`" in created.err
+    assert "no client certificate. Run `swarmnet swarm credentials create DIR`" in created.err
     assert host.swarmnet("context", "create", "--host", "unix:///m.sock", "own").err == ""
 
 

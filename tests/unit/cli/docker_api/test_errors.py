@@ -140,7 +140,7 @@ async def test_hints_use_docker_commands(docker: Docker) -> None:
             (only, only)
             for only in (
                 "`swarmnet image load --all`",
-                "`swarmnet swarm credentials DIR`",
+                "`swarmnet swarm credentials create DIR`",
                 "`swarmnet swarm leave --manager`",
                 "`swarmnet swarm join --worker`",
                 "`swarmnet swarm update --reconnect-limit TIME`",
