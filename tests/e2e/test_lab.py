@@ -78,6 +78,12 @@ def test_every_host_has_directories_of_its_own(tmp_path: Path) -> None:
     assert lab_run(tmp_path, *BARE, "--", "sh", "-c", script).stdout == ""
 
 
+def test_ip_reports_no_invalid_namespaces_on_a_host(tmp_path: Path) -> None:
+    ran = lab_run(tmp_path, *BARE, "--", "swarmnet", "lab", "exec", "alice", "--", "ip", "address")
+    assert "eth0" in ran.stdout
+    assert "Error" not in ran.stderr
+
+
 def test_repeated_lab_leaves_only_one_log_per_daemon(tmp_path: Path) -> None:
     logs = tmp_path / "logs"
     for _ in range(2):

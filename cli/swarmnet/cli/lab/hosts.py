@@ -98,6 +98,8 @@ def _run_holder(name: str, folder: Path, status_fd: int) -> NoReturn:
         libc.mount("none", "/", flags=libc.MS_REC | libc.MS_PRIVATE)
         socket.sethostname(name)
         cgroups.mount_sys(name)
+        # The lab's later mounts do not reach this host, and `ip` reports each bare mount point as an error.
+        libc.mount("netns", "/run/netns", "tmpfs", options="mode=755")
         for source, target in ((folder / "run", RUN_DIR), (folder / "state", STATE_DIR)):
             target.mkdir(parents=True, exist_ok=True)
             libc.mount(source, target, flags=libc.MS_BIND)
