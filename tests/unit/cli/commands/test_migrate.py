@@ -10,7 +10,7 @@ import pytest
 from tests.unit.fake_swarm import FakeSwarm, Host, make_host
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.core.errors import AlreadyExists
+from swarmnet.core.errors import AlreadyExists, InvalidArgument
 
 _STORED = {
     "Name": "blue",
@@ -76,6 +76,12 @@ def test_migrate_fails_early_if_a_service_name_is_taken(host: Host, fake: FakeSw
     assert (result.status, result.out) == (1, "")
     assert "services with these names already exist: web\n" in result.err
     assert not fake.requests["CreateNetwork"]
+
+
+def test_migrate_says_how_to_change_a_refused_subnet(host: Host, fake: FakeSwarm, tmp_path: Path) -> None:
+    fake.answers["CreateNetwork"] = [InvalidArgument("the subnet overlaps", hint="Choose another.")]
+    result = host.swarmnet("network", "migrate", "--from", f"{tmp_path}/file", "blue")
+    assert result.err.startswith("Error: the subnet overlaps\nChoose another. To change the copy, edit")
 
 
 def test_migrate_reports_the_managers_refusal(host: Host, fake: FakeSwarm, tmp_path: Path) -> None:

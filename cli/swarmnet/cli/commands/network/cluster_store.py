@@ -94,7 +94,11 @@ def migrate(session: Session, *, network: str, file: TextIO | None) -> None:
         labels=inspected["Labels"],
         internal=inspected["Internal"],
     )
-    session.manager.CreateNetwork(request)
+    try:
+        session.manager.CreateNetwork(request)
+    except InvalidArgument as error:
+        how = "To change the copy, edit the output of `swarmnet network inspect`, and pass it with --from."
+        raise InvalidArgument(error.message, hint=f"{error.hint} {how}".strip()) from None
     echo(f"network {request.name} is in the swarm")
     for line in _commands(request.name, unmanaged):
         echo(line)
