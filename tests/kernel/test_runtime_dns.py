@@ -143,6 +143,23 @@ def test_docker_answers_what_the_swarm_does_not_know_until_it_is_detached(scene:
     assert scene.answers(RESOLVER_ADDRESS) == [NXDOMAIN, LOCAL, NXDOMAIN]
 
 
+@pytest.mark.kernel
+def test_swarm_names_resolve_without_nftables(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(_: str) -> None:
+        raise OSError("Operation not supported")
+
+    monkeypatch.setattr(libnftables, "run", refuse)
+    scene.serve("container", (RESOLVER_ADDRESS, 40001), {"db.": LOCAL}, 40002)
+    for protocol, port in (("udp", 40001), ("tcp", 40002)):
+        rule = f"-d 127.0.0.11 -p {protocol} --dport 53 -j DNAT --to 127.0.0.11:{port}"
+        scene.shell("container", f"iptables-legacy -w -t nat -I OUTPUT {rule}")
+    scene.attach(nat=False)
+    assert scene.answers(RESOLVER_ADDRESS) == [SWARM, LOCAL, NXDOMAIN]
+    scene.host.run(scene.resolvers.serve({}))
+    scene.host.run(scene.resolvers.close())
+    assert scene.answers(RESOLVER_ADDRESS) == [NXDOMAIN, LOCAL, NXDOMAIN]
+
+
 def test_a_lost_capture_is_renewed(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runtime_dns, "_RENEW_S", 0.05)
     scene.add_docker()

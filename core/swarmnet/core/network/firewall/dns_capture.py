@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
-from swarmnet.core.network.firewall.model import DSTNAT, Chain, Dnat, Rule, RuleSet
+from swarmnet.core.network.firewall.model import DSTNAT, RAW, Chain, Dnat, Rule, RuleSet
 from swarmnet.core.network.firewall.nftables import FAMILY, dynamic_set
 
 TABLE: Final = "swarmnet-dns"
@@ -18,6 +18,11 @@ MARK: Final = 0x35000000
 RENEWAL_PORT: Final = 9
 CAPTURE_S = 20
 _BEFORE_RUNTIME: Final = Chain("output", "nat", DSTNAT - 10)
+UNTRACKED_QUERIES: Final = tuple(
+    Rule(Chain("output", "raw", RAW), "notrack", destination=RESOLVER_ADDRESS, protocol=each, port=53)
+    for each in ("tcp", "udp")
+)
+"""The fallback without nftables. Untracked queries skip Docker's NAT, wherever it inserts its rules."""
 
 
 def capture_rules() -> RuleSet:

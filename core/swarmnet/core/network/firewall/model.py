@@ -70,7 +70,7 @@ CopyMark: TypeAlias = Literal["save mark", "restore mark", "zone from mark"]
 "zone from mark" makes the mark's low 16 bits the conntrack zone of the connection's original direction.
 """
 Action: TypeAlias = (
-    Literal["accept", "drop", "counter drop", "reject", "return", "masquerade", ""]
+    Literal["accept", "drop", "counter drop", "reject", "return", "masquerade", "notrack", ""]
     | CopyMark
     | Dnat
     | SetMark

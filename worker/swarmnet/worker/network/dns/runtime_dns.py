@@ -30,7 +30,8 @@ from swarmnet.core.network.firewall import dns_capture
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.worker.network.dns.inner_server import InnerServer, beside, marked_socket
 from swarmnet.worker.network.dns.poller import Poller
-from swarmnet.worker.network.firewall import libnftables
+from swarmnet.worker.network.firewall import libnftables, xtables
+from swarmnet.worker.network.nat import dns_redirect
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, family_of
 
@@ -60,7 +61,7 @@ class RuntimeDns:
         self._embedded: InnerServer | None = None
         self._gateways: list[str] = []
         self._settled_at = 0.0
-        self._captures = self._failed = False
+        self._captures = self._uses_iptables = self._failed = False
         with beside(anchor):
             self._events = socket.socket(
                 socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_ROUTE
@@ -85,7 +86,10 @@ class RuntimeDns:
         """Stop following. A `detached` container's queries return to its runtime at once."""
         if detached and self._captures:
             with suppress(OSError), beside(self._events):
-                libnftables.run(f"delete table inet {dns_capture.TABLE}")
+                if self._uses_iptables:
+                    xtables.replace("raw", {})
+                else:
+                    libnftables.run(f"delete table inet {dns_capture.TABLE}")
         self.poller.close(self._events)
 
     def _on_routes(self) -> None:
@@ -113,7 +117,7 @@ class RuntimeDns:
             if starting or self._captures or self._failed:  # a restarted dockerd has new ports
                 self._find_embedded()
             if self._embedded:
-                self._capture([RESOLVER_ADDRESS])
+                self._capture_embedded()
             elif starting or self._failed:
                 self._find_gateways()
                 self._capture(self._gateways)
@@ -156,6 +160,20 @@ class RuntimeDns:
             return [each for each in self._gateways if each in _host_servers(period)]
         except OSError:  # out of descriptors
             return []
+
+    def _capture_embedded(self) -> None:
+        """Capture the queries for Docker's resolver. The iptables fallback needs no renewal."""
+        if self._uses_iptables:
+            return
+        try:
+            self._capture([RESOLVER_ADDRESS])
+        except OSError:
+            if self._captures:  # nftables has worked here, so the next refresh tries it again
+                raise
+            with beside(self._events):
+                dns_redirect.install(adopted=True)
+                xtables.replace("raw", xtables.encode(dns_capture.UNTRACKED_QUERIES))
+            self._captures = self._uses_iptables = True
 
     def _capture(self, addresses: Sequence[str]) -> None:
         for address in addresses:

@@ -62,6 +62,8 @@ _CONNMARK: Final = {
 """struct xt_connmark_tginfo1. Restoring clears no bit, so an unmarked connection keeps its packets' marks."""
 _ZONE_FROM_MARK: Final = struct.pack("=H70x", 1 << 2 | 1 << 4)
 """struct xt_ct_target_info_v1, with the flags XT_CT_ZONE_DIR_ORIG and XT_CT_ZONE_MARK."""
+_NOTRACK: Final = struct.pack("=H70x", 1)
+"""The same structure, with the flag XT_CT_NOTRACK."""
 _NAME_BYTES: Final = 30
 _MATCHES: Final = {
     "in_link": str,
@@ -241,6 +243,8 @@ def _targets(action: Action) -> Iterator[tuple[bytes, bytes]]:
             yield b"", _extension("CONNMARK", _CONNMARK[action], 1)
         case "zone from mark":
             yield b"", _extension("CT", _ZONE_FROM_MARK, 2)
+        case "notrack":
+            yield b"", _extension("CT", _NOTRACK, 2)
         case "accept" | "drop":
             yield b"", _verdict(_ACCEPT if action == "accept" else _DROP)
         case _:
