@@ -15,7 +15,7 @@ ROOT: Final = Path(__file__).parents[2]
 FIGURES: Final = {
     "balancer": 3,
     "baseline": 2,
-    "cli": 6,
+    "cli": 7,
     "cluster": 10,
     "cni": 4,
     "datapath": 7,
