@@ -37,6 +37,7 @@ MANY_NODES: Final = 200
 SETTLE_S: Final = 4.0
 START_ATTEMPTS: Final = 2
 SETTLE_CHECKS: Final = 10
+ROTATION_FLEETS: Final = 8
 SETTLED_DATAGRAMS_S: Final = 4.0
 """The per-node datagram rate below which a fleet is settled. An idle node sends two per second."""
 
@@ -270,11 +271,16 @@ def rotations(report: Report, side: str, plan: Plan) -> list[Answer]:
 
 def measure_rotations(report: Report, plan: Plan) -> None:
     """Measure the nodes' part of a key rotation. bench/keys.py measures the managers' part."""
-    results = rotations(report, OURS, plan)
+    results: list[Answer] = []
+    released: list[Answer] = []
+    # A rotation takes ten times longer when it saturates the nodes' shared core, so the median needs many.
+    for _ in range(1 if plan.quick else ROTATION_FLEETS):
+        results += rotations(report, OURS, plan)
+        if not plan.quick:
+            released += rotations(report, BASELINE, plan)
     case = f"both scopes' keys rotated under updates, confirmed by all of {plan.join_nodes} nodes"
     report_figure(report, case, "s", _durations(results, plan))
-    if results and not report.smoke:
-        released = rotations(report, BASELINE, plan)
+    if results and released:
         report_beside_baseline(report, case, _durations(results, plan), _durations(released, plan))
     report_figure(
         report, f"{case}: messages lost", "messages", [each["lost"] for each in results], Target(0, of="max")
