@@ -143,6 +143,13 @@ def test_docker_answers_what_the_swarm_does_not_know_until_it_is_detached(scene:
     assert scene.answers(RESOLVER_ADDRESS) == [NXDOMAIN, LOCAL, NXDOMAIN]
 
 
+@pytest.mark.parametrize("nat", [True, False])
+def test_first_lookups_succeed_when_docker_starts_its_server_after_attaching(scene: Scene, nat: bool) -> None:
+    scene.attach(replace(VIEW, docker=True), nat=nat)
+    scene.add_docker()
+    assert scene.answers(RESOLVER_ADDRESS) == [SWARM, LOCAL, NXDOMAIN]
+
+
 @pytest.mark.kernel
 def test_swarm_names_resolve_without_nftables(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_: str) -> None:

@@ -224,6 +224,8 @@ class View:
     """True if its own group resolves to all endpoints, so that a cluster can form before it is healthy."""
     foreign: bool = False
     """True in another runtime's container, whose own DNS server may know further names."""
+    docker: bool = False
+    """True if that runtime is Docker, which may start its server after the container is connected."""
 
     def find(self, name: str) -> tuple[Address, ...] | None:
         """Return the addresses of a lower-case name without a trailing dot, or None if it is unknown."""

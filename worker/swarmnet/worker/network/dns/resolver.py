@@ -136,7 +136,7 @@ class Resolvers:
         try:
             if view.foreign:  # first, because queries for the runtime's names may be waiting
                 self._watcher = self._watcher or Poller()
-                runtime = RuntimeDns(sandbox_id, server.udp, view.zones, self._watcher)
+                runtime = RuntimeDns(sandbox_id, server.udp, view, self._watcher)
                 server.forwarder.runtime = runtime
                 self._watcher.submit(partial(runtime.start, started := Future[None]()))
                 await asyncio.wrap_future(started)

@@ -25,7 +25,7 @@ import structlog
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.desired import FOREIGN_EGRESS
-from swarmnet.core.network.dns_names import Zone
+from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.firewall import dns_capture
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.worker.network.dns.inner_server import InnerServer, beside, marked_socket
@@ -56,8 +56,9 @@ class RuntimeDns:
     `server` runs on the DNS thread. The other methods can block, and run on `poller`'s.
     """
 
-    def __init__(self, sandbox_id: str, anchor: socket.socket, zones: Sequence[Zone], poller: Poller) -> None:
-        self._id, self._anchor, self.zones, self.poller = sandbox_id, anchor, zones, poller
+    def __init__(self, sandbox_id: str, anchor: socket.socket, view: View, poller: Poller) -> None:
+        self._id, self._anchor, self.zones, self.poller = sandbox_id, anchor, view.zones, poller
+        self._is_docker = view.docker
         self._embedded: InnerServer | None = None
         self._gateways: list[str] = []
         self._settled_at = 0.0
@@ -71,6 +72,9 @@ class RuntimeDns:
 
     def server(self) -> InnerServer | None:
         """Return the runtime's server, if any. aardvark-dns gives the same names at each of its addresses."""
+        if self._is_docker and not self._embedded and monotonic() < self._settled_at:
+            with suppress(OSError):  # the container's first query can overtake the route event
+                return self._find_embedded(self._anchor)
         return self._embedded or next((InnerServer(self._anchor, each) for each in self._listening()), None)
 
     def start(self, started: Future[None]) -> None:
@@ -115,8 +119,8 @@ class RuntimeDns:
         starting = monotonic() < self._settled_at
         try:
             if starting or self._captures or self._failed:  # a restarted dockerd has new ports
-                self._find_embedded()
-            if self._embedded:
+                self._embedded = self._find_embedded(self._events)
+            if self._embedded or self._is_docker:
                 self._capture_embedded()
             elif starting or self._failed:
                 self._find_gateways()
@@ -130,13 +134,15 @@ class RuntimeDns:
         else:
             self._failed = False
 
-    def _find_embedded(self) -> None:
+    def _find_embedded(self, own: socket.socket) -> InnerServer | None:
+        """Return Docker's server, if it listens. `own` is a socket that only the calling thread closes."""
         known = self._embedded
-        with beside(self._events):
+        with beside(own):
             if not (port := _embedded_port("udp")):
-                self._embedded = None
-            elif known is None or known.udp_port != port or not known.tcp_port:
-                self._embedded = InnerServer(self._anchor, RESOLVER_ADDRESS, port, _embedded_port("tcp"))
+                return None
+            if known is not None and known.udp_port == port and known.tcp_port:
+                return known
+            return InnerServer(self._anchor, RESOLVER_ADDRESS, port, _embedded_port("tcp"))
 
     def _find_gateways(self) -> None:
         """Find the host's addresses on the container's other bridges, IPv4 first."""

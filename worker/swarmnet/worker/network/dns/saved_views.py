@@ -99,7 +99,7 @@ def _endpoints(rows: Iterable[list[Any]]) -> tuple[Endpoint, ...]:
 def _view_row(view: View) -> dict[str, Any]:
     row = {each.name: getattr(view, each.name) for each in fields(view)}
     if not view.foreign:
-        del row["foreign"]  # release 0.3.0 cannot read it
+        del row["foreign"], row["docker"]  # release 0.3.0 cannot read them
     return row | {"zones": list(map(id, view.zones))}
 
 
