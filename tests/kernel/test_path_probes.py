@@ -1,11 +1,23 @@
 """Path probes through real tunnels, with ticks given by the test."""
 
 import subprocess
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 
 import pytest
-from tests.kernel.hosts import NETWORK, PLAIN_PORT, PREPARED, RETIRED, SWITCHED, Lab, desired, udp_ports
+from tests.kernel.hosts import (
+    NETWORK,
+    PLAIN_PORT,
+    PREPARED,
+    RETIRED,
+    SWITCHED,
+    Lab,
+    desired,
+    exchange,
+    task_id,
+    task_ip,
+    udp_ports,
+)
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.conditions import kind_name, subject_of
@@ -24,7 +36,8 @@ VXLAN, GOSSIP = "UDP port 4789", "TCP and UDP port 7946"
 class Worker:
     """A host's prober, connected to its data path as the network reconciler does."""
 
-    def __init__(self, host, other, *, encrypted):
+    def __init__(self, host, other, flush, *, encrypted):
+        self.flush = flush
         self.host, self.wanted = host, desired(host, other, encrypted=encrypted)
         self.members = [Rumor(other.name, "", 1, State.ALIVE)]
         self.probed, self.down = frozenset({other.name}), frozenset()
@@ -66,6 +79,20 @@ class Worker:
         return [each.mtu or subject_of(each) or kind_name(each) for each in self.reports[-1]]
 
 
+@contextmanager
+def flusher(lab, *, encrypted):
+    """Yield a function that waits for the packets in flight, by a round trip between two more hosts.
+
+    The kernel delivers decrypted packets from a work queue that all namespaces share. Ticks without pauses
+    can outrun the queue, and the prober would take the delay for loss.
+    """
+    one, two = lab.host("w3"), lab.host("w4")
+    for host, other in ((one, two), (two, one)):
+        host.apply(desired(host, other, encrypted=encrypted))
+    with one.task_socket(task_id(one)) as sender, two.task_socket(task_id(two)) as receiver:
+        yield lambda: exchange(sender, receiver, task_ip(two))
+
+
 @pytest.fixture
 def pair(tmp_path):
     with ExitStack() as stack:
@@ -73,7 +100,8 @@ def pair(tmp_path):
         def make(version=4, *, encrypted=False):
             lab = stack.enter_context(closing(Lab(tmp_path, version)))
             hosts = lab.host("w1"), lab.host("w2")
-            workers = [Worker(*each, encrypted=encrypted) for each in (hosts, hosts[::-1])]
+            flush = stack.enter_context(flusher(lab, encrypted=encrypted))
+            workers = [Worker(*each, flush, encrypted=encrypted) for each in (hosts, hosts[::-1])]
             for each in workers:
                 stack.callback(each.sockets.close)
             with hosts[0].underlay_socket(9) as one, hosts[1].underlay_socket(9) as two:
@@ -88,6 +116,7 @@ def pair(tmp_path):
 def run(seconds, *workers):
     for each in workers * 2 * seconds:
         each.host.run(each.prober.tick())
+        each.flush()
         if each.woken:
             each.apply()
 
@@ -215,7 +244,7 @@ def test_the_fallback_lasts_through_restarts_and_rotations_until_esp_works(pair,
     run(25, one, two)
     assert two.conditions[:2] == ["IP protocol 50 (ESP)", "UDP port 4500"]
     one.drop("50", "-D")
-    run(130, one, two)
+    run(70, one, two)
     assert one.peer.fallback is two.peer.fallback is Fallback.NONE
 
 
