@@ -76,9 +76,8 @@ class Faults(Actor):
     def prepare(self) -> None:
         """Give the first worker a disk that can be filled. Call this before any task exists."""
         host = self.context.workers[0]
-        with self._killed(host):
+        with self._restarted(host):
             move_to_own_disk(self.context.lab, host, _DISK_BYTES)
-        self._await_swarm(host)
 
     def act(self) -> None:
         if self._first:
@@ -105,9 +104,18 @@ class Faults(Actor):
         self.journal.record_action(
             what, f"the daemon of {host.name} is killed, for {dead_s:.1f} s", *_subjects(host)
         )
+        with self._restarted(host):
+            time.sleep(dead_s)
+
+    @contextmanager
+    def _restarted(self, host: Host) -> Iterator[None]:
+        """Kill the host's daemon, and afterwards start it and wait until it is back in the swarm.
+
+        This counts as an outage, because a start on a busy machine can outlast the heartbeat timeout.
+        """
         outage = self.context.outages.begin(host.name, self.journal.now_s())
         with self._killed(host):
-            time.sleep(dead_s)
+            yield
         self._await(host, lambda info: info.state == "active", "is active again")
         outage.end_s = self.journal.now_s()
         self._await_swarm(host)
