@@ -51,6 +51,7 @@ jobs:
           - {targets: upgrade, from: 0.1.0}
           - {targets: upgrade, from: 0.2.0}
           - {targets: upgrade, from: 0.3.0}
+          - {targets: upgrade, from: 0.4.0}
     uses: ./.github/workflows/debian.yml
     with:
       targets: ${{ matrix.targets }}
