@@ -1,7 +1,7 @@
-"""Running tasks follow their network's MTU, and subnets avoid the hosts' routes."""
+"""Running tasks follow their network's MTU and survive refusals, and subnets avoid the hosts' routes."""
 
 import pytest
-from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on, running, sandbox_namespace
 from tests.waiting import eventually
 
 SERVE = "service create -q --name web --mode global --network net -p 8080:80 host busybox httpd -f"
@@ -56,6 +56,41 @@ def test_running_tasks_follow_the_narrowest_host_and_an_explicit_mtu(swarm):
     wait_for_mtus(swarm, tasks, 1350, 1350)
     swarm.ask("connectivity test net")
     assert "mtu.new=1200" in swarm.ask("events --since 1h --until 0s --filter network=net")
+
+
+def test_running_task_survives_a_host_mtu_that_is_too_small_and_is_reported(swarm):
+    swarm.ask("network create --ipv6 --subnet 10.77.0.0/24 --subnet fd77::/64 dual")
+    swarm.ask("service create -q --name db --mode global --network dual host sleep 600")
+    first, second = sorted(swarm.running_tasks("db"), key=lambda each: each["Node"])
+    on(swarm, "w2", "ip link set eth0 mtu 1300")
+    eventually(lambda: "problem task networks db: network setup is" in status(swarm), "status reports it")
+    assert "which need 1280" in run_cli_on(swarm.lab, "m1", "service ps db").err
+    for command in ("connectivity test dual", "connectivity test --service db --port 80"):
+        tested = run_cli_on(swarm.lab, "m1", command)
+        assert (tested.status, "on w2: network setup is incomplete" in tested.err) == (2, True)
+    assert "incomplete" not in run_cli_on(swarm.lab, "m1", "connectivity test net").err
+    eventually(lambda: swarm.reaches(first, second), "small packets pass")
+    on(swarm, "w2", "ip link set eth0 mtu 1500")
+    eventually(lambda: "task networks" not in status(swarm), "the report clears")
+    assert {each["ID"] for each in swarm.running_tasks("db")} == {first["ID"], second["ID"]}
+    assert swarm.as_task(second, ["ip", "link", "show", "eth0"]).returncode == 0
+
+
+@pytest.mark.parametrize("then", ["rm {0}", "unshare --net={0} true"], ids=["deleted", "replaced"])
+def test_task_that_lost_its_namespace_is_replaced(swarm, then):
+    lost, other = sorted(swarm.running_tasks("web"), key=lambda each: each["Node"])
+    swarm.lab.kill_daemon("w1")
+    on(swarm, "w1", f"umount -l {{0}}; {then}".format(sandbox_namespace(lost)))
+    swarm.lab.start_daemon(swarm.lab.host("w1"))
+
+    def is_replaced():
+        ids = {each["ID"] for each in swarm.running_tasks("web")}
+        return len(ids) == 2 and ids & {lost["ID"], other["ID"]} == {other["ID"]}
+
+    eventually(is_replaced, "the task is replaced")
+    (ended,) = (each for each in swarm.rows("service ps web") if each["ID"] == lost["ID"])
+    assert (ended["CurrentState"].split()[0], "lost its network" in ended["Error"]) == ("Failed", True)
+    eventually(lambda: run_cli_on(swarm.lab, "m1", "connectivity test net").status == 0, "it is connected")
 
 
 def test_route_is_reported_while_it_is_hidden_and_new_subnets_avoid_it(swarm):

@@ -431,9 +431,10 @@ def test_foreign_sas_and_policies_are_neither_changed_nor_adopted(lab: Lab) -> N
 
     before = theirs()
     report = one.apply(desired(one, two))
-    assert report.networks[NETWORK].error.endswith("File exists")
-    assert report.networks[NETWORK].sending == 0
-    assert task_id(one) in report.sandboxes
+    ((peer, reason),) = report.networks[NETWORK].unserved.items()
+    assert (peer.node_id, "another program's SA has the SPI" in reason) == (two.name, True)
+    assert (report.networks[NETWORK].error, report.sandboxes) == ("", {})
+    assert one.run(one.datapath.reconcile()).repairs == {}
     netlink.execute(xfrm.delete_sa(conflicting))
     # The ledger cannot know that the refused SA never sent. An extra rotation is the safe choice.
     assert one.apply(desired(one, two)).networks[NETWORK] == NetworkReport((1,), 1, exhausted=True)

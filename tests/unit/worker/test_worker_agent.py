@@ -47,6 +47,7 @@ class Kernel:
         self.desired: list[Desired] = []
         self.failures: dict[str, str] = {}
         self.unpublished: dict[str, str] = {}
+        self.disconnected: frozenset[str] = frozenset()
         self.shadowed: dict[str, str] = {}
         self.broken: OSError | None = None
         self.repair_count = 0
@@ -91,7 +92,13 @@ class Kernel:
         }
         ids = [each.id for each in desired.sandboxes]
         failed = {id_: self.failures[id_] for id_ in ids if id_ in self.failures}
-        return Report(networks, failed, unpublished=self.unpublished, shadowed=self.shadowed)
+        return Report(
+            networks,
+            failed,
+            unpublished=self.unpublished,
+            shadowed=self.shadowed,
+            disconnected=self.disconnected,
+        )
 
 
 @dataclass
@@ -149,6 +156,7 @@ class Tasks:
         self.specs: dict[str, TaskSpec] = {}
         self.known: dict[str, dispatcher.TaskStatus] = {}
         self.stopped: list[str] = []
+        self.ready = True
 
     def statuses(self) -> Mapping[str, dispatcher.TaskStatus]:
         return dict(self.known)
@@ -910,6 +918,32 @@ async def test_saved_assignment_keeps_running_tasks_but_starts_and_reports_nothi
     bench.agent.assign(saved)
     await bench.agent.reconcile(2)
     assert (list(bench.tasks.specs), bench.reports.qsize()) == (["w" * 25], 1)
+
+
+async def test_saved_assignment_keeps_all_sandboxes_until_the_engine_has_answered(tmp_path: Path) -> None:
+    bench = Bench(tmp_path / "endpoints.json")
+    bench.tasks.ready = False
+    bench.agent.resume(dispatcher.Assignment(node_id=WORKER, tasks=[task()]))
+    await bench.agent.reconcile(1)
+    assert ([each.id for each in bench.kernel.desired[-1].sandboxes], bench.tasks.specs) == ([TASK], {})
+
+
+async def test_failing_task_stays_published_and_serves_unless_it_lacks_an_interface(tmp_path: Path) -> None:
+    bench = Bench(tmp_path / "endpoints.json")
+
+    async def serving() -> list[bool]:
+        await bench.agent.reconcile(1)
+        await bench.agent.reconcile(1)
+        return [endpoint.serving for endpoint, _ in bench.gossip.published[NET]]
+
+    bench.agent.assign(assigned(task(NET)))
+    assert await serving() == [True]
+    bench.kernel.failures = {TASK: "no egress"}
+    assert await serving() == [True]
+    bench.kernel.disconnected = frozenset({TASK})
+    assert await serving() == [False]
+    bench.kernel.failures, bench.kernel.disconnected = {}, frozenset()
+    assert await serving() == [True]
 
 
 async def test_firewall_is_repaired_without_any_assignment(tmp_path: Path) -> None:

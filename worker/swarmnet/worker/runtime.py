@@ -131,6 +131,7 @@ class Runtime:
             on_key_dropped=sweep,
             prober=self.paths,
             check_fit=self.underlay.check,
+            report_tunnels=partial(self.conditions.set, "tunnels"),
         )
         self.agent = Agent(self.network, TaskReconciler(executors, sweep), self._report, external)
         self.quotas = QuotaWatch(datapath.quota_drops, partial(self.conditions.set, "quotas"))

@@ -21,6 +21,7 @@ from swarmnet.core.identity.key_exchange import HYBRID, is_post_quantum
 from swarmnet.core.limits import RECONNECT_LIMIT_S
 from swarmnet.core.network import conditions
 from swarmnet.core.network.networks import OPEN_EGRESS, has_open_egress
+from swarmnet.core.orchestrator.task_display import NETWORK_INCOMPLETE
 from swarmnet.core.text.timestamps import seconds
 
 CLOCK_SKEW_S: Final = 1.0
@@ -81,7 +82,7 @@ def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
         yield _kernels(swarm)
         yield _keys(swarm, now_s)
         yield _services(swarm)
-        yield from _unserved_ports(swarm)
+        yield from _task_hints(swarm)
         yield _certificates(swarm, now_s)
         yield from condition_findings(conditions.current(swarm.workers))
 
@@ -255,17 +256,24 @@ def _services(swarm: Swarm) -> Finding:
     return make_finding("services", count, f"{count}: {names}" if short else "", fix)
 
 
-def _unserved_ports(swarm: Swarm) -> Iterator[Finding]:
-    """Yield a hint if nodes report published ports on which no task listens."""
+def _task_hints(swarm: Swarm) -> Iterator[Finding]:
+    """Yield a problem if running tasks lack networking, and a hint if none listens on a published port."""
     hints = [(view.service.spec.name, hint) for view in swarm.services for hint in view.hints]
-    if hints:
-        name, hint = hints[0]
-        more = f", and {len(hints) - 1} more" if hints[1:] else ""
+    if incomplete := [each for each in hints if each[1].startswith(NETWORK_INCOMPLETE)]:
+        fix = f"Run `swarmnet service ps {incomplete[0][0]}` to see the hosts. Their workers keep retrying."
+        yield Finding("task networks", _first_hint(incomplete), "problem", fix)
+    if unserved := [each for each in hints if not each[1].startswith(NETWORK_INCOMPLETE)]:
+        name = unserved[0][0]
         fix = (
             f"Run `swarmnet service ps {name}` to see the tasks, and `swarmnet service logs {name}` for "
             "their output."
         )
-        yield Finding("ports", f"{name}: {hint}{more}", fix=fix)
+        yield Finding("ports", _first_hint(unserved), fix=fix)
+
+
+def _first_hint(hints: Sequence[tuple[str, str]]) -> str:
+    name, hint = hints[0]
+    return f"{name}: {hint}" + (f", and {len(hints) - 1} more" if hints[1:] else "")
 
 
 def _certificates(swarm: Swarm, now_s: float) -> Finding:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final, Literal, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -42,9 +42,9 @@ def kind_name(condition: types.NodeCondition) -> str:
 
 
 def subject_of(condition: types.NodeCondition) -> str:
-    """Return what a condition is about: the blocked protocol or port, the network, or the quota."""
+    """Return what a condition is about: the blocked protocol or port, the network, the quota or the error."""
     if condition.kind != types.CONDITION_KIND_BLOCKED:
-        return condition.network or condition.subject
+        return condition.network or condition.subject.partition("\n")[0]
     if condition.transport == types.TRANSPORT_ESP:
         return "IP protocol 50 (ESP)"
     both = "TCP and " if condition.transport == types.TRANSPORT_GOSSIP else ""
@@ -52,7 +52,7 @@ def subject_of(condition: types.NodeCondition) -> str:
 
 
 def describe(
-    condition: types.NodeCondition, host: str, peer: str = "", others: Iterable[types.NodeCondition] = ()
+    condition: types.NodeCondition, host: str, peer: str = "", others: Collection[types.NodeCondition] = ()
 ) -> Advice:
     """Describe a condition that `host` reports. `peer` is the peer's hostname, if it is known.
 
@@ -69,7 +69,15 @@ def describe(
             )
             if condition.transport in _ENCRYPTED and _ENCRYPTED.issubset(e.transport for e in same_path):
                 fix += f" Either ESP or UDP port {ESP_IN_UDP_PORT} is enough."
+            if condition.transport in _ENCRYPTED and any(
+                (e.kind, e.peer_node_id) == (types.CONDITION_KIND_TUNNEL_FAILED, condition.peer_node_id)
+                for e in others
+            ):
+                fix = f"First repair the tunnel that {host} cannot set up."
             return Advice("paths", f"{what} from {peer} does not reach {host}: {effect}", "problem", fix)
+        case types.CONDITION_KIND_TUNNEL_FAILED:
+            fix = condition.subject.partition("\n")[2] or f"Run `swarmnet doctor` on {host}."
+            return Advice("tunnels", f"{host} cannot set up its tunnel to {peer}: {what}", "problem", fix)
         case types.CONDITION_KIND_NARROW_PATH:
             message = f"the path from {host} to {peer} carries {mtu} bytes; automatic MTUs are lowered to fit"
             return Advice("paths", message, "ok", "For larger packets, raise the MTU along that path.")

@@ -9,6 +9,8 @@ from swarmnet.core.orchestrator.modes import is_job
 
 PULLING: Final = "pulling image"
 """The beginning of a preparing task's message while its node downloads the image."""
+NETWORK_INCOMPLETE: Final = "network setup is incomplete: "
+"""The beginning of a running task's hint while its worker cannot give it all of its networking."""
 _STARTING: Final = "not healthy yet"
 """The beginning of a preparing task's message once its process runs. TaskState is ordered, and has no number
 between PREPARING and RUNNING.

@@ -2850,16 +2850,22 @@ class TestConnectivityResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODES_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_TASKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_health_pb2.NodeReach]: ...
+    @_builtins.property
+    def incomplete_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """running tasks on these networks that lack part of their networking, with the reasons; at most 20. Since 0.5.0."""
+
     def __init__(
         self,
         *,
         nodes: _abc.Iterable[_health_pb2.NodeReach] | None = ...,
+        incomplete_tasks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incomplete_tasks", b"incomplete_tasks", "nodes", b"nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2898,6 +2904,7 @@ class TestServiceResponse(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     TRIED_FIELD_NUMBER: _builtins.int
     DENIED_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_TASKS_FIELD_NUMBER: _builtins.int
     tasks: _builtins.int
     """the number of running tasks"""
     tried: _builtins.int
@@ -2908,6 +2915,10 @@ class TestServiceResponse(_message.Message):
     def denied(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """paths that were not tested because a network's policy denies them"""
 
+    @_builtins.property
+    def incomplete_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in TestConnectivityResponse, of this service. Since 0.5.0."""
+
     def __init__(
         self,
         *,
@@ -2915,10 +2926,11 @@ class TestServiceResponse(_message.Message):
         tasks: _builtins.int = ...,
         tried: _builtins.int = ...,
         denied: _abc.Iterable[_builtins.str] | None = ...,
+        incomplete_tasks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["denied", b"denied", "nodes", b"nodes", "tasks", b"tasks", "tried", b"tried"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["denied", b"denied", "incomplete_tasks", b"incomplete_tasks", "nodes", b"nodes", "tasks", b"tasks", "tried", b"tried"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -99,6 +99,8 @@ class _ConditionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Conditi
     """a subnet of `network` hides the host's route to `subject`"""
     CONDITION_KIND_QUOTA: _ConditionKind.ValueType  # 6
     """the quota `subject` has dropped packets in the last minutes"""
+    CONDITION_KIND_TUNNEL_FAILED: _ConditionKind.ValueType  # 7
+    """this node cannot set up its tunnel to the peer; `subject` says why. Since 0.5.0"""
 
 class ConditionKind(_ConditionKind, metaclass=_ConditionKindEnumTypeWrapper): ...
 
@@ -115,6 +117,8 @@ CONDITION_KIND_ROUTE_OVERLAP: ConditionKind.ValueType  # 5
 """a subnet of `network` hides the host's route to `subject`"""
 CONDITION_KIND_QUOTA: ConditionKind.ValueType  # 6
 """the quota `subject` has dropped packets in the last minutes"""
+CONDITION_KIND_TUNNEL_FAILED: ConditionKind.ValueType  # 7
+"""this node cannot set up its tunnel to the peer; `subject` says why. Since 0.5.0"""
 Global___ConditionKind: _TypeAlias = ConditionKind  # noqa: Y015
 
 class _Transport:

@@ -19,6 +19,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.local_pb2 import LocalInfo
 from swarmnet.cli.commands.network.connectivity import verdict
 from swarmnet.cli.doctor import host_checks
+from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding
 from swarmnet.cli.doctor.swarm_health import Swarm, egress, findings, host_findings, versions
 from swarmnet.core.compat.version import V0_3, V0_4
@@ -259,6 +260,18 @@ def test_host_checks_run_on_this_host(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_problem_finding_requires_a_fix() -> None:
     with pytest.raises(AssertionError, match="no fix"):
         Finding("disk", "slow", "warning")
+
+
+def test_failed_tunnel_is_a_problem_and_its_silence_is_not_blamed_on_a_firewall() -> None:
+    failed = types.NodeCondition(kind=types.CONDITION_KIND_TUNNEL_FAILED, subject="port taken\nFree it.")
+    silent = types.NodeCondition(kind=types.CONDITION_KIND_BLOCKED, transport=types.TRANSPORT_ESP_IN_UDP)
+    blocked, tunnel = condition_findings([(failed, "w1", "w2"), (silent, "w1", "w2")])
+    assert (tunnel.state, tunnel.message.endswith(": port taken"), tunnel.fix) == (
+        "problem",
+        True,
+        "Free it.",
+    )
+    assert "firewall" not in blocked.fix
 
 
 def test_connectivity_verdicts() -> None:

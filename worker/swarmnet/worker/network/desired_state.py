@@ -81,6 +81,7 @@ def desired_sandboxes(
                 foreign=sandbox.foreign,
                 egress_policy=sandbox.egress_policy,
                 unplugged=unplugged,
+                in_use=sandbox.in_use,
             )
         )
     return tuple(desired)

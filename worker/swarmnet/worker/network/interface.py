@@ -133,6 +133,8 @@ class SandboxStatus:
     """In a foreign namespace, the ids of the networks whose endpoints are `ready`."""
     gateway: str = ""
     """The IPv4 address at which the sandbox reaches its host; empty without egress."""
+    is_lost: bool = False
+    """True if its namespace was deleted while in use, so that its processes cannot be connected again."""
 
 
 @dataclass(frozen=True, slots=True)

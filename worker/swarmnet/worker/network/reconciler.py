@@ -15,7 +15,7 @@ from typing import Final, Protocol
 import structlog
 
 from swarmnet.api.v1.dispatcher_pb2 import NodeNotice
-from swarmnet.api.v1.types_pb2 import Network
+from swarmnet.api.v1.types_pb2 import CONDITION_KIND_TUNNEL_FAILED, Network, NodeCondition
 from swarmnet.core.errors import SwarmnetError, one_line
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.desired import Desired
@@ -180,7 +180,7 @@ class NetworkReconciler:
 
     `address` is the node's data path address, and `encap` selects ESP in UDP. `serve_dns` receives the DNS
     view of each sandbox, `notify` receives events for operators, and `on_key_dropped` is called when the node
-    discards the keys of a scope.
+    discards the keys of a scope. `report_tunnels` receives a condition for each peer that cannot be served.
     """
 
     def __init__(
@@ -199,10 +199,11 @@ class NetworkReconciler:
         on_key_dropped: Callable[[], None] = lambda: None,
         check_fit: Callable[[Desired, Mapping[str, Network]], None] = lambda *_: None,
         prober: Prober | None = None,
+        report_tunnels: Callable[[Iterable[NodeCondition]], None] = lambda _: None,
     ) -> None:
         self._address, self._encap, self._pair_key = address, encap, pair_key
         self._kernel = kernel
-        self._programmer = _Programmer(kernel, notify)
+        self._programmer = _Programmer(kernel, notify, report_tunnels)
         self._announcer = _Announcer(discovery)
         self._moved: tuple[str, Discovery] | None = None
         self._serve_dns = serve_dns
@@ -223,6 +224,8 @@ class NetworkReconciler:
         self._with_clients_to_move: set[str] = set()
         self._connected: set[str] = set()
         """The ids of the sandboxes whose interfaces existed after the last pass."""
+        self._disconnected: frozenset[str] = frozenset()
+        """The ids of the sandboxes that are in use, but lacked an interface after the last pass."""
         self._zones_outdated = False
 
     async def reconcile(
@@ -232,7 +235,8 @@ class NetworkReconciler:
 
         `now` is the event loop's time at the start of the pass. Work that is due later is left to the next.
         """
-        sandboxes, self._zones_outdated = tuple(sandboxes), False
+        self._zones_outdated = False
+        sandboxes = tuple(replace(e, serving=False) if e.id in self._disconnected else e for e in sandboxes)
         if self._moved is not None:
             (self._address, discovery), self._moved = self._moved, None
             self._announcer = _Announcer(discovery)
@@ -265,12 +269,7 @@ class NetworkReconciler:
         if self._prober is not None:
             self._prober.applied(desired, report, self._announcer.discovery.members)
         self._check_fit(desired, {id_: each.network for id_, each in assignment.networks.items()})
-        # One interface's failure leaves the others of a foreign sandbox working.
-        connected = [e for e in sandboxes if e.id not in report.sandboxes or (e.foreign and e.in_use)]
-        self._zones_outdated = any(
-            each.serving and not each.in_use and each.id not in self._connected for each in connected
-        )
-        self._connected = {each.id for each in connected}
+        connected = self._track_connections(sandboxes, report)
         if not error:
             self._gateways = {each.id: report.gateway_of(each.id) for each in sandboxes if each.extra_hosts}
         await self._update_dns(assignment, sandboxes, groups)
@@ -335,6 +334,20 @@ class NetworkReconciler:
         self._announcer.set_keys(keys, assignment.gossip)
         if held.keys() - keys.keys():
             self._on_key_dropped()
+
+    def _track_connections(self, sandboxes: Sequence[Sandbox], report: Report) -> list[Sandbox]:
+        """Return the sandboxes to publish, and request another pass if the set of serving ones has changed.
+
+        One that is in use stays published, or peers would cut the connections that it still has.
+        """
+        connected = [each for each in sandboxes if each.in_use or each.id not in report.sandboxes]
+        # One interface's failure leaves the others of a foreign sandbox working.
+        cut = frozenset(e.id for e in connected if e.id in report.disconnected and not e.foreign)
+        self._zones_outdated = cut != self._disconnected or any(
+            each.serving and not each.in_use and each.id not in self._connected for each in connected
+        )
+        self._connected, self._disconnected = {each.id for each in connected}, cut
+        return connected
 
     def _update_remote_endpoints(
         self, assignment: NetworkAssignment, now: float
@@ -409,7 +422,8 @@ class NetworkReconciler:
         namespace = self._namespaces.of(sandbox.id, sandbox.id)
         has_clients = sandbox.id in self._with_clients_to_move
         if not sandbox.foreign:
-            return SandboxStatus(namespace, error, ready, has_clients, gateway=report.gateway_of(sandbox.id))
+            gateway, is_lost = report.gateway_of(sandbox.id), sandbox.id in report.lost
+            return SandboxStatus(namespace, error, ready, has_clients, gateway=gateway, is_lost=is_lost)
         errors = {
             each.network_id: error
             and _sandbox_error(assignment, replace(sandbox, endpoints=(each,)), report, pass_error)
@@ -427,12 +441,28 @@ def _summarize(assignment: NetworkAssignment, report: Report, disk_error: str) -
         *assignment.key_errors.values(),
         *failed,
         *report.sandboxes.values(),
+        *(reason for each in report.networks.values() for reason in each.unserved.values()),
         *report.unpublished.values(),
         disk_error,
     )
     distinct = [each for each in dict.fromkeys(errors) if each][:_MAX_ERRORS]
     named = (f"network {failed[each].network.name}: {each}" if each in failed else each for each in distinct)
     return "; ".join(one_line(each).rstrip(".") for each in named)
+
+
+def _failed_tunnels(report: Report) -> list[NodeCondition]:
+    """Return one condition for each peer to which a tunnel cannot be set up."""
+    reasons = {
+        (peer.node_id, peer.address): reason
+        for each in report.networks.values()
+        for peer, reason in each.unserved.items()
+    }
+    return [
+        NodeCondition(
+            kind=CONDITION_KIND_TUNNEL_FAILED, peer_node_id=id_, peer_address=address, subject=reason
+        )
+        for (id_, address), reason in reasons.items()
+    ]
 
 
 def _lost_keys_error(assignment: NetworkAssignment, report: Report) -> str:
@@ -469,9 +499,14 @@ def _sandbox_error(assignment: NetworkAssignment, sandbox: Sandbox, report: Repo
 class _Programmer:
     """Programs the desired data path into the kernel, repairs it periodically, and reports the repairs."""
 
-    def __init__(self, kernel: Kernel, notify: Callable[[Iterable[NodeNotice]], None]) -> None:
+    def __init__(
+        self,
+        kernel: Kernel,
+        notify: Callable[[Iterable[NodeNotice]], None],
+        report_tunnels: Callable[[Iterable[NodeCondition]], None],
+    ) -> None:
         self._kernel = kernel
-        self._notify = notify
+        self._notify, self._report_tunnels = notify, report_tunnels
         self._last_networks: Mapping[str, NetworkReport] = {}
         self._last_error = ""
         self._warned = set[str]()
@@ -494,6 +529,7 @@ class _Programmer:
             self._last_error = reason
             return self.failed_report(assignment, sandboxes, reason), reason
         self._last_networks, self._last_error = report.networks, ""
+        self._report_tunnels(_failed_tunnels(report))
         invalid = assignment.key_errors.keys() & report.networks.keys()
         errors = {id_: replace(report.networks[id_], error=assignment.key_errors[id_]) for id_ in invalid}
         return replace(report, networks=report.networks | errors), ""

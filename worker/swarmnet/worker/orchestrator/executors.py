@@ -19,6 +19,7 @@ import structlog
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.api.v1.execution_pb2 import ExecSpec
+from swarmnet.api.v1.types_pb2 import TASK_STATE_FAILED
 from swarmnet.api.v1.usage_pb2 import NodeUsage, UsageQuestion
 from swarmnet.api.v1.volumes_pb2 import NodeVolumes, Volume, VolumesQuestion
 from swarmnet.core.errors import FailedPrecondition, NotFound
@@ -29,7 +30,7 @@ from swarmnet.worker.config import Config
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.log_queries import read_logs
-from swarmnet.worker.orchestrator.process.executor import Executor, TaskSpec
+from swarmnet.worker.orchestrator.process.executor import Executor, TaskSpec, has_ended
 from swarmnet.worker.orchestrator.process.usage import read_usage
 from swarmnet.worker.session.exec_sessions import Program
 from swarmnet.worker.threads import Threads
@@ -42,6 +43,7 @@ _SWEEP_S: Final = 60.0
 """The interval at which the files of removed images are deleted."""
 _TIMEOUT_S: Final = 2.0
 """How long a starting worker waits for the first scan of the image store."""
+_DISCONNECTED: Final = "stopped because it had lost its network namespace"
 
 
 class Runner(Protocol):
@@ -89,6 +91,7 @@ class Executors:
         self._jobs = Jobs()
         self.image_service = ImageService(store, self._scan_store)
         self._all: tuple[Runner, ...] = (processes,) if containers is None else (processes, containers)
+        self._disconnected: set[str] = set()
         self.images: tuple[str, ...] = (HOST,)
         """The names of `host` and the loaded images."""
 
@@ -98,9 +101,18 @@ class Executors:
         with_engine = self._containers is not None and self._containers.ready
         return ["process", "docker"] if with_engine else ["process"]
 
+    @property
+    def ready(self) -> bool:
+        """True once `statuses` includes all the tasks that a previous worker process started."""
+        return all(each.ready for each in self._all)
+
     def statuses(self) -> Mapping[str, TaskStatus]:
         """Return the status of every task that has not been forgotten, by task id."""
-        return dict(chain.from_iterable(each.statuses().items() for each in self._all))
+        statuses = dict(chain.from_iterable(each.statuses().items() for each in self._all))
+        for id_ in filter(statuses.__contains__, self._disconnected):
+            if has_ended(statuses[id_]):
+                statuses[id_] = TaskStatus(task_id=id_, state=TASK_STATE_FAILED, message=_DISCONNECTED)
+        return statuses
 
     def is_alive(self, task_id: str) -> bool:
         return any(each.is_alive(task_id) for each in self._all)
@@ -114,6 +126,8 @@ class Executors:
                 await first.wait()
         for each in self._all:
             await each.adopt()
+        for task_id in await self._processes.outside_their_sandboxes():
+            self.fail_disconnected(task_id)
         self._jobs.start(self._sweep_store())
 
     async def _watch_store(self, scanned: asyncio.Event) -> None:
@@ -228,12 +242,19 @@ class Executors:
     def stop(self, task_id: str) -> None:
         self._runner(task_id).stop(task_id)
 
+    def fail_disconnected(self, task_id: str) -> None:
+        """Stop a task that cannot get its network back, and report it as failed so that it is replaced."""
+        self._disconnected.add(task_id)
+        self.stop(task_id)
+
     def forget(self, task_id: str) -> None:
         """Stop the task, then remove its files and its status."""
+        self._disconnected.discard(task_id)
         self._runner(task_id).forget(task_id)
 
     async def forget_all(self) -> None:
         """Stop and remove all tasks."""
+        self._disconnected.clear()
         await asyncio.gather(*(each.forget_all() for each in self._all))
 
     async def close(self) -> None:

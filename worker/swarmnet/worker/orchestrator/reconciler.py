@@ -13,6 +13,7 @@ from typing import Final, Protocol
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
+from swarmnet.core.orchestrator.task_display import NETWORK_INCOMPLETE
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.worker.network.interface import NetworkStatus, Sandbox, SandboxStatus
 from swarmnet.worker.orchestrator.process.executor import TaskSpec, has_ended, task_spec
@@ -29,10 +30,13 @@ SUPERSEDED_DRAIN_S: Final = 5.0
 class TaskRunner(Protocol):
     """The executor operations that the task reconciler uses."""
 
+    @property
+    def ready(self) -> bool: ...
     def statuses(self) -> Mapping[str, TaskStatus]: ...
     def is_alive(self, task_id: str) -> bool: ...
     def start(self, spec: TaskSpec) -> None: ...
     def stop(self, task_id: str) -> None: ...
+    def fail_disconnected(self, task_id: str) -> None: ...
     def forget(self, task_id: str) -> None: ...
 
 
@@ -56,6 +60,8 @@ class TaskAssignment:
     """The ids of unassigned tasks that the managers still list. Their logs are kept."""
     holders: frozenset[str] = frozenset()
     """The ids of the tasks that only hold a namespace for a user's container."""
+    may_start: bool = True
+    """False if the assignment may be outdated, so that only the tasks that have started may run."""
 
 
 class TaskReconciler:
@@ -70,11 +76,13 @@ class TaskReconciler:
         self._live_sandboxes = ResultCache(_live_sandbox)
 
     def already_started(self, assignment: TaskAssignment) -> TaskAssignment:
-        """Return the assignment without the tasks that have yet to be started."""
-        known = self._runner.statuses()
-        return replace(
-            assignment, tasks={id_: each for id_, each in assignment.tasks.items() if id_ in known}
-        )
+        """Return the assignment for only maintaining the tasks that have started.
+
+        Until a container engine has answered, any task may be among them, and keeps its sandbox.
+        """
+        known, is_complete = self._runner.statuses(), self._runner.ready
+        tasks = {id_: each for id_, each in assignment.tasks.items() if id_ in known or not is_complete}
+        return replace(assignment, tasks=tasks, may_start=False)
 
     def remove_unassigned(self, assignment: TaskAssignment) -> None:
         """Stop the tasks that are no longer assigned, and delete those whose logs are not needed either."""
@@ -102,23 +110,34 @@ class TaskReconciler:
         return sandboxes
 
     def reconcile(self, assignment: TaskAssignment, network: NetworkStatus, now: float) -> None:
-        """Start the tasks whose sandboxes are ready, and stop those whose drain period ended by `now`."""
+        """Start the tasks whose sandboxes are ready, and fail those whose sandboxes are lost.
+
+        Also stop the tasks whose drain period ended by `now`.
+        """
         known = self._runner.statuses()
         for task_id, each in assignment.tasks.items():
             status, sandbox = known.get(task_id), network.sandboxes.get(task_id)
-            if each.should_run and status is None and sandbox is not None and sandbox.ready:
-                self._runner.start(
-                    task_spec(
-                        each.task,
-                        each.service_name,
-                        sandbox.namespace,
-                        assignment.blobs,
-                        is_holder=task_id in assignment.holders,
-                        gateway=sandbox.gateway,
-                    )
-                )
-            elif not each.should_run and status is not None and not has_ended(status):
+            if status is None:
+                if each.should_run and assignment.may_start and sandbox is not None and sandbox.ready:
+                    self._start(each, sandbox, assignment)
+            elif has_ended(status):
+                continue
+            elif not each.should_run:
                 self._drain_and_stop(status, _drain_period_s(each.task, sandbox), now)
+            elif sandbox is not None and sandbox.is_lost and status.state:  # no state: it is being adopted
+                self._runner.fail_disconnected(task_id)
+
+    def _start(self, assigned: AssignedTask, sandbox: SandboxStatus, assignment: TaskAssignment) -> None:
+        self._runner.start(
+            task_spec(
+                assigned.task,
+                assigned.service_name,
+                sandbox.namespace,
+                assignment.blobs,
+                is_holder=assigned.task.meta.id in assignment.holders,
+                gateway=sandbox.gateway,
+            )
+        )
 
     def statuses(self, assignment: TaskAssignment, network: NetworkStatus) -> dict[str, TaskStatus]:
         """Return the status of every assigned task by id, including any network error that affects it."""
@@ -176,6 +195,6 @@ def _task_status(assigned: AssignedTask, known: TaskStatus | None, network_error
         )
     if not network_error or not _is_running(known):
         return known
-    hinted = TaskStatus(hint=f"network setup is incomplete: {network_error}")
+    hinted = TaskStatus(hint=NETWORK_INCOMPLETE + network_error)
     hinted.MergeFrom(known)
     return hinted

@@ -62,7 +62,7 @@ def test(
     """Test connectivity between tasks on all pairs of nodes, on the given networks or on all.
 
     Sends a small packet, then an MTU-sized packet that may not be fragmented. The exit status is 2 if one is
-    not answered.
+    not answered, or if a running task lacks part of its networking.
 
     With --service, each node tests every hop that a client uses: the DNS name, the virtual IP, each task and
     the published port. Each failure is shown with a suggested fix.
@@ -89,6 +89,8 @@ def test(
     unresponsive = [each for each in answer.nodes if each.error]
     for each in unresponsive:
         echo(f"{each.hostname} did not respond: {each.error}", err=True)
+    for line in answer.incomplete_tasks:
+        echo(line, err=True)
     denied = sum(row["Verdict"] == _DENIED for row in rows)
     rows = [row for row in rows if row["Verdict"] != _DENIED]
     failed = sum(row["Verdict"] != _OK for row in rows)
@@ -97,7 +99,7 @@ def test(
         echo(f"{len(rows) - failed} of {len(rows)} paths are working, on {pluralize(tried, 'network')}.")
         if denied:
             echo(f"To test {pluralize(denied, 'more path')}, give a service the rule SOURCE:icmp.")
-    if failed or unresponsive:
+    if failed or unresponsive or answer.incomplete_tasks:
         raise SystemExit(EXIT_DEGRADED)
 
 

@@ -41,16 +41,19 @@ def check_service_path(session: Session, name: str, ports: Sequence[int], format
         echo(f"{each.hostname} did not respond: {each.error}", err=True)
     for path in answer.denied:
         echo(f"Not tested from {path}.", err=True)
+    for line in answer.incomplete_tasks:
+        echo(line, err=True)
     failures = list(causes(name, nodes))
+    has_failed = bool(failures or answer.incomplete_tasks)
     if not format_:
         for line in failures:
             echo(line)
-        if not failures and (responding := len(nodes) - len(unresponsive)):
+        if not has_failed and (responding := len(nodes) - len(unresponsive)):
             result = "has no fault on the tested paths" if answer.denied else "is reachable on all paths"
             echo(f"{name} {result} from {pluralize(responding, 'node')}.")
         if answer.tried < answer.tasks:
             echo(f"{answer.tried} of its {answer.tasks} tasks were tested.")
-    if failures or unresponsive:
+    if has_failed or unresponsive:
         raise SystemExit(EXIT_DEGRADED)
 
 

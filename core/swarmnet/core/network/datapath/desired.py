@@ -96,6 +96,7 @@ class DesiredSandbox:
     foreign         an existing namespace to use instead of a new one
     egress_policy   the rules for connections through the egress interface
     unplugged       in a foreign namespace, further endpoints that keep their interface but have no network
+    in_use          processes may be in its namespace, so a new namespace cannot replace that one
     """
 
     id: str
@@ -111,6 +112,7 @@ class DesiredSandbox:
     foreign: ForeignNamespace | None = None
     egress_policy: EgressPolicy | None = None
     unplugged: tuple[LocalEndpoint, ...] = ()
+    in_use: bool = False
 
     def plugged_into(self, network_ids: Container[str]) -> DesiredSandbox:
         """Return this sandbox with its endpoints on all other networks unplugged."""
@@ -199,15 +201,14 @@ def spare_name(endpoint_id: str) -> str:
     return f"sv{endpoint_id[:SHORT_ID]}"
 
 
-def without_refused(
-    sandboxes: tuple[DesiredSandbox, ...], names: Container[str]
-) -> tuple[DesiredSandbox, ...]:
-    """Omit the named sandboxes. A foreign one may be running, so it stays, but without egress."""
-    return tuple(
-        replace(each, egress=False) if sandbox_name(each.id) in names else each
-        for each in sandboxes
-        if each.foreign or sandbox_name(each.id) not in names
-    )
+def tunnel_name(network: str, peer_address: str) -> str:
+    """Return the name of the tunnel from the named network to one peer."""
+    return f"{network}/{peer_address}"
+
+
+def without_peer(name: str) -> str:
+    """Return the name of a tunnel's network, or any other name as it is."""
+    return name.partition("/")[0]
 
 
 def sandbox_name(sandbox_id: str) -> str:

@@ -197,18 +197,25 @@ def assign_addresses(
     addresses: dict[str, tuple[str, ...]] = {}
     for name, interfaces in sandboxes.items():
         if name not in assigned:
-            raise ResourceExhausted(
-                f"no free address in the egress subnet {_ipv4(pool)}",
-                hint="Start swarmnet-worker with a larger --egress-subnet.",
-            )
+            raise exhausted(pool)
         addresses[name] = (f"{assigned[name]}/32",)
         if has_ipv6(interfaces) and ipv6 is not None:
             addresses[name] += (f"{paired_ipv6(assigned[name], ipv6)}/128",)
     return addresses
 
 
+def exhausted(pool: EgressPool) -> ResourceExhausted:
+    """Return the error for a sandbox for which no egress address is left."""
+    return ResourceExhausted(
+        f"no free address in the egress subnet {_ipv4(pool)}",
+        hint="Start swarmnet-worker with a larger --egress-subnet.",
+    )
+
+
 def without_address(sandboxes: Collection[str], pool: EgressPool, opened: Collection[str] = ()) -> list[str]:
     """Return the sandboxes for which no egress address is left."""
+    if len(sandboxes) < _open_range(_ipv4(pool)).num_addresses:  # even the smaller range has room for all
+        return []
     assigned = _addresses(sandboxes, pool, opened)
     return [name for name in sandboxes if name not in assigned]
 

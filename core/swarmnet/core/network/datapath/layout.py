@@ -23,7 +23,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from swarmnet.core.differences import Index
-from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
+from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import MIN_TASK_MTU, MIN_TASK_MTU_V6
 from swarmnet.core.network.datapath.balancing import Balancer, ReturnPath, VirtualIp
 from swarmnet.core.network.datapath.desired import (
@@ -36,7 +36,6 @@ from swarmnet.core.network.datapath.desired import (
     network_name,
     sandbox_name,
     spare_name,
-    without_refused,
 )
 from swarmnet.core.network.datapath.egress import (
     EGRESS,
@@ -46,7 +45,6 @@ from swarmnet.core.network.datapath.egress import (
     egress_mac,
     gateway,
     has_ipv6,
-    without_address,
 )
 from swarmnet.core.network.datapath.ingress import port_filter, tunnel_filter
 from swarmnet.core.network.datapath.interface import Interface
@@ -151,56 +149,45 @@ def endpoint_mtu(
     return mtu
 
 
-def network_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> int:
-    """Return the MTU of a network's endpoints on this node: the configured one, or what all paths carry.
-
-    Raise FailedPrecondition if the configured MTU does not fit the interface, or if the network has IPv6 and
-    the MTU is too small for it.
-    """
-    least = smallest_mtu(network.subnets)
-    largest = endpoint_mtu(
-        underlay_mtu,
-        encrypted=network.encrypted,
-        ip_version=ip_address(desired.address).version,
-        encap=needs_encap(desired, network),
-        least=least,
-    )
-    if network.mtu > largest:
-        raise FailedPrecondition(
-            f"the network's MTU of {network.mtu} bytes does not fit: an underlay MTU of {underlay_mtu} "
-            f"leaves {largest} for containers",
-            hint="Raise the MTU of the interface that has the data-path address, or give the network "
-            f"--opt mtu={largest} or less. In a swarm, use `swarmnet network update --mtu BYTES NETWORK`.",
+def mtu_refusal(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> str:
+    """Return why this node's interface is too small for a network, or "". No peer can cause a refusal."""
+    try:
+        largest = endpoint_mtu(
+            underlay_mtu,
+            encrypted=network.encrypted,
+            ip_version=ip_address(desired.address).version,
+            encap=desired.encap,
+            least=smallest_mtu(network.subnets),
         )
-    fits = min(deliverable_mtu(desired, network, underlay_mtu), network.path_mtu or largest)
-    return network.mtu or max(least, fits)
+    except FailedPrecondition as error:
+        return str(error)
+    if network.mtu <= largest:
+        return ""
+    return (
+        f"the network's MTU of {network.mtu} bytes does not fit: an underlay MTU of {underlay_mtu} "
+        f"leaves {largest} for containers\n"
+        "Raise the MTU of the interface that has the data-path address, or give the network "
+        f"--opt mtu={largest} or less. In a swarm, use `swarmnet network update --mtu BYTES NETWORK`."
+    )
 
 
-def fit_mtu(desired: Desired, underlay_mtu: int, built: Collection[str]) -> tuple[Desired, dict[str, str]]:
-    """Return `desired` without the networks whose MTU does not fit, and the reasons by namespace name.
+def network_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> int:
+    """Return the MTU of a network's endpoints on this node.
 
-    A network that is already `built` has running containers, so it stays with a smaller MTU if one fits.
+    It is the configured one if that fits the interface, or else what all paths carry, down to the floor.
     """
-    networks, refused = [], {}
-    for network in desired.networks:
-        name = network_name(network.id)
-        candidates = (network, replace(network, mtu=0)) if name in built else (network,)
-        for candidate in candidates:
-            try:
-                network_mtu(desired, candidate, underlay_mtu)
-            except FailedPrecondition as error:
-                refused[name] = str(error)
-            else:
-                refused.pop(name, None)
-                networks.append(candidate)
-                break
-    return replace(desired, networks=tuple(networks)), refused
+    version, encap = ip_address(desired.address).version, needs_encap(desired, network)
+    largest = largest_mtu(underlay_mtu, version, encrypted=network.encrypted, encap=encap)
+    if 0 < network.mtu <= largest:
+        return network.mtu
+    fits = min(deliverable_mtu(desired, network, underlay_mtu), network.path_mtu or largest)
+    return max(smallest_mtu(network.subnets), fits)
 
 
 def layout(desired: Desired, underlay_mtu: int, pool: EgressPool | None = None) -> Layout:
     """Return the kernel objects that implement `desired`. `pool` is required if a sandbox has egress.
 
-    Raise FailedPrecondition if the underlay MTU is too small, ResourceExhausted if egress addresses run out.
+    Raise ResourceExhausted if egress addresses run out, which they do not for what admission.py admits.
     """
     return LayoutCache().of(desired, underlay_mtu, pool)
 
@@ -230,24 +217,6 @@ class LayoutCache:
             self._forwards = {id_: self._forwards.get(id_) or _Forwards() for id_ in ids}
             self._last = of, self._make(desired, underlay_mtu, pool)
         return self._last[1]
-
-    def fit_egress(
-        self, desired: Desired, underlay_mtu: int, pool: EgressPool
-    ) -> tuple[Layout, Desired, dict[str, str]]:
-        """Lay out `desired`, leaving out new sandboxes for which no egress address is left.
-
-        Return the layout, the remaining desired state, and the reason for each omitted sandbox by name. Raise
-        as `layout` does.
-        """
-        try:
-            return self.of(desired, underlay_mtu, pool), desired, {}
-        except ResourceExhausted as error:
-            out = {sandbox_name(each.id): each.open_egress for each in desired.sandboxes if each.egress}
-            waiting = without_address(out, pool, [name for name, opened in out.items() if opened])
-            if pool.assigned.keys() & waiting:
-                raise
-            desired = replace(desired, sandboxes=without_refused(desired.sandboxes, waiting))
-            return self.of(desired, underlay_mtu, pool), desired, dict.fromkeys(waiting, str(error))
 
     def _make(self, desired: Desired, underlay_mtu: int, pool: EgressPool | None) -> Layout:
         wanted = Layout(policies={each.id: each for each in shortcuts(desired)})

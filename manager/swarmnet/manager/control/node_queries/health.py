@@ -11,9 +11,11 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.text.timestamps import duration, seconds
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.control.node_queries.incomplete_tasks import incomplete_tasks
 from swarmnet.manager.control.paging import check_size, join_parts, select_node_page
 from swarmnet.manager.loops.slices import in_slices
 
@@ -62,13 +64,25 @@ class HealthHandlers(HandlerGroup):
             reach=health.ReachQuestion(network_ids=[each.meta.id for each in networks])
         )
         answers = await self._context.ask(sorted(holders), question)
-        parts = []
+        incomplete = await self._incomplete_tasks(holders, {each.meta.id for each in networks})
+        parts = [control.TestConnectivityResponse(incomplete_tasks=incomplete).SerializeToString()]
         async for node_id in in_slices(sorted(holders)):
             result = control.TestConnectivityResponse(
                 nodes=[await self._connectivity_of(node_id, answers[node_id])]
             )
             parts.append(result.SerializeToString())
         return join_parts(control.TestConnectivityResponse, parts)
+
+    async def _incomplete_tasks(self, node_ids: set[str], network_ids: set[str]) -> list[str]:
+        """List the nodes' tasks that lack networking. No `network_ids` means those on any network."""
+
+        def hint_of(task: types.Task) -> str:
+            is_tested = (each.network_id in network_ids or not network_ids for each in task.attachments)
+            return hint if (hint := self._context.hint(task)) and any(is_tested) else ""
+
+        placement = self._store.state.get_index(Placement)
+        tasks = [task for each in node_ids for task in placement.tasks_on(each).values()]
+        return await incomplete_tasks(tasks, hint_of, self._hostname)
 
     async def _connectivity_of(self, node_id: str, answer: dispatcher.Answer) -> health.NodeReach:
         """Return a node's connectivity results with network names and hostnames filled in."""

@@ -28,6 +28,7 @@ from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.control.node_queries.incomplete_tasks import incomplete_tasks
 from swarmnet.manager.control.paging import enforce_size_limit
 
 MAX_TASKS: Final = 20
@@ -70,7 +71,11 @@ class ServicePathHandlers(HandlerGroup):
         hops = {node_id: [hop for hop in each if not hop.error] for node_id, each in hops.items()}
         results = await asyncio.gather(*(self._test_hops(*each) for each in hops.items() if each[1]))
         found = control.TestServiceResponse(
-            nodes=results, tasks=len(running), tried=len(running[:MAX_TASKS]), denied=denied
+            nodes=results,
+            tasks=len(running),
+            tried=len(running[:MAX_TASKS]),
+            denied=denied,
+            incomplete_tasks=await incomplete_tasks(running, self._context.hint, self._hostname),
         )
         return enforce_size_limit(found, "Specify a single port.")
 

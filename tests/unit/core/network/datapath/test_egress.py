@@ -18,7 +18,7 @@ from swarmnet.core.network.datapath.egress import (
     parse_subnets,
     shadowed,
 )
-from swarmnet.core.network.datapath.layout import Layout, LayoutCache, layout
+from swarmnet.core.network.datapath.layout import Layout, layout
 from swarmnet.core.network.datapath.plan import Balance, BuildEgress, BuildSandbox, RemoveEgress, plan
 
 POOL = EgressPool(("172.18.0.0/16", "fd73:6e65:1::/64"))
@@ -100,20 +100,6 @@ def test_open_egress_sandbox_gets_address_in_open_range() -> None:
         )
         assert addresses(objects) == ["172.18.0.2/32", "172.18.224.0/32"]
     assert open_ranges(["172.18.0.0/28"]) == ("172.18.0.14/31",)
-
-
-def test_only_sandboxes_without_a_free_address_are_left_out() -> None:
-    """Of the 14 addresses, the bridge has the first, and the last is in the open range."""
-    net = network()
-    closed = [replace(task(slot, net), egress=True) for slot in range(10, 24)]
-    opened = replace(task(24, net), egress=True, open_egress=True)
-    state = replace(desired(net), sandboxes=(*closed, opened))
-    last = sandbox_name(closed[-1].id)
-    pool = EgressPool(("172.18.0.0/28",), {last: "172.18.0.9"})
-    objects, allowed, waiting = LayoutCache().fit_egress(state, 1500, pool)
-    assert list(waiting) == [sandbox_name(each.id) for each in closed[11:-1]]
-    assert set(objects.sandboxes) == {sandbox_name(each.id) for each in (*closed[:11], closed[-1], opened)}
-    assert len(allowed.sandboxes) == len(objects.sandboxes)
 
 
 def test_only_sandboxes_with_ipv6_get_an_ipv6_egress_address() -> None:

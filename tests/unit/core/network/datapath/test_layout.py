@@ -11,8 +11,8 @@ from tests.unit.datapath_cases import SELF, desired, network, peer, remote, task
 
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import MIN_TASK_MTU
-from swarmnet.core.network.datapath.desired import Peer, network_name, without_stale_peers
-from swarmnet.core.network.datapath.layout import Forward, LayoutCache, endpoint_mtu, fit_mtu, layout
+from swarmnet.core.network.datapath.desired import Peer, without_stale_peers
+from swarmnet.core.network.datapath.layout import Forward, LayoutCache, endpoint_mtu, layout
 from swarmnet.core.network.datapath.xfrm import Action, Direction, guards
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, split_spi
@@ -57,8 +57,8 @@ def test_configured_mtu_is_used_unless_it_does_not_fit() -> None:
     net = network()
     wanted = layout(desired(replace(net, mtu=1300)), 1500)
     assert [links.mtu for links in wanted.networks.values()] == [1300]
-    with pytest.raises(FailedPrecondition, match=r"1417 bytes does not fit: .* 1500 leaves 1416"):
-        layout(desired(replace(net, mtu=1417)), 1500)
+    wanted = layout(desired(replace(net, mtu=1417)), 1500)
+    assert [links.mtu for links in wanted.networks.values()] == [1416]
 
 
 def test_dual_stack_endpoint_has_entries_for_both_addresses() -> None:
@@ -105,18 +105,6 @@ def test_hint_names_the_smallest_sufficient_underlay_mtu(
     assert fits(needed) >= least
     with pytest.raises(FailedPrecondition):
         fits(needed - 1)
-
-
-def test_mtu_too_small_for_ipv6_rejects_only_the_dual_stack_network() -> None:
-    """This holds whether or not the network is already built."""
-    plain, dual = network(1), replace(network(2), subnets=("10.0.2.0/24", "fd00:2::/64"))
-    state = desired(plain, dual)
-    for built in ((), (network_name(plain.id), network_name(dual.id))):
-        fitting, refused = fit_mtu(state, 1280, built)
-        assert fitting.networks == (plain,)
-        assert "leaves 1196 for containers, which need 1280" in refused[network_name(dual.id)]
-        assert "to 1364 or more" in refused[network_name(dual.id)]
-    assert fit_mtu(state, 1364, ()) == (state, {})
 
 
 def test_each_peer_and_epoch_has_one_sa_in_and_one_out_with_their_own_keys() -> None:

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 
-from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer, network_name
+from swarmnet.core.network.datapath.desired import (
+    Desired,
+    DesiredNetwork,
+    DesiredSandbox,
+    Peer,
+    network_name,
+    sandbox_name,
+    tunnel_name,
+)
 from swarmnet.core.network.datapath.layout import Layout
 from swarmnet.core.network.datapath.xfrm import (
     SaId,
@@ -24,7 +32,8 @@ class NetworkReport:
 
     `installed` lists the epochs whose SAs are all present. `sending` is the epoch that all policies use, or
     0. `exhausted` means that the current key should be rotated. `absent` means that `error` keeps the
-    network's devices from existing, so that it has no traffic here.
+    network's devices from existing, so that it has no traffic here. `unserved` has the error of each peer
+    whose tunnel alone has failed.
     """
 
     installed: tuple[int, ...] = ()
@@ -32,6 +41,7 @@ class NetworkReport:
     error: str = ""
     exhausted: bool = False
     absent: bool = False
+    unserved: Mapping[Peer, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +49,9 @@ class Report:
     """The result of applying or reconciling the desired state.
 
     networks      the state of each network, by ID
-    sandboxes     the error of each sandbox that is not connected, by ID
+    sandboxes     the error of each sandbox that is not set up as desired, by ID
+    disconnected  the IDs of those among them that lack an interface on one of their networks
+    lost          the IDs of those among them that cannot be connected again, because their namespace is gone
     repairs       a summary of repaired drift, by network ID; "" for drift of no network
     unpublished   the error of each connected sandbox whose ports are not published, by ID
     egress        the egress addresses of each sandbox, by ID
@@ -58,6 +70,8 @@ class Report:
     lost_keys: frozenset[str] = frozenset()
     conflicts: str = ""
     gateway: str = ""
+    disconnected: frozenset[str] = frozenset()
+    lost: frozenset[str] = frozenset()
 
     def gateway_of(self, sandbox_id: str) -> str:
         """Return the address at which a sandbox reaches this host, or "" if it has no egress."""
@@ -119,15 +133,44 @@ def report(
     """
     reports = {}
     for network in desired.networks:
-        received = installed(desired, network, wanted, actual)
+        name = network_name(network.id)
+        tunnels = ((each, tunnel_name(name, each.address)) for each in network.peers if failures)
+        unserved = {peer: failures[tunnel] for peer, tunnel in tunnels if tunnel in failures}
+        served = _without_cut_peers(desired, network, unserved, wanted, actual) if unserved else network
+        received = installed(desired, served, wanted, actual)
         reports[network.id] = NetworkReport(
             received,
-            sending(desired, network, actual, received),
-            failures.get(network_name(network.id), ""),
+            sending(desired, served, actual, received),
+            failures.get(name, ""),
             network.id in exhausted,
-            network_name(network.id) in failures and network_name(network.id) not in actual.networks,
+            name in failures and name not in actual.networks,
+            unserved,
         )
     return reports
+
+
+def _without_cut_peers(
+    desired: Desired, network: DesiredNetwork, failed: Iterable[Peer], wanted: Layout, actual: Layout
+) -> DesiredNetwork:
+    """Omit the `failed` peers that lack the current key's SAs: they have no traffic to wait for."""
+    current = network.epochs.current
+    cut = {
+        peer
+        for peer in failed
+        if current
+        and current.number not in installed(desired, replace(network, peers=(peer,)), wanted, actual)
+    }
+    return replace(network, peers=tuple(each for each in network.peers if each not in cut))
+
+
+def disconnected(sandboxes: Iterable[DesiredSandbox], actual: Layout) -> frozenset[str]:
+    """Return the IDs of the sandboxes that lack an interface on one of their networks."""
+    return frozenset(
+        sandbox.id
+        for sandbox in sandboxes
+        if {network_name(each.network_id) for each in sandbox.endpoints}
+        - {each.network for each in actual.sandboxes.get(sandbox_name(sandbox.id), ())}
+    )
 
 
 def all_failed(desired: Desired, reason: str) -> Report:

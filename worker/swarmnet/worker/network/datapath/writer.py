@@ -19,26 +19,26 @@ from typing import Final, TypeVar
 import structlog
 
 from swarmnet.api.v1.flows_pb2 import NodeFlows
-from swarmnet.core.errors import FailedPrecondition, NotSupportedHere, ResourceExhausted
+from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
+from swarmnet.core.network.datapath.admission import Admission, Host, admit
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
-    DesiredSandbox,
     network_name,
     sandbox_name,
-    without_refused,
+    without_peer,
     without_stale_peers,
 )
-from swarmnet.core.network.datapath.egress import EGRESS, EgressPool, is_open
+from swarmnet.core.network.datapath.egress import EGRESS, EgressPool
 from swarmnet.core.network.datapath.interface import Interface
-from swarmnet.core.network.datapath.layout import Layout, LayoutCache, fit_mtu
+from swarmnet.core.network.datapath.layout import Layout, LayoutCache
 from swarmnet.core.network.datapath.plan import PutPolicy, RemoveSandbox, plan
 from swarmnet.core.network.datapath.repairs import Repairs, leave_alone
 from swarmnet.core.network.datapath.xfrm import guards
 from swarmnet.core.network.firewall.model import version_of
 from swarmnet.worker.network.datapath import settings, stop_record
 from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
-from swarmnet.worker.network.datapath.report import Report, all_failed, report
+from swarmnet.worker.network.datapath.report import Report, all_failed, disconnected, report
 from swarmnet.worker.network.firewall.quota_drops import Counts, QuotaCounters
 from swarmnet.worker.network.ipsec.encapsulation import Encapsulation
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
@@ -246,40 +246,41 @@ class Writer:
         self.ledger.follow(each.epochs for each in desired.networks if each.encrypted)
         self._docker_egress.update(desired, self._sockets[0])
         self._follow_namespaces(desired)
-        mtu = self.links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0
-        offline: dict[str, str] = {}
-        if mtu is None:
-            reason = f"no interface has the data-path address {desired.address}"
-            if not (mtu := self._last_mtu.get(desired.address)):
-                self._restore_guards(desired)
-                return all_failed(desired, reason)
-            offline = {network_name(each.id): reason for each in desired.networks}
-            offline |= {sandbox_name(each.id): reason for each in desired.sandboxes if each.endpoints}
-        self._last_mtu = {desired.address: mtu}
-        fitting, too_large = fit_mtu(desired, mtu, self._cached_layout().networks)
-        allowed, refused = self._allowed(fitting, too_large, host)
-        assigned = {name: each[0] for name, each in self._egress().items()}
-        pool = EgressPool(
-            host.egress_subnets, assigned, gated=host.is_isolated, vxlan_port=desired.vxlan_port
-        )
-        held: dict[str, str] = {}
-        try:
-            wanted, allowed, no_address = self._layouts.fit_egress(allowed, mtu, pool)
-        except (FailedPrecondition, ResourceExhausted) as error:  # running sandboxes do not fit the pool
-            names = (sandbox_name(each.id) for each in allowed.sandboxes if each.egress)
-            held = no_address = dict.fromkeys((EGRESS, *names), str(error))
-            internal = tuple(replace(each, egress=False) for each in allowed.sandboxes)
-            wanted = self._layouts.of(replace(allowed, sandboxes=internal), mtu)
+        resources = self._resources(desired, host)
+        if resources.address_refusal and not resources.underlay_mtu:  # nothing can be laid out
+            self._restore_guards(desired)
+            return all_failed(desired, resources.address_refusal)
+        admission = admit(desired, resources, self._cached_layout())
+        wanted = self._layouts.of(admission.desired, resources.underlay_mtu, resources.pool)
         is_first = self._programmed is None
         unenforced = self.egress_rules.release(desired.sandboxes)
-        failures = self._converge(wanted, allowed, held)
+        failures = self._converge(wanted, admission)
         # Without a stop record, a first difference may be the work of a killed worker or a previous release.
         repairs = Repairs() if is_first and not self._follows_stop else self._repairs
         if (is_first or restoring) and self._restore_settings(repairs, host) and failures:
-            failures = self._converge(wanted, allowed, held)  # a wrong setting can make steps fail
+            failures = self._converge(wanted, admission)  # a wrong setting can make steps fail
         built = self._cached_layout().sandboxes
         unenforced |= self.egress_rules.enforce(desired.sandboxes, built, verify=restoring)
-        return self._report(desired, wanted, unenforced | refused | no_address | failures | offline)
+        return self._report(desired, wanted, {**unenforced, **failures, **admission.errors}, admission.lost)
+
+    def _resources(self, desired: Desired, host: HostSetup) -> Host:
+        """Return what this host offers, after opening the socket for ESP in UDP if `desired` needs it.
+
+        The last MTU, if any, stands in while no interface has the data path address.
+        """
+        address = desired.address
+        mtu = self.links.underlay_mtu(address) if desired.networks or desired.sandboxes else 0
+        if mtu is not None:
+            self._last_mtu = {address: mtu}
+        assigned = {name: each[0] for name, each in self._egress().items()}
+        return Host(
+            self._last_mtu.get(address, 0),
+            EgressPool(host.egress_subnets, assigned, gated=host.is_isolated, vxlan_port=desired.vxlan_port),
+            address_refusal=f"no interface has the data-path address {address}" if mtu is None else "",
+            esp_refusal=host.esp_refusal,
+            udp_refusal=self._encapsulation.update(desired, self._cached_layout().sas),
+            egress_refusal=host.egress_refusal,
+        )
 
     def _follow_namespaces(self, desired: Desired) -> None:
         """Note the foreign namespaces, and remove each sandbox whose container now has another one."""
@@ -298,44 +299,9 @@ class Writer:
         steps = [PutPolicy(each) for each in wanted if actual.policies.get(each.id) != each]
         self._repairs.add_steps(steps, steps, owners, self._kernel.execute(steps, actual, owners))
 
-    def _allowed(
-        self, desired: Desired, refused: dict[str, str], host: HostSetup
-    ) -> tuple[Desired, dict[str, str]]:
-        """Return `desired` without the networks and sandboxes that cannot be set up, and why, by name."""
-        encrypted = [each for each in desired.networks if each.encrypted] if host.esp_refusal else ()
-        refused = refused | {network_name(each.id): host.esp_refusal for each in encrypted}
-        usable = replace(desired, networks=()) if host.esp_refusal else desired
-        refused |= self._encapsulation.update(usable, self._cached_layout().sas)
-        networks = tuple(each for each in desired.networks if network_name(each.id) not in refused)
-        names, with_egress = {network_name(each.id) for each in networks}, self._egress()
-        ids = {each.id for each in networks}
-        sandboxes = tuple(
-            self._unplug(e, ids, with_egress, host) if e.foreign else e for e in desired.sandboxes
-        )
-        for sandbox in sandboxes:
-            name = sandbox_name(sandbox.id)
-            if sandbox.egress and host.egress_refusal and not (name in with_egress and host.egress_subnets):
-                refused[name] = host.egress_refusal
-            if missing := _first_missing(sandbox, names):
-                refused[name] = refused.get(missing, f"{missing} is not set up on this node")
-        return replace(desired, networks=networks, sandboxes=without_refused(sandboxes, refused)), refused
-
-    def _unplug(
-        self,
-        sandbox: DesiredSandbox,
-        network_ids: set[str],
-        egress: Mapping[str, Sequence[str]],
-        host: HostSetup,
-    ) -> DesiredSandbox:
-        """Unplug a foreign sandbox from lost networks. Their options are unknown, so it keeps its egress."""
-        sandbox = sandbox.plugged_into(network_ids)
-        if not sandbox.unplugged or not (addresses := egress.get(sandbox_name(sandbox.id))):
-            return sandbox
-        opened = sandbox.open_egress or is_open(addresses[0], host.egress_subnets)
-        return replace(sandbox, egress=True, open_egress=opened)
-
-    def _converge(self, wanted: Layout, desired: Desired, held: Mapping[str, str]) -> dict[str, str]:
-        """Program all of `wanted` except what is `held` or cannot be read. Return the errors by name."""
+    def _converge(self, wanted: Layout, admission: Admission) -> dict[str, str]:
+        """Program all of `wanted` except what is held or cannot be read. Return the errors by name."""
+        desired, held = admission.desired, admission.held
         owners = {each.port: network_name(each.id) for each in desired.networks if each.encrypted}
         failures: dict[str, str] = {}
         for _ in range(_ATTEMPTS):
@@ -349,9 +315,8 @@ class Writer:
             enforce = partial(self.enforcer.update, desired, wanted, actual)
             retried, failures = failures, self._kernel.execute(steps, actual, owners, enforce) | omitted
             if drift:  # a step that fails until the kernel is reread has met drift too
-                self._repairs.add_steps(
-                    drift, steps, owners, self._failures.keys() | (retried.keys() & failures)
-                )
+                failed = self._failures.keys() | (retried.keys() & failures)
+                self._repairs.add_steps(drift, steps, owners, set(map(without_peer, failed)))
             self._programmed = wanted
             self._actual = actual if not failures else None
             if steps:
@@ -381,7 +346,9 @@ class Writer:
             self._actual, self._is_fresh = self._kernel.read(), True
         return self._actual
 
-    def _report(self, desired: Desired, wanted: Layout, failures: dict[str, str]) -> Report:
+    def _report(
+        self, desired: Desired, wanted: Layout, failures: dict[str, str], gone: frozenset[str]
+    ) -> Report:
         release_gil()
         current = {each.id: each.epochs.current.number for each in desired.networks if each.epochs.current}
         used_up, lost = self.ipsec.scopes_to_rekey(
@@ -390,12 +357,15 @@ class Writer:
         networks = report(desired, wanted, self._cached_layout(), failures, used_up | lost)
         names = {sandbox_name(sandbox.id): sandbox.id for sandbox in desired.sandboxes}
         bridge = self._cached_layout().egress
+        failed = (each for each in desired.sandboxes if failures and sandbox_name(each.id) in failures)
         return Report(
             networks,
             {id_: failures[name] for name, id_ in names.items() if name in failures},
             egress={names[name]: found for name, found in self._egress().items() if name in names},
             lost_keys=lost,
             gateway=bridge.addresses[0].partition("/")[0] if bridge and bridge.addresses else "",
+            disconnected=disconnected(failed, self._cached_layout()),
+            lost=gone,
         )
 
     def flows(self, network_id: str, egress_of: Sequence[str]) -> NodeFlows:
@@ -439,8 +409,3 @@ class Writer:
             self._flow_archive.clear()
             self.ledger.erase()
         return failures
-
-
-def _first_missing(sandbox: DesiredSandbox, networks: set[str]) -> str:
-    names = (network_name(each.network_id) for each in sandbox.endpoints)
-    return next((name for name in names if name not in networks), "")

@@ -23,7 +23,7 @@ from typing import Final
 import structlog
 
 from swarmnet.core.limits import ESP_IN_UDP_PORT
-from swarmnet.core.network.datapath.desired import Desired, Fallback, needs_encap, network_name
+from swarmnet.core.network.datapath.desired import Desired, Fallback, needs_encap
 from swarmnet.core.network.datapath.xfrm import Sa, SaId
 from swarmnet.host.system import libc
 from swarmnet.worker.network.ipsec.steering import steer_to
@@ -53,24 +53,33 @@ class Encapsulation:
         self._child = 0
         self._error = ""
 
-    def update(self, desired: Desired, sas: Mapping[SaId, Sa]) -> dict[str, str]:
+    def update(self, desired: Desired, sas: Mapping[SaId, Sa]) -> str:
         """Open the socket if `desired` or the installed `sas` use it, else close it.
 
-        Return the error of each network that cannot work without it, by name. The fallback fails no network.
+        Return why port 4500 cannot be bound, if a node asks for ESP in UDP. The fallback does not need that.
         """
-        needing = [each for each in desired.networks if each.encrypted and needs_encap(desired, each)]
-        before, self._error = self._error, ""
-        try:
-            if needing or _serves_fallback(desired, sas):
-                self.open(desired.address, steered=not needing)
+        binds = any(each.encrypted and needs_encap(desired, each) for each in desired.networks)
+        refusal = self._try_open(desired.address, steered=False) if binds else ""
+        error = refusal
+        if refusal or not binds:
+            if _serves_fallback(desired, sas):
+                error = self._try_open(desired.address, steered=True) or refusal
             else:
                 self.close()
+        if error and error != self._error:
+            log.warning("cannot receive ESP in UDP", error=error)
+        self._error = error
+        return refusal and (
+            f"cannot set up ESP in UDP: {refusal}\n"
+            "Free that port (`ss -lnup` shows its owner), or use --data-path-encap auto instead of udp."
+        )
+
+    def _try_open(self, address: str, *, steered: bool) -> str:
+        try:
+            self.open(address, steered=steered)
         except OSError as error:
-            self._error = str(error)
-            if self._error != before:
-                log.warning("cannot receive ESP in UDP", error=self._error)
-            return {network_name(each.id): f"cannot set up ESP in UDP: {error}" for each in needing}
-        return {}
+            return error.strerror or str(error)
+        return ""
 
     def open(self, address: str, *, steered: bool = False) -> None:
         """Open the socket at `address` in the calling thread's namespace, unless it is open. Raise OSError.

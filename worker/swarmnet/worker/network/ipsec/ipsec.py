@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 from swarmnet.core.errors import NotSupportedHere
 from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ESP_KEY_BYTES, ESP_SALT_BYTES
+from swarmnet.core.network.datapath.desired import tunnel_name
 from swarmnet.core.network.datapath.plan import PutSa
 from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId
 from swarmnet.core.secret import SecretBytes
@@ -180,6 +181,13 @@ class Ipsec:
                     answer = self._replace_acquire(item, messages, answer)
                 if answer is None or (removes and answer.missing):
                     yield item
+                elif answer.errno == errno.EEXIST and isinstance(item, Sa):
+                    peer = item.destination if item.outbound else item.source
+                    outcome.failed(
+                        tunnel_name(outcome.owner(item.port), peer),
+                        f"another program's SA has the SPI of {_describe(item)}\n"
+                        "Run `swarmnet key rotate` for new SPIs, or find that SA with `ip xfrm state`.",
+                    )
                 else:
                     outcome.failed(outcome.owner(item.port), f"{_describe(item)}: {answer.strerror}")
 

@@ -242,6 +242,11 @@ class Executor:
             self._images.hold(directory.task_id, saved_spec.root)
             self._supervise(run, self._readopt)
 
+    async def outside_their_sandboxes(self) -> list[str]:
+        """Return the ids of the tasks whose sandbox was rebuilt without them, as releases up to 0.4.0 did."""
+        folders = [run.directory for run in self._runs.values()]
+        return await self._threads.run(lambda: [e.task_id for e in folders if e.is_outside_its_sandbox()])
+
     def start(self, spec: TaskSpec) -> None:
         """Start a task. Each task may be started only once."""
         assert spec.task_id not in self._runs, "a task is started once"

@@ -139,6 +139,7 @@ class SavedSpec:
     volumes: frozenset[str] = frozenset()
     root: Path = Path("/")
     hidden: frozenset[Path] = frozenset()
+    namespace: Path = Path("/")
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,9 +190,21 @@ class TaskDirectory:
                 volumes=frozenset(fields.get("volume", ())),
                 root=Path(fields.get("root", ["/"])[0]),
                 hidden=frozenset(map(Path, fields.get("hidden", ()))),
+                namespace=Path(fields.get("namespace", ["/"])[0]),
             )
         except (OSError, ValueError):
             return SavedSpec()
+
+    def is_outside_its_sandbox(self) -> bool:
+        """Report whether the task runs, but another network namespace is mounted where its own was."""
+        alive, status = self.poll()
+        if not alive or status.state != "running":
+            return False
+        try:
+            own, mounted = os.stat(f"/proc/{status.init}/ns/net"), self.saved_spec().namespace.stat()
+        except OSError:
+            return False
+        return own.st_dev == mounted.st_dev and own.st_ino != mounted.st_ino
 
     def lock(self) -> int:
         """Lock the task's directory and return the descriptor. Raise BlockingIOError if the task is alive."""
