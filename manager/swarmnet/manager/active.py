@@ -38,6 +38,7 @@ from swarmnet.manager.compat.old_leaders import check_forwardable
 from swarmnet.manager.control.context import ControlContext
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.dispatcher.service import DispatcherService
+from swarmnet.manager.dispatcher.uplink import HostUplink
 from swarmnet.manager.lag import LoopLag
 from swarmnet.manager.loops.leader import Leader
 from swarmnet.manager.loops.leadership import Leadership
@@ -108,8 +109,13 @@ class ActiveManager:
         self._lag = LoopLag()
         self._refusals = Refusals(self._record_refusals)
         self._notices = ManagerNotices(self.store.state, self.store.record_events, self.leads)
+        self._uplink = HostUplink(self.node_id, settings.advertise, self._hears_managers)
         self._dispatcher = DispatcherService(
-            self.store, self._manager_addresses, self._lag.responsive_time, self._refusals.note_attachment
+            self.store,
+            self._manager_addresses,
+            self._lag.responsive_time,
+            self._refusals.note_attachment,
+            self._uplink,
         )
         self._streams = OpenStreams(self._check_member)
         self._connection_limiter = ConnectionLimiter(settings.open_ports, max_connections_per_address())
@@ -133,6 +139,9 @@ class ActiveManager:
     def _make_leader(self) -> Leader:
         roles = RoleManager(self.store, self.peers, self.node_id)
         return Leader(self.store, self._dispatcher, roles, VersionMonitor(self._version_of))
+
+    def _hears_managers(self) -> bool:
+        return any(self.peers.reachable(each) for each in self.peers.members() if each != self.node_id)
 
     def _version_of(self, manager_id: str) -> int | None:
         return CURRENT if manager_id == self.node_id else self._wire.version_of(manager_id)
@@ -319,6 +328,7 @@ class ActiveManager:
         self._run(self._notices.run())
         self._run(self._local_keys.run())
         self._run(self._lag.run())
+        self._run(self._uplink.run())
         self._run(self._renew_certificate())
         self._run(self._streams.run(self.store))
         self._run(self._connection_limiter.run())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import os
 import re
 import socket
@@ -32,6 +34,11 @@ _IFA_ADDRESS: Final = 1
 _IFA_LOCAL: Final = 2
 _TEMPORARY_OR_DUPLICATE: Final = 0x01 | 0x08
 _SCOPE_LINK: Final = 253
+
+# netdevice(7)
+_IFREQ: Final = struct.Struct("16sH22x")
+_SIOCGIFFLAGS: Final = 0x8913
+_IFF_RUNNING: Final = 0x40
 
 
 def validate(text: str, flag: str) -> str:
@@ -107,6 +114,18 @@ def version_of(address: str) -> int:
 
 def is_local(address: str) -> bool:
     return ip_address(address).is_loopback or address in addresses()
+
+
+def has_carrier(interface: str) -> bool:
+    """Report whether an interface exists, is up and has a carrier."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as any_socket:
+        try:
+            answer = fcntl.ioctl(any_socket, _SIOCGIFFLAGS, _IFREQ.pack(os.fsencode(interface), 0))
+        except OSError as error:
+            if error.errno != errno.ENODEV:
+                raise
+            return False
+    return bool(_IFREQ.unpack(answer)[1] & _IFF_RUNNING)
 
 
 def on_interface(interface: str, version: int, present: Mapping[str, str]) -> str:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from heapq import nlargest
 from itertools import islice
 from typing import Final, TypeAlias
 
@@ -14,6 +16,7 @@ from swarmnet.core.limits import HEARTBEATS_MISSED_DOWN
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.cluster.stranded_workers import STRANDED_MESSAGE, reconnect_limit_s
 from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
+from swarmnet.manager.dispatcher.uplink import Link, Uplink
 from swarmnet.manager.loops.loop import Batch
 
 KINDS = (types.Node, types.Cluster)
@@ -42,10 +45,7 @@ _OUTAGE_LIMIT_S: Final = 300.0
 
 @dataclass(frozen=True)
 class _Outage:
-    """A silence of all workers at once, which suggests that the leader's own link has failed.
-
-    Marking them down would gain nothing, since no worker could receive their tasks or new keys.
-    """
+    """A silence of workers that is probably the leader's own fault, and so marks none of them down."""
 
     heard_from: float
     """Workers that were last heard before this time had failed already."""
@@ -65,10 +65,13 @@ class Liveness:
     after one silent heartbeat period, and down three periods after it must have found this leader. Any
     contact makes it ready again, even if its session began while it was being marked unknown.
 
-    Workers that all fall silent together are unknown instead of down, until they have had time to return.
+    In two cases, silent workers are unknown instead of down until they have had time to return: if all fall
+    silent together, so that none could take over their tasks, and if `uplink` suggests that this host is cut
+    off from all others.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, uplink: Uplink | None = None) -> None:
+        self._uplink = uplink
         self._changes: Changes = unknown_changes
         self._has_read = False
         self._timeout = HeartbeatTimeout()
@@ -84,7 +87,11 @@ class Liveness:
         self._unknown: set[str] = set()
         """Nodes whose stored state is unknown."""
         self._processing: Counter[str] = Counter()
+        self._local: set[str] = set()
+        """The workers on this host."""
         self._outage: _Outage | None = None
+        self._isolation: _Outage | None = None
+        self._link_down_at = -math.inf
 
     def begin(self, changes: Changes | None = None) -> None:
         """Forget all workers' heartbeats on becoming leader. Without `changes`, each pass reads all nodes."""
@@ -95,7 +102,8 @@ class Liveness:
         self._never_seen.clear()
         self._stranded.clear()
         self._unknown.clear()
-        self._outage = None
+        self._local.clear()
+        self._outage = self._isolation = None
 
     def record_contact(self, node_id: str, now: float) -> None:
         """Record that the node sent a message in its session."""
@@ -114,9 +122,42 @@ class Liveness:
             case [last, previous] if last - previous < quiet_s < now - last:
                 self._outage = _Outage(last - quiet_s, min(now + FIND_LEADER_S, last + _OUTAGE_LIMIT_S))
 
-    def _is_excused(self, node_id: str, now: float) -> bool:
-        last = self._last_contact.get(node_id)
-        return last is not None and self._outage is not None and self._outage.excuses(last, now)
+    def _detect_isolation(self, transaction: Transaction, now: float) -> float | None:
+        """Track whether this host is cut off, while no other host's worker is heard. Return the next check.
+
+        With its link up, that takes two workers that fell silent together: one alone has more likely failed.
+        """
+        if self._uplink is None or not (remote := self._last_remote()):
+            return None
+        quiet_s, last = _OUTAGE_BEATS * self._timeout.period_s, remote[0][0]
+        if now < last + quiet_s:
+            return last + quiet_s
+        together = len(remote) == 2 and last - remote[1][0] < quiet_s and not self._timeout.is_shortening(now)
+        # Managers need no access to the gossip port, but a host with a worker has it.
+        nodes = (transaction.peek(types.Node, node_id) for _, node_id in remote if together and self._local)
+        link = self._uplink.check([each.address for each in nodes if each is not None])
+        if link is Link.DOWN:
+            self._link_down_at = now
+            self._isolation = _Outage(last - quiet_s, now + self._timeout.limit_s + FIND_LEADER_S)
+        elif link is Link.UNKNOWN and together:
+            limit = max(last, self._link_down_at) + _OUTAGE_LIMIT_S
+            self._isolation = _Outage(last - quiet_s, min(now + FIND_LEADER_S, limit))
+        elif link is Link.WORKS and self._link_down_at < last and now < last + self._timeout.limit_s:
+            self._isolation = None  # it began only because the probes had not answered yet
+        return now + _PROCESSING_RECHECK_S
+
+    def _last_remote(self) -> list[tuple[float, str]]:
+        """Return the two workers of other hosts that fell silent last, with the times, newest first."""
+        found: list[tuple[float, str]] = []
+        for silent in self._last_contact, self._never_seen:
+            remote = (each for each in reversed(silent) if each not in self._local)
+            found += ((silent[each], each) for each in islice(remote, 2))
+        return nlargest(2, found)
+
+    def _is_excused(self, node_id: str, since: float, now: float) -> bool:
+        if self._isolation is not None and self._isolation.excuses(since, now):
+            return True
+        return node_id in self._last_contact and self._outage is not None and self._outage.excuses(since, now)
 
     def _is_heard(self, node_id: str, now: float) -> bool:
         last = self._last_contact.get(node_id)
@@ -141,6 +182,7 @@ class Liveness:
         self._detect_outage(now)
         updates = _NodeUpdates(transaction)
         dues = [
+            self._detect_isolation(transaction, now),
             self._mark_down(updates, self._last_contact, now),
             self._mark_down(updates, self._never_seen, now, FIND_LEADER_S),
         ]
@@ -175,6 +217,7 @@ class Liveness:
 
     def _track(self, node_id: str, node: types.Node | None, now: float) -> None:
         self._unknown.discard(node_id)
+        self._local.discard(node_id)
         if node is None or not _is_awaited(node):
             self._last_contact.pop(node_id, None)
             self._never_seen.pop(node_id, None)
@@ -186,6 +229,8 @@ class Liveness:
             self._never_seen.setdefault(node_id, now)
         if node.state == types.NODE_STATE_UNKNOWN:
             self._unknown.add(node_id)
+        if self._uplink is not None and self._uplink.is_local(node):
+            self._local.add(node_id)
 
     def _mark_down(
         self, updates: _NodeUpdates, silent: Mapping[str, float], now: float, finding_s: float = 0.0
@@ -200,9 +245,10 @@ class Liveness:
         due = [each for each in due if each in silent]
         why = f"no heartbeat for {self._timeout.limit_s + finding_s:g} s"
         overdue = [each for each in due if each not in self._processing]
-        updates.all([each for each in overdue if not self._is_excused(each, now)], types.NODE_STATE_DOWN, why)
-        excused = [each for each in overdue if self._is_excused(each, now) and each not in self._unknown]
-        updates.all(excused, types.NODE_STATE_UNKNOWN, "no heartbeat since the leader lost all workers")
+        excused = {each for each in overdue if self._is_excused(each, silent[each], now)}
+        updates.all([each for each in overdue if each not in excused], types.NODE_STATE_DOWN, why)
+        unknown = sorted(excused - self._unknown)
+        updates.all(unknown, types.NODE_STATE_UNKNOWN, "no heartbeat since the leader lost all workers")
         return now + _PROCESSING_RECHECK_S if due else next_at
 
     def _mark_unknown(self, updates: _NodeUpdates, cluster: types.Cluster | None, now: float) -> float | None:

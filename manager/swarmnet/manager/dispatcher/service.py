@@ -54,6 +54,7 @@ from swarmnet.manager.dispatcher.registration import (
     register,
 )
 from swarmnet.manager.dispatcher.session import WorkerSession, closing_message, copy_error
+from swarmnet.manager.dispatcher.uplink import Uplink
 from swarmnet.manager.loops.loop import Batch, Loop
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import rekey_for_worker, request_limited_rotation
@@ -76,7 +77,8 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     """The leader's service for workers.
 
     `managers` returns the addresses to which workers can reconnect. `monotonic` is a clock that stops while
-    this manager is stalled. `refused` is called for each attachment to a non-attachable network.
+    this manager is stalled. `refused` is called for each attachment to a non-attachable network. `uplink`
+    tells this host's network outages from workers' failures.
     """
 
     def __init__(
@@ -85,6 +87,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         managers: Callable[[], Sequence[dispatcher.ManagerAddress]],
         monotonic: Callable[[], float] = time.monotonic,
         refused: Refused = lambda error, network: None,
+        uplink: Uplink | None = None,
     ) -> None:
         self.acks = Acknowledgements(store.state)
         self.hints = Hints(store.state)
@@ -100,7 +103,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         """The subscriptions to node changes, open while this manager is the leader."""
         self._addresses = DataPathAddresses(store.state, unknown_changes)
         self._group_commit = GroupCommit(store)
-        self._liveness = Liveness()
+        self._liveness = Liveness(uplink)
         self._watch = Loop("liveness", store, dispatcher_liveness.KINDS, self._plan_nodes, monotonic)
         self.admission = Admission(store.state, monotonic, self._watch.wake)
         self._statuses = Statuses(store.state)

@@ -35,7 +35,7 @@ from swarmnet.manager.network.keymanager import request_limited_rotation
 from swarmnet.manager.orchestrator import jobs, leases, updates
 from swarmnet.manager.orchestrator.constraints import allowed, has_platform
 from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
-from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_lost, is_wanted
+from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_in_doubt, is_lost, is_wanted
 from swarmnet.manager.orchestrator.updates import Slot
 
 KINDS = (types.Service, types.Task, types.Node, types.NetworkEndpoint, types.Network)
@@ -115,7 +115,7 @@ def _relevant_state(node: types.Node | None) -> tuple[object, ...]:
     labels = sorted(node.labels.items()), sorted(node.capabilities.engine_labels.items())
     name, role = (node.hostname, node.name_taken), (node.role, is_on_managers_host(node))
     takes_tasks = node.availability, node.capabilities.network_only, is_being_promoted(node)
-    return is_lost(node), takes_tasks, role, name, labels, node.data_path_address
+    return is_lost(node), is_in_doubt(node), takes_tasks, role, name, labels, node.data_path_address
 
 
 def _depends_on_nodes(service: types.Service | None) -> bool:
@@ -312,7 +312,9 @@ class _Pass:
         if step.service is not None:
             self._put_service(step.service)
         for slot in step.replace:
-            if not self._batch.full:
+            # A leader that is cut off would move every slot to the worker on its own host.
+            waits = any(is_wanted(each) and is_in_doubt(self._node(each.node_id)) for each in slot.tasks)
+            if not (waits or self._batch.full):
                 self._replace(service, slot)
         return step.due
 

@@ -25,6 +25,18 @@ def waiting_message(task_id: str) -> str:
     return f"waits until task {task_id} has stopped"
 
 
+def is_in_doubt(node: types.Node | None) -> bool:
+    """Report whether the leader does not hear a node, but the fault may be its own.
+
+    Nodes that wait for an operator do not count.
+    """
+    return (
+        node is not None
+        and node.state == types.NODE_STATE_UNKNOWN
+        and not (node.stranded or node.unconfirmed)
+    )
+
+
 def is_lost(node: types.Node | None) -> bool:
     """Report whether a node's tasks must be orphaned: the node was removed, is down, was fenced for missing a
     key rotation, was force-drained, or has become a manager.

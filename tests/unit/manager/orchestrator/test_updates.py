@@ -367,3 +367,18 @@ def with_form(spec: types.ServiceSpec) -> types.ServiceSpec:
     made.CopyFrom(spec)
     made.as_given = b"{}"
     return made
+
+
+def test_update_moves_no_task_from_a_node_that_the_leader_may_only_have_lost() -> None:
+    state = swarm(update=policy(order=types.UPDATE_ORDER_START_FIRST, parallelism=0))
+
+    def set_state(to: types.NodeState.ValueType) -> None:
+        for node_id in ("node-w2", "node-w3"):
+            local.edit(state, types.Node, node_id, lambda node: setattr(node, "state", to))
+        local.settle(state, *LOOPS)
+
+    update(state, NOW)
+    set_state(types.NODE_STATE_UNKNOWN)
+    assert len(local.tasks(state)) == 4
+    set_state(types.NODE_STATE_READY)
+    assert len(local.tasks(state)) == 6
