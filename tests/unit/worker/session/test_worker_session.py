@@ -135,6 +135,7 @@ async def test_node_query_is_answered(manager: StandIn, tmp_path: Path) -> None:
 async def test_notices_are_queued_until_a_session_is_accepted(manager: StandIn, tmp_path: Path) -> None:
     worker = Worker(tmp_path, manager)
     worker.session.notice(dispatcher.NodeNotice(action="repair", reason=f"{n}") for n in range(100))
+    worker.session.notice([dispatcher.NodeNotice(action="path", reason="stale after the outage")])
     async with worker.running():
         stream = await manager.stream()
         await stream.next("hello")

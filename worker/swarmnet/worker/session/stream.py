@@ -142,8 +142,11 @@ class Session:
         self._wake_sender()
 
     def notice(self, notices: Iterable[dispatcher.NodeNotice]) -> None:
-        """Queue node events to send to a manager. The oldest are dropped if too many are waiting."""
-        self._state.notices.extend(notices)
+        """Queue node events to send to a manager. The oldest are dropped if too many are waiting.
+
+        Those about paths are dropped without a session: they would arrive when the outage is over.
+        """
+        self._state.notices.extend(each for each in notices if self._connected or each.action != "path")
         self._wake_sender()
 
     async def run(self) -> dispatcher.Removed | None:
