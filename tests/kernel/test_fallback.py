@@ -28,10 +28,12 @@ from tests.kernel.hosts import (
     exchange,
     silent,
     spoofed,
+    task_id,
     task_ip,
 )
 from tests.kernel.test_datapath_paths import connected, run
 from tests.kernel.test_datapath_probes import ALL_ENCRYPTED, counts, probe
+from tests.kernel.test_published_ports import publishing
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import ipv4
@@ -39,6 +41,7 @@ from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired, Fallback
 from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK, FALLBACK_SOURCE_PORT
+from swarmnet.core.network.firewall import published_ports
 from swarmnet.core.network.keys.derivation import FALLBACK_BIT
 from swarmnet.core.network.keys.epochs import Epoch
 from swarmnet.worker.network.ipsec import probes, steering
@@ -139,6 +142,29 @@ def test_without_steering_a_taken_port_fails_no_network(lab: Lab, monkeypatch: p
             assert exchange(*sockets, task_ip(two)) == b"hello back"
         switch(one, two, SENDING)
         assert exchange(*sockets, task_ip(two)) == b"hello back"
+
+
+@BOTH_VERSIONS
+@pytest.mark.parametrize("by_old_release", [False, True])
+def test_fallback_works_on_a_host_that_published_its_port_before(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int, by_old_release: bool
+) -> None:
+    """Release 0.4.0 translated the fallback's packets, and left a conntrack entry that they keep alive."""
+    with closing(Lab(tmp_path, version)) as lab:
+        one, two = lab.host("w1"), lab.host("w2")
+        wanted = publishing(one, two, HostPort("udp", ESP_IN_UDP_PORT, TASK_PORT), encrypted=True)
+        with monkeypatch.context() as old:
+            if by_old_release:
+                old.setattr(published_ports, "_fallback_packets", lambda *_: ())
+            assert one.apply(wanted).unpublished == {}
+        two.apply(with_fallback(publishing(two, one, encrypted=True), SENDING))
+        with one.task_socket(task_id(one), family=socket.AF_INET6) as a, two.task_socket(task_id(two)) as b:
+            if by_old_release:
+                b.sendto(b"taken", (task_ip(one), TASK_PORT))
+                assert a.recvfrom(1000)[1][1] == FALLBACK_SOURCE_PORT
+                one.restart()
+            assert one.apply(with_fallback(wanted, SENDING)).unpublished == {}
+            assert exchange(b, a, task_ip(one)) == b"hello back"
 
 
 def test_idle_fallback_leaves_the_port_to_a_service(lab: Lab) -> None:

@@ -25,7 +25,9 @@ from tests.kernel.test_published_ports import (
 )
 from tests.timeouts import TIMEOUT_S
 
+from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
+from swarmnet.core.network.datapath.xfrm import FALLBACK_SOURCE_PORT
 from swarmnet.core.network.firewall.model import RuleSet
 from swarmnet.core.network.port_sources import admits
 from swarmnet.worker.network.firewall import firewall
@@ -158,3 +160,30 @@ def test_local_task_is_judged_by_its_egress_address(site: Site) -> None:
             assert any(udp_round_trip(near, one.address, 5514, far) for _ in tries) == is_listed
         near.sendto(b"x", (egress[server.id][0], TASK_PORT))
         assert select.select([far], [], [], 0.2)[0] == []
+
+
+@pytest.mark.parametrize(
+    "allow_from", [(), ("10.133.0.100/32", "fd00:133::100/128")], ids=["open", "limited"]
+)
+@pytest.mark.parametrize("version", [4, 6])
+def test_published_port_4500_serves_its_clients_and_leaves_the_fallback_to_the_host(
+    site: Site, version: int, allow_from: tuple[str, ...]
+) -> None:
+    worker, port = site.worker, HostPort("udp", ESP_IN_UDP_PORT, TASK_PORT, allow_from=allow_from)
+    address, sources = (worker.address, CLIENTS[:2]) if version == 4 else (site.ipv6, CLIENTS[4:6])
+    wanted = publishing(worker, site.peer, port)
+    networks = tuple(replace(each, peers=(), endpoints=()) for each in wanted.networks)
+    assert worker.apply(replace(wanted, address=address, networks=networks)).unpublished == {}
+    client, peer, tunnel = (
+        site.keep(host.here(lambda: socket.socket(family_of(address), socket.SOCK_DGRAM)))
+        for host in (site.outside, site.outside, worker)
+    )
+    client.bind((sources[0], ESP_IN_UDP_PORT))
+    peer.bind((sources[1], FALLBACK_SOURCE_PORT))
+    tunnel.bind((address, ESP_IN_UDP_PORT))
+    server = site.keep(bound(worker, 1, "::", TASK_PORT, socket.SOCK_DGRAM))
+    peer.sendto(b"ESP", (address, ESP_IN_UDP_PORT))
+    client.sendto(b"IKE", (address, ESP_IN_UDP_PORT))
+    tunnel.settimeout(TIMEOUT_S)
+    assert (server.recv(100), tunnel.recv(100)) == (b"IKE", b"ESP")
+    assert worker.run(worker.datapath.reconcile()).repairs == {}

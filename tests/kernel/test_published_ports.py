@@ -381,6 +381,14 @@ def test_reserved_ports_are_not_published(hosts: tuple[Host, Host, Host]) -> Non
         reached_from(outside, one.address, 8080, server)
 
 
+def test_published_port_is_withdrawn_when_gossip_moves_to_it(hosts: tuple[Host, Host, Host]) -> None:
+    one, two, _ = hosts
+    wanted = publishing(one, two, HostPort("udp", 7947, 53))
+    assert one.apply(wanted).unpublished == {}
+    refused = one.apply(replace(wanted, gossip_port=7947)).unpublished
+    assert refused == {task_id(one): "port 7947/udp not published here: it is reserved for gossip"}
+
+
 def test_half_closed_connection_to_a_published_port_may_stay_idle(hosts: tuple[Host, Host, Host]) -> None:
     """The default conntrack timeout is one minute. The host's setting is restored afterwards."""
     one, two, outside = hosts

@@ -156,6 +156,7 @@ class Flow(NamedTuple):
     number: int
     reply_source: str
     target: int
+    source_port: int = 0
 
 
 def _targets_by_frontend(balancer: Balancer) -> Mapping[object, frozenset[str]]:

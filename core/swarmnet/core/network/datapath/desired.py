@@ -166,6 +166,7 @@ class Desired:
     pair_key: PairKey | None = None
     vxlan_port: int = PLAIN_VXLAN_PORT
     """The UDP port of unencrypted networks, including those that this node is not on."""
+    gossip_port: int = 0
 
 
 def needs_encap(desired: Desired, network: DesiredNetwork) -> bool:

@@ -6,6 +6,8 @@ rule stops sandboxes from connecting to loopback addresses.
 A port with sources is translated only for them, so no flush can open it. Filters drop and count the other
 clients' packets, also in connections that an earlier list admitted. The host's own processes are exempt: they
 can reach every sandbox directly.
+
+A published UDP port 4500 is shared with the fallback to ESP in UDP, whose packets have their own source port.
 """
 
 from __future__ import annotations
@@ -14,9 +16,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.egress import EGRESS, LOOPBACK
 from swarmnet.core.network.datapath.gate import MARK_MASK
 from swarmnet.core.network.datapath.ports import host_subnet
+from swarmnet.core.network.datapath.xfrm import FALLBACK_SOURCE_PORT
 from swarmnet.core.network.firewall.model import (
     MANGLE,
     SRCNAT,
@@ -36,6 +40,7 @@ _FORWARD: Final = Chain("forward", "mangle", MANGLE)
 _AFTER_OTHERS: Final = -80
 """The first DNAT rule wins. Most programs use the priority -100, firewalld -90."""
 _BEFORE_OTHERS: Final = -105
+_EARLY: Final = Chain("prerouting", "nat", _BEFORE_OTHERS, "early-prerouting")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -59,12 +64,14 @@ def port_rules(
     subnets: Sequence[str],
     before: Sequence[PortForward] = (),
     relayed: Sequence[PortForward] = (),
+    tunnel_address: str = "",
 ) -> RuleSet:
     """Return the rules that publish `forwards`, for the egress `subnets`.
 
     `before` lists the ports that may already be published, by untagged rules of release 0.1.0. `relayed`
-    lists those for which the worker accepts IPv6 clients itself.
+    lists those for which the worker accepts IPv6 clients itself. `tunnel_address` is the data path address.
     """
+    fallback = list(_fallback_packets(forwards, tunnel_address))
     # Connections from the host and from its sandboxes are masqueraded so that replies return to the host.
     nat = Chain("postrouting", "nat", SRCNAT)
     rules = (
@@ -75,7 +82,8 @@ def port_rules(
             destination=LOOPBACK,
             state=Not(("established", "related")),
         ),
-        *_source_filters(forwards, subnets, relayed),
+        *_source_filters(forwards, subnets, relayed, fallback),
+        *fallback,
         *_translations(forwards),
         *(Rule(nat, "masquerade", source=each, out_link=EGRESS) for each in (LOOPBACK, *subnets)),
     )
@@ -92,6 +100,22 @@ def with_reply_marks(rule_set: RuleSet, marks: Mapping[str, int]) -> RuleSet:
         reply._replace(action=SetMark(mark, MARK_MASK), original_destination=ip) for ip, mark in marks.items()
     )
     return replace(rule_set, rules=(*rule_set.rules, *added))
+
+
+def _fallback_packets(forwards: Iterable[PortForward], address: str) -> Iterator[Rule]:
+    """Yield the rule that keeps the fallback's packets on the host, if their port is published.
+
+    It translates them to their own destination, which also preempts the DNAT rule of a container's runtime.
+    """
+    if address and any((each.protocol, each.number) == ("udp", ESP_IN_UDP_PORT) for each in forwards):
+        yield Rule(
+            _EARLY,
+            Dnat((address,), ESP_IN_UDP_PORT),
+            destination=address,
+            protocol="udp",
+            source_port=(FALLBACK_SOURCE_PORT,),
+            port=ESP_IN_UDP_PORT,
+        )
 
 
 def _translations(forwards: Iterable[PortForward]) -> Iterator[Rule]:
@@ -134,9 +158,15 @@ def _sources(forward: PortForward, version: int) -> tuple[str, ...] | None:
 
 
 def _source_filters(
-    forwards: Iterable[PortForward], subnets: Sequence[str], relayed: Iterable[PortForward]
+    forwards: Iterable[PortForward],
+    subnets: Sequence[str],
+    relayed: Iterable[PortForward],
+    exempt: Sequence[Rule],
 ) -> Iterator[Rule]:
-    """Yield the rules that drop unlisted clients. Ports with the same sources share the chains that check."""
+    """Yield the rules that drop unlisted clients, except the packets to the host that `exempt` matches.
+
+    Ports with the same sources share the chains that check.
+    """
     checks: dict[tuple[str, int, tuple[str, ...]], Chain] = {}
     jumps: dict[Rule, None] = {}
     for port, version in (*((e, version_of(e.address)) for e in forwards), *((e, 6) for e in relayed)):
@@ -144,7 +174,9 @@ def _source_filters(
             for rule in _packets_of(port, version, subnets):
                 new = Chain("", rule.chain.table, name=f"from{len(checks)}")
                 jumps[rule._replace(action=checks.setdefault((new.table, version, sources), new))] = None
-    for (_, version, sources), check in checks.items():
+    for (table, version, sources), check in checks.items():
+        if table == "filter":
+            yield from (e._replace(chain=check, action="return") for e in exempt if e.ip_version() == version)
         if sources:
             yield Rule(check, "return", version=version, original_source=sources)
         yield Rule(check, "counter drop", version=version)

@@ -20,11 +20,12 @@ from typing import Any, Final
 import structlog
 
 from swarmnet.core.errors import NotSupportedHere
-from swarmnet.core.limits import ESP_IN_UDP_PORT
+from swarmnet.core.limits import ESP_IN_UDP_PORT, GOSSIP_PORT
 from swarmnet.core.network.datapath.balancing import Flow, HostPort
 from swarmnet.core.network.datapath.desired import Desired, needs_encap
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.ports import is_published_on, reserved_port_use, share_addresses
+from swarmnet.core.network.datapath.xfrm import FALLBACK_SOURCE_PORT
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, update
@@ -58,8 +59,9 @@ class HostPorts:
         self._memory = memory
         self._run = run
         self._known = _load(memory)
-        self._done: tuple[tuple[PortForward, ...], tuple[str, ...], list[PortForward]] | None = None
-        """The forwards, egress subnets and relayed ports last installed by this process, or None."""
+        self._done: tuple[tuple[PortForward, ...], tuple[str, ...], list[PortForward], str] | None = None
+        """The forwards, egress subnets, relayed ports and address last installed by this process, or None."""
+        self._address = ""
         self._reported: dict[Port, str] = {}
         self._ipv6_conflicts: frozenset[Port] = frozenset()
         self._foreign_nat: tuple[AbstractSet[Port], AbstractSet[Port]] | None = None
@@ -72,6 +74,7 @@ class HostPorts:
         self, desired: Desired, egress: Mapping[str, Sequence[str]], gateway: EgressGateway
     ) -> None:
         """Publish the ports in `desired`. `egress` holds the egress addresses of each sandbox by ID."""
+        self._address = desired.address
         refused = self._refused(desired, await self._forwarded_by_others(desired))
         self._held = {_port(port) for each in desired.sandboxes for port in each.host_ports if port.is_held}
         lost = self._contested(desired, egress)
@@ -209,7 +212,7 @@ class HostPorts:
 
         The ports are saved to disk first, so that a worker that restarts after a crash can unpublish them.
         """
-        wanted = forwards, gateway.subnets, self._relays.with_sources()
+        wanted = forwards, gateway.subnets, self._relays.with_sources(), self._address
         if self._done != wanted and (forwards or self._memory.exists()):
             either = {*self._known, *forwards}
             replace_file(self._memory, _encode(either), durable=False)
@@ -217,7 +220,11 @@ class HostPorts:
             changed = {each.number for each in either if each.protocol == "udp"}
             subnets = tuple(map(ip_network, gateway.subnets))
             await self._run(
-                _delete_stale_flows, forwards, changed, lambda of: _is_gone(of, subnets, sandboxes)
+                _delete_stale_flows,
+                forwards,
+                changed,
+                lambda of: _is_gone(of, subnets, sandboxes),
+                self._address,
             )
             if forwards:
                 replace_file(self._memory, _encode(forwards), durable=False)
@@ -229,7 +236,7 @@ class HostPorts:
         self._known, self._done = forwards, wanted
 
     async def _program(self, forwards: tuple[PortForward, ...], gateway: EgressGateway) -> None:
-        rules = port_rules(forwards, gateway.subnets, before=self._known, relayed=self._relays.with_sources())
+        rules = port_rules(forwards, gateway.subnets, self._known, self._relays.with_sources(), self._address)
         if not forwards:
             _set_route_localnet(False)
         self.firewall = await update(self.firewall, rules, gateway.firewall)
@@ -249,7 +256,11 @@ def _ports_of(desired: Desired) -> set[Port]:
 def _reserved_use(port: Port, desired: Desired) -> str:
     if port == ("udp", ESP_IN_UDP_PORT) and any(needs_encap(desired, each) for each in desired.networks):
         return "it is reserved for ESP in UDP"
-    return reserved_port_use(*port, desired.vxlan_port)
+    # The managers know only the default gossip port.
+    protocol, number = port
+    return reserved_port_use(
+        protocol, GOSSIP_PORT if number == desired.gossip_port else number, desired.vxlan_port
+    )
 
 
 def _wanted(
@@ -272,16 +283,21 @@ def _is_gone(address: str, subnets: Iterable[IPv4Network | IPv6Network], sandbox
 
 
 def _delete_stale_flows(
-    forwards: Iterable[PortForward], numbers: Iterable[int], is_gone: Callable[[str], bool]
+    forwards: Iterable[PortForward], numbers: Iterable[int], is_gone: Callable[[str], bool], address: str
 ) -> None:
-    """Delete the conntrack entries of UDP ports that point to an old target or a removed sandbox."""
+    """Delete the conntrack entries of UDP ports that point to an old target or a removed sandbox.
+
+    `address` is the data path address.
+    """
     ends = {(each.number, ":" in each.address): each for each in forwards if each.protocol == "udp"}
+    fallback = FALLBACK_SOURCE_PORT, address, ESP_IN_UDP_PORT
 
     def is_stale(flow: Flow) -> bool:
         """Report whether a UDP flow's NAT translation differs from the one that a new flow would get."""
         reply_source = flow.reply_source, flow.target
         end = ends.get((flow.number, ":" in flow.destination))
-        if end is not None and is_published_on(end.host_ip, flow.destination):
+        is_tunnel = (flow.source_port, flow.destination, flow.number) == fallback
+        if end is not None and not is_tunnel and is_published_on(end.host_ip, flow.destination):
             return reply_source != (end.address, end.target)
         return reply_source != (flow.destination, flow.number)
 
