@@ -164,6 +164,19 @@ def assert_published(swarm: Swarm) -> None:
                 assert len(client.recv(5000)) == 1200
 
 
+@pytest.mark.parametrize("swarm", ["nftables"], indirect=True)
+def test_mesh_of_a_narrow_node_gets_segments_that_reach_it(swarm: Swarm) -> None:
+    """Other nodes keep their MTU if the narrow one is drained."""
+    narrow = wanted(swarm, swarm.two)
+    swarm.two.apply(replace(narrow, networks=(replace(narrow.networks[0], path_mtu=1300),)))
+    with (
+        bound(swarm.one, SHOP, "0.0.0.0", TASK_PORT, socket.SOCK_STREAM) as server,
+        swarm.client.here(lambda: socket.create_connection((swarm.two.address, PUBLISHED), TIMEOUT_S)),
+        server.accept()[0] as accepted,
+    ):
+        assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= 1300 - 40
+
+
 def test_a_mesh_task_forwards_nothing_for_other_tasks(swarm: Swarm) -> None:
     one = swarm.one
     assert one.apply(wanted(swarm, one)).sandboxes == {}

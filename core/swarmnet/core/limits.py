@@ -120,6 +120,8 @@ MIN_TASK_MTU: Final = 576
 """The datagram size that every IPv4 host must accept (RFC 791)."""
 MIN_TASK_MTU_V6: Final = 1280
 """The smallest MTU of IPv6 links (RFC 8200, section 5)."""
+QUIC_MTU: Final = 1280
+"""The smallest MTU that QUIC assumes (RFC 9000, section 14)."""
 MAX_TASK_MTU: Final = 65_000
 MAX_NODE_QUERIES: Final = 8
 """Queries from managers that a worker handles concurrently."""

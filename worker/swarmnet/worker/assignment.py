@@ -109,6 +109,7 @@ def split_assignment(
         rollback=assignment.put_back,
         probed=frozenset(peer.node_id for each in networks.values() if probes for peer in each.peers),
         down=frozenset(peer.node_id for each in assignment.networks for peer in each.peers if peer.down),
+        mtu_exempt=_mtu_exempt(assignment),
         vxlan_port=assignment.data_path_port or PLAIN_VXLAN_PORT,
     )
     tasks = TaskAssignment(
@@ -122,6 +123,12 @@ def split_assignment(
         frozenset(e.task.meta.id for e in assignment.tasks if kind_of(e) == dispatcher.TASK_KIND_HOLDER),
     )
     return network, tasks
+
+
+def _mtu_exempt(assignment: dispatcher.Assignment) -> frozenset[str]:
+    """Return the drained and down peers. A drained node follows all its paths, since nobody follows it."""
+    peers = (peer for each in assignment.networks for peer in each.peers)
+    return frozenset(each.node_id for each in peers if each.down or (each.drained and not assignment.drained))
 
 
 class Attached(NamedTuple):

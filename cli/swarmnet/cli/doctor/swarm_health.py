@@ -18,7 +18,7 @@ from swarmnet.cli.output.durations import human_duration, until
 from swarmnet.cli.output.printing import first_few, pluralize
 from swarmnet.core.compat.version import describe_node, format_version, nodes_below, supported_version
 from swarmnet.core.identity.key_exchange import HYBRID, is_post_quantum
-from swarmnet.core.limits import RECONNECT_LIMIT_S
+from swarmnet.core.limits import QUIC_MTU, RECONNECT_LIMIT_S
 from swarmnet.core.network import conditions
 from swarmnet.core.network.networks import OPEN_EGRESS, has_open_egress
 from swarmnet.core.orchestrator.task_display import NETWORK_INCOMPLETE
@@ -84,6 +84,7 @@ def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
         yield _services(swarm)
         yield from _task_hints(swarm)
         yield _certificates(swarm, now_s)
+        yield from _narrow_hosts(swarm)
         yield from condition_findings(conditions.current(swarm.workers))
 
 
@@ -274,6 +275,26 @@ def _task_hints(swarm: Swarm) -> Iterator[Finding]:
 def _first_hint(hints: Sequence[tuple[str, str]]) -> str:
     name, hint = hints[0]
     return f"{name}: {hint}" + (f", and {len(hints) - 1} more" if hints[1:] else "")
+
+
+def _narrow_hosts(swarm: Swarm) -> Iterator[Finding]:
+    """Yield a warning for each set of hosts that keeps automatic MTUs below what QUIC needs."""
+    lowered: dict[tuple[str, ...], list[types.Network]] = {}
+    for network in swarm.networks:
+        if network.narrow_node_ids:
+            lowered.setdefault(tuple(sorted(map(swarm.hostname, network.narrow_node_ids))), []).append(
+                network
+            )
+    for hosts, networks in sorted(lowered.items()):
+        mtus = first_few([f"{each.name} to {each.path_mtu}" for each in networks])
+        message = f"the underlay of {first_few(hosts)} lowers the MTU of {mtus}; QUIC needs {QUIC_MTU} bytes"
+        first = networks[0]
+        fix = (
+            "Raise the MTU of that interface or path, or run "
+            f"`swarmnet node update --availability drain {shlex.quote(hosts[0])}`. To accept the MTU, run "
+            f"`swarmnet network update --mtu {first.path_mtu} {shlex.quote(first.name)}`."
+        )
+        yield Finding("MTU", message, "warning", fix)
 
 
 def _certificates(swarm: Swarm, now_s: float) -> Finding:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import Enum, auto, unique
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3, V0_4, cluster_version, nodes_below
+from swarmnet.core.compat.version import V0_2, V0_3, V0_4, V0_5, cluster_version, nodes_below
 from swarmnet.core.store.state import State, Transaction
 
 
@@ -52,6 +52,7 @@ class Feature(Enum):
     IMAGE_PLATFORMS = V0_4, Needs.MANAGERS, "tasks are placed by their image's platforms"
     HOST_GATEWAY = V0_4, Needs.ALL_NODES, "host-gateway as an extra host's address"
     LEASES = V0_4, Needs.ALL_NODES, "a container's address can be fixed, and outlasts its node's outage"
+    MTU_EXEMPTIONS = V0_5, Needs.ALL_NODES, "an automatic MTU ignores drained nodes and unusable paths"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
         self.since = since

@@ -27,14 +27,25 @@ class Advice(NamedTuple):
 
 
 def current(nodes: Iterable[types.Node]) -> Iterator[tuple[types.NodeCondition, str, str]]:
-    """Yield the ready nodes' conditions with the hostnames of node and peer, unless that peer is down."""
+    """Yield the ready nodes' conditions with the hostnames of node and peer, unless that peer is down.
+
+    A path's MTU is not reported as too small if the peer reports that itself.
+    """
     ready = {each.meta.id: each for each in nodes if each.state == types.NODE_STATE_READY}
     for node in ready.values():
         for each in node.capabilities.conditions:
             if not each.peer_node_id:
                 yield each, node.hostname, ""
-            elif each.peer_node_id in ready:
-                yield each, node.hostname, ready[each.peer_node_id].hostname
+            elif (peer := ready.get(each.peer_node_id)) is not None and not _is_own_fault(peer, each):
+                yield each, node.hostname, peer.hostname
+
+
+def _is_own_fault(peer: types.Node, about: types.NodeCondition) -> bool:
+    return about.kind == types.CONDITION_KIND_MTU_TOO_LARGE and any(
+        (each.kind, each.network, each.subject, each.peer_node_id)
+        == (about.kind, about.network, about.subject, "")
+        for each in peer.capabilities.conditions
+    )
 
 
 def kind_name(condition: types.NodeCondition) -> str:
@@ -79,13 +90,15 @@ def describe(
             fix = condition.subject.partition("\n")[2] or f"Run `swarmnet doctor` on {host}."
             return Advice("tunnels", f"{host} cannot set up its tunnel to {peer}: {what}", "problem", fix)
         case types.CONDITION_KIND_NARROW_PATH:
-            message = f"the path from {host} to {peer} carries {mtu} bytes; automatic MTUs are lowered to fit"
-            return Advice("paths", message, "ok", "For larger packets, raise the MTU along that path.")
+            message = f"the path from {host} to {peer} carries {mtu} bytes"
+            fix = "For larger packets, raise the MTU along that path. Automatic MTUs ignore drained hosts."
+            return Advice("paths", message, "ok", fix)
         case types.CONDITION_KIND_ESP_IN_UDP:
             message = f"ESP from {host} does not reach {peer}, and is sent in UDP port {ESP_IN_UDP_PORT}"
             return Advice("paths", message, "ok", f"To save CPU, allow IP protocol 50 from {host} to {peer}.")
         case types.CONDITION_KIND_MTU_TOO_LARGE if condition.subject == "minimum":
-            message = f"a path of {host} leaves {mtu} bytes for network {what}, below its minimum MTU"
+            where = f"the path from {host} to {peer}" if peer else f"the underlay of {host}"
+            message = f"{where} leaves {mtu} bytes for network {what}, below its minimum MTU"
             return Advice("MTU", message, "warning", "Raise the underlay's MTU.")
         case types.CONDITION_KIND_MTU_TOO_LARGE:
             fix = (

@@ -329,6 +329,7 @@ class Assignments:
             root_certificate_pem=self._common.root_certificates_pem,
             cluster_version=self._common.cluster_version,
             data_path_port=self._common.data_path_port,
+            drained=node.availability == types.AVAILABILITY_DRAIN,
             has_kept_images=not node.capabilities.network_only,
         )
         if not is_lost(node):
@@ -446,6 +447,7 @@ def _peer(node: types.Node) -> dispatcher.NetworkPeer:
         data_path_udp=node.data_path_udp,
         pair_key=node.pair_key,
         down=node.state == types.NODE_STATE_DOWN,
+        drained=node.availability == types.AVAILABILITY_DRAIN,
     )
 
 
@@ -453,8 +455,8 @@ def _as_peer(node: types.Node | None) -> tuple[object, ...] | None:
     """Return the node's fields that are sent to its network peers, or None if it may hold no network keys."""
     if node is None or not may_hold_networks(node):
         return None
-    down = node.state == types.NODE_STATE_DOWN
-    return node.index, node.data_path_address, node.data_path_udp, node.pair_key, down
+    down, drained = node.state == types.NODE_STATE_DOWN, node.availability == types.AVAILABILITY_DRAIN
+    return node.index, node.data_path_address, node.data_path_udp, node.pair_key, down, drained
 
 
 def _common(cluster: types.Cluster | None) -> _Common:

@@ -6,13 +6,17 @@ costs no Raft writes.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
-from itertools import islice
-from typing import Final, cast
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Set as AbstractSet
+from functools import cache, partial
+from itertools import chain, islice
+from math import comb
+from typing import Final, NamedTuple, cast
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
-from swarmnet.core.limits import MAX_CONDITIONS_OF_A_KIND
+from swarmnet.core.limits import MAX_CONDITIONS_OF_A_KIND, QUIC_MTU
 from swarmnet.core.network.datapath.layout import largest_mtu, smallest_mtu
 from swarmnet.core.network.entitlement import holders, may_hold_networks
 from swarmnet.core.network.index import EndpointIndex
@@ -20,7 +24,7 @@ from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 
-KINDS: Final = (types.Cluster, types.Node)
+KINDS: Final = (types.Cluster, types.Node, types.Network)
 """The kinds that the loop follows. It must also wake when the endpoint index changes."""
 RAISE_AFTER_S: Final = 60.0
 """The time for which a larger MTU must fit before it is used. A smaller one is used at once."""
@@ -31,7 +35,7 @@ class NetworkMtus:
     """The control loop that sets `Network.path_mtu`. Its work queue holds network ids."""
 
     def __init__(self) -> None:
-        self._queue = WorkQueue(types.Node, concerned=_concerned, everything=lambda t: t.ids(types.Network))
+        self._queue = WorkQueue(*KINDS, concerned=_concerned, everything=lambda t: t.ids(types.Network))
         self._endpoints_version = 0
         self._raises: dict[str, tuple[int, float]] = {}
         """The next value of each network that waits for a raise, and when it is due."""
@@ -55,48 +59,100 @@ class NetworkMtus:
 
     def _update(self, transaction: Transaction, id_: str, now: float, batch: Batch) -> None:
         network, waiting = transaction.peek(types.Network, id_), self._raises.pop(id_, None)
-        if network is None or (mtu := _path_mtu(network, holders(transaction, id_))) == network.path_mtu:
+        if network is None:
             self._queue.settle(id_)
             return
-        if network.path_mtu and not 0 < mtu < network.path_mtu:
+        exempts = is_enabled(transaction, Feature.MTU_EXEMPTIONS)
+        (mtu, narrow), again = _fit(network, holders(transaction, id_), exempts=exempts), None
+        if network.path_mtu and not 0 < mtu <= network.path_mtu:
             due = waiting[1] if waiting and waiting[0] == mtu else self._queue.time_s + RAISE_AFTER_S
             self._raises[id_] = mtu, due
             if due > self._queue.time_s:
-                self._queue.settle(id_, now + due - self._queue.time_s)
-                return
+                mtu, again = network.path_mtu, now + due - self._queue.time_s
+        if (mtu, list(narrow)) == (network.path_mtu, list(network.narrow_node_ids)):
+            self._queue.settle(id_, again)
+            return
         changed = transaction.edit(network)
-        changed.path_mtu = mtu
+        changed.path_mtu, changed.narrow_node_ids[:] = mtu, narrow
         transaction.put(changed)
         batch.add(changed)
 
 
-def _path_mtu(network: types.Network, nodes: Collection[types.Node]) -> int:
-    """Return the MTU that fits all paths between the nodes, or 0 if no node's interface allows more."""
-    members = {each.meta.id: each for each in nodes if each.state != types.NODE_STATE_DOWN}
-    interfaces = {each.capabilities.underlay_mtu for each in members.values()} - {0}
-    if len(members) < 2 or not interfaces:
-        return 0
+class _Fit(NamedTuple):
+    """The values of `Network.path_mtu` and `Network.narrow_node_ids`."""
+
+    mtu: int = 0
+    narrow: Sequence[str] = ()
+
+
+def _fit(network: types.Network, nodes: Collection[types.Node], *, exempts: bool) -> _Fit:
+    """Return the MTU that fits all paths between the nodes, or 0 if no node's interface allows more.
+
+    With `exempts`, ignore drained nodes, and interfaces and paths that cannot carry the network at all.
+    """
+    live = {each.meta.id: each for each in nodes if each.state != types.NODE_STATE_DOWN}
     version = 6 if any(":" in each.data_path_address for each in nodes) else 4
+    leaves = cache(partial(largest_mtu, ip_version=version, encrypted=network.encrypted))
+    least = smallest_mtu(each.cidr for each in network.subnets)
     encap = any(each.data_path_udp for each in nodes)
-    paths = {each.mtu for each in _between(members, types.CONDITION_KIND_NARROW_PATH)} - {0}
-    fell_back = any(_between(members, types.CONDITION_KIND_ESP_IN_UDP))
-    widest = largest_mtu(max(interfaces), version, encrypted=network.encrypted, encap=encap)
-    fits = largest_mtu(
-        min(interfaces | paths), version, encrypted=network.encrypted, encap=encap or fell_back
-    )
-    return max(fits, smallest_mtu(each.cidr for each in network.subnets)) if fits < widest else 0
+    # Workers leave room for the fallback to any peer, and all must arrive at the same MTU.
+    in_udp = encap or any(_between(live, types.CONDITION_KIND_ESP_IN_UDP))
+
+    def counts(mtu: int) -> bool:
+        return mtu > 0 and (not exempts or leaves(mtu, encap=encap) >= least)
+
+    members = {id_: e for id_, e in live.items() if not exempts or e.availability != types.AVAILABILITY_DRAIN}
+    interfaces = {id_: mtu for id_, each in members.items() if counts(mtu := each.capabilities.underlay_mtu)}
+    if len(members) < 2 or not interfaces:
+        return _Fit()
+    paths = [each for each in _between(members, types.CONDITION_KIND_NARROW_PATH) if counts(each[1].mtu)]
+    fits = leaves(min(chain(interfaces.values(), (each.mtu for _, each in paths))), encap=in_udp)
+    if fits >= leaves(max(interfaces.values()), encap=encap):
+        return _Fit()
+    if not exempts or network.mtu or fits >= QUIC_MTU:
+        return _Fit(max(fits, least))
+    wide = {id_ for id_, mtu in interfaces.items() if leaves(mtu, encap=in_udp) >= QUIC_MTU}
+    narrow = {frozenset((id_, e.peer_node_id)) for id_, e in paths if leaves(e.mtu, encap=in_udp) < QUIC_MTU}
+    blamed = (interfaces.keys() - wide if wide else set()) | _behind(narrow, wide)
+    return _Fit(max(fits, least), sorted(blamed)[:MAX_CONDITIONS_OF_A_KIND])
 
 
-def _between(members: dict[str, types.Node], kind: int) -> Iterator[types.NodeCondition]:
-    """Yield the members' conditions of one kind that may concern another member."""
-    for node in members.values():
+def _behind(narrow: Iterable[frozenset[str]], nodes: AbstractSet[str]) -> set[str]:
+    """Return the nodes with the most narrow paths among `nodes`, until every such path is explained.
+
+    If all paths are narrow, as on a VPN, no node is at fault.
+    """
+    paths = {each for each in narrow if each <= nodes}
+    # A node reports only its narrowest paths.
+    if len(paths) == comb(len(nodes), 2) or len(paths) * 2 >= len(nodes) * MAX_CONDITIONS_OF_A_KIND:
+        return set()
+    blamed: set[str] = set()
+    while paths and len(blamed) < MAX_CONDITIONS_OF_A_KIND:
+        ends = Counter(chain.from_iterable(paths))
+        most = max(ends.values())
+        blamed.update(id_ for id_, count in ends.items() if count == most)
+        paths = {each for each in paths if each.isdisjoint(blamed)}
+    return blamed
+
+
+def _between(members: dict[str, types.Node], kind: int) -> Iterator[tuple[str, types.NodeCondition]]:
+    """Yield the members' ids with their conditions of one kind that may concern another member."""
+    for id_, node in members.items():
         found = [each for each in node.capabilities.conditions if each.kind == kind]
-        yield from (each for each in found if each.peer_node_id in members)
+        yield from ((id_, each) for each in found if each.peer_node_id in members)
         if len(found) >= MAX_CONDITIONS_OF_A_KIND:  # the omitted paths are no narrower than the last
-            yield found[-1]
+            yield id_, found[-1]
 
 
-def _concerned(event: Event, transaction: Transaction) -> Iterable[str]:
+def _concerned(event: Event, transaction: Transaction) -> Iterable[str] | None:
+    """Return the ids of the networks that a change affects; None for all."""
+    match event.old, event.new:
+        case types.Cluster() as before, types.Cluster() as after:
+            return () if before.cluster_version == after.cluster_version else None
+        case types.Network() as earlier, types.Network() as later if earlier.mtu != later.mtu:
+            return (later.meta.id,)
+    if event.kind is not types.Node:
+        return ()
     old, new = cast("types.Node | None", event.old), cast("types.Node | None", event.new)
     if (node := new or old) is None or (old and new and _inputs(old) == _inputs(new)):
         return ()
@@ -105,4 +161,11 @@ def _concerned(event: Event, transaction: Transaction) -> Iterable[str]:
 
 def _inputs(node: types.Node) -> tuple[object, ...]:
     reported = node.capabilities.underlay_mtu, list(node.capabilities.conditions)
-    return node.state, may_hold_networks(node), node.data_path_address, node.data_path_udp, reported
+    return (
+        node.state,
+        node.availability,
+        may_hold_networks(node),
+        node.data_path_address,
+        node.data_path_udp,
+        reported,
+    )

@@ -63,3 +63,26 @@ def test_either_transport_suffices_only_if_both_are_reported_for_one_path():
 def test_an_mtu_that_does_not_fit_can_be_made_automatic():
     condition = types.NodeCondition(kind="CONDITION_KIND_MTU_TOO_LARGE", network="net", mtu=1450)
     assert "--mtu 0" in describe(condition, "w1").fix
+
+
+def mtu_findings(*nodes, networks=()):
+    swarm = swarm_health.Swarm(control.RaftStatus(leader_id="m1"), nodes=nodes, networks=networks)
+    return [each for each in swarm_health.findings(swarm, 0) if each.subject == "MTU"]
+
+
+def test_host_that_lowers_mtus_below_what_quic_needs_is_named_once():
+    networks = [types.Network(name=each, path_mtu=650, narrow_node_ids=["id2"]) for each in ("a", "b")]
+    (finding,) = mtu_findings(
+        worker(1), worker(2), networks=[*networks, types.Network(name="c", path_mtu=900)]
+    )
+    assert finding.state == "warning"
+    assert finding.message.startswith("the underlay of w2 lowers the MTU of a to 650, b to 650;")
+
+
+def test_healthy_host_is_not_blamed_for_a_peer_that_cannot_carry_a_network():
+    own = {"kind": "CONDITION_KIND_MTU_TOO_LARGE", "network": "net", "subject": "minimum", "mtu": 526}
+    healthy = worker(2, BLOCKED | own)
+    (finding,) = mtu_findings(worker(1, own), healthy)
+    assert finding.message.startswith("the underlay of w1 leaves 526 bytes")
+    (finding,) = mtu_findings(worker(1), healthy)
+    assert finding.message.startswith("the path from w2 to w1 (192.0.2.1) leaves 526 bytes")

@@ -40,7 +40,7 @@ PUBLIC = {
     "Secret": "meta name labels template_driver",
     "Network": (
         "meta name driver encrypted subnets index vni port options labels internal attachable scope mtu "
-        "path_mtu ingress sent_spec"
+        "path_mtu narrow_node_ids ingress sent_spec"
     ),
     "RestartPolicy": "condition delay max_attempts window",
     "UpdatePolicy": "parallelism delay failure_action monitor max_failure_ratio order",

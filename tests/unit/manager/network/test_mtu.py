@@ -7,10 +7,13 @@ from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 
 from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_3, V0_4
+from swarmnet.core.compat.version import V0_3, V0_4, V0_5
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.schema import new_state
+from swarmnet.core.store.state import Event
+from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.network.mtu import NetworkMtus
 from swarmnet.manager.orchestrator import allocator, scheduler
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator
@@ -30,12 +33,12 @@ def report(state, name, **fields):
 
 
 class Swarm:
-    """An encrypted network with tasks on w1 and w2, and a narrow node w3 that is not on it."""
+    """An encrypted network with tasks on the workers `on`, and a narrow node w3 that is not on it."""
 
-    def __init__(self, cidr="10.0.1.0/24", version=V0_4):
+    def __init__(self, cidr="10.0.1.0/24", version=V0_5, on=(1, 2)):
         self.state, self._loop = new_state(), NetworkMtus()
-        nodes = (local.node(f"w{each}", each, capabilities={"underlay_mtu": 1500}) for each in (1, 2))
-        local.fill(self.state, *nodes, local.network("net", cidr), local.service("web", 2, ["net-net"]))
+        nodes = (local.node(f"w{each}", each, capabilities={"underlay_mtu": 1500}) for each in on)
+        local.fill(self.state, *nodes, local.network("net", cidr), local.service("web", len(on), ["net-net"]))
         local.settle(self.state, Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
         local.put(self.state, local.node("w3", 3, capabilities={"underlay_mtu": 1000}))
         local.set_version(self.state, version)
@@ -44,6 +47,18 @@ class Swarm:
     def mtu(self, at_s=0):
         local.settle(self.state, self._loop.plan, now=local.NOW + at_s)
         return self.state.get(types.Network, "net-net").path_mtu
+
+    def blamed(self, at_s=0):
+        self.mtu(at_s)
+        return [
+            each.removeprefix("node-") for each in self.state.get(types.Network, "net-net").narrow_node_ids
+        ]
+
+    def drain(self, name):
+        drained = types.AVAILABILITY_DRAIN
+        local.edit(
+            self.state, types.Node, f"node-{name}", lambda node: setattr(node, "availability", drained)
+        )
 
 
 @pytest.mark.parametrize(
@@ -57,7 +72,9 @@ class Swarm:
         ({"conditions": [narrow(1300), in_udp()]}, 1208),
         ({"conditions": [narrow(1000, "w3"), in_udp("w3")]}, 0),
         ({"conditions": [in_udp(each) for each in range(32)]}, 1408),
-        ({"conditions": [narrow(1)]}, 576),
+        ({"conditions": [narrow(660)]}, 576),
+        ({"conditions": [narrow(659)]}, 0),
+        ({"underlay_mtu": 576}, 0),
     ],
 )
 def test_mtu_fits_the_paths_between_the_networks_own_nodes(reported, mtu):
@@ -66,10 +83,58 @@ def test_mtu_fits_the_paths_between_the_networks_own_nodes(reported, mtu):
     assert swarm.mtu() == mtu
 
 
-def test_mtu_with_ipv6_stays_at_1280():
-    swarm = Swarm("fd00:1::/64")
+def test_path_too_narrow_for_ipv6_is_ignored_once_all_workers_ignore_it():
+    swarm = Swarm("fd00:1::/64", V0_4)
     report(swarm.state, "w1", conditions=[narrow(1280)])
     assert swarm.mtu() == 1280
+    local.set_version(swarm.state, V0_5)
+    assert (swarm.mtu(1), swarm.mtu(61)) == (1280, 0)
+
+
+def test_mtu_does_not_follow_a_drained_node_that_stays_on_the_network():
+    swarm = Swarm(on=(1, 2, 4))
+    report(swarm.state, "w4", underlay_mtu=700)
+    report(swarm.state, "w1", conditions=[narrow(700, "w4"), narrow(1400, "w2")])
+    assert (swarm.mtu(), swarm.blamed()) == (616, ["w4"])
+    swarm.drain("w4")
+    assert (swarm.blamed(1), swarm.mtu(60), swarm.mtu(61)) == ([], 616, 1316)
+
+
+def test_workers_learn_that_a_node_is_drained():
+    swarm = Swarm()
+    assignments, before = Assignments(swarm.state, []), swarm.state.get(types.Node, "node-w2")
+    assert not assignments.of(before).base.drained
+    swarm.drain("w2")
+    after = swarm.state.get(types.Node, "node-w2")
+    assert assignments.note([Event(types.Node, before, after)]) == {"node-w1", "node-w2"}
+    network = dispatcher.AssignedNetwork.FromString(assignments.of(after).networks["net-net"].encoded())
+    assert (assignments.of(after).base.drained, [each.drained for each in network.peers]) == (
+        True,
+        [False, True],
+    )
+
+
+@pytest.mark.parametrize(
+    ("interfaces", "paths", "mtu", "blamed"),
+    [
+        pytest.param({4: 1363}, ["14", "24"], 1276, ["w4"], id="interface"),
+        pytest.param({4: 1364}, [], 1280, [], id="enough for QUIC"),
+        pytest.param({2: 1363, 4: 1363}, ["12", "14"], 1276, ["w2", "w4"], id="most interfaces"),
+        pytest.param({}, ["14", "41", "24"], 1276, ["w4"], id="all paths of one node"),
+        pytest.param({}, ["14"], 1276, ["w1", "w4"], id="one path"),
+        pytest.param({}, ["12", "14", "24"], 1276, [], id="VPN behind the interfaces"),
+        pytest.param({1: 1280, 2: 1280, 4: 1280}, [], 0, [], id="VPN interfaces"),
+        pytest.param({1: 1300, 2: 1280, 4: 1280}, [], 1196, [], id="unequal VPN interfaces"),
+    ],
+)
+def test_nodes_that_lower_the_mtu_below_what_quic_needs_are_named(interfaces, paths, mtu, blamed):
+    swarm = Swarm(on=(1, 2, 4))
+    for n in (1, 2, 4):
+        conditions = [narrow(1363, f"w{to}") for own, to in paths if int(own) == n]
+        report(swarm.state, f"w{n}", underlay_mtu=interfaces.get(n, 1500), conditions=conditions)
+    assert (swarm.mtu(), swarm.blamed()) == (mtu, blamed)
+    local.edit(swarm.state, types.Network, "net-net", lambda network: setattr(network, "mtu", 1000))
+    assert swarm.blamed() == []
 
 
 def test_mtu_rises_only_after_a_quiet_minute():

@@ -1,13 +1,15 @@
-"""The blocks that the prober remembers for a tunnel that is removed and created again."""
+"""The blocks and path MTUs that the prober remembers for a tunnel that is created again."""
 
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from swarmnet.api.v1.dispatcher_pb2 import Assignment
 from swarmnet.core.network.conditions import subject_of
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.paths.path import TICK_S
+from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.datapath.report import NetworkReport, Report
 from swarmnet.worker.network.paths.prober import Prober
 
@@ -62,3 +64,12 @@ async def test_a_lost_link_is_not_remembered_as_a_block(tmp_path, restart, no_go
         await worker.run(1, probed=())
     assert await worker.run(1) == remembered
     assert await worker.run(25) == [VXLAN]
+
+
+@pytest.mark.parametrize(("drained", "path_mtu"), [((), 700), (("w2",), 0), (("w1", "w2"), 700)])
+def test_only_a_drained_node_follows_the_path_to_a_drained_peer(tmp_path, drained, path_mtu):
+    (file := tmp_path / "paths.json").write_text('[1500, {"w2 192.0.2.2 plain": [0, 0, 700]}, []]')
+    peer = {"node_id": "w2", "drained": "w2" in drained}
+    assigned, _ = split_assignment(Assignment(drained="w1" in drained, networks=[{"peers": [peer]}]))
+    adjusted = Worker(file).prober.adjust(DESIRED, frozenset({"w2"}), frozenset(), assigned.mtu_exempt)
+    assert (adjusted.networks[0].peers[0].path_mtu, adjusted.gossip_port) == (path_mtu, 7946)

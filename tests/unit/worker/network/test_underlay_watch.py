@@ -37,7 +37,9 @@ async def conditions(net, routes=(), **fields):
         ({"mtu": 1416}, {}, 1416, []),
         ({"mtu": 1416}, {"fallback": Fallback.SENDING}, 1416, [1408]),
         ({"mtu": 1400, "path_mtu": 1300}, {"path_mtu": 1400}, 1400, [1300]),
-        ({"subnets": ("fd00:1::/64",)}, {"path_mtu": 1280}, 1280, [1196]),
+        ({"subnets": ("fd00:1::/64",)}, {"path_mtu": 1280}, 1416, [1196]),
+        ({}, {"path_mtu": 660}, 576, []),
+        ({}, {"path_mtu": 659}, 1416, [572]),
     ],
 )
 async def test_mtu_follows_the_paths_or_is_reported(settings, path, used, advised):
@@ -45,6 +47,14 @@ async def test_mtu_follows_the_paths_or_is_reported(settings, path, used, advise
     net = replace(net, peers=(replace(net.peers[0], **path), net.peers[1]), **settings)
     assert network_mtu(desired(net), net, 1500) == used
     assert [each.mtu for each in await conditions(net)] == advised
+
+
+async def test_path_that_cannot_carry_the_network_is_reported_with_its_peer():
+    net = network(peers=(2, 3))
+    peers = tuple(replace(each, path_mtu=mtu) for each, mtu in zip(net.peers, (1400, 576), strict=True))
+    net = replace(net, peers=peers)
+    assert network_mtu(desired(net), net, 1500) == 1316
+    assert [each.peer_node_id for each in await conditions(net)] == [peers[1].node_id]
 
 
 async def test_hidden_route_is_reported_unless_the_network_is_internal():

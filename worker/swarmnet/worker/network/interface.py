@@ -112,6 +112,8 @@ class NetworkAssignment:
     """The ids of the peers whose release sends path probes."""
     down: frozenset[str] = frozenset()
     """The ids of the peers that the managers have declared down."""
+    mtu_exempt: frozenset[str] = frozenset()
+    """The ids of the peers whose paths do not limit an automatic MTU."""
     vxlan_port: int = PLAIN_VXLAN_PORT
     """The UDP port of unencrypted networks, including those that this node is not on."""
 

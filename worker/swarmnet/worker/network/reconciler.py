@@ -264,7 +264,7 @@ class NetworkReconciler:
             vxlan_port=assignment.vxlan_port,
         )
         if self._prober is not None:
-            desired = self._prober.adjust(desired, assignment.probed, assignment.down)
+            desired = self._prober.adjust(desired, assignment.probed, assignment.down, assignment.mtu_exempt)
         report, error = await self._programmer.apply(desired, assignment, sandboxes, now)
         if self._prober is not None:
             self._prober.applied(desired, report, self._announcer.discovery.members)

@@ -11,11 +11,12 @@ from typing import Final
 import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, needs_encap
 from swarmnet.core.network.datapath.egress import EGRESS, shadowed
-from swarmnet.core.network.datapath.layout import deliverable_mtu, smallest_mtu
+from swarmnet.core.network.datapath.layout import deliverable_mtu, largest_mtu, smallest_mtu
 from swarmnet.core.network.host_routes import select_routes
 from swarmnet.core.result_cache import ResultCache
+from swarmnet.host.system.own_address import version_of
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.netlink.routes import list_destinations
@@ -47,6 +48,24 @@ def _read_routes() -> list[str]:
 def _read_host(address: str) -> tuple[int, list[str]]:
     link = _read_link(address)
     return link.mtu if link else 0, _read_routes()
+
+
+def _unusable_path(desired: Desired, network: DesiredNetwork, name: str) -> Iterator[types.NodeCondition]:
+    """Yield a condition for the narrowest path to a peer, if it cannot carry the network's smallest MTU."""
+    peer = min((each for each in network.peers if each.path_mtu), key=lambda e: e.path_mtu, default=None)
+    if peer is None:
+        return
+    version, encap = version_of(desired.address), needs_encap(desired, network)
+    mtu = largest_mtu(peer.path_mtu, version, encrypted=network.encrypted, encap=encap)
+    if mtu < smallest_mtu(network.subnets):
+        yield types.NodeCondition(
+            kind=types.CONDITION_KIND_MTU_TOO_LARGE,
+            peer_node_id=peer.node_id,
+            peer_address=peer.address,
+            network=name,
+            mtu=max(0, mtu),
+            subject="minimum",
+        )
 
 
 class UnderlayWatch:
@@ -108,6 +127,8 @@ class UnderlayWatch:
                     mtu=max(0, min(fits, network.path_mtu or fits)),
                     subject="minimum" if fits < least else "",
                 )
+            if fits >= least:
+                yield from _unusable_path(desired, network, networks[network.id].name)
 
     def _overlaps(self, networks: Iterable[types.Network]) -> Iterator[types.NodeCondition]:
         names = {subnet.cidr: each.name for each in networks if not each.internal for subnet in each.subnets}

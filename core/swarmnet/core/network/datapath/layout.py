@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from itertools import chain
 from typing import Final, NamedTuple
@@ -124,13 +124,18 @@ def smallest_mtu(subnets: Iterable[str]) -> int:
 
 
 def deliverable_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> int:
-    """Return the largest endpoint MTU that fits this node's interface and its paths to a network's peers."""
+    """Return the largest endpoint MTU that fits this node's interface and its paths to a network's peers.
+
+    A path that cannot carry even the network's smallest MTU is ignored: no MTU would repair it.
+    """
     encap, sending = desired.encap, Fallback.SENDING
     for peer in network.peers:
         encap = encap or peer.encap or peer.fallback is sending
-        if 0 < peer.path_mtu < underlay_mtu:
-            underlay_mtu = peer.path_mtu
     version = 6 if ":" in desired.address else 4
+    if paths := {each.path_mtu for each in network.peers if 0 < each.path_mtu < underlay_mtu}:
+        fit = partial(largest_mtu, ip_version=version, encrypted=network.encrypted)
+        least, chosen = smallest_mtu(network.subnets), needs_encap(desired, network)
+        underlay_mtu = min((each for each in paths if fit(each, encap=chosen) >= least), default=underlay_mtu)
     return largest_mtu(underlay_mtu, version, encrypted=network.encrypted, encap=encap)
 
 

@@ -80,6 +80,9 @@ def zone_rules(path: ReturnPath) -> RuleSet:
 def map_rules(balancer: Balancer, capacities: Mapping[BackendMap, int]) -> RuleSet:
     """Return a sandbox's rules for nftables, which look the backends up in maps of these capacities."""
     rules, declarations = list(_common_rules(balancer)), [f"chain {MARKER} {{ }}"]
+    if balancer.ports:
+        # Other nodes do not lower their MTU for a drained one, so its mesh asks for smaller segments.
+        rules.insert(0, Rule(_POSTROUTING, "", nft="tcp flags syn tcp option maxseg size set rt mtu"))
     # While the worker restarts, a DNS client must time out and retry. After an ICMP error it would give up.
     rules.append(Rule(_REFUSED, "drop", source=RESOLVER_ADDRESS, nft="icmp type destination-unreachable"))
     for each, capacity in capacities.items():

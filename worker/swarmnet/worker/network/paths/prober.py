@@ -98,17 +98,27 @@ class Prober:
         self._ticks = 0
         self._outdated = asyncio.Event()
 
-    def adjust(self, desired: Desired, probed: frozenset[str], down: frozenset[str]) -> Desired:
-        """Return `desired` with each peer's fallback and path MTU. The sets are NetworkAssignment's."""
+    def adjust(
+        self,
+        desired: Desired,
+        probed: frozenset[str],
+        down: frozenset[str],
+        mtu_exempt: frozenset[str] = frozenset(),
+    ) -> Desired:
+        """Return `desired` with the gossip port, and each peer's fallback and path MTU.
+
+        The sets are NetworkAssignment's.
+        """
         self._address, self._down = desired.address, down
         if (inputs := (probed, [(each.id, each.peers) for each in desired.networks])) != self._inputs:
             self._inputs = inputs
             self._set_tunnels(without_stale_peers(desired), probed)
         for tunnel in self._tunnels.values():
             tunnel.requested = tunnel.path.fallback
-        if not self._results:
-            return desired
-        return replace(desired, networks=tuple(map(self._with_results, desired.networks)))
+        networks = desired.networks
+        if self._results:
+            networks = tuple(self._with_results(each, mtu_exempt) for each in networks)
+        return replace(desired, networks=networks, gossip_port=self._gossip_port)
 
     def applied(self, desired: Desired, report: Report, members: Callable[[], Iterable[Rumor]]) -> None:
         """Take the outcome of applying what `adjust` returned, and the source of the current member list."""
@@ -194,9 +204,14 @@ class Prober:
         explained = self._excused.keys() | self._unreachable.keys()
         return [each.name for each in tunnels if each.path.blocked and each.peer.node_id not in explained]
 
-    def _with_results(self, network: DesiredNetwork) -> DesiredNetwork:
+    def _with_results(self, network: DesiredNetwork, mtu_exempt: frozenset[str]) -> DesiredNetwork:
         results = ((each, self._results.get((each.node_id, network.encrypted))) for each in network.peers)
-        peers = (replace(each, fallback=got[0], path_mtu=got[1]) if got else each for each, got in results)
+        peers = (
+            replace(each, fallback=got[0], path_mtu=0 if each.node_id in mtu_exempt else got[1])
+            if got
+            else each
+            for each, got in results
+        )
         return replace(network, peers=tuple(peers))
 
     async def _refresh(self) -> bool:
