@@ -84,9 +84,14 @@ Join: TypeAlias = Callable[[], Awaitable[Joined]]
 
 
 class ActiveManager:
-    """The running parts of a manager in a swarm. `start` starts all or none; `stop` is final."""
+    """The running parts of a manager in a swarm. `start` starts all or none; `stop` is final.
 
-    def __init__(self, settings: Settings, files: ManagerFiles, credentials: Identity) -> None:
+    `recovered` means that an operator has just given up the other managers.
+    """
+
+    def __init__(
+        self, settings: Settings, files: ManagerFiles, credentials: Identity, *, recovered: bool = False
+    ) -> None:
         self._settings = settings
         self._files = files
         self._renewal = Renewal(
@@ -109,7 +114,7 @@ class ActiveManager:
         self._lag = LoopLag()
         self._refusals = Refusals(self._record_refusals)
         self._notices = ManagerNotices(self.store.state, self.store.record_events, self.leads)
-        self._uplink = HostUplink(self.node_id, settings.advertise, self._hears_managers)
+        self._uplink = HostUplink(self.node_id, settings.advertise, self._hears_managers, recovered=recovered)
         self._dispatcher = DispatcherService(
             self.store,
             self._manager_addresses,

@@ -341,7 +341,7 @@ class Daemon:
     async def _restart(self) -> ActiveManager:
         credentials = self._files.load()
         assert credentials is not None, "it was in a swarm"
-        active = ActiveManager(self._settings, self._files, credentials)
+        active = ActiveManager(self._settings, self._files, credentials, recovered=True)
         try:
             await active.start()
         except Exception as error:  # exit, so that the supervisor restarts the process

@@ -133,6 +133,8 @@ class Liveness:
         if now < last + quiet_s:
             return last + quiet_s
         together = len(remote) == 2 and last - remote[1][0] < quiet_s and not self._timeout.is_shortening(now)
+        if self._uplink.recovered:
+            together &= all(node_id in self._last_contact for _, node_id in remote)
         # Managers need no access to the gossip port, but a host with a worker has it.
         nodes = (transaction.peek(types.Node, node_id) for _, node_id in remote if together and self._local)
         link = self._uplink.check([each.address for each in nodes if each is not None])

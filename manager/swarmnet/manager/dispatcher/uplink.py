@@ -28,6 +28,9 @@ class Link(Enum):
 class Uplink(Protocol):
     """The leader's connection to other hosts."""
 
+    recovered: bool
+    """The swarm has just lost its quorum, so workers that this leader never heard were probably lost too."""
+
     def is_local(self, worker: types.Node) -> bool:
         """Report whether the worker is on this host, so that hearing it proves nothing."""
 
@@ -38,7 +41,10 @@ class Uplink(Protocol):
 class HostUplink:
     """The uplink of the manager `node_id`, which advertises the IP address `address`."""
 
-    def __init__(self, node_id: str, address: str, hears_managers: Callable[[], bool]) -> None:
+    def __init__(
+        self, node_id: str, address: str, hears_managers: Callable[[], bool], *, recovered: bool = False
+    ) -> None:
+        self.recovered = recovered
         self._node_id, self._address, self._hears_managers = node_id, address, hears_managers
         self._had_address = address in own_address.addresses()
         self._silent: Sequence[str] = ()

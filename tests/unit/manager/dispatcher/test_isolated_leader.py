@@ -32,8 +32,8 @@ CUT_AT = 12
 
 
 class FakeUplink:
-    def __init__(self, link: Callable[[float], Link]) -> None:
-        self.now, self._link = 0.0, link
+    def __init__(self, link: Callable[[float], Link], recovered: bool) -> None:
+        self.now, self._link, self.recovered = 0.0, link, recovered
 
     def is_local(self, worker: types.Node) -> bool:
         return worker.meta.id == OWN
@@ -51,10 +51,15 @@ def no_evidence(_: float) -> Link:
 
 
 def marked_down(
-    workers: int, link: Callable[[float], Link], beats: list[tuple[float, str]], until: float
+    workers: int,
+    link: Callable[[float], Link],
+    beats: list[tuple[float, str]],
+    until: float,
+    *,
+    recovered: bool = False,
 ) -> dict[str, float]:
     """Replay heartbeats, planning only when that is due. Return when each node was first down."""
-    state, uplink = swarm(workers), FakeUplink(link)
+    state, uplink = swarm(workers), FakeUplink(link, recovered)
     liveness, due, down = Liveness(uplink), 0.0, dict[str, float]()
     for at, node_id in [*sorted(beats), (until, "")]:
         while due < at:
@@ -122,6 +127,11 @@ def test_workers_that_fail_together_are_marked_down_if_the_link_works(known_at):
 
 def test_new_leader_that_hears_other_managers_marks_absent_workers_down():
     down = marked_down(3, lambda _: Link.WORKS, beating(OWN, 0, 60), 60)
+    assert down == {"node-w2": FIRST_S, "node-w3": FIRST_S}
+
+
+def test_workers_that_were_lost_with_the_quorum_are_not_waited_for():
+    down = marked_down(3, no_evidence, beating(OWN, 0, 60), 60, recovered=True)
     assert down == {"node-w2": FIRST_S, "node-w3": FIRST_S}
 
 
