@@ -1067,6 +1067,7 @@ class Assignment(_message.Message):
     ENDED_TASKS_FIELD_NUMBER: _builtins.int
     BECOME_MANAGER_FIELD_NUMBER: _builtins.int
     ROOT_CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
+    DRAINED_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     DELTA_FIELD_NUMBER: _builtins.int
@@ -1097,6 +1098,8 @@ class Assignment(_message.Message):
     """pass this node's identity to the swarmnet-manager on its host"""
     root_certificate_pem: _builtins.str
     """the roots to trust; when they change, the node reports its certificate"""
+    drained: _builtins.bool
+    """this node is drained; since 0.5.0"""
     data_path_port: _builtins.int
     """as in Cluster"""
     cluster_version: _builtins.int
@@ -1188,6 +1191,7 @@ class Assignment(_message.Message):
         ended_tasks: _abc.Iterable[_builtins.str] | None = ...,
         become_manager: _builtins.bool = ...,
         root_certificate_pem: _builtins.str = ...,
+        drained: _builtins.bool = ...,
         data_path_port: _builtins.int = ...,
         cluster_version: _builtins.int = ...,
         delta: _builtins.bool = ...,
@@ -1201,7 +1205,7 @@ class Assignment(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable_networks", b"attachable_networks", "become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "has_kept_images", b"has_kept_images", "heartbeat_period_ms", b"heartbeat_period_ms", "kept_images", b"kept_images", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "put_back", b"put_back", "removed_attachable_networks", b"removed_attachable_networks", "removed_ended_tasks", b"removed_ended_tasks", "removed_kept_images", b"removed_kept_images", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable_networks", b"attachable_networks", "become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "drained", b"drained", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "has_kept_images", b"has_kept_images", "heartbeat_period_ms", b"heartbeat_period_ms", "kept_images", b"kept_images", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "put_back", b"put_back", "removed_attachable_networks", b"removed_attachable_networks", "removed_ended_tasks", b"removed_ended_tasks", "removed_kept_images", b"removed_kept_images", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1408,6 +1412,7 @@ class NetworkPeer(_message.Message):
     PAIR_KEY_FIELD_NUMBER: _builtins.int
     SERVICE_MARKS_FIELD_NUMBER: _builtins.int
     DOWN_FIELD_NUMBER: _builtins.int
+    DRAINED_FIELD_NUMBER: _builtins.int
     REMOVED_MARKS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
@@ -1417,6 +1422,8 @@ class NetworkPeer(_message.Message):
     """X25519 public key; empty from a 0.1.0 worker"""
     down: _builtins.bool
     """its worker is down, so it sends no path probes; since 0.4.0"""
+    drained: _builtins.bool
+    """automatic MTUs do not follow the path to it; since 0.5.0"""
     @_builtins.property
     def service_marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """On a network with a policy: the service marks (core/ids.py) of the endpoints that the node has there now.
@@ -1437,11 +1444,12 @@ class NetworkPeer(_message.Message):
         pair_key: _builtins.bytes = ...,
         service_marks: _abc.Iterable[_builtins.str] | None = ...,
         down: _builtins.bool = ...,
+        drained: _builtins.bool = ...,
         removed_marks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "down", b"down", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key", "removed_marks", b"removed_marks", "service_marks", b"service_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "down", b"down", "drained", b"drained", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key", "removed_marks", b"removed_marks", "service_marks", b"service_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

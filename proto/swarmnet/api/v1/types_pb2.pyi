@@ -1324,6 +1324,7 @@ class Network(_message.Message):
     SCOPE_FIELD_NUMBER: _builtins.int
     MTU_FIELD_NUMBER: _builtins.int
     PATH_MTU_FIELD_NUMBER: _builtins.int
+    NARROW_NODE_IDS_FIELD_NUMBER: _builtins.int
     INGRESS_FIELD_NUMBER: _builtins.int
     SENT_SPEC_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -1359,6 +1360,10 @@ class Network(_message.Message):
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
+    def narrow_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the nodes that keep its automatic MTU below 1280 while others allow more, at most 32; since 0.5.0"""
+
+    @_builtins.property
     def sent_spec(self) -> Global___NetworkSpec:
         """the spec as the client sent it; unset in the same cases as in Service"""
 
@@ -1380,12 +1385,13 @@ class Network(_message.Message):
         scope: _builtins.str = ...,
         mtu: _builtins.int = ...,
         path_mtu: _builtins.int = ...,
+        narrow_node_ids: _abc.Iterable[_builtins.str] | None = ...,
         ingress: _builtins.bool = ...,
         sent_spec: Global___NetworkSpec | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "sent_spec", b"sent_spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable", b"attachable", "driver", b"driver", "encrypted", b"encrypted", "index", b"index", "ingress", b"ingress", "internal", b"internal", "labels", b"labels", "meta", b"meta", "mtu", b"mtu", "name", b"name", "options", b"options", "path_mtu", b"path_mtu", "port", b"port", "scope", b"scope", "sent_spec", b"sent_spec", "subnets", b"subnets", "vni", b"vni"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable", b"attachable", "driver", b"driver", "encrypted", b"encrypted", "index", b"index", "ingress", b"ingress", "internal", b"internal", "labels", b"labels", "meta", b"meta", "mtu", b"mtu", "name", b"name", "narrow_node_ids", b"narrow_node_ids", "options", b"options", "path_mtu", b"path_mtu", "port", b"port", "scope", b"scope", "sent_spec", b"sent_spec", "subnets", b"subnets", "vni", b"vni"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
