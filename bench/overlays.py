@@ -26,6 +26,8 @@ _CASES: Final = {
     "docker": "Docker as it ships",
     "docker-offload": "Docker with offload",
     "swarmnet": "swarmnet",
+    "swarmnet-offload": "swarmnet with --esp-offload",
+    "udp-offload": "swarmnet with --esp-offload, ESP in UDP",
     "floor": "swarmnet without the hosts' firewall and connection tracking",
     "udp": "swarmnet, ESP in UDP",
     "policy": "swarmnet, 1,000 policy rules",
@@ -34,14 +36,17 @@ _CASES: Final = {
 _LATE: Final = "dropped by the replay window, 64 flows under fq_codel"
 _UNITS: Final = {"bulk": "instructions per TCP byte", "trips": "instructions per 64-byte round trip"}
 _COMPARISONS: Final = (
-    ("swarmnet", "wireguard", {"bulk": 0.6, "trips": 0.85}),
-    ("swarmnet", "docker", {"bulk": 0.75}),
-    ("swarmnet", "docker-offload", {}),
+    ("swarmnet", "wireguard", {}),
+    ("swarmnet", "docker", {}),
     ("swarmnet", "vxlan", {}),
     ("floor", "wireguard", {}),
-    ("udp", "wireguard", {"bulk": 0.7}),
+    ("udp", "wireguard", {}),
     ("networks", "swarmnet", {"bulk": 1.05, "trips": 1.05}),
     ("policy", "swarmnet", {"bulk": 1.05}),
+    ("swarmnet-offload", "wireguard", {"bulk": 0.6, "trips": 0.85}),
+    ("swarmnet-offload", "docker", {"bulk": 0.75}),
+    ("swarmnet-offload", "docker-offload", {}),
+    ("udp-offload", "wireguard", {"bulk": 0.7}),
 )
 """A case, its peer, and the highest allowed ratios."""
 _QEMU: Final = (

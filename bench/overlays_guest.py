@@ -104,13 +104,16 @@ def _without_firewall(pair: Pair) -> None:
 CASES: Final[dict[str, Callable[[Pair], None]]] = {
     "vxlan": setups.vxlan,
     "wireguard": setups.wireguard,
-    "docker": setups.docker,  # before any case loads the offload module
+    "docker": setups.docker,
     "swarmnet": default_install,
-    "docker-offload": _docker_with_offload,
     "floor": _without_firewall,
     "udp": lambda pair: setups.swarmnet(pair, encap=True),
     "policy": lambda pair: setups.swarmnet(pair, rules=10 if _SMOKE else 1000),
     "networks": lambda pair: setups.swarmnet(pair, networks=2 if _SMOKE else 100),
+    # These come last, because the module that they load stays.
+    "swarmnet-offload": setups.swarmnet,
+    "udp-offload": lambda pair: setups.swarmnet(pair, encap=True),
+    "docker-offload": _docker_with_offload,
 }
 
 
@@ -120,7 +123,7 @@ def main() -> None:
         for n in 1 2; do ip link set eth$((n - 1)) name nic$n; ethtool -G nic$n rx 1024 tx 1024; done""")
     for case, set_up in CASES.items():
         if case in sys.argv:
-            with setups.wired_hosts() as pair:
+            with setups.wired_hosts(offload=case.endswith("-offload")) as pair:
                 set_up(pair)
                 measure(case, pair)
                 if case == "swarmnet":

@@ -48,9 +48,9 @@ class Pair:
 
 
 @contextmanager
-def wired_hosts() -> Iterator[Pair]:
+def wired_hosts(*, offload: bool) -> Iterator[Pair]:
     """Yield two new hosts, each with one of the guest's NICs as eth0."""
-    with closing(Lab(Path(tempfile.mkdtemp(dir="/run")))) as lab:
+    with closing(Lab(Path(tempfile.mkdtemp(dir="/run")), offload=offload)) as lab:
         pair = Pair(lab)
         pair.both("""ip link del eth0; nsenter -n -t 1 ip link set nic$I netns $host name eth0
             ip address add 10.133.0.$I/24 dev eth0; ip link set eth0 up; sysctl -q net.ipv4.ip_forward=1""")
@@ -80,7 +80,7 @@ def swarmnet(pair: Pair, *, encap: bool = False, networks: int = 1, rules: int =
         report = host.apply(replace(state, encap=encap, networks=(*older, used), sandboxes=sandboxes))
         assert not report.sandboxes, report
         assert not any(each.error for each in report.networks.values()), report
-        assert host.datapath.offload == "active", host.datapath.offload
+        assert host.datapath.offload == ("active" if pair.lab.offload else "off"), host.datapath.offload
     pair.namespaces["task"] = [each.host.datapath.sandbox_namespace(each.id) for each in tasks]
     pair.target = _VIRTUAL_IP
 

@@ -63,7 +63,9 @@ RETIRED = (epoch(2, Role.CURRENT),)
 class Lab:
     """An underlay of the given IP version: a bridge in its own namespace, with hosts attached."""
 
-    def __init__(self, directory: Path, ip_version: int = 4) -> None:
+    def __init__(self, directory: Path, ip_version: int = 4, *, offload: bool = False) -> None:
+        self.offload = offload
+        """The workers' --esp-offload, from their next start."""
         self.directory = directory
         self.ip_version = ip_version
         self.namespaces = Namespaces(directory / "hosts")
@@ -159,7 +161,7 @@ class Host:
 
     def new_datapath(self) -> Datapath:
         root = self.lab.directory / self.name
-        return Datapath(root / "run", root / "state")
+        return Datapath(root / "run", root / "state", offload=self.lab.offload)
 
     def start(self) -> Host:
         self.capability = self.run(self.datapath.start())

@@ -1,18 +1,25 @@
-"""ESP offload weakens nothing: nonces at the wrap, counters, the opt-out, and the guards of many networks."""
+"""ESP offload: no batches by default, and with the option, nonces at the wrap, counters and guards."""
 
 from __future__ import annotations
 
 import socket
+import struct
 import subprocess
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from tests.kernel.hosts import (
+    CURRENT,
     NETWORK,
     PORT,
+    PREPARED,
+    RETIRED,
+    SWITCHED,
     TASK_PORT,
     Host,
     Lab,
@@ -25,29 +32,58 @@ from tests.kernel.hosts import (
     vxlan_datagram,
 )
 from tests.vm.advance import advance_sas
+from tests.waiting import eventually
 
-from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK
-from swarmnet.worker.network.datapath.datapath import Datapath
+from swarmnet.cli.doctor import offload as doctor
+from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK, Sa
 from swarmnet.worker.network.ipsec import offload, xfrm
-from swarmnet.worker.network.ipsec.ledger import Count
+from swarmnet.worker.network.ipsec.ipsec import Ipsec
 
 pytestmark = pytest.mark.kernel
 WRAP = 1 << 32
 SEGMENTS = 5
-both_versions = pytest.mark.parametrize("hosts", [4, 6], indirect=True)
+MODULES = {4: "esp4_offload", 6: "esp6_offload"}
+IS_OWN_KERNEL = "User Mode Linux" in Path("/proc/cpuinfo").read_text()
+both_versions = pytest.mark.parametrize("lab", [4, 6], indirect=True)
+
+
+def loaded_modules():
+    return {name for name in MODULES.values() if Path("/sys/module", name).exists()}
+
+
+def load_module(version):
+    """Load the module, as another program would. esp6_offload endangers a real host's other IPsec."""
+    if IS_OWN_KERNEL or version == 4:
+        subprocess.run(["modprobe", MODULES[version]], check=True)
+
+
+@pytest.fixture(autouse=True)
+def _modules_are_unloaded():
+    """Leave a lab's own kernel without the modules, for which the last test's SAs must be gone."""
+    yield
+    if IS_OWN_KERNEL and (names := loaded_modules()):
+        unload = ["modprobe", "-r", *names]
+        eventually(lambda: not subprocess.run(unload, capture_output=True, check=False).returncode)
 
 
 @pytest.fixture
-def hosts(tmp_path, request) -> Iterator[tuple[Host, Host]]:
+def lab(tmp_path, request) -> Iterator[Lab]:
     with closing(Lab(tmp_path, getattr(request, "param", 4))) as lab:
-        yield lab.host("w1"), lab.host("w2")
+        yield lab
 
 
-@pytest.fixture(autouse=True, scope="module")
-def _esp6_offload_is_loaded():
-    """Load the module only in a lab's own kernel, because it endangers a host's other IPsec."""
-    if "User Mode Linux" in Path("/proc/cpuinfo").read_text():
-        subprocess.run(["modprobe", "esp6_offload"], check=True)
+@pytest.fixture
+def default_hosts(lab) -> tuple[Host, Host]:
+    return lab.host("w1"), lab.host("w2")
+
+
+@pytest.fixture
+def hosts(lab) -> tuple[Host, Host]:
+    """Return two hosts with --esp-offload."""
+    lab.offload = True
+    if lab.ip_version == 6:
+        load_module(6)
+    return lab.host("w1"), lab.host("w2")
 
 
 def connect(one, two):
@@ -68,7 +104,10 @@ def batches(one, two):
         one.task_socket(task_id(one), kind=socket.SOCK_STREAM) as client,
         two.task_socket(task_id(two), kind=socket.SOCK_STREAM) as listener,
     ):
+        for each in (client, listener):  # a reset frees the port for the next connection
+            each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         listener.listen()
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1000)  # leaves room for a mirror's tunnel
         client.connect((task_ip(two), TASK_PORT))
         data = b"secret" * (SEGMENTS * client.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) // 6)
         with listener.accept()[0] as server:
@@ -96,6 +135,175 @@ def nonces(frames, one, two):
     """Return the IVs of the ESP packets from `one` to `two`."""
     at, spi = (34 if one.lab.ip_version == 4 else 54), sa_to(one, two)[0].spi.to_bytes(4)
     return [each[at + 8 : at + 16] for each in frames if each[at : at + 4] == spi]
+
+
+def sends_batches(one, two):
+    """Transfer a batch, and report whether it reached the offload module, which counts it as one packet."""
+
+    def uncounted():
+        with closing(one.xfrm()) as netlink:
+            uses = [use for _, use in xfrm.list_sas(netlink) if use.count.sent]
+        return sum(use.count.sent - use.packets for use in uses)
+
+    before = uncounted()
+    with batches(one, two) as send:
+        send()
+    return uncounted() != before
+
+
+TUNNEL = "ip link add mirror up type {} remote 10.133.0.3 local 10.133.0.1 key 1; "
+MIRRED = (
+    "tc qdisc add dev eth0 clsact; tc filter add dev eth0 egress protocol ip "
+    "u32 match ip protocol 50 0xff match ip dst 10.133.0.2 action mirred egress mirror dev mirror"
+)
+MIRRORS = {
+    "TEE": "iptables-legacy -t mangle -A POSTROUTING -p esp -j TEE --gateway 10.133.0.3",
+    "mirred to a NIC": MIRRED,
+    "mirred to GRE": TUNNEL.format("gre") + MIRRED,
+    "mirred to GRETAP": TUNNEL.format("gretap") + MIRRED,
+}
+"""Commands that copy w1's ESP to a third host. user-mode-linux has no `nft dup`, so tests/vm covers it."""
+
+
+def mirror(one, kind):
+    """Copy the ESP of `one` to a new host, and return that host."""
+    monitor = one.lab.bare("monitor")
+    if kind == "mirred to a NIC":
+        cable = one.lab.namespaces.path("underlay")
+        sh(one, f"ip link add mirror up type veth peer name cable netns {cable}")
+        sh(one, f"nsenter --net={cable} ip link set cable up")
+        monitor = SimpleNamespace(name="cable")
+    sh(one, f"busybox ping -c 1 10.133.0.3; {MIRRORS[kind]}")
+    return monitor
+
+
+def mirrored_transfer(one, two, kind):
+    """Return the frames that reach the peer and the monitor while `one` sends batches and single packets."""
+    monitor = mirror(one, kind)
+    with (
+        batches(one, two) as send,
+        one.task_socket(task_id(one)) as a,
+        two.task_socket(task_id(two)) as b,
+        one.lab.capture(two) as originals,
+        one.lab.capture(monitor) as copies,
+    ):
+        for _ in range(3):
+            send()
+            a.sendto(b"secret", (task_ip(two), TASK_PORT))
+            assert b.recv(10) == b"secret"
+    return originals, copies
+
+
+def contents_by_nonce(frames, one, two):
+    """Return the starts of the ciphertexts from `one` to `two` for each IV, at any depth of encapsulation."""
+    found, spi = defaultdict(set), sa_to(one, two)[0].spi.to_bytes(4)
+    for frame in frames:
+        if esp := frame.partition(socket.inet_aton(two.address) + spi)[2]:
+            found[esp[4:12]].add(esp[12:200])
+    return found
+
+
+@pytest.mark.parametrize("kind", MIRRORS)
+@pytest.mark.parametrize("is_loaded", [False, True], ids=["no module", "module loaded"])
+def test_mirrored_traffic_repeats_no_nonce_and_is_encrypted(default_hosts, is_loaded, kind):
+    one, two = default_hosts
+    if is_loaded:
+        load_module(4)
+    connect(one, two)
+    originals, copies = mirrored_transfer(one, two, kind)
+    assert not any(b"secret" in each for each in (*originals, *copies))
+    assert len(contents_by_nonce(copies, one, two)) >= 3 * SEGMENTS
+    assert set(map(len, contents_by_nonce((*originals, *copies), one, two).values())) == {1}
+
+
+@pytest.mark.parametrize("kind", MIRRORS)
+def test_doctor_warns_about_a_mirror_with_the_option(hosts, kind):
+    one, two = hosts
+    connect(one, two)
+
+    def states():
+        return one.here(lambda: [each.state for each in doctor.findings(one.datapath.offload)])
+
+    assert states() == ["ok"]
+    mirror(one, kind)
+    assert states() == ["warning"]
+
+
+@both_versions
+def test_the_default_loads_no_module(lab):
+    before = loaded_modules()
+    one, two = lab.host("w1"), lab.host("w2")
+    connect(one, two)
+    assert not sends_batches(one, two)
+    for a, b in ((one, two), (two, one)):
+        a.apply(replace(desired(a, b, live=RETIRED), encap=True))
+    assert not sends_batches(one, two)
+    assert (one.datapath.offload, loaded_modules()) == ("off", before)
+
+
+@both_versions
+@pytest.mark.parametrize("key", ["first", "next", "replaced"])
+def test_no_batch_reaches_a_module_that_is_loaded_just_before_an_sa(default_hosts, monkeypatch, key):
+    """The worker has looked for the module. A replaced SA sends at once, because its policy exists."""
+    one, two = default_hosts
+    execute, batched = Ipsec._execute, []
+    rekeyed = (replace(CURRENT[0], secret=replace(RETIRED[0].secret, epoch=1)),)
+
+    def load_first(self, items, *arguments, **options):
+        items = list(items)
+        if is_sa := any(isinstance(each, Sa) for each in items):
+            load_module(one.lab.ip_version)
+        yield from execute(self, items, *arguments, **options)
+        if is_sa and key == "replaced":
+            batched.append(sends_batches(one, two))
+
+    if key != "first":
+        connect(one, two)
+    two.apply(desired(two, one, live=PREPARED))
+    if key == "replaced":
+        two.apply(desired(two, one, live=rekeyed))
+    monkeypatch.setattr(Ipsec, "_execute", load_first)
+    one.apply(desired(one, two, live={"first": CURRENT, "next": SWITCHED, "replaced": rekeyed}[key]))
+    assert not any((*batched, sends_batches(one, two)))
+
+
+def test_no_batch_reaches_a_module_that_is_built_into_the_kernel(default_hosts, monkeypatch):
+    one, two = default_hosts
+    load_module(4)
+    monkeypatch.setattr(offload, "_is_loaded", lambda _: False)
+    connect(one, two)
+    assert not sends_batches(one, two)
+
+
+def test_a_restart_without_the_option_stops_batches_before_any_assignment(hosts):
+    """This is also the upgrade from 0.4.0. The SAs stay, so the connection loses nothing."""
+    one, two = hosts
+    connect(one, two)
+    assert sends_batches(one, two)
+    one.lab.offload = False
+    one.restart()
+    assert not sends_batches(one, two)
+    before = sa_to(one, two)[1]
+    connect(one, two)
+    assert not one.run(one.datapath.reconcile()).repairs
+    assert sa_to(one, two)[1].packets >= before.packets > 0
+    assert not sends_batches(one, two)
+    assert "4294967295" not in sh(one, "iptables-legacy-save")
+    one.lab.offload = True
+    one.restart()
+    connect(one, two)
+    assert sends_batches(one, two)
+
+
+def test_repair_restores_the_splitting_of_batches(default_hosts):
+    one, two = default_hosts
+    load_module(4)
+    connect(one, two)
+    assert not one.run(one.datapath.reconcile()).repairs
+    sh(one, f"nsenter --net={one.datapath.network_namespace(NETWORK)} ip link set vx0 gso_max_segs 100")
+    assert sends_batches(one, two)
+    assert one.run(one.datapath.reconcile()).repairs
+    assert not sends_batches(one, two)
 
 
 @both_versions
@@ -141,46 +349,24 @@ def test_a_rotation_is_requested_long_before_the_wrap(hosts):
         assert one.run(one.datapath.reconcile()).networks[NETWORK].exhausted is expected
 
 
-@pytest.mark.parametrize("state", ["off", "faulty-kernel"])
 @pytest.mark.parametrize("is_built", [False, True])
-def test_no_batch_reaches_a_loaded_module_that_must_not_be_used(hosts, monkeypatch, state, is_built):
+def test_no_batch_reaches_a_faulty_module(hosts, monkeypatch, is_built):
     one, two = hosts
     if is_built:
         connect(one, two)
-    if state == "faulty-kernel":
-        monkeypatch.setattr(offload, "send_across_wrap", lambda _: offload.Batches.FAULTY)
-    one.run(one.datapath.close())
-    root = one.lab.directory / one.name
-    one.datapath = Datapath(root / "run", root / "state", offload=state != "off")
-    one.start().apply(replace(desired(one, two), **{} if is_built else {"networks": (), "sandboxes": ()}))
+    monkeypatch.setattr(offload, "send_across_wrap", lambda _: offload.Batches.FAULTY)
+    one.restart()
     connect(one, two)
-    with batches(one, two) as send:
-        send()
-    _, use = sa_to(one, two)
-    assert (one.datapath.offload, use.packets) == (state, use.count.sent)
+    assert (one.datapath.offload, sends_batches(one, two)) == ("faulty-kernel", False)
 
 
 def test_the_kernel_test_sends_a_batch():
+    load_module(4)
     assert offload.send_across_wrap(4) is offload.Batches.CORRECT
 
 
-@pytest.mark.parametrize(
-    ("sent", "nonce", "verdict"),
-    [
-        pytest.param(WRAP + 1, lambda n: n, "CORRECT", id="no fault"),
-        pytest.param(WRAP + 1, lambda n: n + WRAP * (n == WRAP - 1), "CORRECT", id="one early carry"),
-        pytest.param(WRAP + 1, lambda n: n | WRAP, "FAULTY", id="early carry of the batch"),
-        pytest.param(WRAP + 1, lambda n: n + 1, "FAULTY", id="the next packet's nonce"),
-        pytest.param(1, lambda n: n, "FAULTY", id="no carry in the SA"),
-    ],
-)
-def test_the_known_faults_of_kernels_are_recognised(sent, nonce, verdict):
-    packets = [(n % WRAP, nonce(n) ^ 0x1234_5678_9ABC) for n in range(WRAP - 3, WRAP + 2)]
-    assert offload.classify(xfrm.SaUse(5, 0, 0, 0, 0, count=Count(sent)), packets).name == verdict
-
-
-def test_a_packet_that_4000_others_overtook_is_delivered_once(hosts):
-    one, two = hosts
+def test_a_packet_that_4000_others_overtook_is_delivered_once(default_hosts):
+    one, two = default_hosts
     connect(one, two)
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
         with one.lab.capture(two) as frames:

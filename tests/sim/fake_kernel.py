@@ -146,9 +146,6 @@ class FakeKernel:
     def underlay_mtu(self, address: str) -> int | None:
         return _MTU
 
-    def split_batches(self, encrypted: Iterable[str], *, split: bool) -> None:
-        """Do nothing: the simulation has no batches."""
-
     def names(self, prefix: str) -> list[str]:
         return [name for name in (*self.networks, *self.sandboxes) if name.startswith(prefix)]
 

@@ -66,7 +66,7 @@ class SimDatapath(Datapath):
         balancers: Any = kernel
         writer.links = links
         writer._sockets.append(netlink)
-        writer.offload = NoOffload(wanted=False)
+        writer.offload = NoOffload(lambda _: None, wanted=False)
         writer.ipsec = Ipsec(netlink, writer.ledger)
         writer._kernel = Kernel(links, writer.ipsec, balancers)
         self._capability = Capability(esp=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,25 @@ def test_worker_has_every_capability_that_tasks_may_request() -> None:
     unit = (UNITS / "swarmnet-worker.service").read_text()
     named = " ".join(re.findall(r"^CapabilityBoundingSet=(.*)", unit, re.MULTILINE)).split()
     assert {f"CAP_{each}" for each in DEFAULT_CAPABILITIES | OPTIONAL_CAPABILITIES} <= set(named)
+
+
+@pytest.mark.parametrize(
+    ("options", "loads"),
+    [
+        ("", False),
+        ("--no-esp-offload", False),
+        ("--label a=--esp-offload", False),
+        ("--esp-offload --no-esp-offload", False),
+        ("--esp-offload", True),
+        ("--label a=b --esp-offload", True),
+    ],
+)
+def test_worker_unit_loads_the_offload_module_only_when_asked(options: str, loads: bool) -> None:
+    unit = (UNITS / "swarmnet-worker.service").read_text()
+    (script,) = re.findall(r"^ExecStartPre=.*?'(.*esp4_offload.*)'$", unit, re.MULTILINE)
+    script = script.replace("$$", "$").replace("/sbin/modprobe", "echo")
+    output = subprocess.check_output(["/bin/sh", "-c", script], env={"SWARMNET_WORKER_OPTIONS": options})
+    assert (b"esp4_offload" in output) == loads
 
 
 def test_worker_has_no_seccomp_filter_that_tasks_would_inherit() -> None:

@@ -51,6 +51,19 @@ def test_only_automatic_encapsulation_falls_back(tmp_path: Path, encap: str) -> 
     assert (config.esp_fallback, config.data_path_udp) == (encap in ("", "auto"), encap == "udp")
 
 
+@pytest.mark.parametrize("options", [(), ("--no-esp-offload",), ("--esp-offload",)])
+def test_offload_is_opt_in(tmp_path: Path, options: tuple[str, ...]) -> None:
+    more = ("--advertise-addr", "192.0.2.7", "--data-path-addr", "192.0.2.7", *options)
+    config = config_of(command.parser().parse_args(parsed(tmp_path, *more)))
+    assert config.esp_offload == ("--esp-offload" in options)
+
+
+def test_contradicting_offload_options_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        command.parser().parse_args(["--esp-offload", "--no-esp-offload"])
+    assert "not allowed with" in capsys.readouterr().err
+
+
 def test_data_path_address_can_be_advertised_through_nat(tmp_path: Path) -> None:
     more = (
         "--advertise-addr",

@@ -99,11 +99,14 @@ def parser() -> argparse.ArgumentParser:
         default="auto",
         help="send ESP in UDP port 4500: if IP protocol 50 is blocked (auto), never (none) or always (udp)",
     )
-    parser.add_argument(
-        "--no-esp-offload",
+    offload = parser.add_mutually_exclusive_group()
+    offload.add_argument(
+        "--esp-offload",
         action="store_true",
-        help="do not send ESP in batches, nor load esp4_offload, which affects all IPsec on this host",
+        help="load esp4_offload and send ESP in batches, which saves CPU time; unsafe if this host mirrors "
+        "or duplicates outgoing packets",
     )
+    offload.add_argument("--no-esp-offload", action="store_true", help="send no ESP in batches (the default)")
     parser.add_argument(
         "--egress-subnet",
         action="append",
@@ -225,7 +228,7 @@ def config_of(arguments: argparse.Namespace) -> Config:
         generic_resources=tuple(arguments.generic_resource),
         labels=tuple(_labels(arguments.label)),
         network_only=arguments.network_only,
-        esp_offload=not arguments.no_esp_offload,
+        esp_offload=arguments.esp_offload,
         cluster_store=store,
         cluster_store_keys=_store_keys(arguments.cluster_store_keys, store),
     )

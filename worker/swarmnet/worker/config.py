@@ -51,7 +51,7 @@ class Config:
     automatically rather than set by the operator.
     """
     network_only: bool = False
-    esp_offload: bool = True
+    esp_offload: bool = False
     esp_fallback: bool = True
     interface: str = ""
     """The only interface whose addresses may replace the detected one; empty for any."""

@@ -20,7 +20,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.channels import connect_error
 from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.connection.endpoint import Endpoint
-from swarmnet.cli.doctor import other_firewalls, programs
+from swarmnet.cli.doctor import offload, other_firewalls, programs
 from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding, State, make_finding
 from swarmnet.cli.doctor.quorum import mebibytes
@@ -69,26 +69,6 @@ _FIREWALLS: Final = {
 _CT_TIMEOUT_PROBE: Final = "nft add table inet sn0 { ct timeout sn1 { protocol udp ; } ; }"
 """A command that tests support for per-flow conntrack timeouts."""
 
-
-_OFFLOAD: Final = {
-    "active": ("active", ""),
-    "off": ("turned off with --no-esp-offload", ""),
-    "ipv6": ("not used on an IPv6 underlay, because esp6_offload repeats nonces on many kernels", ""),
-    "no-module": (
-        "not active, so encrypted traffic needs more CPU: the worker could not load the kernel module",
-        "modprobe esp4_offload",
-    ),
-    "no-firewall": (
-        "not active: this firewall cannot hold the rule that keeps offload from repeating a nonce",
-        "Install nftables, and restart swarmnet-worker.",
-    ),
-    "faulty-kernel": (
-        "used only to receive: this kernel would repeat nonces in the batches that it sends",
-        "Install your distribution's latest kernel. On an IPv6 underlay, boot without esp6_offload.",
-    ),
-}
-"""The message and the fix for each value of LocalInfo.esp_offload."""
-
 _ENGINES: Final = ("/run/docker.sock", "/var/run/docker.sock")
 
 
@@ -134,9 +114,8 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
             yield _firewall(_works)
             yield from _udp_timeouts(_works)
             yield from other_firewalls.findings(_firewalled_host(running, infos))
-    if "worker" in infos and infos["worker"].esp_offload in _OFFLOAD:
-        message, fix = _OFFLOAD[infos["worker"].esp_offload]
-        yield Finding("ESP offload", message, "warning" if fix else "ok", fix)
+    if "worker" in infos:
+        yield from offload.findings(infos["worker"].esp_offload)
     if ("worker" in running or not running) and not tini.find_program():
         message = "tini-static is not installed: process tasks cannot write to /proc/1/fd/1"
         yield Finding("init", message, "warning", "apt-get install tini")

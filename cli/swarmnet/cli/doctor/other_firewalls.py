@@ -150,15 +150,15 @@ def _fix(chain: BaseChain, needs: Sequence[_Need]) -> str:
 
 def _chains(ip_version: int) -> Iterator[BaseChain]:
     family, iptables = ("ip6", "ip6tables") if ip_version == 6 else ("ip", "iptables")
-    if listed := _output("nft", "-j", "list", "ruleset"):
+    if listed := read_listing("nft", "-j", "list", "ruleset"):
         chains = nftables_chains(json.loads(listed)["nftables"])
         yield from (each for each in chains if each.family in ("inet", family))
     for command in (f"{iptables}-nft", f"{iptables}-legacy"):
-        yield from iptables_chains(command, _output(f"{command}-save"))
+        yield from iptables_chains(command, read_listing(f"{command}-save"))
 
 
-def _output(*argv: str) -> str:
-    """Return a firewall listing command's output, or "" if the command is not installed or fails."""
+def read_listing(*argv: str) -> str:
+    """Return a listing command's output, or "" if the command is not installed or fails."""
     try:
         return subprocess.run(argv, capture_output=True, check=True, text=True, errors="replace").stdout
     except (OSError, subprocess.CalledProcessError):

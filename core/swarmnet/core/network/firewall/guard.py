@@ -10,6 +10,7 @@ would encrypt them as the host's own. The worker sends them as root to verify en
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ENCRYPTED_PORT_LAST
@@ -18,9 +19,6 @@ from swarmnet.core.network.firewall.model import MANGLE, Chain, Rule, RuleSet
 _PORTS: Final = range(ENCRYPTED_PORT_FIRST, ENCRYPTED_PORT_LAST + 1)
 _OUT: Final = Rule(Chain("output", priority=MANGLE), "drop", protocol="udp", port=_PORTS)
 _IN: Final = _OUT._replace(chain=Chain("input", priority=MANGLE))
-_WRAP: Final = Rule(_OUT.chain, "drop", protocol="esp", esp_sequence=0xFFFF_FFFF)
-"""With offload, a packet of this number within a batch takes the nonce of the packet 2^32 later. Dropping
-those that are not within a batch leaves each nonce one user (docs/wire-formats.md, "Offload")."""
 
 PORT_GUARD: Final = RuleSet(
     "swarmnet", tuple(each._replace(ipsec="none", only="iptables") for each in (_IN, _OUT))
@@ -33,12 +31,16 @@ GUARD: Final = RuleSet(
     (
         _OUT._replace(vxlan=True, ipsec="none"),
         _OUT._replace(vxlan=True, non_root=True),
-        _WRAP,
         _IN._replace(vxlan=True, ipsec="none"),
     ),
     keep_table=True,
     replaces=PORT_GUARD.rules,
 )
+
+_WRAP: Final = Rule(_OUT.chain, "drop", protocol="esp", esp_sequence=0xFFFF_FFFF)
+OFFLOAD_GUARD: Final = replace(GUARD, rules=(*GUARD.rules, _WRAP))
+"""The guard with --esp-offload. Within a batch, the packet 0xffffffff takes the nonce of the one 2^32 later.
+Dropping those that are not within a batch leaves each nonce one user (docs/wire-formats.md, "Offload")."""
 
 ACCEPT_IPSEC: Final = RuleSet(
     "swarmnet-arrivals",

@@ -18,7 +18,7 @@ from swarmnet.core.network.firewall import iptables, nftables, quotas
 from swarmnet.core.network.firewall.backend_maps import capacities
 from swarmnet.core.network.firewall.balancer import list_rules, map_rules
 from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
-from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD, PORT_GUARD
+from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD, OFFLOAD_GUARD, PORT_GUARD
 from swarmnet.core.network.firewall.model import Chain, Dnat, Not, Rule, RuleSet, Unsupported
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules, with_reply_marks
 from swarmnet.worker.network.firewall.xtables import encode
@@ -46,6 +46,7 @@ BALANCER = Balancer(
 )
 BOTH = {
     "guard": GUARD,
+    "offload-guard": OFFLOAD_GUARD,
     "egress": egress_rules(SUBNETS, ("eth0", "eth1")),
     "isolation": isolation_rules(SUBNETS),
     "published-ports": port_rules(FORWARDS, SUBNETS),

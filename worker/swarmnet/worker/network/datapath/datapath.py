@@ -25,7 +25,7 @@ from swarmnet.core.network.datapath.desired import (
     network_name,
     sandbox_name,
 )
-from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD
+from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, OFFLOAD_GUARD
 from swarmnet.worker.network.datapath.report import Report
 from swarmnet.worker.network.datapath.writer import HostSetup, Writer
 from swarmnet.worker.network.firewall import firewall
@@ -63,7 +63,7 @@ class Datapath:
     """
 
     def __init__(
-        self, run_dir: Path, state_dir: Path, egress_subnets: Sequence[str] = (), *, offload: bool = True
+        self, run_dir: Path, state_dir: Path, egress_subnets: Sequence[str] = (), *, offload: bool = False
     ) -> None:
         self._writer = Writer(run_dir, state_dir, offload=offload)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="datapath")
@@ -288,12 +288,12 @@ class Datapath:
 
     async def _install_guard(self) -> str:
         try:
-            self._guard = self._guard or await firewall.install_guard()
+            self._guard = self._guard or await firewall.install_guard(offload=self._writer.offload.wanted)
         except NotSupportedHere as error:
             return str(error)
         with suppress(NotSupportedHere):  # without iptables, these rules are not needed
             self._accept_ipsec = await firewall.install_beside(self._guard, ACCEPT_IPSEC)
-        await self._run(self._writer.offload.load, is_guarded=self._guard.rules is GUARD)
+        await self._run(self._writer.offload.load, is_guarded=self._guard.rules is OFFLOAD_GUARD)
         log.info("firewall guard installed", firewall=self._guard.name)
         return ""
 

@@ -88,7 +88,7 @@ class Writer:
     """
 
     def __init__(self, run_dir: Path, state_dir: Path, *, offload: bool) -> None:
-        self.offload = Offload(wanted=offload)
+        self.offload = Offload(lambda on: self.links.split_batches(on), wanted=offload)  # noqa: PLW0108
         self.namespaces = Namespaces(run_dir / "netns")
         self._repairs = Repairs()
         self._flow_archive = FlowArchive(state_dir / "flows")
@@ -132,7 +132,8 @@ class Writer:
         self._sockets.append(underlay)
         self.ledger = self._open_ledger()
         self.links = Links(self.namespaces, underlay)
-        self.ipsec = Ipsec(None, self.ledger)
+        self.offload.adopt()
+        self.ipsec = Ipsec(None, self.ledger, self.offload.installing_sas)
         self._kernel = Kernel(self.links, self.ipsec, self._balancers)
         self._is_open = True
 
@@ -241,8 +242,6 @@ class Writer:
         self._desired = desired = without_stale_peers(desired)
         if not host.esp_refusal:
             self.offload.update(version_of(desired.address))
-            encrypted = (network_name(each.id) for each in desired.networks if each.encrypted)
-            self.links.split_batches(encrypted, split=self.offload.splits_batches)  # before any new SA
         self.ledger.follow(each.epochs for each in desired.networks if each.encrypted)
         self._docker_egress.update(desired, self._sockets[0])
         self._follow_namespaces(desired)

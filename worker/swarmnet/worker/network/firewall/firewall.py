@@ -22,7 +22,7 @@ import structlog
 
 from swarmnet.core.errors import NotSupportedHere
 from swarmnet.core.network.firewall import iptables, nftables
-from swarmnet.core.network.firewall.guard import GUARD, PORT_GUARD
+from swarmnet.core.network.firewall.guard import GUARD, OFFLOAD_GUARD, PORT_GUARD
 from swarmnet.core.network.firewall.model import RuleSet, Unsupported
 from swarmnet.worker.compat.legacy_firewall import untagged_rules
 from swarmnet.worker.network.firewall import xtables
@@ -229,9 +229,9 @@ async def install(*choices: RuleSet) -> Firewall:
     return await _install_first([each for rules in choices for each in _backends(rules)])
 
 
-async def install_guard() -> Firewall:
+async def install_guard(*, offload: bool = False) -> Firewall:
     """Install the strongest firewall guard that this host supports. Raise NotSupportedHere if it has none."""
-    guard = await install(GUARD, PORT_GUARD)
+    guard = await install(OFFLOAD_GUARD if offload else GUARD, PORT_GUARD)
     if guard.rules is PORT_GUARD:
         log.warning(
             "users of this host can send packets into encrypted networks",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, TypeVar
@@ -34,9 +35,18 @@ Encode = Callable[[Owned], tuple[Message, ...]]
 
 
 class Ipsec:
-    """The SAs and policies in the underlay's namespace. `netlink` is None until `probe` has opened XFRM."""
+    """The SAs and policies in the underlay's namespace. `netlink` is None until `probe` has opened XFRM.
 
-    def __init__(self, netlink: Netlink | None, ledger: Ledger) -> None:
+    SAs are installed within `installing` (see `Offload.installing_sas`).
+    """
+
+    def __init__(
+        self,
+        netlink: Netlink | None,
+        ledger: Ledger,
+        installing: Callable[[bool], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        self._installing = installing
         self._netlink = netlink
         self._ledger = ledger
         self._exhausted: frozenset[SaId] = frozenset()
@@ -112,7 +122,9 @@ class Ipsec:
             new = xfrm.new_sa(sa, begins[sa.fingerprint])
             return (xfrm.delete_sa(sa), new) if replaced and sa.id in replaced else (new,)
 
-        outcome.actual.sas.update((sa.id, sa) for sa in self._execute(sas, encode, outcome))
+        selected = {(each.destination, each.spi) for each in outcome.actual.policies.values()}
+        with self._installing(any(sa.id in selected for sa in sas)):
+            outcome.actual.sas.update((sa.id, sa) for sa in self._execute(sas, encode, outcome))
 
     def drop_sas(self, sas: Iterable[Sa], outcome: Outcome) -> None:
         """Delete SAs, then record their final sequence numbers in the ledger of used keys.

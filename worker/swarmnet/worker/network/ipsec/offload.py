@@ -1,8 +1,9 @@
 """ESP offload: the kernel modules with which a batch of packets shares one pass through the network stack.
 
-Kernels have several faults that repeat nonces in batches, and distributions backport the fixes. So the worker
-tests the running kernel, and sends no batches where the test fails. It never loads esp6_offload, which on
-Linux 6.1 and 6.12 repeats nonces in ordinary traffic, and would do so for other programs' SAs too.
+Such a batch is encrypted after the firewall and tc, and copies made there repeat nonces. So offload is
+opt-in, and without it VXLAN devices split batches wherever the kernel has the module. With it, the worker
+tests the running kernel for further faults, whose fixes distributions backport. It never loads esp6_offload,
+which on Linux 6.1 and 6.12 repeats nonces in ordinary traffic, and would do so for other programs' SAs too.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ import socket
 import struct
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from enum import Enum, auto
 from pathlib import Path
 from typing import Final
@@ -27,6 +28,7 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, NETLINK_XFRM,
 from swarmnet.worker.network.overlay.namespaces import in_temporary_namespace
 
 _MODULES: Final = {4: "esp4_offload", 6: "esp6_offload"}
+_LOADED: Final = Path("/sys/module")
 _LOOPBACK: Final = {4: "127.0.0.1", 6: "::1"}
 _SPI: Final = 0x1000
 _ETH_P_ALL: Final = 3
@@ -47,17 +49,27 @@ class Batches(Enum):
 
 
 class Offload:
-    """The state of ESP offload on this host. `wanted` is false if the operator has opted out."""
+    """The state of ESP offload on this host. `wanted` is true if the operator has opted in.
 
-    def __init__(self, *, wanted: bool) -> None:
+    `split` sets whether the VXLAN devices of encrypted networks split batches. It may raise OSError, and then
+    so do the methods that call it.
+    """
+
+    def __init__(self, split: Callable[[bool], None], *, wanted: bool) -> None:
         self.wanted = wanted
         self.state = ""
         """The value of LocalInfo.esp_offload."""
-        self.splits_batches = False
-        """True if VXLAN devices must split batches, to keep them from the loaded module."""
+        self._split = split
+        self._version = 0
+        """The underlay's IP version, from the first `update` on."""
         self._is_guarded = False
         self._tested: dict[tuple[int, bool], Batches] = {}
         self._retry_at = 0.0
+
+    def adopt(self) -> None:
+        """Stop the batches that a previous worker allowed, unless wanted. This needs no assignment."""
+        if not self.wanted:
+            self._split(True)
 
     def load(self, *, is_guarded: bool) -> None:
         """Load esp4_offload, if it is wanted and the firewall has the rule for the wrap (`is_guarded`)."""
@@ -67,28 +79,51 @@ class Offload:
                 subprocess.run(["modprobe", "-bq", _MODULES[4]], capture_output=True, check=False)
 
     def update(self, version: int) -> None:
-        """Determine the state for an underlay's IP version. Another program may have loaded the module."""
-        key = version, _is_loaded(version)
-        if key not in self._tested and time.monotonic() >= self._retry_at:
-            try:
-                self._tested[key] = send_across_wrap(version)
-            except OSError:
-                self._retry_at = time.monotonic() + _RETRY_S
-        batches = self._tested.get(key, Batches.FAULTY if _is_loaded(version) else Batches.NONE)
-        allowed = self.wanted and self._is_guarded and batches is not Batches.FAULTY
-        self.splits_batches = batches is not Batches.NONE and not allowed
-        if not self.wanted:
-            self.state = "off"
-        elif not allowed:
-            self.state = "faulty-kernel" if self._is_guarded else "no-firewall"
-        elif _is_loaded(version) or batches is Batches.CORRECT:
+        """Allow or split batches for an underlay's IP version. Another program may have loaded the module."""
+        self._version, is_loaded = version, _is_loaded(version)
+        if not (self.wanted and self._is_guarded):
+            self.state = "no-firewall" if self.wanted else "off"
+            # Only the test reveals a module that is built into the kernel.
+            self._split(is_loaded or self._test(is_loaded=False) is not Batches.NONE)
+            return
+        batches = self._test(is_loaded=is_loaded)
+        if batches is Batches.FAULTY or (is_loaded and batches is None):
+            self.state = "faulty-kernel"
+        elif is_loaded or batches is Batches.CORRECT:
             self.state = "active"
         else:
             self.state = "no-module" if version == 4 else "ipv6"
+        self._split(batches in (Batches.FAULTY, None))
+
+    @contextmanager
+    def installing_sas(self, are_selected: bool) -> Iterator[None]:
+        """Keep batches from a module that another program loads while the block installs SAs.
+
+        An SA uses the module only if it was loaded at the SA's creation, so a check afterwards suffices.
+        But SAs that policies already select (`are_selected`) send at once, and batches are split meanwhile.
+        """
+        if are_selected and self.state != "active":
+            self._split(True)
+        try:
+            yield
+        finally:
+            if self._version:
+                self.update(self._version)
+
+    def _test(self, *, is_loaded: bool) -> Batches | None:
+        """Return the kernel's treatment of batches, or None while the test cannot run."""
+        key = self._version, is_loaded
+        if key not in self._tested and time.monotonic() >= self._retry_at:
+            try:
+                self._tested[key] = send_across_wrap(self._version)
+            except OSError:
+                self._retry_at = time.monotonic() + _RETRY_S
+        return self._tested.get(key)
 
 
 def _is_loaded(version: int) -> bool:
-    return Path("/sys/module", _MODULES[version]).exists()
+    """Report whether the offload module is loaded. Without sysfs, it may be."""
+    return (_LOADED / _MODULES[version]).exists() or not _LOADED.exists()
 
 
 def send_across_wrap(version: int) -> Batches:

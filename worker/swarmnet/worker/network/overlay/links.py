@@ -25,6 +25,7 @@ from typing import Final
 
 import structlog
 
+from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ENCRYPTED_PORT_LAST
 from swarmnet.core.network.datapath.egress import EGRESS, Gateway, blocked_subnets
 from swarmnet.core.network.datapath.interface import Interface, neighbour_subnets, on_link
 from swarmnet.core.network.datapath.layout import VXLAN, Forward, Layout, NetworkLinks
@@ -100,8 +101,8 @@ class Links:
         self._foreign = ForeignLinks(namespaces, self)
         self._bypass = ModuleSysctls(_BYPASS_NETFILTER)
         self._binds = False
-        self._splits_batches = False
-        """True if encrypted networks must not hand batches to ESP (ipsec/offload.py)."""
+        self._splits_batches: bool | None = None
+        """False if encrypted networks may hand batches to ESP (ipsec/offload.py). None if they may differ."""
 
     def underlay_mtu(self, address: str) -> int | None:
         """Return the MTU of the link that has `address`, or None if there is none."""
@@ -137,7 +138,7 @@ class Links:
         with suppress(FileNotFoundError):  # a kernel without IPv6, or an MTU too small for it
             self._namespaces.enable_ipv6(name, [VXLAN])  # to answer neighbour discovery
         port, bridge = _index(netlink, VXLAN), _index(netlink, BRIDGE)
-        if wanted.bound and self._splits_batches:
+        if wanted.bound and self._splits_batches is not False:
             netlink.execute(rt.split_batches(port, split=True))
         try:
             netlink.execute(
@@ -175,11 +176,18 @@ class Links:
         finally:
             os.close(descriptor)
 
-    def split_batches(self, encrypted: Iterable[str], *, split: bool) -> None:
-        """Set whether the `encrypted` networks, and later ones, send single packets. Raise OSError."""
-        for name in filter(self._namespaces.exists, encrypted) if split != self._splits_batches else ():
-            if index := rt.index_of(self.socket_at(name), VXLAN):
-                self.socket_at(name).execute(rt.split_batches(index, split=split))
+    def split_batches(self, split: bool) -> None:
+        """Set whether all encrypted networks, and later ones, send single packets. Raise OSError."""
+        if split is self._splits_batches:
+            return
+        self._splits_batches = None
+        for name in self.names(NETWORK_PREFIX):
+            try:
+                vxlan = _link(self.socket_at(name), VXLAN)
+            except OSError:  # a damaged network gets the setting when it is repaired
+                continue
+            if ENCRYPTED_PORT_FIRST <= vxlan.port <= ENCRYPTED_PORT_LAST and vxlan.splits_batches != split:
+                self.socket_at(name).execute(rt.split_batches(vxlan.index, split=split))
         self._splits_batches = split
 
     def resize_network(self, name: str, mtu: int) -> None:
@@ -421,9 +429,11 @@ class Links:
         yield Setting("port lock", True, vxlan.locked, _sender(netlink, rt.set_port, vxlan.index))
         reset_ageing = _sender(netlink, rt.reset_ageing, vxlan.index)
         yield Setting("VXLAN ageing", rt.AGEING_S, vxlan.ageing_s, reset_ageing)
-        split = self._splits_batches and layout.networks[name].bound
-        resize = _sender(netlink, partial(rt.split_batches, split=split), vxlan.index)
-        yield Setting("VXLAN batch size", split, vxlan.splits_batches, resize)
+        if layout.networks[name].bound:
+            split = self._splits_batches is not False
+            resize = _sender(netlink, partial(rt.split_batches, split=split), vxlan.index)
+            # Read again, because the kernel announces no change of this setting.
+            yield Setting("VXLAN batch size", split, _link(netlink, VXLAN).splits_batches, resize)
         owners = {vxlan.index: {vxlan.mac}}
         for port, interface in _attached(name, layout, state.present):
             isolated = port.name in layout.filters.get(name, ())
