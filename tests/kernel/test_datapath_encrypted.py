@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
 import pytest
@@ -24,6 +24,7 @@ from tests.kernel.hosts import (
     Host,
     Lab,
     desired,
+    epoch,
     esp_count,
     exchange,
     silent,
@@ -396,6 +397,44 @@ def test_flushed_xfrm_is_repaired_and_its_key_reported_as_exhausted(pair: Pair, 
         False,
     ]
     assert exchange(*tasks, task_ip(two)) == b"hello back"
+
+
+def test_flush_after_a_snapshot_admits_no_replay_under_a_later_key(
+    lab: Lab, pair: Pair, tasks: Tasks
+) -> None:
+    one, two = pair
+    ledger = lab.directory / two.name / "run/ledger.json"
+    snapshot = ledger.read_bytes()
+    for host, other in (pair, pair[::-1]):
+        host.apply(desired(host, other, live=RETIRED))
+    with lab.capture(two) as frames:
+        exchange(*tasks, task_ip(two))
+    ledger.write_bytes(snapshot)
+    drop_all_xfrm(two)
+    two.restart()
+    assert two.apply(desired(two, one, live=RETIRED)).lost_keys == {NETWORK}
+    lab.replay(next(each for each in frames if esp_count([each])), two)
+    assert silent(tasks[1])
+    for roles in ((Role.CURRENT, Role.NEXT), (Role.PREVIOUS, Role.CURRENT)):
+        for host, other in (pair, pair[::-1]):
+            host.apply(desired(host, other, live=tuple(map(epoch, (2, 3), roles))))
+    assert exchange(*tasks, task_ip(two)) == b"hello back"
+
+
+def test_each_sa_of_a_key_has_its_own_iv_salt(lab: Lab, pair: Pair, tasks: Tasks) -> None:
+    """The premise of the nonce argument: an IV is the sequence number XOR a value drawn for the SA."""
+    one, two = pair
+    sa = next(each for each in layout(desired(one, two), 1500).sas.values() if each.outbound)
+    salts = []
+    for _ in range(2):
+        with closing(one.xfrm()) as netlink, lab.capture(one) as frames:
+            netlink.execute(xfrm.delete_sa(sa), xfrm.new_sa(sa))
+            for _ in range(3):
+                tasks[0].sendto(b"hello", (task_ip(two), TASK_PORT))
+        sent = [each for each in frames if esp_count([each]) and each[34:38] == sa.spi.to_bytes(4)]
+        (salt,) = {int.from_bytes(each[38:42]) ^ int.from_bytes(each[42:50]) for each in sent}
+        salts.append(salt)
+    assert salts[0] != salts[1]
 
 
 def test_a_wrong_key_in_the_kernel_is_replaced(pair: Pair, tasks: Tasks) -> None:

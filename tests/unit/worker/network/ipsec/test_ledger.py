@@ -91,7 +91,7 @@ def test_deleted_sa_resumes_after_its_last_sequence_number(node: Node) -> None:
     assert not node.ledger().lost(OUTBOUND[0])
 
 
-@pytest.mark.parametrize("sa", [OUTBOUND[0], INBOUND[0]], ids=["no nonce repeats", "no replay passes"])
+@pytest.mark.parametrize("sa", [OUTBOUND[0], INBOUND[0]], ids=["outbound", "inbound"])
 def test_vanished_sa_restarts_at_a_random_high_number_and_its_key_is_lost(node: Node, sa: Sa) -> None:
     began = [node.begins(sa)[0] for _ in range(4)]
     assert began[0] == 0
@@ -152,6 +152,34 @@ def test_rollback_loses_every_key_that_can_have_been_used_since_the_snapshot(nod
     node.follow((2, Role.CURRENT), (3, Role.NEXT))
     assert [node.trusts(epoch, KeySource.EPOCH_PAIR_KEY) for epoch in (1, 2, 3)] == [False, False, True]
     assert [node.trusts(1, source, "joined later") for source in KeySource] == [False, False, True]
+
+
+@pytest.mark.parametrize("source", KeySource)
+def test_flush_loses_every_key_that_a_restored_host_may_have_used(node: Node, source: KeySource) -> None:
+    node.follow((1, Role.CURRENT))
+    node.follow((1, Role.CURRENT), (2, Role.NEXT))
+    node.begins(OUTBOUND[0], INBOUND[0])
+    node.ledger().end({INBOUND[0].fingerprint: Count(received=5)})  # it may have counted on since
+    node.ledger().detect_flush([])
+    assert min(node.begins(OUTBOUND[0], INBOUND[0])) >= 1 << 62
+    node.follow((3, Role.CURRENT))
+    assert not node.trusts(3, source)
+
+
+def test_first_rotation_after_a_flush_ends_the_loss(node: Node) -> None:
+    node.follow((1, Role.CURRENT))
+    node.begins(OUTBOUND[0])
+    node.ledger().detect_flush([])
+    node.follow((1, Role.CURRENT), (2, Role.NEXT))
+    node.ledger().detect_flush([])  # the same flush
+    assert node.trusts(2, KeySource.SHARED)
+
+
+def test_one_missing_sa_is_no_flush(node: Node) -> None:
+    node.begins(OUTBOUND[0], INBOUND[0])
+    node.ledger().detect_flush([INBOUND[0]])
+    assert not node.ledger().lost(INBOUND[0])
+    assert node.trusts(1, KeySource.SHARED)
 
 
 def test_number_grows_with_each_saved_change(node: Node) -> None:

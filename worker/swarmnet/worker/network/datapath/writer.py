@@ -242,7 +242,7 @@ class Writer:
         self._desired = desired = without_stale_peers(desired)
         if not host.esp_refusal:
             self.offload.update(version_of(desired.address))
-        self.ledger.follow(each.epochs for each in desired.networks if each.encrypted)
+        self.ipsec.follow(each.epochs for each in desired.networks if each.encrypted)
         self._docker_egress.update(desired, self._sockets[0])
         self._follow_namespaces(desired)
         resources = self._resources(desired, host)

@@ -15,6 +15,7 @@ from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ESP_KEY_BYTES, ESP_SALT_B
 from swarmnet.core.network.datapath.desired import tunnel_name
 from swarmnet.core.network.datapath.plan import PutSa
 from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId
+from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.datapath.outcome import Outcome
 from swarmnet.worker.network.ipsec import xfrm
@@ -56,7 +57,7 @@ class Ipsec:
         """Test ESP support by adding and deleting an SA. Raise NotSupportedHere with the reason and a
         remedy."""
         if self._netlink is None:
-            self._netlink = _open_xfrm()
+            self._netlink, self._usage_is_stale = _open_xfrm(), True
         _probe_esp(self._netlink)
 
     def close(self) -> None:
@@ -64,8 +65,11 @@ class Ipsec:
             self._netlink.close()
 
     def sas(self) -> list[tuple[Sa, xfrm.SaUse]]:
-        """Return swarmnet's SAs with their usage counters."""
-        sas = xfrm.list_sas(self._netlink) if self._netlink else []
+        """Return swarmnet's SAs with their usage counters. The ledger learns here of a flush."""
+        if self._netlink is None:
+            return []
+        sas = xfrm.list_sas(self._netlink)
+        self._ledger.detect_flush(sa for sa, _ in sas)
         self._exhausted = frozenset(sa.id for sa, use in sas if use.exhausted)
         return [(sa, self._unbatched(sa, use)) for sa, use in sas]
 
@@ -74,6 +78,11 @@ class Ipsec:
         if use.count.sent > use.packets and (began := self._ledger.began(sa)) is not None:
             return replace(use, packets=max(use.packets, use.count.sent - began))
         return use
+
+    def follow(self, live: Iterable[Epochs]) -> None:
+        """Tell the ledger the live epochs, after it has seen any flush: it then forgets retired keys."""
+        self.exhausted_sas()
+        self._ledger.follow(live)
 
     def exhausted_sas(self) -> frozenset[SaId]:
         """Return the SAs that had reached a soft limit when they were last listed."""
@@ -104,7 +113,7 @@ class Ipsec:
         self._drop(policies, xfrm.delete_policy, outcome.actual.policies, outcome)
 
     def put_sas(self, steps: Iterable[PutSa], outcome: Outcome) -> None:
-        """Install SAs, after recording their keys in the ledger of used keys, which prevents nonce reuse."""
+        """Install SAs, after recording their keys in the ledger of used keys, which prevents replays."""
         wanted = [step for step in steps if outcome.owner(step.sa.port) not in outcome.failures]
         replaced = {step.sa.id for step in wanted if step.replaces}
         sas = [step.sa for step in wanted]

@@ -1,9 +1,9 @@
 """The ledger of used keys: the sequence number after which each key's next SA must start.
 
-No sequence number may be sent or accepted twice under one key (RFC 4106, section 3.1; RFC 4303, section
-3.4.3), but SAs are recreated. So one rule decides: a key whose whole use the ledger has seen continues
-counting, and any other is `lost`. A lost key's SAs start out of every peer's reach, so they deliver nothing,
-and the node requests a rotation. docs/wire-formats.md has the whole argument.
+No sequence number may be accepted twice under one key (RFC 4303, section 3.4.3), but a recreated SA has an
+empty replay window. So one rule decides: a key whose whole use the ledger has seen continues counting, and
+any other is `lost`. A lost key's SAs start out of every peer's reach, so they deliver nothing, and the node
+requests a rotation. docs/wire-formats.md has the whole argument, under "Why no replay is accepted".
 
 The ledger is in the run directory with the pair keys, and they are replaced if it is missing. It holds
 fingerprints, never keys.
@@ -34,7 +34,7 @@ _FILE: Final = "ledger.json"
 _MARKER: Final = "datapath/used"
 """A file in the state directory. Its existence says that this node has had a ledger."""
 _MARGIN: Final = 1 << 20
-"""An allowance for packets sent between reading an SA's counter and deleting it."""
+"""An allowance for packets sent between reading an SA's counter and deleting it. A peer drops repeats."""
 _FAR: Final = 1 << 62
 """A sequence number that no key reaches in normal use. As many numbers remain after the random start."""
 _FOLLOWED: Final = 1 << 32
@@ -108,8 +108,7 @@ class Ledger:
             if sa.key_source is KeySource.SHARED:
                 self._mark()
             use = before.get(sa.fingerprint) or _Use(sa.scope, sa.epoch, 0, not self._is_covered(sa))
-            wrapped = sa.outbound and use.begin >= _FOLLOWED  # offload may have used a later nonce
-            begin = _FAR + secrets.randbelow(_FAR) if use.is_open or wrapped else use.begin
+            begin = _FAR + secrets.randbelow(_FAR) if use.is_open else use.begin
             opened[sa.fingerprint] = _Use(sa.scope, sa.epoch, begin, True)
         if opened:
             self._content.uses = before | opened
@@ -152,6 +151,19 @@ class Ledger:
             self._doubt({uses.pop(key).scope for key in ended})
         self._save()
 
+    def detect_flush(self, installed: Iterable[Sa]) -> None:
+        """Lose all existing keys, also those without a record, if none of the open keys' SAs is `installed`.
+
+        An operator flushes the SAs after restoring a snapshot, whose ledger lacks the keys used since.
+        """
+        opened = {key for key, use in self._content.uses.items() if use.is_open}
+        if opened and opened.isdisjoint(sa.fingerprint for sa in installed):
+            # The newest epochs stay known, so that the very next rotation ends the loss.
+            known = {scope: _Watch(e.newest, in_doubt=True) for scope, e in self._content.watches.items()}
+            self._lose_all()
+            self._content.watches |= known
+            self._write()
+
     def follow(self, live: Iterable[Epochs]) -> None:
         """Note each scope's new epochs, and drop the records of its retired ones. Call it before `begin`."""
         content, oldest, changed = self._content, {}, {}
@@ -179,13 +191,17 @@ class Ledger:
 
         Return False if this rollback was already handled.
         """
-        content = self._content
-        if number <= content.number:
+        if number <= self._content.number:
             return False
-        self._doubt({*content.watches, *(use.scope for use in content.uses.values())})
-        content.covers, content.number, content.uses = KeySource.EPOCH_PAIR_KEY, number, {}
+        self._lose_all()
+        self._content.number = number
         self._write()
         return True
+
+    def _lose_all(self) -> None:
+        content = self._content
+        self._doubt({*content.watches, *(use.scope for use in content.uses.values())})
+        content.covers, content.uses = KeySource.EPOCH_PAIR_KEY, {}
 
     def _doubt(self, scopes: Iterable[str]) -> None:
         self._content.watches |= dict.fromkeys(scopes, _Watch(in_doubt=True))
