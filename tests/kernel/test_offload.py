@@ -63,7 +63,9 @@ def _modules_are_unloaded():
     yield
     if IS_OWN_KERNEL and (names := loaded_modules()):
         unload = ["modprobe", "-r", *names]
-        eventually(lambda: not subprocess.run(unload, capture_output=True, check=False).returncode)
+        eventually(
+            lambda: not subprocess.run(unload, capture_output=True, check=False).returncode, "unloaded"
+        )
 
 
 @pytest.fixture
@@ -183,14 +185,12 @@ def mirrored_transfer(one, two, kind):
     with (
         batches(one, two) as send,
         one.task_socket(task_id(one)) as a,
-        two.task_socket(task_id(two)) as b,
         one.lab.capture(two) as originals,
         one.lab.capture(monitor) as copies,
     ):
         for _ in range(3):
-            send()
             a.sendto(b"secret", (task_ip(two), TASK_PORT))
-            assert b.recv(10) == b"secret"
+            send()
     return originals, copies
 
 

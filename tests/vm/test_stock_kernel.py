@@ -16,6 +16,7 @@ from tests.vm.wire import is_esp, is_plaintext
 pytestmark = [pytest.mark.vm, pytest.mark.timeout(3600)]
 
 CURL = "curl -fs -m 20 -o /dev/null"
+MONITOR, MONITOR_MAC = "192.0.2.200", bytes.fromhex("5254000000c8")
 FLUSH_FIREWALL = "nft flush ruleset"
 FLUSH_XFRM_POLICIES = "ip xfrm policy flush"
 FLUSH_XFRM_STATES = "ip xfrm state flush"
@@ -109,41 +110,12 @@ def test_a_denied_connection_is_listed_by_service_name(swarm: Swarm) -> None:
     first.vm.until(fetch)
 
 
-def test_offload_is_active_by_default(swarm: Swarm) -> None:
-    for output in swarm.on_both(lambda vm: vm.attempt("swarmnet doctor").output):
-        assert re.search(r"(?m)^ok +ESP offload:? +active", output)
-
-
 def test_a_key_rotation_loses_nothing(swarm: Swarm) -> None:
     spis = "ip xfrm state | grep -Po 'spi \\K\\S+'"
     before = swarm.vm2.run(spis).split()
     with lossless(swarm):
         swarm.vm1.run(f"swarmnet key rotate --network {NETWORK}")
     assert set(swarm.vm2.run(spis).split()) - set(before)
-
-
-def test_no_nonce_repeats_across_two_wraps_while_the_workers_are_frozen(swarm: Swarm) -> None:
-    """Bulk TCP spans the first wrap, and pings pass the second. The workers then ask for new keys."""
-    first, second = swarm.probes()
-    swarm.vm1.run("swarmnet key rotate")  # SAs of FROM_DEB have another window
-    swarm.on_both(lambda vm: vm.until("! ip xfrm state | grep 'replay_window 1024'"))
-    swarm.on_both(lambda vm: vm.write("/run/advance.py", (HERE / "advance.py").read_text()))
-    second.vm.run("head -c 2M /dev/zero >/srv/probe/zeros; chmod a+r /srv/probe/zeros")
-
-    def advance(number: int) -> None:
-        command = f"/opt/swarmnet/bin/python3 /run/advance.py {first.vm.address} {number}"
-        swarm.on_both(lambda vm: vm.run(f"{command} {vm.address}"))
-
-    with swarm.frozen_workers(), swarm.wire.capture() as frames:
-        advance((1 << 32) - 200)
-        first.vm.run(first.inside(f"{CURL} http://{second.address}:8000/zeros"))
-        advance((2 << 32) - 3)
-        second.vm.run(second.ping(first, "-q -c 6 -i 0.2 -W 5"))
-    sent = [each[34:50] for each in frames if is_esp(each) and each[5] == first.vm.number]
-    assert sum(each[4:8] == bytes(4) for each in sent) >= 1, "traffic continues after a wrap"
-    assert sum(each[4:8] == b"\xff" * 4 for each in sent) <= 1
-    assert len({each[:4] + each[8:] for each in sent}) == len(sent)
-    second.vm.until("! ip xfrm state | grep 'oseq-hi 0x[12]'")
 
 
 def test_restarts_of_the_daemons_lose_nothing(swarm: Swarm) -> None:
@@ -286,6 +258,74 @@ def test_the_swarm_recovers_from_a_power_cut_of_both_hosts(swarm: Swarm) -> None
         check_services(swarm)
     assert not any(map(is_plaintext, frames))
     swarm.vm1.run(f"swarmnet encryption verify {NETWORK}")
+
+
+@contextmanager
+def duplicated_esp(vm: Machine) -> Iterator[None]:
+    """Copy the VM's ESP with `nft dup`, which user-mode-linux lacks, to a monitor that does not exist."""
+    link = vm.run(f"ip -o route get {MONITOR} | grep -Po 'dev \\K\\S+'")
+    vm.run(f"ip neighbour replace {MONITOR} lladdr {MONITOR_MAC.hex(':')} dev {link}")
+    chain = f"type filter hook postrouting priority 0; ip protocol 50 dup to {MONITOR};"
+    vm.run(f"nft 'table ip ids {{ chain mirror {{ {chain} }}; }}'")
+    try:
+        yield
+    finally:
+        vm.run("nft delete table ip ids")
+
+
+def wait_for_offload_finding(vm: Machine, state: str, text: str) -> None:
+    vm.until(f"{{ swarmnet doctor || true; }} | grep -E '^{state} +ESP offload:? +{text}'")
+
+
+@pytest.mark.parametrize("is_loaded", [False, True], ids=["no module", "module loaded"])
+def test_duplicated_traffic_repeats_no_nonce_by_default(swarm: Swarm, is_loaded: bool) -> None:
+    """Follows a boot, which unloads the module that FROM_DEB may have loaded."""
+    first, second = swarm.probes()
+    swarm.on_both(lambda vm: vm.run("test ! -e /sys/module/esp4_offload"))
+    if is_loaded:
+        second.vm.run("modprobe esp4_offload")
+        swarm.vm1.run("swarmnet key rotate")  # SAs that are older than the module do not use it
+    wait_for_offload_finding(second.vm, "ok", "off")
+    second.vm.run(f"python3 -c \"print(end='{MARKER.decode()}' * 65536)\" >/srv/probe/marked")
+    second.vm.run("chmod a+r /srv/probe/marked")
+    with duplicated_esp(second.vm), swarm.wire.capture() as frames:
+        first.vm.run(first.inside(f"curl -fsS -o /dev/null http://{second.address}:8000/marked"))
+    sent = [each for each in frames if is_esp(each)]
+    assert sum(each[:6] == MONITOR_MAC for each in sent) > 100
+    assert not [each for each in frames if is_plaintext(each) or MARKER in each]
+    assert len({each[34:38] + each[42:50] for each in sent}) == len({each[34:] for each in sent})
+
+
+def test_the_option_turns_offload_on_and_doctor_warns_about_duplication(swarm: Swarm) -> None:
+    swarm.on_both(lambda vm: vm.run("echo SWARMNET_WORKER_OPTIONS=--esp-offload >>/etc/default/swarmnet"))
+    with lossless(swarm):
+        swarm.on_both(lambda vm: vm.run("systemctl restart swarmnet-worker"))
+    swarm.on_both(lambda vm: wait_for_offload_finding(vm, "ok", "active"))
+    with duplicated_esp(swarm.vm2):
+        wait_for_offload_finding(swarm.vm2, "warning", "active, but")
+
+
+def test_no_nonce_repeats_across_two_wraps_while_the_workers_are_frozen(swarm: Swarm) -> None:
+    """Offloaded bulk TCP spans the first wrap, and pings pass the second. The workers then ask for keys."""
+    first, second = swarm.probes()
+    swarm.vm1.run("swarmnet key rotate")  # SAs that are older than the module do not use it
+    swarm.on_both(lambda vm: vm.write("/run/advance.py", (HERE / "advance.py").read_text()))
+    second.vm.run("head -c 2M /dev/zero >/srv/probe/zeros; chmod a+r /srv/probe/zeros")
+
+    def advance(number: int) -> None:
+        command = f"/opt/swarmnet/bin/python3 /run/advance.py {first.vm.address} {number}"
+        swarm.on_both(lambda vm: vm.run(f"{command} {vm.address}"))
+
+    with swarm.frozen_workers(), swarm.wire.capture() as frames:
+        advance((1 << 32) - 200)
+        first.vm.run(first.inside(f"{CURL} http://{second.address}:8000/zeros"))
+        advance((2 << 32) - 3)
+        second.vm.run(second.ping(first, "-q -c 6 -i 0.2 -W 5"))
+    sent = [each[34:50] for each in frames if is_esp(each) and each[5] == first.vm.number]
+    assert sum(each[4:8] == bytes(4) for each in sent) >= 1, "traffic continues after a wrap"
+    assert sum(each[4:8] == b"\xff" * 4 for each in sent) <= 1
+    assert len({each[:4] + each[8:] for each in sent}) == len(sent)
+    second.vm.until("! ip xfrm state | grep 'oseq-hi 0x[12]'")
 
 
 def test_a_purge_after_leaving_keeps_only_the_state_directory(swarm: Swarm) -> None:
