@@ -65,6 +65,9 @@ def test_a_host_that_boots_needs_no_new_epoch(swarm: Swarm, tasks: tuple[dict[st
     swarm.lab.kill_daemon("w1")
     file = "/run/swarmnet/pair.key"
     run_on_w1(swarm, f"ip xfrm state flush; truncate -s 32 {file}; head -c 16 /dev/zero >> {file}")
+    run_on_w1(
+        swarm, """sed -Ei 's/^\\["[0-9a-f]+"/["00"/' /run/swarmnet/ledger.json"""
+    )  # also of another boot
     swarm.lab.start_daemon(swarm.lab.host("w1"))
     eventually(lambda: swarm.reaches(*tasks), "the tasks reach each other again")
     assert epoch(swarm) == before

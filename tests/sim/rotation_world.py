@@ -9,7 +9,7 @@ These invariants are checked after every event and before every change to any ke
   epochs      at most three are live, ascending, exactly one current; at most three in any kernel
   switch      an epoch becomes current only when every holder that is up can receive it, in ESP and gossip
   sending     no worker sends with an SA that its peer lacks; no policy refers to a missing SA
-  nonces      no sequence number is sent twice under one key, across any restarts
+  numbers     no sequence number is sent twice under one key, across any restarts
   pairs       an SA's key includes the pair secret if the epoch and both nodes support it; no pair key
               changes under traffic; when stable, a worker has no pair keys of other epochs
   secrets     the managers keep exactly one secret for each live epoch, and no others

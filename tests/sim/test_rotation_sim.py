@@ -259,7 +259,7 @@ _kept_secrets = rotation.kept_secrets
         "policy before SA",
         "four epochs",
         "secret kept",
-        "nonce again",
+        "number again",
     ],
 )
 async def test_broken_rule_is_detected(
