@@ -101,7 +101,7 @@ class LocalInfo(_message.Message):
     data_path: _builtins.str
     """worker: the local IP address of its tunnels"""
     esp_offload: _builtins.str
-    """worker: "active", or why not: "off" (--no-esp-offload), "ipv6", "no-module", "no-firewall" or "faulty-kernel".
+    """worker: "active", or why not: "off" (no --esp-offload), "ipv6", "no-module", "no-firewall" or "faulty-kernel".
     Empty without ESP, and until the worker has joined.
     """
     data_path_port: _builtins.int
