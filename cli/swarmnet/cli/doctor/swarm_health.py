@@ -261,7 +261,8 @@ def _task_hints(swarm: Swarm) -> Iterator[Finding]:
     """Yield a problem if running tasks lack networking, and a hint if none listens on a published port."""
     hints = [(view.service.spec.name, hint) for view in swarm.services for hint in view.hints]
     if incomplete := [each for each in hints if each[1].startswith(NETWORK_INCOMPLETE)]:
-        fix = f"Run `swarmnet service ps {incomplete[0][0]}` to see the hosts. Their workers keep retrying."
+        name = shlex.quote(incomplete[0][0])
+        fix = f"Run `swarmnet service ps {name}` to see the hosts. Their workers keep retrying."
         yield Finding("task networks", _first_hint(incomplete), "problem", fix)
     if unserved := [each for each in hints if not each[1].startswith(NETWORK_INCOMPLETE)]:
         name = unserved[0][0]
@@ -292,7 +293,7 @@ def _narrow_hosts(swarm: Swarm) -> Iterator[Finding]:
         fix = (
             "Raise the MTU of that interface or path, or run "
             f"`swarmnet node update --availability drain {shlex.quote(hosts[0])}`. To accept the MTU, run "
-            f"`swarmnet network update --mtu {first.path_mtu} {shlex.quote(first.name)}`."
+            f"`swarmnet network update --mtu {shlex.quote(str(first.path_mtu))} {shlex.quote(first.name)}`."
         )
         yield Finding("MTU", message, "warning", fix)
 
