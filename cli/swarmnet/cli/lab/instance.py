@@ -30,7 +30,7 @@ RUN_DIR: Final = Path("/run/swarmnet")
 STATE_DIR: Final = Path("/var/lib/swarmnet")
 SYSTEM_PATH: Final = ("/usr/sbin", "/usr/bin", "/sbin", "/bin")
 COMMAND_TIMEOUT_S: Final = 300.0
-"""Default command timeout. It equals a test's time limit, so only a hung command reaches it."""
+"""Default command timeout. Only a hung command reaches it, even on a busy machine."""
 
 _START: Final = 'log=$1 pid=$2; shift 2; setsid "$@" </dev/null >>"$log" 2>&1 & echo $! >"$pid"'
 """Shell command that starts a daemon detached in its own session, and records its PID in the lab."""

@@ -6,7 +6,6 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from swarmnet.cli.lab.cluster import READY_TIMEOUT_S
 from swarmnet.cli.lab.demo.stage import Stage, check, wait_for
 from swarmnet.cli.lab.demo.steps import NETWORK, Facts, Step
 from swarmnet.cli.lab.demo.wire import Capture, inject
@@ -44,7 +43,7 @@ def _refuse_join(stage: Stage) -> None:
     host = stage.lab.host(OUTSIDER)
     stage.lab.start_daemon(host, "worker")
     socket = stage.lab.run_dir(OUTSIDER) / "worker.sock"
-    wait_for(socket.exists, READY_TIMEOUT_S, "the outside host's swarmnet-worker does not start")
+    wait_for(socket.exists, "the outside host's swarmnet-worker does not start")
     manager = f"{stage.lab.host('m1').address}:2378"
     genuine = stage.ask("swarmnet swarm join-token -q worker").strip()
     authentic_part, _, secret = genuine.rpartition("-")
@@ -75,10 +74,8 @@ def inject_plaintext(stage: Stage, facts: Facts) -> None:
     with at_host, in_task:
         inject(attacker, target, _INJECTED)
         inject(attacker, target, _INJECTED, spoofed_source=neighbour.host.address)
-        wait_for(
-            lambda: at_host.counts.marked >= 2 * _INJECTED, 10, "the injected packets do not reach the host"
-        )
-        wait_for(lambda: _dropped(stage, victim.host.name) - before >= 2 * _INJECTED, 10,
+        wait_for(lambda: at_host.counts.marked >= 2 * _INJECTED, "the injected packets do not reach the host")
+        wait_for(lambda: _dropped(stage, victim.host.name) - before >= 2 * _INJECTED,
                  "the kernel did not count the injected packets as dropped")  # fmt: skip
     dropped = _dropped(stage, victim.host.name) - before
     stage.figure("injected", 2 * _INJECTED)

@@ -1,6 +1,7 @@
 """A fixed-rate pinger that tracks every reply, for systems whose timers are too coarse for `ping -i 0.005`.
 
-After a late wake-up it sends all overdue pings, so that the mean rate holds on slow machines.
+After a late wake-up it sends the overdue pings, but only a few: a burst after a stall could overflow a queue
+and count as loss. A slow machine therefore sends fewer pings.
 """
 
 from __future__ import annotations
@@ -14,16 +15,22 @@ import time
 from types import TracebackType
 from typing import Final, Self
 
-from swarmnet.cli.lab.demo.wire import checksum, in_namespace
+from swarmnet.cli.lab.demo.wire import checksum, enlarge_receive_buffer, in_namespace
 
 _ECHO_REQUEST: Final = 8
 _ECHO_REPLY: Final = 0
-_LAST_ANSWERS_S: Final = 2.0
+_MAX_BURST: Final = 20
+_POLL_S: Final = 0.05
+_LAST_POLLS: Final = 200
+"""How often to wait for missing replies at the end. Unlike a deadline, a count is not used up by a stall."""
 _PAYLOAD: Final = bytes(56)
 
 
 class Pinger:
-    """A context manager that pings `address` from a network namespace while it is active."""
+    """A context manager that pings `address` from a network namespace while it is active.
+
+    Leaving it raises OSError if a ping could not be sent.
+    """
 
     def __init__(self, namespace: str, address: str, rate_per_s: int) -> None:
         self.sent = 0
@@ -34,32 +41,45 @@ class Pinger:
         self._identifier = os.getpid() & 0xFFFF
         self._socket = in_namespace(namespace, _icmp_socket)
         self._stop = threading.Event()
-        self._threads = [threading.Thread(target=each, daemon=True) for each in (self._send, self._receive)]
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._error: OSError | None = None
 
     @property
     def lost(self) -> int:
         return self.sent - len(self.answered)
 
     def __enter__(self) -> Self:
-        for each in self._threads:
-            each.start()
+        self._thread.start()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._stop.set()
-        for each in self._threads:
-            each.join()
+        self._thread.join()
         self._socket.close()
+        if self._error is not None:
+            raise self._error
 
-    def _send(self) -> None:
-        started = time.monotonic()
+    def _run(self) -> None:
+        try:
+            self._ping()
+            for _ in range(_LAST_POLLS):
+                if not self.lost:
+                    return
+                self._receive(_POLL_S)
+        except OSError as error:
+            self._error = error
+
+    def _ping(self) -> None:
+        started, scheduled = time.monotonic(), 0
         while not self._stop.wait(1 / self._rate_per_s):
             due = int((time.monotonic() - started) * self._rate_per_s)
-            for number in range(self.sent, due):
-                self._socket.sendto(self._echo(number), (self._address, 0))
-            self.sent = max(self.sent, due)
+            for _ in range(min(due - scheduled, _MAX_BURST)):
+                self._socket.sendto(self._echo(self.sent), (self._address, 0))
+                self.sent += 1
+            scheduled = due
+            self._receive(0)
         self.elapsed_s = time.monotonic() - started
 
     def _echo(self, number: int) -> bytes:
@@ -68,14 +88,11 @@ class Pinger:
         sum_ = checksum(struct.pack("!BBH", _ECHO_REQUEST, 0, 0) + body)
         return struct.pack("!BBH", _ECHO_REQUEST, 0, sum_) + body
 
-    def _receive(self) -> None:
-        """Receive replies until all have arrived after the last ping, or a timeout expires."""
-        deadline: float | None = None
-        while deadline is None or (self.lost and time.monotonic() < deadline):
-            if self._stop.is_set() and not self._threads[0].is_alive() and deadline is None:
-                deadline = time.monotonic() + _LAST_ANSWERS_S
-            if select.select([self._socket], [], [], 0.05)[0]:
-                self._take(self._socket.recv(2048))
+    def _receive(self, wait_s: float) -> None:
+        """Take all queued replies, waiting up to `wait_s` for the first."""
+        while select.select([self._socket], [], [], wait_s)[0]:
+            self._take(self._socket.recv(2048))
+            wait_s = 0
 
     def _take(self, packet: bytes) -> None:
         icmp = packet[(packet[0] & 15) * 4 :]
@@ -85,4 +102,6 @@ class Pinger:
 
 
 def _icmp_socket() -> socket.socket:
-    return socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
+    icmp = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
+    enlarge_receive_buffer(icmp)
+    return icmp

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from swarmnet.cli.lab.demo.screen import Screen
+from swarmnet.cli.lab.demo.timeouts import Outcome, outlast_timeouts
 from swarmnet.cli.lab.demo.wire import Target
 from swarmnet.cli.lab.instance import COMMAND_TIMEOUT_S, RUN_DIR, Host, Lab
 from swarmnet.core.ids import SHORT_ID_LENGTH
@@ -71,20 +72,22 @@ class Stage:
         Raise CheckFailed unless it exits with `expect`. `secret` is masked in the displayed output.
         """
         where = host or self.manager
-        self.screen.command(where, shown_as or argv)
-        try:
-            result = self.lab.run(where, argv.split(), timeout_s=COMMAND_TIMEOUT_S)
-        except subprocess.TimeoutExpired as late:
-            output = "".join(each.decode(errors="replace") for each in (late.stdout, late.stderr) if each)
-            self.screen.output(output.replace(secret, "…") if secret else output)
-            raise _timed_out(shown_as or argv, where) from None
-        output = result.stdout + result.stderr
-        if not quiet or result.returncode != expect:
-            self.screen.output(output.replace(secret, "…") if secret else output)
-        if result.returncode != expect:
-            raise CheckFailed(
-                f"`{shown_as or argv}` on {where} exited with {result.returncode}, not {expect}"
-            )
+
+        def attempt() -> Outcome:
+            self.screen.command(where, shown_as or argv)
+            try:
+                result = self.lab.run(where, argv.split(), timeout_s=COMMAND_TIMEOUT_S)
+            except subprocess.TimeoutExpired as late:
+                output = "".join(each.decode(errors="replace") for each in (late.stdout, late.stderr) if each)
+                self.screen.output(output.replace(secret, "…") if secret else output)
+                raise _timed_out(shown_as or argv, where) from None
+            output = result.stdout + result.stderr
+            if not quiet or result.returncode != expect:
+                self.screen.output(output.replace(secret, "…") if secret else output)
+            return result.returncode, output
+
+        status, output = outlast_timeouts(attempt)
+        check(status == expect, f"`{shown_as or argv}` on {where} exited with {status}, not {expect}")
         return output
 
     def watch(self, argv: str, *, host: str = "") -> None:
@@ -93,22 +96,33 @@ class Stage:
             self.show(argv, host=host)
             return
         where = host or self.manager
-        self.screen.command(where, argv)
-        with self.lab.popen(where, argv.split(), stdin=subprocess.DEVNULL) as process:
-            try:
-                status = process.wait(timeout=COMMAND_TIMEOUT_S)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                raise _timed_out(argv, where) from None
-        if status:
-            raise CheckFailed(f"`{argv}` on {where} exited with {status}")
+
+        def attempt() -> Outcome:
+            self.screen.command(where, argv)
+            with self.lab.popen(
+                where, argv.split(), stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+            ) as process:
+                try:
+                    _, errors = process.communicate(timeout=COMMAND_TIMEOUT_S)
+                except subprocess.TimeoutExpired:
+                    process.kill()
+                    raise _timed_out(argv, where) from None
+            self.screen.output(errors)
+            return process.returncode, errors
+
+        status, _ = outlast_timeouts(attempt)
+        check(status == 0, f"`{argv}` on {where} exited with {status}")
 
     def ask(self, argv: str) -> str:
         """Run a command without displaying it, and return its stdout. Raise CheckFailed if it fails."""
-        result = self.lab.run(self.manager, argv.split())
-        if result.returncode:
-            raise CheckFailed(f"`{argv}`: {result.stderr.strip()}")
-        return result.stdout
+
+        def attempt() -> Outcome:
+            result = self.lab.run(self.manager, argv.split())
+            return result.returncode, result.stderr if result.returncode else result.stdout
+
+        status, output = outlast_timeouts(attempt)
+        check(status == 0, f"`{argv}`: {output.strip()}")
+        return output
 
     def rows(self, argv: str) -> list[Mapping[str, str]]:
         """Run a swarmnet list command, such as `node ls`, without displaying it, and return its rows."""
@@ -166,10 +180,10 @@ def check(holds: bool, failure: str) -> None:
         raise CheckFailed(failure)
 
 
-def wait_for(condition: Callable[[], bool], timeout_s: float, failure: str) -> None:
-    """Wait until `condition` holds. Raise CheckFailed with `failure` on timeout."""
-    deadline = time.monotonic() + timeout_s
+def wait_for(condition: Callable[[], bool], failure: str) -> None:
+    """Wait until `condition` holds. Raise CheckFailed with `failure` after as long as a command may take."""
+    deadline = time.monotonic() + COMMAND_TIMEOUT_S
     while not condition():
         if time.monotonic() > deadline:
-            raise CheckFailed(f"{failure} (waited {timeout_s:.0f} s)")
+            raise CheckFailed(f"{failure} (waited {COMMAND_TIMEOUT_S:.0f} s)")
         time.sleep(_PAUSE_S)

@@ -10,6 +10,7 @@ The workers' path probes on an unencrypted network carry no task's data, and do 
 
 from __future__ import annotations
 
+import select
 import socket
 import struct
 import threading
@@ -110,24 +111,33 @@ class Capture:
     ) -> None:
         self._done.set()
         self._thread.join()
+        self._count_queued()
         self._socket.close()
 
     def _read(self) -> None:
+        while not self._done.is_set():
+            select.select([self._socket], [], [], _POLL_S)
+            self._count_queued()
+
+    def _count_queued(self) -> None:
         while True:
             try:
                 frame, (interface, _, packet_type, *_) = self._socket.recvfrom(_FRAME_BYTES)
-            except TimeoutError:
-                if self._done.is_set():
-                    return
-                continue
+            except BlockingIOError:
+                return
             if interface in self._interfaces and packet_type != socket.PACKET_OUTGOING:
                 self.counts.add(frame)
 
 
+def enlarge_receive_buffer(receiver: socket.socket) -> None:
+    """Let a socket hold the packets that arrive while its reader waits for the CPU."""
+    receiver.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+
+
 def _sniffer() -> socket.socket:
     sniffer = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
-    sniffer.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
-    sniffer.settimeout(_POLL_S)
+    enlarge_receive_buffer(sniffer)
+    sniffer.setblocking(False)
     return sniffer
 
 
