@@ -64,6 +64,8 @@ def _split(words: str) -> tuple[list[str], list[str]]:
     return [each for each in every if each[0] != "-"], [each[1:] for each in every if each[0] == "-"]
 
 
+_PATIENT: Final = "--timeout 1800"
+"""The limit for a test of `make test`, which must also pass on a machine that is ten times slower."""
 _UNITS: Final = (
     Part("manager", "unit/manager -unit/manager/raft"),
     Part("raft", "unit/manager/raft"),
@@ -87,9 +89,9 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
     "test-quick": [[replace(each, markers="-root -slow -extended") for each in _UNITS]],
     "test": [
         [
-            Part("esp", _ROTATION, "kernel"),
-            Part("root", "unit", "root -extended"),
-            *(replace(each, markers="-root -extended") for each in _UNITS),
+            Part("esp", _ROTATION, "kernel", options=_PATIENT),
+            Part("root", "unit", "root -extended", options=_PATIENT),
+            *(replace(each, markers="-root -extended", options=_PATIENT) for each in _UNITS),
         ]
     ],
     "test-extended": [

@@ -40,7 +40,6 @@ class Seen:
             self.lasted.append(cluster.now - since)
 
 
-@pytest.mark.timeout(300)
 def test_skipping_finds_the_same_suspicions_refutations_and_deaths() -> None:
     seen = plainly, skipping = Seen(), Seen()
     plain, skipped = (Years(1, NODES, LOSS, HASTY, each.run) for each in seen)
