@@ -71,6 +71,8 @@ class FakeEngine:
         try:
             yield
         finally:
+            for _ in range(4):  # asyncio leaks a connection that it is still accepting when the server closes
+                await asyncio.sleep(0)
             await server.cleanup()
 
     async def _version(self, _: web.Request) -> web.Response:

@@ -12,10 +12,11 @@ from pathlib import Path
 
 import grpc.aio
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 from tests.waiting import retry, until
 
 from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
-from swarmnet.core.errors import NotLeader
+from swarmnet.core.errors import NoLeader, OutcomeUnknown, Unavailable
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
@@ -168,12 +169,23 @@ class Cluster:
         return self.leaders()[0]
 
     async def put(self, command: bytes) -> object:
-        """Propose a command on the current leader, retrying if the leader changes."""
+        """Commit a command once, even if a slow machine makes the leader change meanwhile."""
+        proposed = False
 
         async def propose() -> object:
-            return await (await self.leader()).node.propose(command)
+            nonlocal proposed
+            leader = await self.leader()
+            if proposed:
+                await leader.node.read_barrier(TIMEOUT_S)
+                if command.partition(b"\0")[0] in leader.machine.lines:
+                    return None
+            try:
+                return await leader.node.propose(command, TIMEOUT_S)
+            except OutcomeUnknown as unknown:
+                proposed = True
+                raise NoLeader from unknown
 
-        return await retry(propose, NotLeader)
+        return await retry(propose, Unavailable)
 
     async def grow(self, size: int) -> Manager:
         """Found a cluster, add managers until it has `size`, and return the leader."""

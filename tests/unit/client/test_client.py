@@ -44,11 +44,15 @@ REMOVE = control.GetRequest(ref="c")
 
 
 @pytest.fixture(autouse=True)
-def long_probe_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Raise the probe timeouts, so that the first manager is chosen even on a slow machine."""
+def long_stagger(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Delay the second probe, so that the first manager is chosen even on a slow machine."""
     monkeypatch.setattr(reachability, "STAGGER_S", TIMEOUT_S)
-    monkeypatch.setattr(reachability, "PROBE_TIMEOUT_S", TIMEOUT_S)
-    monkeypatch.setattr(managers, "_CONNECT_S", TIMEOUT_S)
+    monkeypatch.setattr(nearest, "_STAGGER_S", TIMEOUT_S)
+
+
+@pytest.fixture(autouse=True)
+def no_wait_for_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmnet.manager.server.forward.LEADER_WAIT_S", 0.0)
 
 
 @pytest.fixture
@@ -117,7 +121,7 @@ async def test_client_skips_a_manager_that_is_down(swarms: list[tuple[MadeUpSwar
 
 
 def test_blocking_search_does_not_wait_for_an_unresponsive_manager(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nearest, "_CONNECT_TIMEOUT_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(nearest, "_STAGGER_S", 0.01)
     refusing = f"127.0.0.1:{free_port()}"
     with silent_address() as silent, socket.create_server(("127.0.0.1", 0)) as server:
         there = f"127.0.0.1:{server.getsockname()[1]}"
@@ -129,7 +133,7 @@ async def test_calls_fail_with_unavailable_if_no_manager_is_reachable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tries, "_FIRST_PAUSE_S", float("inf"))  # disables retries
-    async with Client([f"127.0.0.1:{free_port()}"], IDENTITY) as client:
+    async with Client([f"127.0.0.1:{free_port()}"], IDENTITY, timeout_s=TIMEOUT_S) as client:
         for call in (client.GetConfig(READ), client.UpdateConfig(WRITE), client.RemoveConfig(REMOVE)):
             with pytest.raises(Unavailable, match="cannot connect to the manager at 127"):
                 await call
@@ -138,12 +142,12 @@ async def test_calls_fail_with_unavailable_if_no_manager_is_reachable(
 async def test_root_on_the_managers_host_needs_no_identity(
     swarms: list[tuple[MadeUpSwarm, Listeners]],
 ) -> None:
-    async with Client([swarms[0][1].socket]) as client:
+    async with Client([swarms[0][1].socket], timeout_s=TIMEOUT_S) as client:
         await client.GetConfig(READ)
 
 
 async def test_tcp_connection_needs_an_identity(swarms: list[tuple[MadeUpSwarm, Listeners]]) -> None:
-    async with Client([swarms[0][1].nodes]) as client:
+    async with Client([swarms[0][1].nodes], timeout_s=TIMEOUT_S) as client:
         with pytest.raises(InvalidArgument, match="no client certificate"):
             await client.GetConfig(READ)
 
@@ -436,10 +440,12 @@ async def test_both_clients_raise_the_same_error(
 
     def call_blocking() -> None:
         with BlockingClient([address], timeout_s=timeout_s) as client:
+            client.channel()
             next(getattr(client, method)(message))  # a unary call raises first
 
     async def call() -> None:
         async with Client([address], timeout_s=timeout_s) as client:
+            await client._managers.pipe()  # connecting must not use up the call's time
             started = getattr(client, method)(message)
             await (anext(started) if method == "Watch" else started)
 

@@ -7,6 +7,7 @@ import tarfile
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from tests.unit.fake_swarm import FakeSwarm, Host, make_host
@@ -82,8 +83,10 @@ def test_load_to_all_nodes_retries_and_survives_failing_nodes(
     host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """w1 loses its manager once, w2's disk is full after the first chunk, w3 is down, w4 never responds."""
-    stores, silent = defaultdict(Store), ["w1"]
-    monkeypatch.setattr(upload, "TIMEOUT_S", 0.2)
+    stores, silent = defaultdict(Store), {"w1"}
+    pauses: list[float] = []  # each counts as a second, and no other time passes
+    monkeypatch.setattr(upload, "time", SimpleNamespace(monotonic=pauses.__len__, sleep=pauses.append))
+    monkeypatch.setattr(upload, "TIMEOUT_S", 3)
 
     def load(request: control.LoadImageRequest) -> control.LoadImageResponse:
         answer = control.LoadImageResponse()
@@ -91,7 +94,7 @@ def test_load_to_all_nodes_retries_and_survives_failing_nodes(
             entry = answer.nodes.add(node_id=node, hostname=node)
             if node == "w4" or (request.portion.offset and node in silent):
                 entry.unheard = "no session"
-                silent.clear()
+                silent.discard(node)
             elif node == "w2" and request.portion.offset:
                 entry.load.error = "no room"
             else:

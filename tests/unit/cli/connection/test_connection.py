@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -231,8 +231,10 @@ class Relay:
 
 @pytest.mark.parametrize("local", [True, False])
 def test_keepalive_ends_a_stream_from_a_hung_manager(
-    host: Host, monkeypatch: pytest.MonkeyPatch, *, local: bool
+    host: Host, monkeypatch: pytest.MonkeyPatch, keep_grpc_timeout: Callable[[str], None], *, local: bool
 ) -> None:
+    keep_grpc_timeout("grpc.http2.ping_timeout_ms")
+    keep_grpc_timeout("grpc.keepalive_timeout_ms")
     quickly = tuple((name, ms // 20) for name, ms in channels._KEEPALIVE)
     monkeypatch.setattr(channels, "_KEEPALIVE", quickly)
     authority = Authority()

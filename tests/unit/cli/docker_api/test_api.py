@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.timeouts import NEVER_S, TIMEOUT_S
 from tests.tools.client import SWARMNET
 from tests.unit.control_api import HERE, make_swarm
 from tests.unit.docker_gateway import Docker, serving
@@ -323,6 +323,7 @@ async def test_one_poll_of_a_waiting_client_makes_four_calls(
 ) -> None:
     """Waiting clients poll constantly. bench/docker_api.py measures the cost to a manager."""
     monkeypatch.setattr("swarmnet.cli.docker_api.tasks._PAUSE_S", 0)
+    monkeypatch.setattr("swarmnet.cli.docker_api.nodes._ROOT_S", NEVER_S)
     for _ in range(2):  # the first round also fills the caches
         docker.swarm.asked.clear()
         await docker.get("/services/web", insertDefaults="false")

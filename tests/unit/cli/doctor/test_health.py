@@ -172,7 +172,7 @@ def test_status_wait_ends_when_the_swarm_becomes_healthy(host: Host) -> None:
     answers = _healthy_answers(raft)
     answers["GetRaftStatus"] = [Unavailable("no"), Unavailable("no"), control.RaftStatus(), raft]
     host.manager().answers.update(answers)
-    result = host.swarmnet("status", "--wait", "--wait-duration", "10s")
+    result = host.swarmnet("status", "--wait", "--wait-duration", "10m")
     assert (result.status, result.err) == (0, "")
     assert result.out.startswith("ok       managers")
 

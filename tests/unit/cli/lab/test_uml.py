@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab import uml
 from swarmnet.core.errors import Internal, NotSupportedHere
@@ -59,7 +60,7 @@ def test_guest_processes_end_when_the_launcher_is_killed(kernel):
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as launcher:
         assert launcher.stdout.readline() == b"up\n"
         launcher.kill()
-        assert launcher.communicate(timeout=30)[0] == b""  # a survivor would hold the pipe open
+        assert launcher.communicate(timeout=TIMEOUT_S)[0] == b""  # a survivor would hold the pipe open
 
 
 def test_refusal_says_why_each_directory_cannot_hold_the_memory(tmp_path, monkeypatch):

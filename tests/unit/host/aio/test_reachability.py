@@ -9,7 +9,7 @@ from contextlib import aclosing
 
 import pytest
 from tests.ports import free_port, silent_address
-from tests.timeouts import TIMEOUT_S
+from tests.timeouts import NEVER_S, TIMEOUT_S
 
 from swarmnet.host.aio import reachability
 from swarmnet.host.aio.reachability import Port
@@ -35,7 +35,13 @@ async def found(*addresses: str) -> list[tuple[str, Port]]:
 async def test_each_address_is_yielded_once_with_unresponsive_ones_last(
     silent: str, open_: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reachability, "PROBE_TIMEOUT_S", 0.5)
+    probe = reachability._probe
+
+    async def impatient_with_silent(address: str) -> Port:
+        monkeypatch.setattr(reachability, "PROBE_TIMEOUT_S", 0.5 if address == silent else NEVER_S)
+        return await probe(address)
+
+    monkeypatch.setattr(reachability, "_probe", impatient_with_silent)
     refusing = f"127.0.0.1:{free_port()}"
     assert await found(silent, refusing, open_, silent) == [
         (refusing, Port.CLOSED),
@@ -45,15 +51,15 @@ async def test_each_address_is_yielded_once_with_unresponsive_ones_last(
     assert await found() == []
 
 
-async def test_unresponsive_host_does_not_delay_the_others(
-    silent: str, open_: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(reachability, "PROBE_TIMEOUT_S", 10 * TIMEOUT_S)
+async def test_unresponsive_host_does_not_delay_the_others(silent: str, open_: str) -> None:
     async with asyncio.timeout(TIMEOUT_S), aclosing(reachability.probe_addresses([silent, open_])) as round_:
         assert await anext(round_) == (open_, Port.WORTH_TRYING)
 
 
-async def test_later_addresses_are_not_probed_while_hosts_respond(open_: str) -> None:
+async def test_later_addresses_are_not_probed_while_hosts_respond(
+    open_: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reachability, "STAGGER_S", NEVER_S)
     with socket.create_server(("127.0.0.1", 0)) as other:
         other.setblocking(False)
         async with aclosing(

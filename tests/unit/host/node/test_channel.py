@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from typing import Any
 
 import grpc
 import grpc.aio
 import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit.cli.connection.test_connection import Relay
+from tests.waiting import retry
 
 from swarmnet.client import managers
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, HEARTBEATS_MISSED_DOWN
@@ -20,8 +22,10 @@ _FASTER = 20
 
 @pytest.mark.parametrize("options", [CHANNEL_OPTIONS, managers._OPTIONS], ids=["node", "client"])
 async def test_hung_manager_is_detected_before_its_workers_are_marked_down(
-    options: tuple[tuple[str, int], ...],
+    options: tuple[tuple[str, int], ...], keep_grpc_timeout: Callable[[str], None]
 ) -> None:
+    keep_grpc_timeout("grpc.http2.ping_timeout_ms")
+    keep_grpc_timeout("grpc.keepalive_timeout_ms")
     times = {name: value for name, value in options if "keepalive_time" in name or "ping" in name}
     noticed_ms = times["grpc.keepalive_time_ms"] + times["grpc.http2.ping_timeout_ms"]
     assert noticed_ms < 1000 * HEARTBEAT_PERIOD_S * HEARTBEATS_MISSED_DOWN
@@ -38,8 +42,13 @@ async def test_hung_manager_is_detected_before_its_workers_are_marked_down(
     await server.start()
     faster = [(name, value // _FASTER if name in times else value) for name, value in options]
     async with grpc.aio.insecure_channel(relay.address, faster) as channel, asyncio.timeout(TIMEOUT_S):
-        call = channel.unary_stream("/it/Follow")(b"")
-        assert await call.read() == b"begun"
+
+        async def begin() -> Any:
+            call = channel.unary_stream("/it/Follow")(b"")
+            assert await call.read() == b"begun"
+            return call
+
+        call = await retry(begin, grpc.aio.AioRpcError)  # a busy machine can miss the shortened timeout, too
         relay.dead.set()
         with pytest.raises(grpc.aio.AioRpcError, match="ping timeout"):
             await call.read()

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from tests.timeouts import TIMEOUT_S
 from tests.unit.local_raft import NOW, commit, fill, network, node
 from tests.unit.raft_cluster import KEK, cluster
 from tests.waiting import until
@@ -228,13 +229,13 @@ async def test_survivor_keeps_its_whole_log_and_refuses_the_other_managers(tmp_p
 
         await leader.start()
         await until(lambda: leader.node.is_leader)
-        await leader.node.propose(b"alone")
+        await leader.node.propose(b"alone", TIMEOUT_S)
         assert leader.machine.lines == [b"agreed on", b"not agreed on", b"taken over", b"alone"]
         assert leader.node.members.keys() == {leader.node_id}
 
         await asyncio.gather(*(each.start() for each in others))
         await until(lambda: any(each.node.is_leader for each in others))
-        await leader.node.propose(b"undisturbed")
+        await leader.node.propose(b"undisturbed", TIMEOUT_S)
         assert leader.node.members.keys() == {leader.node_id}
         assert not any(leader.node.reachable(each.node_id) for each in others)
         assert all(b"undisturbed" not in each.machine.lines for each in others)
@@ -248,7 +249,7 @@ async def test_a_log_starts_from_a_state(tmp_path: Path) -> None:
             storage.create_from(only.directory, KEK, only.member, b"", 7)
         await only.start()
         await until(lambda: only.node.is_leader)
-        assert await only.node.propose(b"three") == 9  # 7 is in the state, 8 is the new leader's own
+        assert await only.node.propose(b"three", TIMEOUT_S) == 9  # 7 is in the state, 8 is the new leader's
         assert only.machine.lines == [b"one", b"two", b"three"]
         await made.add()
         await until(lambda: made.managers[1].machine.lines == only.machine.lines)

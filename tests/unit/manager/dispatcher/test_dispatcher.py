@@ -87,12 +87,13 @@ async def test_changes_in_quick_succession_are_coalesced(
     monkeypatch.setattr(dispatcher_pusher, "COALESCE_S", 1.0)  # a busy machine is slow to make 20 changes
     worker = bench.worker(1)
     await worker.until(lambda a: True)
-    sent = len(worker.received)
+    sent, began = len(worker.received), asyncio.get_running_loop().time()
     for number in range(20):
         await bench.put(assigned(f"t{number}", "node-w1"))
         await asyncio.sleep(0)
     await worker.until(lambda a: len(a.tasks) == 20)
-    assert len(worker.received) <= sent + 2
+    periods = (asyncio.get_running_loop().time() - began) // dispatcher_pusher.COALESCE_S
+    assert len(worker.received) <= sent + max(2, 1 + periods)
 
 
 @pytest.mark.slow

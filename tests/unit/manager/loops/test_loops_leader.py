@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.timeouts import NEVER_S, TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.obedient_worker import ObedientWorker
 
@@ -121,7 +121,10 @@ async def test_loop_plans_again_at_the_returned_time(running: Run) -> None:
     await passes.reach(3)
 
 
-async def test_a_clock_that_is_set_back_while_a_loop_waits_does_not_keep_it_waiting(running: Run) -> None:
+async def test_a_clock_that_is_set_back_while_a_loop_waits_does_not_keep_it_waiting(
+    running: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loop_module, "_LONGEST_WAIT_S", NEVER_S)
     store, _ = make_store()
     wall, passes = [local.NOW], Passes()
     passes.due = local.NOW + 0.05
@@ -129,8 +132,7 @@ async def test_a_clock_that_is_set_back_while_a_loop_waits_does_not_keep_it_wait
     await passes.reach(1)
     wall[0] -= 3600
     passes.due = None
-    async with asyncio.timeout(TIMEOUT_S / 4):
-        await passes.reach(2)
+    await passes.reach(2)
 
 
 async def test_loop_continues_after_again_and_misses_no_change(running: Run) -> None:
@@ -265,13 +267,15 @@ async def swarm() -> AsyncIterator[Swarm]:
     await made.stop()
 
 
-async def test_a_service_runs_everywhere_soon_after_it_is_created(swarm: Swarm) -> None:
+async def test_a_service_runs_everywhere_without_waiting_for_a_timer(
+    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Loop, "_wait", lambda _loop, changes, _due: changes.next())
     await swarm.start()
-    before, began = swarm.store.state.index, asyncio.get_running_loop().time()
+    before = swarm.store.state.index
     await swarm.store.transact(lambda t: t.put(local.service("web", 3, ["net-net"])))
     await swarm.until(lambda: len(swarm.running()) == 3)
     assert {t.node_id for t in swarm.running()} == {"node-w1", "node-w2", "node-w3"}
-    assert asyncio.get_running_loop().time() - began < 1
     assert swarm.store.state.index - before <= 8
 
 

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from tests.timeouts import NEVER_S
 from tests.unit.raft_cluster import Cluster, Manager, cluster
 from tests.unit.raft_replay import Net
 from tests.waiting import until
@@ -124,7 +125,9 @@ async def test_manager_resumes_on_another_disk(tmp_path: Path, size: int) -> Non
 
 
 @pytest.mark.parametrize("joined", [1, 2])
-async def test_restored_sole_manager_follows_managers_that_joined_since(joined: int, tmp_path: Path) -> None:
+async def test_restored_sole_manager_follows_managers_that_joined_since(
+    joined: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with cluster(tmp_path, 1) as made:
         await made.put(b"alone")
         first = made.managers[0]
@@ -137,6 +140,7 @@ async def test_restored_sole_manager_follows_managers_that_joined_since(joined: 
         await made.put(b"together")
         await first.stop()
         copy(tmp_path / "backup", first.directory)
+        monkeypatch.setattr("swarmnet.manager.raft.promise_recovery._SOLE_WAIT_S", NEVER_S)
         await first.start()
         await until(lambda: first.machine.lines == [b"alone", b"since", b"together"])
         assert len(first.node.members) == 1 + joined

@@ -8,13 +8,19 @@ from pathlib import Path
 from typing import Self
 
 import pytest
+from tests.timeouts import NEVER_S, TIMEOUT_S
 from tests.unit.raft_cluster import Cluster, cluster
 from tests.waiting import retry, until
 
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
+from swarmnet.manager.raft import handover as handover_module
 from swarmnet.manager.raft.handover import HANDOVER_S, Handover
+from swarmnet.manager.raft.node import Tuning
 
 pytestmark = pytest.mark.slow
+
+STEADY = Tuning(election_min_s=NEVER_S, election_max_s=2 * NEVER_S, fallback_s=NEVER_S)
+"""Timers with which a busy machine does not change the leader."""
 
 
 def test_handover_retries_and_times_out() -> None:
@@ -68,8 +74,12 @@ class Writers:
 
 
 @pytest.mark.parametrize("named", [True, False])
-async def test_leadership_moves_while_writers_never_pause(named: bool, tmp_path: Path) -> None:
-    async with cluster(tmp_path, 3) as made:
+async def test_leadership_moves_while_writers_never_pause(
+    named: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handover_module, "HANDOVER_S", TIMEOUT_S)
+    monkeypatch.setattr(handover_module, "_TRANSFER_S", TIMEOUT_S)
+    async with cluster(tmp_path, 3, STEADY) as made:
         before = await made.leader()
         others = [each for each in made.managers if each is not before]
         target = others[1].node_id if named else None
@@ -85,22 +95,23 @@ async def test_leadership_moves_while_writers_never_pause(named: bool, tmp_path:
 
 
 async def test_transfer_to_a_stopped_manager_fails(tmp_path: Path) -> None:
-    async with cluster(tmp_path, 3) as made:
+    async with cluster(tmp_path, 3, STEADY) as made:
         leader = await made.leader()
         gone = next(each for each in made.managers if each is not leader)
         await gone.stop()
         await until(lambda: not leader.node.reachable(gone.node_id))
         with pytest.raises(FailedPrecondition, match=f"manager {gone.node_id} cannot be reached"):
             await leader.node.transfer(gone.node_id)
-        await leader.node.propose(b"goes on")
+        await leader.node.propose(b"goes on", TIMEOUT_S)
 
 
 async def test_silent_manager_is_unreachable_despite_its_open_connection(tmp_path: Path) -> None:
     """This happens when a host changes its address: TCP takes seconds to notice."""
-    async with cluster(tmp_path, 3) as made:
+    async with cluster(tmp_path, 3, STEADY) as made:
         leader = await made.leader()
         silent = next(each for each in made.managers if each is not leader)
         await until(lambda: leader.node.reachable(silent.node_id))
+        leader.node._silent_s = 2 * Tuning().election_max_s
         speaks_again = threading.Event()
         silent.node._engine.post(speaks_again.wait)
         try:
@@ -112,7 +123,7 @@ async def test_silent_manager_is_unreachable_despite_its_open_connection(tmp_pat
 
 
 async def test_status_reports_each_managers_progress(tmp_path: Path) -> None:
-    async with cluster(tmp_path, 3) as made:
+    async with cluster(tmp_path, 3, STEADY) as made:
         leader = await made.leader()
         follower, gone = [each for each in made.managers if each is not leader]
         for number in range(5):
@@ -134,8 +145,14 @@ async def test_status_reports_each_managers_progress(tmp_path: Path) -> None:
         sizes = await leader.node.sizes()
         assert sizes.journal_bytes > 500
         assert sizes.snapshot_bytes == 0
-        assert 0 <= (follower.node.heard_ago_s(leader.node_id) or -1) < 10
+        assert 0 <= (follower.node.heard_ago_s(leader.node_id) or -1) < TIMEOUT_S
 
+
+async def test_status_names_no_leader_without_a_quorum(tmp_path: Path) -> None:
+    async with cluster(tmp_path, 3) as made:
+        leader = await made.leader()
+        follower, gone = [each for each in made.managers if each is not leader]
+        await gone.stop()
         await leader.stop()
 
         async def alone() -> None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.timeouts import NEVER_S
 from tests.unit.raft_cluster import cluster
 from tests.unit.raft_replay import KEK, Net
 from tests.waiting import until
@@ -185,6 +186,7 @@ async def test_sole_manager_waits_after_a_reboot_for_managers_that_joined_since(
         await first.stop()
         restore_vm_snapshot(tmp_path / "snapshot", first.directory)
         monkeypatch.setattr(disk.RealDisk, "boot_id", lambda _disk: "another")
+        monkeypatch.setattr("swarmnet.manager.raft.promise_recovery._SOLE_WAIT_S", NEVER_S)
         await first.start()
         await until(lambda: first.machine.lines == [b"together"])
 

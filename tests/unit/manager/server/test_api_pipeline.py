@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
+from tests.timeouts import NEVER_S
 from tests.unit.manager_listeners import (
     AS_CLIENT,
     AS_MANAGER,
@@ -328,7 +329,7 @@ async def test_call_times_out(stream: Stream, swarm: MadeUpSwarm) -> None:
     await stream.send(
         make_call(1, "GetConfig", get("read"), timeout_ms=50),
         make_call(2, "UpdateConfig", update("write"), timeout_ms=100),
-        make_call(3, "GetConfig", get("patient"), timeout_ms=60_000),
+        make_call(3, "GetConfig", get("patient"), timeout_ms=int(1000 * NEVER_S)),
     )
     answers = [*await stream.receive()]
     if len(answers) == 1:  # on a busy machine, both expire together and share a message
@@ -353,8 +354,7 @@ async def test_stream_is_not_read_at_the_call_limit(
     for start in (1, 4, 7):
         await stream.send(*(make_call(n, "GetConfig", get(f"c{n}")) for n in range(start, start + 3)))
     await until(lambda: len(swarm.answers.begun) >= 4)
-    _, pending = await asyncio.wait([asyncio.create_task(asyncio.sleep(0.1))], timeout=0.05)
-    assert pending
+    await asyncio.sleep(0.05)  # time for a fifth call to begin, which it must not
     assert swarm.answers.begun == ["c1", "c2", "c3", "c4"]
     swarm.answers.gate.set()
     answered: list[int] = []

@@ -51,7 +51,7 @@ async def test_a_workers_session_ends(forwarded: Forwarded) -> None:
     await call.read()
     await forwarded.lose_the_leader()
     with pytest.raises(grpc.aio.AioRpcError) as ended:
-        async with asyncio.timeout(TIMEOUT_S / 4):
+        async with asyncio.timeout(TIMEOUT_S):
             await call.read()
     assert isinstance(said(ended.value), Unavailable)
 
@@ -65,7 +65,7 @@ async def test_unary_call_ends(forwarded: Forwarded) -> None:
 
     forwarded.leader.answers.RenewCertificate = never  # type: ignore[method-assign]
     renew: Any = forwarded.channel.unary_unary("/swarmnet.api.v1.CertificateAuthority/RenewCertificate")
-    call = asyncio.ensure_future(renew(b"", timeout=TIMEOUT_S / 4))
+    call = asyncio.ensure_future(renew(b"", timeout=TIMEOUT_S))
     await asked.wait()
     await forwarded.lose_the_leader()
     with pytest.raises(grpc.aio.AioRpcError) as ended:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import resource
+from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
 
@@ -16,7 +17,6 @@ from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_listeners
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.host.node.channel import node_channel
 from swarmnet.manager.server.connection_limits import ConnectionLimiter, _source_key
-from swarmnet.manager.server.tls import SERVER_OPTIONS
 
 DESCRIPTORS = 164  # of which the manager keeps 100
 """The simulated descriptor limit, which leaves 48 for port 2377 and 8 for port 2378."""
@@ -29,7 +29,10 @@ async def get_cluster(channel: grpc.aio.Channel) -> None:
 
 @pytest.mark.parametrize("port", ["nodes", "bootstrap"])
 @pytest.mark.slow
-async def test_operators_are_served_and_idle_connections_are_closed(port: str, tmp_path: Path) -> None:
+async def test_operators_are_served_and_idle_connections_are_closed(
+    port: str, tmp_path: Path, keep_grpc_timeout: Callable[[str], None]
+) -> None:
+    keep_grpc_timeout("grpc.server_handshake_timeout_ms")
     async with (
         open_listeners(MadeUpSwarm(), tmp_path) as listeners,
         idle(getattr(listeners, port), 300) as closed,
@@ -45,8 +48,6 @@ async def test_a_port_takes_its_share_of_descriptors(
     port: str, share: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (DESCRIPTORS, DESCRIPTORS))
-    patient = (*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(10_000 * TIMEOUT_S)))
-    monkeypatch.setattr("swarmnet.manager.server.server.SERVER_OPTIONS", patient)
     async with (
         open_listeners(MadeUpSwarm(), tmp_path) as listeners,
         idle(getattr(listeners, port), 2 * share) as closed,
@@ -60,11 +61,7 @@ async def test_a_port_takes_its_share_of_descriptors(
 
 @pytest.mark.parametrize("port", ["nodes", "bootstrap"])
 @pytest.mark.slow
-async def test_unauthenticated_connections_are_limited_per_address(
-    port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    patient = (*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(10_000 * TIMEOUT_S)))
-    monkeypatch.setattr("swarmnet.manager.server.server.SERVER_OPTIONS", patient)
+async def test_unauthenticated_connections_are_limited_per_address(port: str, tmp_path: Path) -> None:
     swarm, most = MadeUpSwarm(), 50
     async with (
         open_listeners(swarm, tmp_path) as listeners,

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -69,7 +70,7 @@ class Node:
                 namespaces.mount_current(path)
         return path
 
-    async def attach(self, name: str = "box", timeout_s: float = 20, **fields: Any) -> Lease:
+    async def attach(self, name: str = "box", timeout_s: float = TIMEOUT_S, **fields: Any) -> Lease:
         key = Key("cni", name, fields.get("interface", "eth0"))
         request = Request(key, Namespace(str(self.namespace(name))), "front", "eth0", [name])
         return await self.attacher.attach(replace(request, **fields), timeout_s=timeout_s)
@@ -79,7 +80,7 @@ class Node:
 
     async def until(self, condition: Callable[[], object]) -> None:
         self.wake.set()
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 self._passed.clear()
                 await self._passed.wait()

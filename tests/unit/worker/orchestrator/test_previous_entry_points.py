@@ -40,6 +40,6 @@ async def test_task_and_exec_start_with_the_command_lines_of_0_2_0(
 
     for caller in (shims, exec_process):
         monkeypatch.setattr(caller, "program", old_program)
-    bench.start("sleep", "100")
+    bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
     assert (await bench.executor.execute(TASK, ["hostname"])).out == b"web.1\n"

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from tests.e2e.cli import run_cli
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.worker.plugins import client, cni, netavark
 
@@ -137,7 +138,7 @@ def test_add_outlasts_a_worker_that_starts_late_and_then_crashes(
             threads.submit(serve)
 
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener, ThreadPoolExecutor() as threads:
-        listener.settimeout(10)
+        listener.settimeout(TIMEOUT_S)
         monkeypatch.chdir(tmp_path)
         monkeypatch.setattr("time.sleep", start)
         assert "ips" in run(cni.main, {"cniVersion": "1.0.0", "name": "net", "runDir": "."}, **ADD)

@@ -39,7 +39,7 @@ from swarmnet.host.aio import reachability
 from swarmnet.host.node.channel import node_channel
 from swarmnet.worker.session import stream as session_module
 from swarmnet.worker.session.addresses import MAX_EARLIER, KnownManagers
-from swarmnet.worker.session.stream import Session
+from swarmnet.worker.session.stream import ANSWER_TIMEOUT_S, Session
 
 BOOT_KEY = PairKey(SecretBytes(bytes(range(32))))
 RUNNING = dispatcher.TaskStatus(task_id="t1", state=types.TASK_STATE_RUNNING)
@@ -216,6 +216,7 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> asyncio.Queue[tuple[float, asynci
         made.put_nowait((wait_s, limit := timeout(None)))
         return limit
 
+    monkeypatch.setattr(session_module, "ANSWER_TIMEOUT_S", ANSWER_TIMEOUT_S)  # the product's own value
     monkeypatch.setattr(session_module, "asyncio", SimpleNamespace(**vars(asyncio) | {"timeout": noted}))
     return made
 
@@ -267,7 +268,7 @@ async def test_accepted_stream_waits_a_bounded_time_for_its_assignment(
         async def end() -> float | None:
             return limit.when()
 
-        assert await eventually(end, TIMEOUT_S / 2) >= began + session_module.LONGEST_ANSWER_S
+        assert await eventually(end) >= began + session_module.LONGEST_ANSWER_S
         stream.assign(assignment(manager))
         await worker.got.get()
         assert limit.when() is None

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import queue
 import socket
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
-from ipaddress import ip_address
+from ipaddress import IPv4Address, ip_address
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +40,8 @@ from swarmnet.worker.network.dns.udp_pool import UdpPool, UdpSocket
 pytestmark = pytest.mark.root
 
 TASK = "t" * 25
-FIRST, SECOND = "127.77.0.1", "127.77.0.2"
+FIRST, SECOND = (str(IPv4Address("127.64.0.0") + 2 * os.getpid() + each) for each in (0, 1))
+"""Upstream servers must use port 53, so each test run on the machine has its own addresses."""
 Received = tuple[dns.message.Message, Any]
 
 
@@ -128,8 +131,21 @@ class Host:
         return socket.create_connection(self.addresses[TASK], TIMEOUT_S)
 
 
+class StallFreeClock:
+    """A monotonic clock that advances by at most a tenth of a second between two readings."""
+
+    def __init__(self) -> None:
+        self._now = self._read_at = time.monotonic()
+
+    def __call__(self) -> float:
+        before, self._read_at = self._read_at, time.monotonic()
+        self._now += min(self._read_at - before, 0.1)
+        return self._now
+
+
 @pytest.fixture
-async def host(tmp_path: Path) -> AsyncIterator[Host]:
+async def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
+    monkeypatch.setattr(upstream, "monotonic", StallFreeClock())
     (tmp_path / "resolv.conf").write_text(
         f"nameserver {FIRST}\r\nnameserver bad\nnameserver {SECOND} # new\n"
     )

@@ -10,6 +10,7 @@ from ipaddress import ip_address
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.timeouts import TIMEOUT_S
 from tests.unit.datapath_cases import desired, network
 
 from swarmnet.core.network.datapath.layout import layout
@@ -157,6 +158,7 @@ def test_slow_host_still_sends_all_probes(monkeypatch: pytest.MonkeyPatch) -> No
 
     monkeypatch.setattr(probes, "_send", send)
     monkeypatch.setattr(probes, "_SEND_AFTER_S", 0.0)
+    monkeypatch.setattr(probes, "_LONGEST_S", TIMEOUT_S)
     monkeypatch.setattr(probes, "WATCH_S", 0.0)  # the capture time is over before the first probe
     probes.exchange(network(peers=(2, 3)), "127.0.0.1", "lo")
     assert len(sent) == 2 * probes.PROBES

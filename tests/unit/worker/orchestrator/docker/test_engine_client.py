@@ -149,6 +149,7 @@ async def test_hanging_engine_does_not_block_usage_and_volume_queries(
     async with engine.serving(), asyncio.timeout(TIMEOUT_S):
         await client.adopt()
         monkeypatch.setattr(containers, "_TIMEOUT_S", 0.1)
+        monkeypatch.setattr("swarmnet.worker.orchestrator.docker.volumes._TIMEOUT_S", 0.1)
         engine.hangs = True
         assert (await client.init_pid("t"), await client.volumes()) == (0, [])
     await client.close()

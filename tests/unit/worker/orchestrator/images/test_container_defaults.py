@@ -135,7 +135,7 @@ async def test_starting_task_shows_its_checks_output_and_can_be_entered(bench: B
     check = types.HealthCheck(test=["CMD-SHELL", "echo no; echo database; test -e /tmp/ready"])
     check.start_period.FromSeconds(600)
     check.start_interval.FromMilliseconds(100)
-    bench.start("sleep", "100", health=check)
+    bench.start("sleep", "infinity", health=check)
     await bench.until(lambda: bench.status().message == "not healthy yet: no database")
     assert bench.status().state == types.TASK_STATE_PREPARING
     await bench.executor.execute(TASK, ["touch", "/tmp/ready"])

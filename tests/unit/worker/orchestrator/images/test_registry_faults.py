@@ -18,6 +18,7 @@ from threading import Barrier, Thread
 
 import pytest
 from tests.registries import Storage, digest_of
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.types_pb2 import RegistryAuth
 from swarmnet.core.errors import FailedPrecondition
@@ -155,7 +156,7 @@ def test_failed_pull_backs_off_and_keeps_its_data(
 
 
 async def test_layers_arrive_in_parallel_and_once_for_all_pulls(registry: Registry, tmp_path: Path) -> None:
-    both, layers = Barrier(2, timeout=20), (digest_of(BIG), digest_of(SMALL))
+    both, layers = Barrier(2, timeout=TIMEOUT_S), (digest_of(BIG), digest_of(SMALL))
 
     def meet(request: Request) -> None:
         if request.command == "HEAD":  # start the pulls together

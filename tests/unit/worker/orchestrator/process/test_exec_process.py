@@ -83,7 +83,7 @@ async def test_terminal_supports_resize_and_interrupt(bench: Bench) -> None:
         await session.program.take(ExecInput(size=TerminalSize(rows=41, columns=120)))
         await session.type("stty size\n")
         await session.expect("41 120\r\n")
-        await session.type("sh -c 'echo begun; exec sleep 77.7'\n")  # the inner shell is in the foreground
+        await session.type("sh -c 'echo begun; exec sleep infinity'\n")  # the inner shell has the terminal
         await session.expect("begun\r\n")
         await session.type("\x03")
         await session.type("echo code $?; exit 3\n")
@@ -101,11 +101,11 @@ async def test_pipes_carry_input_output_and_signals(bench: Bench) -> None:
     async with exec_session(bench, "cat") as session:
         assert await session.status() == 0
     # Use `exec`, because dash loses a signal that arrives while it starts another program.
-    async with exec_session(bench, "sh", "-c", "echo begun; exec sleep 77.7") as session:
+    async with exec_session(bench, "sh", "-c", "echo begun; exec sleep infinity") as session:
         await session.expect("begun\n")
         await session.program.take(ExecInput(signal=signal.SIGINT))
         assert await session.status() == 130
-    async with exec_session(bench, "sh", "-c", "sleep 77.7 & echo left") as session:
+    async with exec_session(bench, "sh", "-c", "sleep infinity & echo left") as session:
         assert await session.status() == 0
         assert session.written["out"] == b"left\n"
 
@@ -113,7 +113,7 @@ async def test_pipes_carry_input_output_and_signals(bench: Bench) -> None:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1])
 async def test_a_signal_before_the_command_runs_ends_it(bench: Bench, number: signal.Signals) -> None:
     for _ in range(5):
-        async with exec_session(bench, "sleep", "77.7") as session:
+        async with exec_session(bench, "sleep", "infinity") as session:
             await session.program.take(ExecInput(signal=number))
             assert await session.status() == 128 + number
             assert session.written == {"out": b"", "err": b""}

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.timeouts import NEVER_S
 from tests.waiting import until, until_notified
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -70,7 +71,7 @@ class Bench:
         self,
         *command: str,
         image: str = "host",
-        grace_s: float = 5,
+        grace_s: float = NEVER_S,
         env: tuple[str, ...] = (),
         blobs: Mapping[str, bytes] | None = None,
         **options: Any,
@@ -167,14 +168,14 @@ async def test_grace_period_can_be_months(bench: Bench) -> None:
 
 
 async def test_a_command_without_handlers_is_stopped_too(bench: Bench) -> None:
-    bench.start("sleep", "100")
+    bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
     bench.executor.stop(TASK)
     assert (await bench.reached(types.TASK_STATE_SHUTDOWN)).exit_code == 128 + signal.SIGTERM
 
 
 async def test_a_stop_before_the_task_runs_still_stops_it(bench: Bench) -> None:
-    bench.start("sleep", "100")
+    bench.start("sleep", "infinity")
     bench.executor.stop(TASK)
     await bench.until(lambda: has_ended(bench.status()))
     assert bench.status().state == types.TASK_STATE_SHUTDOWN
@@ -211,7 +212,7 @@ async def test_a_missing_namespace_starts_nothing(bench: Bench) -> None:
 
 
 async def test_another_worker_adopts_a_running_task_and_stops_it(bench: Bench) -> None:
-    bench.start("sleep", "100")
+    bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
     await bench.executor.close()
     bench.executor = bench.make()
@@ -234,7 +235,7 @@ async def test_exit_status_survives_worker_restart(bench: Bench) -> None:
 
 
 async def test_task_dies_with_its_shim(bench: Bench) -> None:
-    bench.start("sleep", "100")
+    bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
     directory = taskdir.directory(bench.state_dir, TASK)
     os.kill(directory.status().pid, signal.SIGKILL)
@@ -253,7 +254,7 @@ async def test_reused_shim_pid_is_not_adopted(bench: Bench) -> None:
 
 
 async def test_forgetting_stops_the_task_and_removes_its_files(bench: Bench) -> None:
-    bench.start("sleep", "100")
+    bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
     bench.executor.forget(TASK)
     await bench.until(lambda: TASK not in bench.executor.statuses())
@@ -415,7 +416,7 @@ async def test_mounts(bench: Bench, mini: Path, tmp_path_factory: pytest.TempPat
 
 async def test_named_volume_outlives_task_and_cannot_be_removed_while_in_use(bench: Bench) -> None:
     mounts = [types.Mount(source="data", target="/run/data"), types.Mount(target="/run/own")]
-    bench.start("sh", "-c", "mkdir -p /run/data/x; sleep 100", mounts=mounts, image="host")
+    bench.start("sh", "-c", "mkdir -p /run/data/x; sleep infinity", mounts=mounts, image="host")
     await bench.reached(types.TASK_STATE_RUNNING)
     await bench.executor.close()
     bench.executor = bench.make()
@@ -447,7 +448,7 @@ def _threads_max() -> int:
 
 
 async def test_task_has_a_default_pids_limit(bench: Bench) -> None:
-    bench.start("sleep", "60")
+    bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
     (group,) = cgroups._groups(TASK, cgroups.ROOT)
     most = int((group / "pids.max").read_text())
@@ -499,7 +500,7 @@ async def test_ulimit_above_the_workers_is_rejected(bench: Bench) -> None:
 
 
 async def test_execute_runs_a_command_in_the_task(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    bench.start("sleep", "60", hostname="here", user="nobody", env=("A=b",), cap_drop=["ALL"])
+    bench.start("sleep", "infinity", hostname="here", user="nobody", env=("A=b",), cap_drop=["ALL"])
     await bench.reached(types.TASK_STATE_RUNNING)
     look = "hostname; id -u; echo $A; echo /proc/1/fd/2*; grep CapBnd /proc/self/status"
     done = await bench.executor.execute(TASK, ["sh", "-c", f"{look}; echo bad >&2; exit 3"])
@@ -510,9 +511,8 @@ async def test_execute_runs_a_command_in_the_task(bench: Bench, monkeypatch: pyt
     assert (await bench.executor.execute(TASK, ["head", "-c", "2M", "/dev/zero"])).truncated
     monkeypatch.setattr(exec_process, "EXECUTION_TIMEOUT_S", 0.5)
     with pytest.raises(DeadlineExceeded, match=r"did not end within 0\.5 s"):
-        await bench.executor.execute(TASK, ["sleep", "77.7"])
-    left = await asyncio.create_subprocess_exec("pgrep", "-f", "^sleep 77.7")
-    assert await left.wait() == 1
+        await bench.executor.execute(TASK, ["sleep", "7777.7"])
+    await until(lambda: subprocess.run(["pgrep", "-f", "^sleep 7777.7"], check=False).returncode == 1)
     bench.executor.stop(TASK)
     await bench.reached(types.TASK_STATE_SHUTDOWN)
     with pytest.raises(FailedPrecondition, match="is not running"):
@@ -530,7 +530,7 @@ async def test_usage_is_read_for_a_real_task(bench: Bench) -> None:
 
 
 def health(command: str, **more: float) -> types.HealthCheck:
-    times = {name: duration(value) for name, value in more.items()}
+    times = {name: duration(value) for name, value in ({"timeout": NEVER_S} | more).items()}
     return types.HealthCheck(test=["CMD-SHELL", command], retries=2, **times)
 
 
@@ -559,7 +559,7 @@ def flag(tmp_path_factory: pytest.TempPathFactory) -> Flag:
 
 async def test_task_runs_once_healthy_and_fails_when_unhealthy(bench: Bench, flag: Flag) -> None:
     check = health(f"echo it is ill; {flag.check}", interval=0.3, start_period=600, start_interval=0.1)
-    bench.start("sleep", "100", health=check, mounts=flag.mounts)
+    bench.start("sleep", "infinity", health=check, mounts=flag.mounts)
     await bench.until(lambda: bool(bench.status().state))
     assert bench.status().state == types.TASK_STATE_PREPARING
     flag.put()
@@ -569,31 +569,32 @@ async def test_task_runs_once_healthy_and_fails_when_unhealthy(bench: Bench, fla
 
 
 async def test_health_check_runs_in_the_images_root(bench: Bench, mini: Path) -> None:
-    check = types.HealthCheck(test=["CMD", "sh", "-c", "test ! -e /etc/passwd"], interval=duration(0.1))
+    check = health("", interval=0.1)
+    check.test[:] = ["CMD", "sh", "-c", "test ! -e /etc/passwd"]
     bench.start("sh", "-c", "while :; do :; done", image="mini", health=check)
     await bench.reached(types.TASK_STATE_RUNNING)
 
 
 async def test_hanging_health_check_fails(bench: Bench) -> None:
-    bench.start("sleep", "100", health=health("sleep 50", interval=0.1, timeout=0.1))
+    bench.start("sleep", "infinity", health=health("sleep infinity", interval=0.1, timeout=0.1))
     assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: the check timed out"
 
 
 async def test_health_check_output_is_not_buffered(bench: Bench) -> None:
     check = health("echo it is ill; head -c 300000000 /dev/zero | tr '\\0' ' '; exit 1", interval=0.1)
     check.retries = 1
-    bench.start("sleep", "100", health=check, limits=types.Resources(memory_bytes=64 << 20))
+    bench.start("sleep", "infinity", health=check, limits=types.Resources(memory_bytes=64 << 20))
     assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it is ill"
 
 
 async def test_health_check_with_endless_output_times_out(bench: Bench) -> None:
-    bench.start("sleep", "100", health=health("yes", interval=0.1, timeout=0.1))
+    bench.start("sleep", "infinity", health=health("yes", interval=0.1, timeout=0.1))
     assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: the check timed out"
 
 
 async def test_adopted_task_is_preparing_until_healthy(bench: Bench, flag: Flag) -> None:
     check = health(flag.check, start_period=600, start_interval=0.1)
-    bench.start("sleep", "100", health=check, mounts=flag.mounts)
+    bench.start("sleep", "infinity", health=check, mounts=flag.mounts)
     await until(lambda: taskdir.directory(bench.state_dir, TASK).status().state == "starting")
     await bench.executor.close()
     bench.executor = bench.make()

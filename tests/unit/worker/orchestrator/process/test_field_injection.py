@@ -54,7 +54,7 @@ async def test_a_variable_of_an_image_without_a_value_is_empty(bench: Bench, min
 
 
 async def test_exec_command_with_nul_is_rejected(bench: Bench) -> None:
-    bench.start("sleep", "100")
+    bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
     with pytest.raises(FailedPrecondition, match="the task's command cannot be"):
         await bench.executor.execute(TASK, ["echo", "a\0b"])
@@ -124,7 +124,7 @@ async def test_task_started_by_0_1_0_is_adopted(bench: Bench, monkeypatch: pytes
 
     monkeypatch.setattr(shim, "encode", encode)
     mounts = [types.Mount(type=types.MOUNT_TYPE_VOLUME, source="data", target="/run/data")]
-    bench.start("sh", "-c", "echo $A; exec sleep 100", env=("A=b=c",), mounts=mounts)
+    bench.start("sh", "-c", "echo $A; exec sleep infinity", env=("A=b=c",), mounts=mounts)
     await bench.reached(types.TASK_STATE_RUNNING)
     monkeypatch.undo()
     directory = taskdir.directory(bench.state_dir, TASK)

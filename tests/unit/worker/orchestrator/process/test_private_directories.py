@@ -55,7 +55,7 @@ async def test_directories_of_a_later_daemon_are_hidden(bench: Bench) -> None:
     async def seen(folder: str) -> bytes:
         return (await bench.executor.execute(TASK, ["ls", folder])).out
 
-    bench.start("sleep", "100", user="root")
+    bench.start("sleep", "infinity", user="root")
     await bench.reached(types.TASK_STATE_RUNNING)
     hidden = private_watch.hide_new_directories(bench.state_dir, (), {})
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
@@ -147,7 +147,7 @@ def test_a_directory_is_private_wherever_it_is_mounted(tmp_path: Path, usual: Pa
 
 async def test_task_posing_as_a_manager_hides_nothing(bench: Bench, usual: Path) -> None:
     script = "import fcntl, time; held = open('/run/own', 'w'); fcntl.flock(held, fcntl.LOCK_EX)"
-    script += "; print(flush=True); time.sleep(100)"
+    script += "; print(flush=True); time.sleep(1e6)"
     mounts = [types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/run")]
     bench.start("python3", "-c", script, "swarmnet-manager", "--state-dir=/etc", mounts=mounts)
     await bench.reached(types.TASK_STATE_RUNNING)

@@ -22,7 +22,7 @@ __all__ = ["bench", "namespace"]
 
 async def _running(bench: Bench) -> int:
     """Start a task, close its executor, and return the shim's pid."""
-    bench.start("sleep", "100")
+    bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
     await bench.executor.close()
     return taskdir.directory(bench.state_dir, TASK).status().pid

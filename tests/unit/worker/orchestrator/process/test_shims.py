@@ -54,7 +54,7 @@ async def _run(bench: Bench) -> int:
     if TASK in bench.executor.statuses():
         bench.executor.forget(TASK)
         await bench.until(lambda: TASK not in bench.executor.statuses())
-    bench.start("sleep", "100", blobs=BLOBS, **FILES)
+    bench.start("sleep", "infinity", blobs=BLOBS, **FILES)
     await bench.reached(types.TASK_STATE_RUNNING)
     return taskdir.directory(bench.state_dir, TASK).status().pid
 

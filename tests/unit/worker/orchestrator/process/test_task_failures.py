@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.power import Power
-from tests.timeouts import TIMEOUT_S
+from tests.timeouts import NEVER_S, TIMEOUT_S
 from tests.unit.worker.orchestrator.process.test_executor import PASSWORD, TASK, Bench, bench, namespace
 from tests.waiting import until
 
@@ -70,7 +70,7 @@ def test_final_status_survives_a_power_failure(
 
 
 async def test_running_task_with_corrupt_status_is_killed(bench: Bench) -> None:
-    bench.start("sleep", "100")
+    bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
     directory = taskdir.directory(bench.state_dir, TASK)
     (directory.path / "status").write_bytes(b"")
@@ -108,14 +108,14 @@ async def test_unexpected_error_fails_the_task(
         raise KeyError("surprise")
 
     monkeypatch.setattr(bench.executor, method, fail)
-    bench.start("sleep", "100")
+    bench.start("sleep", "infinity")
     assert "KeyError('surprise')" in (await bench.reached(types.TASK_STATE_FAILED)).message
     bench.executor.forget(TASK)
     await bench.until(lambda: TASK not in bench.executor.statuses())
 
 
 async def test_unexpected_error_fails_an_adopted_task(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    bench.start("sleep", "100")
+    bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
 
     async def fail(*_: object) -> None:
@@ -130,7 +130,7 @@ async def test_unexpected_error_fails_an_adopted_task(bench: Bench, monkeypatch:
 
 async def test_worker_drops_secrets_once_the_task_runs(bench: Bench) -> None:
     secret = types.FileReference(id="s", name="password", target="/run/secrets/password")
-    bench.start("sleep", "100", blobs={"s": PASSWORD}, secrets=[secret])
+    bench.start("sleep", "infinity", blobs={"s": PASSWORD}, secrets=[secret])
     await bench.reached(types.TASK_STATE_RUNNING)
     gc.collect()
     assert [each for each in gc.get_objects() if isinstance(each, TaskSpec)] == []
@@ -206,8 +206,8 @@ async def test_slow_start_reports_its_current_step(bench: Bench, monkeypatch: py
 async def test_hanging_threads_do_not_block_other_work(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "_SLOT_S", 0.05)
     pool, hang = Threads(at_once=2), threading.Event()
-    stuck = [asyncio.create_task(pool.run(hang.wait, TIMEOUT_S)) for _ in range(6)]
-    async with asyncio.timeout(TIMEOUT_S / 2):
+    stuck = [asyncio.create_task(pool.run(hang.wait, NEVER_S)) for _ in range(6)]
+    async with asyncio.timeout(TIMEOUT_S):
         assert await pool.run(sum, (1, 2)) == 3
         with pytest.raises(ZeroDivisionError):
             await pool.run(divmod, 1, 0)

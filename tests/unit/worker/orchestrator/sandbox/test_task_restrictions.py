@@ -46,7 +46,7 @@ async def test_task_and_exec_cannot_read_host_keys(bench: Bench, key: int) -> No
     command = (
         "python3",
         "-c",
-        f"{_READ_KEY.replace('KEY', str(key))}\nimport time; print(flush=True); time.sleep(100)",
+        f"{_READ_KEY.replace('KEY', str(key))}\nimport time; print(flush=True); time.sleep(1e6)",
     )
     bench.start(*command)
     await bench.reached(types.TASK_STATE_RUNNING)

@@ -57,7 +57,7 @@ async def test_init_forwards_signals(
 ) -> None:
     if not has_tini:
         monkeypatch.setattr("swarmnet.host.system.tini.find_program", str)
-    bench.start("sh", "-c", "trap 'echo got; exit 0' USR2; kill -USR2 1; sleep 99 & wait", user=user)
+    bench.start("sh", "-c", "trap 'echo got; exit 0' USR2; kill -USR2 1; sleep infinity & wait", user=user)
     assert await output(bench) == ["got"]
 
 
@@ -68,7 +68,7 @@ async def test_signal_to_the_process_group_stays_in_the_task(bench: Bench, no_in
 
 
 async def test_init_has_nothing_that_the_command_lacks(bench: Bench) -> None:
-    bench.start("sleep", "99", user="root")
+    bench.start("sleep", "infinity", user="root")
     init = await pid_1(bench)
     names = ("Cap", "Uid", "Gid", "Seccomp", "NoNewPrivs")
     own, commands = (
@@ -109,7 +109,7 @@ async def test_pid_1_that_changed_its_user_dies_with_the_shim(bench: Bench) -> N
 
 
 async def test_exit_during_a_health_check_is_no_failure(bench: Bench) -> None:
-    check = health("touch /tmp/checking; sleep 99", interval=0.05)
+    check = health("touch /tmp/checking; sleep infinity", interval=0.05)
     check.retries = 1
     bench.start("sh", "-c", "until test -e /tmp/checking; do sleep 0.01; done", health=check)
     assert await output(bench) == []

@@ -1,0 +1,130 @@
+"""Lengthens the product's timeouts for unit tests, so that a stall of the machine does not trigger one.
+
+A test of a timeout sets it itself, with `monkeypatch` or `keep_grpc_timeout`.
+Compiled modules keep their constants.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from importlib import import_module
+from inspect import signature
+from typing import Final
+
+import grpc.aio
+import pytest
+from aiohttp import ClientTimeout
+from tests.timeouts import NEVER_S
+
+_TIMEOUTS: Final = {
+    "cli.commands.exec_session": "_EXIT_TIMEOUT_S",
+    "cli.commands.image.upload": "TIMEOUT_S",
+    "cli.commands.swarm.host_worker": "_REPORT_S",
+    "cli.connection.channels": "_CONNECT_TIMEOUT_S",
+    "cli.dashboard.tail": "_TIMEOUT_S",
+    "cli.docker_api.clients": "_TIMEOUT_S",
+    "cli.docker_api.system": "_TIMEOUT_S",
+    "cli.lab.port_forwarding": "_TIMEOUT_S",
+    "cli.parsing.names": "_TIMEOUT_S",
+    "client.blocking": "_CONNECT_S",
+    "client.managers": "_CONNECT_S _GRACE_S",
+    "client.nearest": "_CONNECT_TIMEOUT_S",
+    "host.aio.background_writer": "_CLOSE_S",
+    "host.aio.reachability": "PROBE_TIMEOUT_S",
+    "host.aio.streams": "STATUS_WAIT_S",
+    "host.daemon.metrics": "_READING_TIMEOUT_S _REQUEST_TIMEOUT_S",
+    "host.daemon.other_daemon": "_TIMEOUT_S",
+    "host.node.enrol": "CALL_S CONNECT_S",
+    "host.node.renewal": "CALL_S",
+    "host.registry.jobs": "_RESOLVE_TIMEOUT_S",
+    "manager.cluster.addresses": "_CALL_TIMEOUT_S",
+    "manager.cluster.demotion": "_CALL_S",
+    "manager.cluster.init_and_join": "_JOIN_S",
+    "manager.compat.task_attachments": "_PLACEMENT_TIMEOUT_S",
+    "manager.control.node_queries.execution": "_SPEC_TIMEOUT_S",
+    "manager.control.raft": "_QUERY_TIMEOUT_S",
+    "manager.control.specs.image_digests": "_PLATFORMS_S _WORKERS_S",
+    "manager.dispatcher.attachments": "_RECALL_S",
+    "manager.dispatcher.node_queries": "NODE_QUERY_TIMEOUT_S",
+    "manager.dispatcher.service": "_HELLO_S",
+    "manager.raft.membership": "_CHANGE_S CONNECT_S",
+    "manager.raft.node": "_ENGINE_TIMEOUT_S",
+    "manager.raft.transport.link": "CONNECT_S",
+    "manager.raft.transport.listener": "HANDSHAKE_S",
+    "manager.server.forward": "LEADER_WAIT_S",
+    "manager.server.interceptor": "_FIRST_MESSAGE_S",
+    "manager.server.locked_listener": "_HELLO_S",
+    "worker.attach.source": "_CALL_S",
+    "worker.network.dns.forwarder": "TIMEOUT_S",
+    "worker.network.dns.server": "_IDLE_S",
+    "worker.network.gossip.syncs": "SYNC_TIMEOUT_S",
+    "worker.network.kvstore.stores.consul": "CALL_S",
+    "worker.network.policy.archive": "_CLOSE_S",
+    "worker.node": "JOIN_TIMEOUT_S",
+    "worker.orchestrator.attachments": "_CALL_S",
+    "worker.orchestrator.docker.containers": "_LOG_TIMEOUT_S _TIMEOUT_S EXECUTION_TIMEOUT_S",
+    "worker.orchestrator.docker.logs": "_IDLE_S",
+    "worker.orchestrator.docker.volumes": "_TIMEOUT_S",
+    "worker.orchestrator.executors": "_TIMEOUT_S",
+    "worker.orchestrator.images.loading": "_TIMEOUT_S",
+    "worker.orchestrator.process.exec_process": "EXECUTION_TIMEOUT_S",
+    "worker.orchestrator.process.private_watch": "EXECUTION_TIMEOUT_S",
+    "worker.orchestrator.process.shims": "_TIMEOUT_S KILL_MARGIN_S",
+    "worker.plugins.client": "_ANSWER_S",
+    "worker.plugins.docker_networks": "_NAME_TIMEOUT_S",
+    "worker.session.exec_sessions": "NODE_QUERY_TIMEOUT_S",
+    "worker.session.hops": "_TIMEOUT_S",
+    "worker.session.node_queries": "NODE_QUERY_TIMEOUT_S",
+    "worker.session.promotion": "_CALL_TIMEOUT_S _INFO_TIMEOUT_S",
+    "worker.session.reconnection": "_TIMEOUT_S",
+    "worker.session.stream": "_LEAVE_TIMEOUT_S ANSWER_TIMEOUT_S",
+}
+"""The constants of each module that limit a wait for a peer, a thread or a process."""
+_GRPC_TIMEOUTS: Final = dict.fromkeys(
+    (
+        "grpc.http2.ping_timeout_ms",
+        "grpc.keepalive_timeout_ms",
+        "grpc.min_reconnect_backoff_ms",  # the connect timeout
+        "grpc.server_handshake_timeout_ms",
+    ),
+    int(1000 * NEVER_S),
+)
+_GRPC_FACTORIES: Final = (
+    (grpc, "insecure_channel"),
+    (grpc, "secure_channel"),
+    (grpc.aio, "insecure_channel"),
+    (grpc.aio, "secure_channel"),
+    (grpc.aio, "server"),
+)
+
+
+def _with_long_timeouts(make: Callable[..., object]) -> Callable[..., object]:
+    """Wrap a function that makes a gRPC channel or server, and override the timeouts in its options."""
+    parameters = signature(make)
+
+    def wrapper(*positional: object, **named: object) -> object:
+        given = parameters.bind(*positional, **named).arguments
+        options = dict(given.get("options") or ()) | _GRPC_TIMEOUTS
+        return make(**given | {"options": tuple(options.items())})
+
+    return wrapper
+
+
+@pytest.fixture(scope="module", autouse=True)
+def long_timeouts() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        # Import all first: a module that is imported later would copy a patched constant for good.
+        modules = {import_module(f"swarmnet.{module}"): names for module, names in _TIMEOUTS.items()}
+        for module, names in modules.items():
+            for name in names.split():
+                patch.setattr(module, name, NEVER_S)
+        patch.setattr("swarmnet.cli.docker_api.engine._PING", ClientTimeout(total=NEVER_S))
+        for module, name in _GRPC_FACTORIES:
+            patch.setattr(module, name, _with_long_timeouts(getattr(module, name)))
+        yield
+
+
+@pytest.fixture
+def keep_grpc_timeout(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
+    """Return a function that leaves one gRPC option as the product sets it, for a test of that timeout."""
+    return lambda option: monkeypatch.delitem(_GRPC_TIMEOUTS, option)
