@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 import pytest
+from tests.timeouts import TIMEOUT_S
 from tests.unit.datapath_cases import remote
 
 from swarmnet.api.v1.dispatcher_pb2 import NetworkService
@@ -40,6 +41,11 @@ def desired(network_id: str, task_id: str, *others: tuple[str, str]) -> Desired:
     endpoints = tuple(remote(ip, node) for node, ip in others)
     network = DesiredNetwork(network_id, 1, 4096, 4789, False, (), (), Epochs(network_id, ()), endpoints)
     return Desired("w1", 1, "192.0.2.1", (network,), (DesiredSandbox(task_id, (attachment,)),))
+
+
+@pytest.fixture(autouse=True)
+def patient_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmnet.worker.network.overlay.pathmtu.ANSWER_S", TIMEOUT_S)
 
 
 async def test_one_task_of_each_other_node_is_pinged() -> None:

@@ -124,16 +124,21 @@ def test_network_without_one_guard_is_unguarded() -> None:
 class SlowPeer:
     """A fake capture socket and clock that deliver one ESP packet every 0.4 s."""
 
-    now = 0.0
+    now, period_s, queued = 0.0, 0.4, 0
 
     def monotonic(self) -> float:
         return self.now
 
     def settimeout(self, timeout_s: float) -> None:
-        pass
+        self.timeout_s = timeout_s
 
     def recvfrom(self, _: int) -> tuple[bytes, tuple[str, int, int]]:
-        self.now += 0.4
+        if self.timeout_s:
+            self.now += self.period_s
+        elif self.queued:
+            self.queued -= 1
+        else:
+            raise BlockingIOError
         ip = bytes([0x45, *bytes(8), 50, *bytes(2), 192, 0, 2, 2, 192, 0, 2, 1])
         return ip + struct.pack("!III", 5, 1, 0), ("eth0", 0, 0)
 
@@ -146,6 +151,15 @@ def test_capture_waits_for_a_slow_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     seen = probes.exchange(network(peers=(2,)), "192.0.2.1", "eth0")
     assert len(seen) >= probes.PROBES
     assert peer.now < probes._LONGEST_S
+
+
+def test_capture_includes_what_was_queued_during_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+    peer = SlowPeer()
+    peer.period_s, peer.queued = 2 * probes._LONGEST_S, 7
+    monkeypatch.setattr(probes, "time", peer)
+    monkeypatch.setattr(probes, "_tap", lambda *_: nullcontext(peer))
+    monkeypatch.setattr(probes, "_probes", lambda *_: [])
+    assert len(probes.exchange(network(peers=(2,)), "192.0.2.1", "eth0")) == 1 + 7
 
 
 @pytest.mark.root

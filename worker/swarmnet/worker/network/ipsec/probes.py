@@ -11,7 +11,7 @@ import struct
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
@@ -39,6 +39,7 @@ EtherType."""
 _ETH_P_ALL: Final = 3
 _OUTGOING: Final = 4
 _BUFFER_BYTES: Final = 1 << 24
+_MAX_QUEUED: Final = 1 << 14
 _RCVBUFFORCE: Final = 33
 _IPV4, _IPV6 = 0x0800, 0x86DD
 _ETHER_TYPE, _MARK = 0xFFFFF000, 0xFFFFF014
@@ -183,7 +184,18 @@ def exchange(network: DesiredNetwork, address: str, interface: str) -> list[Capt
                 if packet.spi and not packet.outgoing:
                     received[packet.other] += 1
                     end = settled() if received[packet.other] <= PROBES else end
+        seen.extend(_queued(tap))  # after a stall of this process, the probes are among them
     return seen
+
+
+def _queued(tap: socket.socket) -> Iterator[CapturedPacket]:
+    """Yield the packets that wait in the capture, up to a limit that a busy network could exceed."""
+    tap.settimeout(0)
+    with suppress(BlockingIOError):
+        for _ in range(_MAX_QUEUED):
+            data, (_, _, kind, *_) = tap.recvfrom(128)
+            if (packet := parse(data, outgoing=kind == _OUTGOING)) is not None:
+                yield packet
 
 
 def _probes(network: DesiredNetwork, address: str) -> list[tuple[str, tuple[str, int], bytes]]:
