@@ -52,6 +52,7 @@ class Feature(Enum):
     IMAGE_PLATFORMS = V0_4, Needs.MANAGERS, "tasks are placed by their image's platforms"
     HOST_GATEWAY = V0_4, Needs.ALL_NODES, "host-gateway as an extra host's address"
     LEASES = V0_4, Needs.ALL_NODES, "a container's address can be fixed, and outlasts its node's outage"
+    STATE_FORMAT_4 = V0_5, Needs.ALL_NODES, "0.4.0 refuses managers' directories and backups"
     MTU_EXEMPTIONS = V0_5, Needs.ALL_NODES, "an automatic MTU ignores drained nodes and unusable paths"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
@@ -76,9 +77,8 @@ def managers_without(view: State | Transaction, feature: Feature) -> list[types.
 def state_format(version: int) -> int:
     """Return the format number of a manager's state directory and of a backup at this cluster version.
 
-    Format 2 adds tables to format 1, and format 3 adds fields. The number stops older releases, which would
-    ignore these and the guarantees that depend on the cluster version.
+    Format 2 adds tables to format 1, and formats 3 and 4 add fields. The number stops older releases, which
+    would ignore these and the guarantees that depend on the cluster version.
     """
-    if version >= Feature.STATE_FORMAT_3.since:
-        return 3
-    return 2 if version >= Feature.STATE_FORMAT_2.since else 1
+    formats = Feature.STATE_FORMAT_2, Feature.STATE_FORMAT_3, Feature.STATE_FORMAT_4
+    return 1 + sum(version >= each.since for each in formats)
