@@ -321,7 +321,9 @@ def _add_egress(wanted: Layout, sandboxes: Iterable[DesiredSandbox], pool: Egres
     """Add the egress bridge to `wanted`, and an egress interface to each sandbox that asks for one."""
     names = {sandbox_name(sandbox.id): sandbox for sandbox in sandboxes if sandbox.egress}
     others = {name: wanted.sandboxes[name] for name in names}
-    bridge = gateway(pool.subnets, mtu, ipv6=any(map(has_ipv6, others.values())))
+    if ipv6 := any(map(has_ipv6, others.values())):
+        mtu = max(mtu, MIN_TASK_MTU_V6)  # or the kernel would delete the IPv6 addresses
+    bridge = gateway(pool.subnets, mtu, ipv6=ipv6)
     wanted.egress = replace(bridge, gated=True, vxlan_port=pool.vxlan_port) if pool.gated else bridge
     gateways = tuple(each.partition("/")[0] for each in wanted.egress.addresses)
     for name, addresses in assign_addresses(

@@ -282,12 +282,13 @@ class Writer:
         )
 
     def _follow_namespaces(self, desired: Desired) -> None:
-        """Note the foreign namespaces, and remove each sandbox whose container now has another one."""
+        """Note the foreign and used namespaces, and remove each sandbox whose container has a new one."""
         foreign = {sandbox_name(each.id): each.foreign for each in desired.sandboxes if each.foreign}
         for name, each in foreign.items():
             if each != self.namespaces.foreign.get(name) and self.namespaces.is_other_than(name, each.path):
                 self._kernel.execute([RemoveSandbox(name, ())], self._cached_layout(), {})
         self.namespaces.foreign = foreign
+        self.namespaces.in_use = {sandbox_name(e.id) for e in desired.sandboxes if e.in_use and not e.foreign}
 
     def _restore_guards(self, desired: Desired) -> None:
         """Restore only the policies that block the existing networks' plaintext. They need no layout."""

@@ -36,15 +36,15 @@ def build(underlay: Netlink, wanted: Gateway) -> None:
         bridge = rt.list_links(underlay)[EGRESS]
     for direction, code in _gate(wanted.vxlan_port).items():
         put_filter(underlay, bridge.index, direction, code if wanted.gated else b"")
+    underlay.execute(rt.set_mtu(bridge.index, wanted.mtu))  # first: below 1280, a link has no IPv6 sysctls
     if len(wanted.addresses) > 1:
         allow_ipv6([EGRESS])
-    elif HAS_IPV6.exists():
+    else:
         forbid_ipv6([EGRESS])
     stale = _addresses(underlay, (index := bridge.index)) - set(wanted.addresses)
     underlay.execute(
         *(rt.delete_address(index, each) for each in stale),
         *(rt.new_address(index, each) for each in wanted.addresses),
-        rt.set_mtu(index, wanted.mtu),
         rt.set_up(index),
     )
     if bridge.mac != (mac := egress_mac(wanted.addresses)):

@@ -135,8 +135,7 @@ class Links:
         if rt.find_link(netlink, BRIDGE) is None:
             netlink.execute(rt.new_bridge(BRIDGE, wanted.mtu))
         self._new_vxlan(name, wanted)
-        with suppress(FileNotFoundError):  # a kernel without IPv6, or an MTU too small for it
-            self._namespaces.enable_ipv6(name, [VXLAN])  # to answer neighbour discovery
+        self._answer_neighbour_discovery(name)
         port, bridge = _index(netlink, VXLAN), _index(netlink, BRIDGE)
         if wanted.bound and self._splits_batches is not False:
             netlink.execute(rt.split_batches(port, split=True))
@@ -193,6 +192,11 @@ class Links:
     def resize_network(self, name: str, mtu: int) -> None:
         indices = [self._index(name, link) for link in (VXLAN, BRIDGE)]
         self._namespaces.netlink(name).execute(*(rt.set_mtu(index, mtu) for index in indices))
+        self._answer_neighbour_discovery(name)  # an MTU below 1280 has reset the IPv6 sysctls
+
+    def _answer_neighbour_discovery(self, name: str) -> None:
+        with suppress(FileNotFoundError):  # a kernel without IPv6, or an MTU too small for it
+            self._namespaces.enable_ipv6(name, [VXLAN])
 
     def remove_network(self, name: str) -> None:
         """Remove a network. Its devices are deleted first, because a mount may keep the namespace alive."""

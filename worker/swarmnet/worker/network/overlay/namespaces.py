@@ -6,14 +6,16 @@ so all of this runs on the data path's dedicated thread.
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import socket
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar, cast
 
+from swarmnet.core.network.datapath.admission import NAMESPACE_LOST
 from swarmnet.core.network.datapath.desired import ForeignNamespace
 from swarmnet.host.system.libc import CLONE_NEWNET, MNT_DETACH, MS_BIND, check, libc, mount, setns, unshare
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
@@ -52,6 +54,8 @@ class Namespaces:
         self._caches: dict[str, RouteCache] = {}
         self.foreign: Mapping[str, ForeignNamespace] = {}
         """The namespaces of other runtimes that `create` mounts, by name."""
+        self.in_use: Container[str] = ()
+        """The names of our own namespaces that have processes, and that a new one cannot replace."""
         self._adoptions = {
             each.stem: Adoption(*json.loads(each.read_text())) for each in directory.glob("*.lent")
         }
@@ -88,6 +92,8 @@ class Namespaces:
         self._directory.mkdir(parents=True, exist_ok=True)
         if self.exists(name):
             return False
+        if name in self.in_use:
+            raise FileNotFoundError(errno.ENOENT, NAMESPACE_LOST)
         self._drop_cache(name)
         path.touch(mode=0o600)
         with _restoring_namespace():
@@ -177,7 +183,7 @@ class Namespaces:
 
     def disable_ipv6(self, name: str, links: Iterable[str]) -> None:
         """Turn off IPv6 for links in a namespace. Do nothing if the kernel has no IPv6."""
-        with self.entered(name), suppress(FileNotFoundError):
+        with self.entered(name):
             forbid_ipv6(links)
 
     def release(self, name: str) -> None:
@@ -256,7 +262,8 @@ def allow_ipv6(links: Iterable[str]) -> None:
 
 def forbid_ipv6(links: Iterable[str]) -> None:
     for link in links:
-        Path("/proc/sys/net/ipv6/conf", link, "disable_ipv6").write_text("1")
+        with suppress(FileNotFoundError):  # a kernel without IPv6, or an MTU too small for it
+            Path("/proc/sys/net/ipv6/conf", link, "disable_ipv6").write_text("1")
 
 
 def _disable_ipv6() -> None:
