@@ -123,6 +123,7 @@ REVIEWED: Final = {
         "manager/cluster/role_manager.py",
         "demoted: no swarmnet-worker",
     ): "A former manager's host has no worker.",
+    ("cli/doctor/swarm_health.py", "Check the network of the leader's"): "Only for a worker that is lost.",
     ("cli/commands/node.py", "The worker of {} stays"): "The manager is out of Raft, or `node rm` refuses.",
     ("cli/commands/swarm/command.py", "conflicting options"): "Only names the option that was given.",
     ("manager/server/reissue.py", "Run `swarmnet swarm leave` on"): "A worker's expired key is not listed.",

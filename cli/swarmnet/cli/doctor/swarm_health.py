@@ -187,6 +187,11 @@ def _workers_fix(swarm: Swarm, not_ready: Sequence[types.Node]) -> str:
         )
     if refused := [each.hostname for each in not_ready if each.message.startswith("refused: ")]:
         return f"Follow the advice in the refusal, or run `swarmnet info` on {first_few(refused)}."
+    if any(each.state == types.NODE_STATE_UNKNOWN for each in not_ready):
+        return (
+            "Check the network of the leader's host first: these workers keep their tasks meanwhile. "
+            "If one is permanently lost, remove it with `swarmnet node rm --force`."
+        )
     if not_ready:
         return (
             "Run `swarmnet info` on that host. If it is permanently lost, remove it with `swarmnet node rm`."
@@ -275,7 +280,7 @@ def _task_hints(swarm: Swarm) -> Iterator[Finding]:
 
 def _first_hint(hints: Sequence[tuple[str, str]]) -> str:
     name, hint = hints[0]
-    return f"{name}: {hint}" + (f", and {len(hints) - 1} more" if hints[1:] else "")
+    return f"{name}: {hint.rstrip('.')}" + (f", and {len(hints) - 1} more" if hints[1:] else "")
 
 
 def _narrow_hosts(swarm: Swarm) -> Iterator[Finding]:

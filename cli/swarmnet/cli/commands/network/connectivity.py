@@ -124,7 +124,7 @@ def verdict(reach: health_pb2.Reach) -> str:
     if reach.denied_by_policy:
         return _DENIED
     if not reach.answered:
-        return "no answer: run `swarmnet status` to find a blocked port"
+        return "no answer: run `swarmnet status` to find the cause"
     if not reach.whole:
         return f"packets of {reach.mtu} bytes are lost: run `swarmnet status` to see the path MTU"
     return _OK

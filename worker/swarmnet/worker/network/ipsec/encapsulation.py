@@ -70,7 +70,7 @@ class Encapsulation:
             log.warning("cannot receive ESP in UDP", error=error)
         self._error = error
         return refusal and (
-            f"cannot set up ESP in UDP: {refusal}\n"
+            f"cannot receive ESP in UDP: {refusal}\n"
             "Free that port (`ss -lnup` shows its owner), or use --data-path-encap auto instead of udp."
         )
 
