@@ -179,6 +179,15 @@ def run(host: Host, command: str) -> None:
     host.here(lambda: subprocess.run(command.split(), check=True))
 
 
+def test_esp_in_udp_holder_leaves_the_workers_cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmnet.worker.lasting_processes._ROOT", tmp_path)
+    (tmp_path / "cgroup.controllers").touch()
+    with closing(Encapsulation(tmp_path / "pipes")) as encapsulation:
+        encapsulation.open("127.7.7.8")
+        pid = (tmp_path / "swarmnet/shims/cgroup.procs").read_text()
+        assert "holds ESP in UDP" in Path("/proc", pid, "cmdline").read_text()
+
+
 def test_esp_in_udp_port_outlives_its_opener_and_is_released_on_close(tmp_path: Path) -> None:
     first, second = Encapsulation(tmp_path / "pipes"), Encapsulation(tmp_path / "pipes")
     where = ("127.7.7.7", ESP_IN_UDP_PORT)

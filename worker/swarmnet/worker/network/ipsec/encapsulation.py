@@ -26,6 +26,7 @@ from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.desired import Desired, Fallback, needs_encap
 from swarmnet.core.network.datapath.xfrm import Sa, SaId
 from swarmnet.host.system import libc
+from swarmnet.worker.lasting_processes import move_out_of_worker
 from swarmnet.worker.network.ipsec.steering import steer_to
 from swarmnet.worker.network.netlink.netlink import family_of
 
@@ -105,6 +106,7 @@ class Encapsulation:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             os.mkfifo(pipe, 0o600)
             self._child = _spawn_holder(pipe, receiver, address, link)
+            move_out_of_worker(self._child)
 
     def close(self) -> None:
         """Close the socket and free its port, even if a previous worker opened it."""

@@ -33,6 +33,7 @@ from swarmnet.host.aio.jobs import Jobs
 from swarmnet.host.system import disk, libc
 from swarmnet.host.system.resolv_conf import read_resolv_conf, task_resolv_conf
 from swarmnet.worker.config import RESOLV_CONF
+from swarmnet.worker.lasting_processes import move_out_of_worker
 from swarmnet.worker.orchestrator import long_waits
 from swarmnet.worker.orchestrator.images.images import Image, ImageStore, arguments_of, groups_of, user_in
 from swarmnet.worker.orchestrator.process import (
@@ -532,7 +533,7 @@ def has_ended(status: TaskStatus) -> bool:
 def _move_shim_out_of_worker_cgroup(directory: TaskDirectory) -> None:
     alive, status = directory.poll()
     if alive and status.pid:
-        cgroups.move_shim(status.pid)
+        move_out_of_worker(status.pid)
 
 
 def _close(run: Run) -> None:

@@ -30,7 +30,6 @@ _MAX_PIDS: Final = 1 << 22
 _PERIOD_US: Final = 100_000
 _UNLIMITED: Final = "unlimited"
 """The cgroup shared by all tasks without limits."""
-_SHIMS: Final = "shims"
 _ALLOWED_DEVICES: Final[Mapping[int, tuple[int, ...]]] = {1: (3, 5, 7, 8, 9), 5: (0, 2), 136: ()}
 """The allowed character devices, as minor numbers by major number: null, zero, full, random and urandom; tty
 and ptmx; and all pseudoterminals, of which a task sees only its own.
@@ -113,17 +112,6 @@ def restrict_devices(joined: Sequence[Path], root: Path = ROOT) -> list[Path]:
         device_rule.attach(v2 / _PARENT, _ALLOWED_DEVICES)  # also covers the cgroups of tasks with limits
         return [] if any(each.is_relative_to(v2) for each in joined) else [group]
     return []
-
-
-def move_shim(pid: int, root: Path = ROOT) -> None:
-    """Move a shim out of the worker's cgroup (v2 only), where systemd would report it as a leftover process
-    at each restart of the worker. The task is not affected if this fails.
-    """
-    if _v2_root(root) == root:
-        with suppress(OSError):
-            group = root / _PARENT / _SHIMS
-            group.mkdir(parents=True, exist_ok=True)
-            (group / "cgroup.procs").write_text(str(pid))
 
 
 def _with_rules(group: Path) -> Path:
