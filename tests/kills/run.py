@@ -35,6 +35,7 @@ from swarmnet.core.network.datapath.layout import layout
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.worker.network.overlay.namespaces import in_temporary_namespace
 
 _ROOT: Final = Path(__file__).parents[2]
 _PERIOD_S: Final = 0.01
@@ -165,13 +166,19 @@ def run_flows(one: Host, two: Host) -> Iterator[list[Flow]]:
                 flow.stop()
 
 
+def _default_links() -> list[str]:
+    """Return the links of a new namespace. A loaded tunnel module, such as ip_gre, adds its own."""
+    with in_temporary_namespace():
+        return [name for _, name in socket.if_nameindex()]
+
+
 def leftovers(host: Host, wanted: Desired) -> list[str]:
     """Return the SAs, policies, links and namespaces in which the host differs from `wanted`."""
     plan = layout(wanted, 1500) if wanted.networks else layout(Desired("w1", 1, host.address), 1500)
     xfrm_socket, route = host.xfrm(), host.here(lambda: Netlink(NETLINK_ROUTE))
     sas = {sa.id for sa, _ in xfrm.list_sas(xfrm_socket)} ^ plan.sas.keys()
     policies = {each.id for each in xfrm.list_policies(xfrm_socket)} ^ plan.policies.keys()
-    links = rt.list_links(route).keys() ^ {"lo", "eth0"}
+    links = rt.list_links(route).keys() ^ {"eth0", *host.here(_default_links)}
     names = {each.name for each in (host.lab.directory / host.name / "run" / "netns").iterdir()}
     xfrm_socket.close()
     route.close()

@@ -158,6 +158,9 @@ async def test_ended_stream_does_not_consume_messages_of_the_next(manager: Stand
             assert (await stream.next("answer")).id == number
             worker.session.notice([dispatcher.NodeNotice(action="path", reason=f"{number}")])
             assert [each.reason for each in (await stream.next("notices")).notices] == [f"{number}"]
+            # Until the worker has sent something else, it would repeat the notice on the next stream.
+            stream.ask(dispatcher.Question(id=9, probe=ProbeQuestion(network_id="net")))
+            await stream.next("answer")
             stream.close()
 
 
