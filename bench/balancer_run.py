@@ -17,7 +17,7 @@ from typing import Final
 from bench.cluster_run import NETWORK, TIMEOUT_S, Cluster, Figures, daemon_pid
 
 from swarmnet.api.v1 import control_pb2, types_pb2
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 _QUIET_S, _QUIET_CPU_S = 0.5, 0.004
 _CONNECT_TIMEOUT_S: Final = 2

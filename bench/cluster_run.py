@@ -26,7 +26,7 @@ from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
 from swarmnet.cli.lab.demo.pinger import Pinger
-from swarmnet.cli.lab.instance import Host, Lab
+from swarmnet.lab import Host, Lab
 
 NETWORK: Final = "bench"
 NEW_SERVICE: Final = "service of 3 created until all reach each other"

@@ -25,10 +25,10 @@ from bench.cli import INSIDE, SWARMNET
 from bench.report import Report, Target, new_parser, parse, reporting
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.cli.lab.instance import Lab
 from swarmnet.client.blocking import BlockingClient
 from swarmnet.client.managers import Identity
 from swarmnet.core.limits import MANAGER_PORT
+from swarmnet.lab import Lab
 
 ADDRESSES: Final = 16
 TARGET: Final = Target(1.0, of="max")

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
-import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from swarmnet.cli.lab import cables
-from swarmnet.cli.lab.instance import STATE_DIR, Host, Lab
+from swarmnet.cli.lab.instance import STATE_DIR
+from swarmnet.lab import Host, Lab
 
 _LARGEST_DISK_BYTES: Final = 128 * 1024 * 1024
 
@@ -20,33 +19,33 @@ _LARGEST_DISK_BYTES: Final = 128 * 1024 * 1024
 def killed(lab: Lab, *hosts: Host) -> Iterator[None]:
     """Kill the hosts' daemons, and start them afterwards. A daemon is up once its socket exists again."""
     for host in hosts:
-        lab.kill_daemon(host.name)
+        lab.kill(host.name)
         lab.socket(host).unlink(missing_ok=True)
     try:
         yield
     finally:
         for host in hosts:
-            lab.start_daemon(host)
+            lab.start(host.name)
 
 
 @contextmanager
 def suspended(lab: Lab, host: Host) -> Iterator[None]:
     """Stop the host's daemon with SIGSTOP, and continue it afterwards."""
-    lab.kill_daemon(host.name, signal.SIGSTOP)
+    lab.pause(host.name)
     try:
         yield
     finally:
-        lab.kill_daemon(host.name, signal.SIGCONT)
+        lab.resume(host.name)
 
 
 @contextmanager
 def disconnected(lab: Lab, host: Host) -> Iterator[None]:
     """Drop all packets of the host, so that connections to it time out and are not refused."""
-    cables.disconnect(lab, host.name)
+    lab.disconnect(host.name)
     try:
         yield
     finally:
-        cables.connect(lab, host.name)
+        lab.connect(host.name)
 
 
 def move_to_own_disk(lab: Lab, host: Host, size_bytes: int) -> None:

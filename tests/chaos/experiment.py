@@ -28,7 +28,7 @@ from tests.chaos.register import PipelinedRegisters, Refused, Registers, Unknown
 from tests.chaos.workload import CLIENTS, Client, Keys, Notes
 
 from swarmnet.cli.lab import cluster
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 WRITABLE_S: Final = 5.0
 _TIMEOUT_S: Final = 60.0

@@ -24,8 +24,8 @@ from tests.faults import fill_disk, free_disk, move_to_own_disk
 
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
-from swarmnet.cli.lab import cables
-from swarmnet.cli.lab.instance import RUN_DIR, Host, Lab
+from swarmnet.cli.lab.instance import RUN_DIR
+from swarmnet.lab import Host, Lab
 
 DISK_BYTES: Final = 96 * 1024 * 1024
 _OPTIONS: Final = (("grpc.max_reconnect_backoff_ms", 200), ("grpc.initial_reconnect_backoff_ms", 50))
@@ -207,14 +207,14 @@ class Machine:
             await self._run("iptables-legacy-restore", "-w", text=firewall)
             self._firewall = firewall
         if self._is_dark and not self.dark:
-            await asyncio.to_thread(cables.connect, self.lab, self.name)
+            await asyncio.to_thread(self.lab.connect, self.name)
             self._is_dark = False
         quality = None if self.dark else next(iter(self.cables.values()), None)
         if quality != self._quality:
             await self.cable.set(quality)
             self._quality = quality
         if self.dark and not self._is_dark:
-            await asyncio.to_thread(cables.disconnect, self.lab, self.name)
+            await asyncio.to_thread(self.lab.disconnect, self.name)
             self._is_dark = True
 
     def _rules(self) -> str:

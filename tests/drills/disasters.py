@@ -35,7 +35,7 @@ def lost_majority(logs: Path, *, encrypted: bool) -> Outcome:
         swarm.on("m3", "swarm init --force-new-cluster")
         assert swarm.record_keys("m3")
         swarm.await_recovery("m3")
-        swarm.lab.start_daemon(swarm.lab.host("m4"), "manager")
+        swarm.lab.start("m4", daemon="manager")
         _join(swarm, "m4", "m3", "10.133.0.13")
         swarm.until("m3", "status", "2 of 2 managers reachable")
         return swarm.outcome
@@ -112,7 +112,7 @@ def an_old_backup(logs: Path, *, encrypted: bool) -> Outcome:
     with stage(logs, 3, 2, encrypted=encrypted, extra_options="--host w3") as swarm:
         backup = _back_up(swarm, "m1", logs)
         assert swarm.create_network("m1", "since")
-        swarm.lab.start_daemon(swarm.lab.host("w3"), "worker")
+        swarm.lab.start("w3", daemon="worker")
         _join(swarm, "w3", "m1", "10.133.0.11")
         swarm.on("m1", "key rotate")
         swarm.record_keys("m1")
@@ -226,7 +226,7 @@ def a_backup_elsewhere(logs: Path, *, encrypted: bool) -> Outcome:
     with stage(logs, 3, 2, encrypted=encrypted, extra_options="--host m4") as swarm:
         backup = _back_up(swarm, "m1", logs)
         swarm.disconnect("m1", "m2", "m3")
-        swarm.lab.start_daemon(swarm.lab.host("m4"), "manager")
+        swarm.lab.start("m4", daemon="manager")
         swarm.until("m4", "info", "inactive")
         swarm.start_clock()
         _restore(swarm, "m4", backup)
@@ -245,7 +245,7 @@ def a_copied_manager(logs: Path, *, encrypted: bool) -> Outcome:
         swarm.shell("m4", f"cp -a {logs}/copy/. /var/lib/swarmnet")
         swarm.start("m2")
         swarm.until("m1", "status", "3 of 3 managers reachable")
-        swarm.lab.start_daemon(swarm.lab.host("m4"), "manager")
+        swarm.lab.start("m4", daemon="manager")
         swarm.until("m4", "info", "is running as this manager")
         swarm.start_clock()
         swarm.on("m4", "swarm leave --force")

@@ -20,8 +20,7 @@ from tests.e2e.cli import Result
 from tests.e2e.labs import Swarm, run_cli_on, running
 from tests.waiting import eventually
 
-from swarmnet.cli.lab import cables
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 TIMEOUT_S: Final = 600.0  # only a failing drill waits this long
 _SLEEP: Final = "sleep 86417"
@@ -112,20 +111,20 @@ class Stage:
     def disconnect(self, *hosts: str) -> None:
         """Disconnect hosts, so that packets to them are dropped silently."""
         for host in hosts:
-            cables.disconnect(self.lab, host)
+            self.lab.disconnect(host)
 
     def reconnect(self, *hosts: str) -> None:
         for host in hosts:
-            cables.connect(self.lab, host)
+            self.lab.connect(host)
 
     def kill(self, *hosts: str) -> None:
         for host in hosts:
-            self.lab.kill_daemon(host)
+            self.lab.kill(host)
             self.lab.socket(self.lab.host(host)).unlink(missing_ok=True)
 
     def start(self, *hosts: str) -> None:
         for host in hosts:
-            self.lab.start_daemon(self.lab.host(host))
+            self.lab.start(host)
 
     def shell(self, host: str, script: str) -> str:
         ran = self.lab.run(host, ["sh", "-ec", script], timeout_s=TIMEOUT_S)

@@ -13,7 +13,7 @@ from tests.e2e.cli import run_cli
 from tests.e2e.labs import Swarm
 from tests.waiting import eventually
 
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 FOLDER: Final = "/run/cni"
 """The configurations, plugins and namespaces of all hosts, on the lab's own /run."""

@@ -18,10 +18,11 @@ from typing import Final
 from tests.e2e.labs import run_dir
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
-from swarmnet.cli.lab.instance import STATE_DIR, Lab
+from swarmnet.cli.lab.instance import STATE_DIR
 from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, gossip_key, gossip_pair_key
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
+from swarmnet.lab import Lab
 
 PIECE_BYTES: Final = 16
 """The size of the aligned pieces of a key. A key counts as found if any one piece is found."""

@@ -13,8 +13,8 @@ from typing import Final
 from tests.e2e.cli import Result, run_cli, shorten_retire_grace
 from tests.waiting import eventually
 
-from swarmnet.cli.lab.instance import Lab
 from swarmnet.core.limits import BOOTSTRAP_PORT, HEARTBEAT_PERIOD_S
+from swarmnet.lab import Lab
 
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 _KEEP_ALIVE: Final = ("sh", "-c", 'echo "$SWARMNET_LAB"; exec sleep infinity')
@@ -41,7 +41,7 @@ def running(logs: Path, *options: str) -> Iterator[Lab]:
 
 def run_dir(lab: Lab, host: str) -> str:
     """Return the path of the host's /run/swarmnet as seen from outside the lab."""
-    return f"{lab.root()}{lab.run_dir(host)}"
+    return str(lab.run_dir(host))
 
 
 def run_cli_on(lab: Lab, host: str, command: str) -> Result:

@@ -24,8 +24,8 @@ from swarmnet.cli.connection.channels import connect_error
 from swarmnet.cli.connection.daemons import Daemon
 from swarmnet.cli.connection.endpoint import Endpoint
 from swarmnet.cli.connection.manager import Manager
-from swarmnet.cli.lab.instance import Lab
 from swarmnet.core.errors import SwarmnetError
+from swarmnet.lab import Lab
 from swarmnet.worker.network.kvstore.stores.address import PORTS, SHORTEST_TTL_S
 
 STORE: Final = "kv"
@@ -87,7 +87,7 @@ class Hosts:
         return Daemon("worker", self._endpoint(host))
 
     def _endpoint(self, host: str) -> Endpoint:
-        return Endpoint(path=f"{self.lab.root()}{self.lab.run_dir(host)}/worker.sock")
+        return Endpoint(path=f"{self.lab.run_dir(host)}/worker.sock")
 
     def _answers(self, host: str, *, has_store: bool) -> bool:
         if connect_error(self._endpoint(host)):

@@ -15,7 +15,7 @@ def test_status_names_the_blocked_port_and_direction_until_it_opens(tmp_path):
         def status():
             return " ".join(run_cli_on(lab, "m1", "status").out.split())
 
-        lab.kill_daemon("w3")
+        lab.kill("w3")
         assert lab.run("w1", ["nft", BLOCK]).returncode == 0
         message = f"UDP port 4789 from w1 ({lab.host('w1').address}) does not reach w2"
         eventually(lambda: message in status(), "status reports the block")

@@ -16,7 +16,7 @@ from tests.e2e.test_roles import daemon_state, inspected, is_manager, is_worker,
 from tests.timeouts import TIMEOUT_S
 from tests.waiting import eventually
 
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 ROOT: Final = Path(__file__).parents[2]
 KILL, STOP, CONT = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
@@ -130,14 +130,14 @@ def test_client_certificate_is_renewed_when_used_during_root_rotation(swarm: Swa
     lab, folder = swarm.lab, tmp_path / "credentials"
     swarm.ask(f"swarm credentials {folder}")
     old = (folder / "cert.pem").read_bytes()
-    lab.kill_daemon("w3", STOP)
+    lab.pause("w3")
     swarm.ask("swarm ca --rotate --detach")
     eventually(lambda: "waiting for: w3" in progress(swarm), "only w3 has not rotated")
     assert "rotated TLS certificates: 5/6 nodes" in progress(swarm)
     assert run_remote(swarm, folder, "node ls")[0] == 0
     renewed = (folder / "cert.pem").read_bytes()
     assert renewed != old
-    lab.kill_daemon("w3", CONT)
+    lab.resume("w3")
     eventually(lambda: not progress(swarm), "the rotation ends")
     eventually(lambda: run_remote(swarm, folder, "node ls")[0] == 0, "the client is accepted")
     assert run_remote(swarm, folder, "network ls")[2] == ""
@@ -154,21 +154,21 @@ def test_root_rotation_resumes_after_any_daemon_is_killed(swarm: Swarm) -> None:
     lab, first = swarm.lab, leader(swarm)
     survivor = Swarm(lab, next(name for name in ("m1", "m2", "m3") if name != first))
     for held in ("w2", "w3"):
-        lab.kill_daemon(held, STOP)
+        lab.pause(held)
     old = digest(swarm)
     swarm.ask("swarm ca --rotate --detach")
     eventually(lambda: "waiting for: w2, w3" in waiting_line(survivor), "all other nodes have rotated")
-    lab.kill_daemon(first)
-    lab.kill_daemon("w1")
+    lab.kill(first)
+    lab.kill("w1")
     eventually(lambda: leader_of(survivor) not in {first, ""}, "another manager leads")
-    lab.kill_daemon("w2", CONT)
+    lab.resume("w2")
     eventually(lambda: "w2" not in waiting_line(survivor), "w2 rotates under the new leader")
-    lab.kill_daemon("w3", KILL)
+    lab.kill("w3")
     assert digest(survivor) == old
-    lab.start_daemon(lab.host(first))
-    lab.start_daemon(lab.host("w1"))
+    lab.start(first)
+    lab.start("w1")
     eventually(lambda: "waiting for: w3" in waiting_line(survivor), "only w3 is missing")
-    lab.start_daemon(lab.host("w3"))
+    lab.start("w3")
     eventually(lambda: digest(survivor) != old, "the rotation ends")
     eventually(lambda: [row["Status"] for row in survivor.rows("node ls")] == ["Ready"] * 6, "all are ready")
     assert len(survivor.running_tasks("web")) == 3
@@ -195,13 +195,13 @@ HINTS: Final = (
 def test_node_removed_during_root_rotation_explains_how_to_rejoin(swarm: Swarm) -> None:
     lab = swarm.lab
     swarm.ask("swarm update --dispatcher-heartbeat 1s")
-    lab.kill_daemon("w3")
+    lab.kill("w3")
     eventually(lambda: nodes(swarm)["w3"]["Status"] == "Down", "w3 is down")
     swarm.ask("swarm ca --rotate --detach")
     eventually(lambda: "waiting for: w3 (down)" in progress(swarm), "the rotation waits for w3")
     swarm.ask("node rm w3")
     eventually(lambda: not progress(swarm), "the rotation ends")
-    lab.start_daemon(lab.host("w3"))
+    lab.start("w3")
     eventually(lambda: any(each in w3_info(lab) for each in HINTS), "w3 shows a hint")
     if HINTS[0] in w3_info(lab):
         left = run_cli_on(lab, "w3", "swarm leave")
@@ -272,7 +272,7 @@ def test_old_certificates_are_rejected_on_every_port(both: Swarm, tmp_path: Path
     eventually(lambda: daemon_state(lab, "w1", "worker") == "inactive", "w1's worker is inactive")
     swarm.ask(f"node demote {demoted}")
     eventually(lambda: is_worker(swarm, demoted), "the demoted manager is a worker")
-    lab.kill_daemon(removed)
+    lab.kill(removed)
     eventually(lambda: nodes(swarm)[removed]["ManagerStatus"] == "Unreachable", "the manager is unreachable")
     swarm.ask(f"node rm --force {removed}")
     for what, folder in old.items():

@@ -29,7 +29,7 @@ def test_tasks_keep_running_and_are_reachable_after_address_change(tmp_path: Pat
 
 def test_worker_reaches_its_own_hosts_manager_without_an_address(tmp_path: Path) -> None:
     with running(tmp_path / "logs", "--no-join", "--managers", "1", "--workers", "0") as lab:
-        lab.start_daemon(lab.host("m1"), "worker")
+        lab.start("m1", daemon="worker")
         eventually(lambda: run_cli_on(lab, "m1", "info --worker").status == 0, "the worker runs")
         swarm = Swarm(lab)
         swarm.ask("swarm init --with-worker")

@@ -146,7 +146,7 @@ def test_dns_drops_dead_task_while_all_managers_are_down(web: Swarm) -> None:
     assert web.as_task(client, ["ping", "-c", "1", "-W", "1", "web"]).returncode == 0
     gone = next(each for each in tasks if each["Node"] != client["Node"])
     for manager in ("m1", "m2", "m3"):
-        web.lab.kill_daemon(manager)
+        web.lab.kill(manager)
     killed = time.monotonic()
     web.kill_task(gone)
     watch = ["python3", "-c", _UNTIL_GONE, "tasks.web", address(gone)]
@@ -154,7 +154,7 @@ def test_dns_drops_dead_task_while_all_managers_are_down(web: Swarm) -> None:
     print(f"DNS dropped the task after {took_s:.3f} s")
     assert web.addresses_of("tasks.web", client) == others - {address(gone)} | {address(client)}
     for manager in ("m1", "m2", "m3"):
-        web.lab.start_daemon(web.lab.host(manager))
+        web.lab.start(manager)
     eventually(lambda: _responds(web, "m1") and _replaced(web, gone, len(tasks)), "all are back")
 
 
@@ -197,8 +197,8 @@ def test_traffic_flows_while_a_worker_is_killed_and_started_again(web: Swarm) ->
     before = web.running_tasks("web")
     host = web.lab.host(before[0]["Node"])
     with pinger(web, 100) as pings:
-        web.lab.kill_daemon(host.name)
-        web.lab.start_daemon(host)
+        web.lab.kill(host.name)
+        web.lab.start(host.name)
         eventually(lambda: _responds(web, host.name), "the worker is back")
     assert pings.sent > 0
     assert pings.lost == 0
@@ -217,11 +217,11 @@ def test_swarm_survives_loss_of_leader(web: Swarm) -> None:
     leader = next(row["Hostname"] for row in nodes if row["ManagerStatus"] == "Leader")
     survivor = Swarm(web.lab, next(name for name in ("m1", "m2", "m3") if name != leader))
     with pinger(web, 100) as pings:
-        web.lab.kill_daemon(leader)
+        web.lab.kill(leader)
         survivor.ask("service create -q --name second --replicas 2 --network net host sleep infinity")
     assert len(survivor.running_tasks("second")) == 2
     assert pings.lost == 0
-    web.lab.start_daemon(web.lab.host(leader))
+    web.lab.start(leader)
     eventually(
         lambda: (
             len([row for row in survivor.rows("node ls") if row["ManagerStatus"] in ("Leader", "Reachable")])

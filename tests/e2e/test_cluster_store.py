@@ -97,7 +97,7 @@ def test_swarm_mode_and_a_cluster_store_exclude_each_other(hosts: Hosts) -> None
     token = hosts.lab.run("m1", ["swarmnet", "swarm", "join-token", "-q", "worker"]).stdout.strip()
     joined = hosts.run("h1", "swarm", "join", "--token", token, hosts.lab.host("m1").address)
     assert EXCLUSIVE in joined.stderr
-    hosts.lab.start_daemon(hosts.lab.host("h1"), "manager")
+    hosts.lab.start("h1", daemon="manager")
     eventually(lambda: hosts.run("h1", "info", "--manager").returncode == 0, "the manager daemon answers")
     assert EXCLUSIVE in hosts.run("h1", "swarm", "init").stderr
     argv = ["swarmnet-worker", "--cluster-store", "etcd://192.0.2.1", "--cluster-advertise", "192.0.2.2"]

@@ -135,18 +135,18 @@ def check_service_is_shown(page: Page) -> None:
 
 def check_rotation_is_shown(swarm: Swarm, page: Page) -> None:
     """Check that a rotation blocked by a stopped worker shows that worker's name."""
-    swarm.lab.kill_daemon("w2", signal.SIGSTOP)
+    swarm.lab.pause("w2")
     swarm.ask("key rotate --detach --network gossip")
     page.wait_for(
         "document.querySelector('[data-scope=gossip][data-phase=prepare] .stragglers')?.textContent === 'w2'"
     )
-    swarm.lab.kill_daemon("w2", signal.SIGCONT)
+    swarm.lab.resume("w2")
     assert page.wait_for(EPOCH) == "2"
 
 
 def check_down_node_is_shown(swarm: Swarm, page: Page) -> None:
     swarm.ask("swarm update --dispatcher-heartbeat 1s")
-    swarm.lab.kill_daemon("w2")
+    swarm.lab.kill("w2")
     page.wait_for("document.querySelector('[data-node=w2].down')")
     red, green, blue = page.evaluate(
         "getComputedStyle(document.querySelector('[data-node=w2]')).color.match(/[0-9.]+/g).map(Number)"

@@ -72,7 +72,7 @@ def test_rotation_loses_no_packet_and_traffic_stays_encrypted(web):
 
 def test_worker_restart_loses_no_packet(web):
     with no_ping_lost(web):
-        web.lab.kill_daemon("w1")
-        web.lab.start_daemon(web.lab.host("w1"))
+        web.lab.kill("w1")
+        web.lab.start("w1")
         eventually(lambda: " active" in run_cli_on(web.lab, "w1", "info").out, "the worker is back")
         web.ask("key rotate --network net")

@@ -20,9 +20,9 @@ def info(swarm):
 
 
 def restart_w1(swarm, meanwhile="true", state="active"):
-    swarm.lab.kill_daemon("w1")
+    swarm.lab.kill("w1")
     on_w1(swarm, meanwhile)
-    swarm.lab.start_daemon(swarm.lab.host("w1"))
+    swarm.lab.start("w1")
     eventually(lambda: f" {state}\n" in info(swarm), f"w1 is {state}")
 
 
@@ -79,7 +79,7 @@ def test_worker_restarted_without_managers_repairs_and_reports_lost_sas(swarm):
     listing = "ip -o xfrm policy list nosock"  # path probes have socket policies at times
     policies = sorted(on_w1(swarm, listing).splitlines())
     with pinger(swarm) as pings:
-        swarm.lab.kill_daemon("m1")
+        swarm.lab.kill("m1")
         restart_w1(swarm, state="pending")
     assert pings.lost == 0
 
@@ -89,7 +89,7 @@ def test_worker_restarted_without_managers_repairs_and_reports_lost_sas(swarm):
 
     on_w1(swarm, "ip xfrm state flush")
     eventually(lambda: "(SAs) of net were lost" in info(swarm), "info names the cause")
-    swarm.lab.start_daemon(swarm.lab.host("m1"))
+    swarm.lab.start("m1")
     eventually(lambda: swarm.reaches(*tasks), "a rotation restores the traffic")
     eventually(lambda: "were lost" not in info(swarm), "the report clears")
     repairs = "events --since 1h --until 0s --filter event=repair --filter name=net"

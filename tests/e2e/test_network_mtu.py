@@ -79,9 +79,9 @@ def test_running_task_survives_a_host_mtu_that_is_too_small_and_is_reported(swar
 @pytest.mark.parametrize("then", ["rm {0}", "unshare --net={0} true"], ids=["deleted", "replaced"])
 def test_task_that_lost_its_namespace_is_replaced(swarm, then):
     lost, other = sorted(swarm.running_tasks("web"), key=lambda each: each["Node"])
-    swarm.lab.kill_daemon("w1")
+    swarm.lab.kill("w1")
     on(swarm, "w1", f"umount -l {{0}}; {then}".format(sandbox_namespace(lost)))
-    swarm.lab.start_daemon(swarm.lab.host("w1"))
+    swarm.lab.start("w1")
 
     def is_replaced():
         ids = {each["ID"] for each in swarm.running_tasks("web")}

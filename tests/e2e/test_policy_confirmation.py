@@ -2,8 +2,6 @@
 
 from tests.e2e.labs import running
 
-from swarmnet.cli.lab import cables
-
 
 def test_rule_change_waits_for_the_node_or_names_it(tmp_path):
     with running(tmp_path, "--managers", "1", "--workers", "1") as lab:
@@ -20,7 +18,7 @@ def test_rule_change_waits_for_the_node_or_names_it(tmp_path):
         assert "converged" in run("service update --allow-from-add web:80 db")
         run("exec web.1 busybox nc -w 10 db 80 -e true")
 
-        cables.disconnect(lab, "w1")
+        lab.disconnect("w1")
         output = run("service update --allow-from-rm web:80 db")
         assert "node w1 may still apply an earlier policy" in output
         assert "converged" not in output

@@ -12,7 +12,7 @@ from tests.e2e.cli import shorten_retire_grace
 from tests.e2e.labs import run_cli_on, run_dir, running
 from tests.waiting import eventually
 
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.kernel
@@ -30,7 +30,7 @@ def test_readme_quick_start_creates_swarm_from_bare_hosts(
         running(tmp_path, "--no-join", "--managers", "1", "--workers", "1") as lab,
         registries.serving(tmp_path / "registry", mirror, partial(lab.popen, "m1")),
     ):
-        lab.start_daemon(lab.host("m1"), "worker")
+        lab.start("m1", daemon="worker")
         eventually(lambda: run_cli_on(lab, "m1", "info --worker").status == 0, "the first host's worker runs")
         printed = re.findall(r"^    (swarmnet swarm join .*)", run_script(lab, "m1", init), re.MULTILINE)[0]
         assert len(printed.split()) == len(join.partition("#")[0].split())

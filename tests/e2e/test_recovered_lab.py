@@ -29,16 +29,16 @@ def test_service_survives_loss_of_all_managers(tmp_path: Path) -> None:
         eventually(lambda: first.reaches(*tasks), "the tasks reach each other")
         first.ask(f"swarm backup {backup} --passphrase-file {passphrase}")
 
-        lab.kill_daemon("m1")
-        lab.kill_daemon("m2")
+        lab.kill("m1")
+        lab.kill("m2")
         eventually(lambda: "none: 1 of 3" in last.ask("raft status"), "m3 reports the lost quorum")
         assert "is now its only manager" in last.ask("swarm init --force-new-cluster")
         check_recovered(last, tasks)
 
-        lab.kill_daemon("m3")
+        lab.kill("m3")
         emptied = lab.run("m3", ["rm", "-r", STATE])  # the workers know only m3's address by now
         assert emptied.returncode == 0, emptied.stderr
-        lab.start_daemon(lab.host("m3"))
+        lab.start("m3")
         eventually(lambda: run_cli_on(lab, "m3", "info -q").status == 0, "m3 runs")
         assert "restored as of" in last.ask(
             f"swarm restore {backup} --keep-workers --passphrase-file {passphrase}"

@@ -18,7 +18,7 @@ from tests.registries import Storage, busybox, serving
 from tests.unit.image_layouts import Layout, file, packed
 from tests.waiting import eventually
 
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -72,7 +72,7 @@ class Killer:
         if self._trap is not None and self._trap.poll() is not None:
             self.close()
             self.kills += 1
-            self._lab.start_daemon(self._lab.host("w1"))
+            self._lab.start("w1")
 
     def close(self) -> None:
         if self._trap is not None:

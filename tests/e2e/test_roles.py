@@ -11,7 +11,8 @@ import pytest
 from tests.e2e.labs import Swarm, run_cli_on, running
 from tests.waiting import eventually
 
-from swarmnet.cli.lab.instance import Kind, Lab
+from swarmnet.cli.lab.instance import Kind
+from swarmnet.lab import Lab
 
 KILL, STOP, CONT = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
 
@@ -72,8 +73,8 @@ def refusal(swarm: Swarm, command: str) -> str:
 
 
 def restart(lab: Lab, host: str, kind: Kind) -> None:
-    lab.kill_daemon(host, KILL, kind)
-    lab.start_daemon(lab.host(host), kind)
+    lab.kill(host, daemon=kind)
+    lab.start(host, daemon=kind)
 
 
 @sized(managers=3, workers=2)
@@ -135,7 +136,7 @@ def test_impossible_role_changes_are_refused_with_reason(swarm_of_two: Swarm) ->
 
 @sized(managers=3, workers=0)
 def test_demotion_that_would_lose_quorum_is_refused(swarm: Swarm) -> None:
-    swarm.lab.kill_daemon("m3")
+    swarm.lab.kill("m3")
     eventually(lambda: nodes(swarm)["m3"]["ManagerStatus"] == "Unreachable", "m3 is gone")
     assert refusal(swarm, "node demote m2") == (
         "Error: demoting m2 would leave 1 of 2 managers reachable, and a swarm of 2 needs 2 to agree\n"
@@ -144,7 +145,7 @@ def test_demotion_that_would_lose_quorum_is_refused(swarm: Swarm) -> None:
     )
     swarm.ask("node demote m3")
     eventually(lambda: nodes(swarm)["m3"]["Role"] == "worker", "the lost manager no longer counts")
-    swarm.lab.start_daemon(swarm.lab.host("m3"))
+    swarm.lab.start("m3")
     eventually(lambda: is_worker(swarm, "m3"), "m3 returns as a worker")
 
 
@@ -159,24 +160,24 @@ def test_promotion_resumes_after_any_daemon_is_killed(swarm: Swarm) -> None:
     restart(lab, "w1", "manager")
     restart(lab, "w1", "worker")
     first = leader(swarm)
-    lab.kill_daemon(first)
+    lab.kill(first)
     other = Swarm(lab, next(name for name in ("m1", "m2", "m3") if name != first))
     eventually(lambda: is_worker(other, "w1"), "w1 is still a worker")
     lab.run("w1", block_port.format("D").split())
     eventually(lambda: is_manager(other, "w1"), "w1 is a manager")
     eventually(lambda: daemon_state(lab, "w1", "worker") == "inactive", "w1's worker is inactive")
-    lab.start_daemon(lab.host(first))
+    lab.start(first)
     eventually(lambda: is_manager(other, first), "the killed leader is back")
 
 
 @sized(managers=1, workers=1)
 def test_pending_promotion_can_be_cancelled(swarm: Swarm) -> None:
     lab = swarm.lab
-    lab.kill_daemon("w1", STOP, "manager")
+    lab.pause("w1", daemon="manager")
     swarm.ask("node promote w1")
     assert inspected(swarm, "w1")["Spec"]["Role"] == "manager"
     swarm.ask("node demote w1")
-    lab.kill_daemon("w1", CONT, "manager")
+    lab.resume("w1", daemon="manager")
     assert inspected(swarm, "w1")["Spec"]["Role"] == "worker"
     swarm.ask("service create -q --name web --mode global host sleep infinity")
     assert [task["Node"] for task in swarm.running_tasks("web")] == ["w1"]
@@ -187,7 +188,7 @@ def test_demotion_resumes_after_any_daemon_is_killed(swarm: Swarm) -> None:
     lab, first = swarm.lab, leader(swarm)
     demoted = next(name for name in ("m1", "m2", "m3") if name != first)
     other = Swarm(lab, next(name for name in ("m1", "m2", "m3") if name not in {first, demoted}))
-    lab.kill_daemon(demoted, KILL, "worker")
+    lab.kill(demoted, daemon="worker")
     other.ask(f"node demote {demoted}")
     restart(lab, first, "manager")
     eventually(lambda: daemon_state(lab, demoted, "manager") == "demoted", "the manager waits for a worker")
@@ -196,7 +197,7 @@ def test_demotion_resumes_after_any_daemon_is_killed(swarm: Swarm) -> None:
     eventually(
         lambda: daemon_state(lab, demoted, "manager") == "demoted", "the restarted manager still waits"
     )
-    lab.start_daemon(lab.host(demoted), "worker")
+    lab.start(demoted, daemon="worker")
     eventually(lambda: is_worker(other, demoted), "the worker has taken over")
     eventually(lambda: daemon_state(lab, demoted, "manager") == "inactive", "the manager is inactive")
 
@@ -213,12 +214,12 @@ def test_autolock_applies_to_promoted_node_but_not_to_demoted_one(swarm: Swarm) 
     eventually(lambda: lab.run("w1", ["sh", "-c", unlock]).returncode == 0, "w1 is unlocked")
     eventually(lambda: is_manager(swarm, "w1"), "w1 takes part again")
 
-    lab.kill_daemon("w1", KILL, "worker")
+    lab.kill("w1", daemon="worker")
     swarm.ask("node demote w1")
     eventually(lambda: daemon_state(lab, "w1", "manager") == "demoted", "the manager waits for a worker")
     restart(lab, "w1", "manager")
     eventually(lambda: daemon_state(lab, "w1", "manager") == "demoted", "the manager restarts unlocked")
-    lab.start_daemon(lab.host("w1"), "worker")
+    lab.start("w1", daemon="worker")
     eventually(lambda: is_worker(swarm, "w1"), "the worker has taken over")
 
 
@@ -227,8 +228,8 @@ def test_worker_that_was_down_during_promotion_becomes_inactive(swarm: Swarm) ->
     lab = swarm.lab
     swarm.ask("node promote w1")
     eventually(lambda: daemon_state(lab, "w1", "manager") != "inactive", "the manager has the identity")
-    lab.kill_daemon("w1")
+    lab.kill("w1")
     eventually(lambda: is_manager(swarm, "w1"), "w1 is promoted without its worker")
-    lab.start_daemon(lab.host("w1"))
+    lab.start("w1")
     eventually(lambda: daemon_state(lab, "w1", "worker") == "inactive", "the worker is inactive")
     assert is_manager(swarm, "w1")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Iterator, Mapping
 
 import pytest
@@ -48,8 +47,8 @@ def test_workers_that_block_rotation_keep_their_tasks_and_catch_up(swarm: Swarm)
     swarm.ask("service create -q --name db --replicas 3 host sleep infinity")
     assert task_nodes(swarm, "db") == ["w1", "w2", "w3"]
     before = sorted(swarm.ask("service ps -q web db").split())
-    swarm.lab.kill_daemon("w2", signal.SIGSTOP)
-    swarm.lab.kill_daemon("w3", signal.SIGKILL)
+    swarm.lab.pause("w2")
+    swarm.lab.kill("w3")
     swarm.ask("key rotate --detach")
     eventually(lambda: key(swarm, "net")["WaitingFor"] == "w2,w3", "the stragglers are named")
     assert (ready(swarm), fence_events(swarm, "w2")) == ({"w1", "w2", "w3"}, [])
@@ -62,8 +61,8 @@ def test_workers_that_block_rotation_keep_their_tasks_and_catch_up(swarm: Swarm)
         "w2",
         "w3",
     }
-    swarm.lab.kill_daemon("w2", signal.SIGCONT)
-    swarm.lab.start_daemon(swarm.lab.host("w3"))
+    swarm.lab.resume("w2")
+    swarm.lab.start("w3")
     eventually(lambda: not any(row["Skipped"] for row in swarm.rows("key ls")), "both have caught up")
     swarm.ask("key rotate")
     assert sorted(swarm.ask("service ps -q web db").split()) == before

@@ -62,13 +62,13 @@ def tasks(swarm: Swarm) -> tuple[dict[str, str], dict[str, str]]:
 def test_a_host_that_boots_needs_no_new_epoch(swarm: Swarm, tasks: tuple[dict[str, str], ...]) -> None:
     """The disk may be a restored snapshot, but a new boot key gives new ESP keys, so no nonce is reused."""
     before = epoch(swarm)
-    swarm.lab.kill_daemon("w1")
+    swarm.lab.kill("w1")
     file = "/run/swarmnet/pair.key"
     run_on_w1(swarm, f"ip xfrm state flush; truncate -s 32 {file}; head -c 16 /dev/zero >> {file}")
     run_on_w1(
         swarm, """sed -Ei 's/^\\["[0-9a-f]+"/["00"/' /run/swarmnet/ledger.json"""
     )  # also of another boot
-    swarm.lab.start_daemon(swarm.lab.host("w1"))
+    swarm.lab.start("w1")
     eventually(lambda: swarm.reaches(*tasks), "the tasks reach each other again")
     assert epoch(swarm) == before
 
@@ -77,12 +77,12 @@ def test_a_host_that_boots_needs_no_new_epoch(swarm: Swarm, tasks: tuple[dict[st
 def test_networks_are_rekeyed_when_vm_generation_changes(
     swarm: Swarm, tasks: tuple[dict[str, str], ...]
 ) -> None:
-    swarm.lab.kill_daemon("w1")
+    swarm.lab.kill("w1")
     run_on_w1(swarm, _OWN_DEVICES)
     set_vm_generation(swarm, 1)
     log = swarm.lab.logs / "w1.log"
     sessions = log.read_text().count("session established")
-    swarm.lab.start_daemon(swarm.lab.host("w1"))
+    swarm.lab.start("w1")
     eventually(lambda: log.read_text().count("session established") > sessions, "w1 is back")
     before = epoch(swarm)
     set_vm_generation(swarm, 2)

@@ -42,12 +42,12 @@ def test_update_survives_worker_failure_and_replaced_tasks_stop_on_its_return(sw
     eventually(lambda: last_log_lines(swarm, "web") == {"1": 6}, "all run")
     swarm.ask("service update -q -d --env-add X=2 web")
     eventually(lambda: last_log_lines(swarm, "web")["2"], "the update has begun")
-    lab.kill_daemon("w2")
+    lab.kill("w2")
     eventually(lambda: update_state(swarm, "web") == "completed", "the update completes")
     assert last_log_lines(swarm, "web") == {"2": 6}
     assert {task["Node"] for task in swarm.running_tasks("web")} == {"w1", "w3"}
     assert _count_tasks(swarm, ["w2"]) > 0  # the replaced tasks outlive their worker
-    lab.start_daemon(lab.host("w2"))
+    lab.start("w2")
     eventually(lambda: _count_tasks(swarm, ["w2"]) == 0, "the replaced tasks stop")
     assert _count_tasks(swarm, ["w1", "w3"]) == 6
 
@@ -64,13 +64,13 @@ def test_rollback_survives_loss_of_leader(swarm: Swarm) -> None:
     eventually(lambda: last_log_lines(swarm, "web") == {"1": 1, "2": 5}, "the rollback has begun")
     leader = next(row["Hostname"] for row in swarm.rows("node ls") if row["ManagerStatus"] == "Leader")
     survivor = Swarm(swarm.lab, next(name for name in ("m1", "m2", "m3") if name != leader))
-    swarm.lab.kill_daemon(leader)
+    swarm.lab.kill(leader)
     assert update_state(survivor, "web") == "rollback_started"
     survivor.ask("service update -q -d --rollback-delay 0s web")
     eventually(lambda: update_state(survivor, "web") == "rollback_completed", "the rollback completes")
     assert last_log_lines(survivor, "web") == {"1": 6}
     survivor.ask("service rm web")
-    swarm.lab.start_daemon(swarm.lab.host(leader))
+    swarm.lab.start(leader)
     eventually(lambda: "Unreachable" not in survivor.ask("node ls"), "the killed leader is back")
 
 
@@ -136,7 +136,7 @@ def test_exec_forwards_standard_streams_and_exit_status(swarm: Swarm) -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment) as client:
         assert client.stdout is not None
         assert client.stdout.readline() == b"begun\n"
-        swarm.lab.kill_daemon("w2")
+        swarm.lab.kill("w2")
         assert b"lost the connection to the task's node" in client.communicate()[1]
         assert client.returncode == 1
-    swarm.lab.start_daemon(swarm.lab.host("w2"))
+    swarm.lab.start("w2")

@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.e2e.labs import Swarm
 from tests.waiting import eventually
 
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 
 def _fork_servers(lab: Lab, host: str) -> list[str]:
@@ -40,9 +40,9 @@ def test_fork_server_exits_with_worker_and_tasks_survive_it(swarm: Swarm) -> Non
     tasks = _running(swarm)
     assert len(tasks) == 3
 
-    lab.kill_daemon("w1")
+    lab.kill("w1")
     eventually(lambda: not _fork_servers(lab, "w1"), "the fork server exits with its worker")
-    lab.start_daemon(lab.host("w1"))
+    lab.start("w1")
     swarm.ask("service scale web=4")
     assert len(_fork_servers(lab, "w1")) == 1
     assert len(_running(swarm)) == 4

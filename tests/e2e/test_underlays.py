@@ -88,7 +88,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     def start_lab(layout: str) -> QuickStart:
         options = ("--layout", layout, "--no-join", "--managers", "1", "--workers", "1")
         lab = stack.enter_context(running(tmp_path, *options))
-        lab.start_daemon(lab.host("m1"), "worker")
+        lab.start("m1", daemon="worker")
         for host in HOSTS:
             registries.add_web_server(tmp_path / host)
             stack.enter_context(registries.serving(tmp_path / host, MIRROR, partial(lab.popen, host)))

@@ -14,7 +14,7 @@ from typing import Final
 
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 IMAGE: Final = "tools:1"
 """An image that contains only busybox and links to its applets."""

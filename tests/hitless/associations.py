@@ -17,9 +17,9 @@ from types import TracebackType
 from typing import Final, NamedTuple, Self
 
 from swarmnet.cli.lab.demo.wire import in_namespace
-from swarmnet.cli.lab.instance import Host, Lab
 from swarmnet.core.network.datapath.xfrm import Policy, Sa
 from swarmnet.core.network.keys.derivation import FALLBACK_BIT, split_spi
+from swarmnet.lab import Host, Lab
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, Netlink
 

@@ -11,7 +11,7 @@ from tests.hitless.swarm import Swarm, eventually
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 _NETWORK: Final = "attached"
 

@@ -28,8 +28,8 @@ from tests.hitless.sniffer import Sniffer
 from tests.hitless.swarm import ExperimentError, Swarm, eventually
 from tests.hitless.workload import NETWORKS, Workload
 
-from swarmnet.cli.lab.instance import Host, Lab
 from swarmnet.core.limits import MAX_LIVE_EPOCHS
+from swarmnet.lab import Host, Lab
 
 GRACE_S: Final = 1
 BLOCK: Final = 48
@@ -277,7 +277,7 @@ class Experiment:
     def _send_first(self, streams: Streams) -> None:
         """Repeat the measurement with managers that let senders switch keys before receivers have them."""
         for host in self._swarm.managers:
-            self._lab.kill_daemon(host.name)
+            self._lab.kill(host.name)
         ungated = [self._start_ungated(host) for host in self._swarm.managers]
         intervals: list[Interval] = []
         try:

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from swarmnet.cli.lab.instance import Lab
 from swarmnet.core.limits import BOOTSTRAP_PORT, GOSSIP_PORT, MANAGER_PORT, RAFT_PORT
+from swarmnet.lab import Lab
 
 LOST_PERCENT: Final = 20
 _PORTS: Final = (MANAGER_PORT, BOOTSTRAP_PORT, RAFT_PORT, GOSSIP_PORT)

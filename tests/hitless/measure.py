@@ -17,7 +17,7 @@ from tests.hitless.ledger import Field, Ledger
 from tests.hitless.streams import Plan
 from tests.hitless.swarm import ExperimentError
 
-from swarmnet.cli.lab.instance import Host, Lab
+from swarmnet.lab import Host, Lab
 
 _MAX_TRANSIT_S: Final = 5.0
 """The maximum transit time. A datagram that has not arrived by then counts as lost."""

@@ -18,7 +18,7 @@ from typing import Final, Self
 from tests.faults import disconnected, killed
 from tests.hitless.swarm import Swarm, eventually
 
-from swarmnet.cli.lab.instance import Host
+from swarmnet.lab import Host
 
 _KINDS: Final = ("leader", "manager", "worker", "two workers", "leader and worker")
 _DEAD_S: Final = (0.1, 1.5)

@@ -11,7 +11,7 @@ from tests.hitless.swarm import ExperimentError, eventually
 from tests.registries import Storage, busybox, serving
 from tests.unit.image_layouts import Layout, file, packed
 
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 _REGISTRY: Final = "127.0.0.1:5000"
 _HOST: Final = "w1"

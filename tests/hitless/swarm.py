@@ -12,7 +12,7 @@ from tests import waiting
 
 from swarmnet.api.v1 import control_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub
-from swarmnet.cli.lab.instance import Host, Lab
+from swarmnet.lab import Host, Lab
 
 TIMEOUT_S: Final = 600.0
 _CALL_S: Final = 10.0
@@ -122,7 +122,7 @@ class Swarm:
 
 
 def _channel(lab: Lab, host: Host) -> grpc.Channel:
-    return grpc.insecure_channel(f"unix://{lab.root()}{lab.socket(host)}", options=_OPTIONS)
+    return grpc.insecure_channel(f"unix://{lab.socket(host)}", options=_OPTIONS)
 
 
 def eventually(condition: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S) -> None:

@@ -8,7 +8,6 @@ tree. Logs to standard error, and prints one JSON object per figure. The exit st
 
 from __future__ import annotations
 
-import signal
 import sys
 import tempfile
 import time
@@ -26,9 +25,10 @@ from tests.hitless.workload import NETWORKS, Workload
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.lab.instance import HOSTS, Host, Lab
+from swarmnet.cli.lab.instance import HOSTS
 from swarmnet.core.compat.version import CURRENT, V0_3
 from swarmnet.host.daemon.directories import RELEASE_FILE
+from swarmnet.lab import Host, Lab
 
 _RATE_PER_S: Final = 100.0
 _TIMEOUT_S: Final = 180.0
@@ -127,12 +127,12 @@ class Upgrade:
 
     def _stop(self, host: Host) -> None:
         pid = self._pid(host)
-        self._lab.kill_daemon(host.name, signal.SIGTERM)
+        self._lab.stop(host.name)
         eventually(lambda: not Path("/proc", pid).exists(), f"the daemon of {host.name} ends")
 
     def _replace(self, host: Host) -> None:
         self._stop(host)
-        self._lab.start_daemon(host)
+        self._lab.start(host.name)
         eventually(self._swarm.all_managers_reachable, "all managers are reachable")
         eventually(self._swarm.all_workers_ready, "all workers are ready")
 
@@ -169,7 +169,7 @@ class Upgrade:
         print(old.stderr, file=sys.stderr)
         not_refused = old.returncode == 0 or "cannot read" not in old.stderr or stamp.read_text() != before
         self.figure("downgrades not refused", "daemons", [int(not_refused)], 0)
-        self._lab.start_daemon(host)
+        self._lab.start(host.name)
         eventually(self._swarm.all_managers_reachable, "the manager is back")
 
     def _start_old_worker(self, host: Host) -> None:
@@ -179,7 +179,7 @@ class Upgrade:
         old = self._lab.run(host.name, ["sh", "-c", _UNTIL_REFUSED, "sh", *files], timeout_s=_TIMEOUT_S)
         print(old.stdout, file=sys.stderr)
         self.figure("downgraded workers not refused", "daemons", [int(old.returncode != 0)], 0)
-        self._lab.start_daemon(host)
+        self._lab.start(host.name)
         eventually(self._swarm.all_workers_ready, "the worker is back")
 
 

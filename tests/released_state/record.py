@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import tarfile
@@ -22,7 +21,8 @@ from typing import Final
 from bench.previous_release import install_release
 from tests.waiting import eventually
 
-from swarmnet.cli.lab.instance import HOSTS, Lab
+from swarmnet.cli.lab.instance import HOSTS
+from swarmnet.lab import Lab
 
 FOLDER: Final = Path(__file__).parent
 PASSPHRASE: Final = "the passphrase of recorded backups"
@@ -66,7 +66,7 @@ def _record(release: str, command: str, work: Path) -> None:
     run(f"swarm backup {work}/backup --passphrase-file -", PASSPHRASE)
 
     pid = (lab.folder / "pids/m1").read_text().strip()
-    lab.kill_daemon("m1", signal.SIGTERM)
+    lab.stop("m1")
     _wait_until(lambda: not Path("/proc", pid).exists())
     attached.kill()
     with tarfile.open(FOLDER / f"{release}.tar.xz", "w:xz") as archive:

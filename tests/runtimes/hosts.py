@@ -11,7 +11,7 @@ from typing import Any, Final
 from tests.e2e.cni import FOLDER, hide_result_cache, sh
 from tests.waiting import eventually
 
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 RUNTIMES: Final = Path(sys.prefix, "runtimes")
 HOSTS: Final = ("w1", "w2")

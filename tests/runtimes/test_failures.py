@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Iterator
 
 import pytest
@@ -42,10 +41,10 @@ def test_containers_survive_a_restart_as_network_only_and_detach_without_manager
         Box(lab, "w1", each, "open").add() for each in ("a", "b", "c", "forgotten")
     )
     links = kept.links()
-    lab.kill_daemon("m1", signal.SIGSTOP)
+    lab.pause("m1")
     early.delete()
     assert not early.links()
-    lab.kill_daemon("w1")
+    lab.kill("w1")
     sh(lab, "w1", "rm $(grep -l forgotten /run/swarmnet/containers/*.lease) /run/swarmnet/plugin.sock")
     worker = "setpriv --bounding-set -sys_ptrace swarmnet-worker --network-only"
     sh(lab, "w1", f"setsid {worker} >>{lab.logs}/w1.log 2>&1 &")
@@ -54,7 +53,7 @@ def test_containers_survive_a_restart_as_network_only_and_detach_without_manager
     late.delete()
     assert not late.links()
 
-    lab.kill_daemon("m1", signal.SIGCONT)
+    lab.resume("m1")
     eventually(lambda: not plugin(swarm, "STATUS"), "the worker has a session")
     eventually(lambda: attached(swarm, "open").keys() == {"a"}, "the other endpoints are removed")
     assert (kept.links(), rebooted.links()) == (links, {})

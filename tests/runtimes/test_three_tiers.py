@@ -28,8 +28,7 @@ from tests.engine import engine as docker
 from tests.runtimes.hosts import HOSTS, Nomad, Podman
 from tests.waiting import eventually
 
-from swarmnet.cli.lab import cables
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.lab import Lab
 
 pytestmark = [pytest.mark.runtimes, pytest.mark.timeout(600)]
 
@@ -193,10 +192,10 @@ class Application:
         # The host's own stack sees an overlay address only if a packet left the container the wrong way.
         chain = f"type filter hook prerouting priority -500; ip daddr {db} counter;"
         sh(lab, API.host, f"nft 'add table ip leaks; add chain ip leaks seen {{ {chain} }}'")
-        cables.disconnect(lab, API.host)
+        lab.disconnect(API.host)
         eventually(is_down, "the node is declared down")
         assert not self.reaches(API, db)
-        cables.connect(lab, API.host)
+        lab.connect(API.host)
         eventually(lambda: self.reaches(API, db) and not is_down(), "the node is back")
         self.wait_until_served("after the link loss")
         assert "packets 0 " in sh(lab, API.host, "nft list table ip leaks")
@@ -210,7 +209,7 @@ class Application:
         self.wait_until_served("after the workers' restart")
 
     def _crash_without_managers(self) -> None:
-        self.swarm.lab.kill_daemon("m1", signal.SIGSTOP)
+        self.swarm.lab.pause("m1")
         # The next request kills the server. A command that did so could die with the container.
         self.execute(
             API,
@@ -218,7 +217,7 @@ class Application:
         )
         self.execute(PROXY, "busybox timeout 3 wget -qO- http://api/cgi-bin/crash || true")
         self.wait_until_served("after a crash while no manager is reachable")
-        self.swarm.lab.kill_daemon("m1", signal.SIGCONT)
+        self.swarm.lab.resume("m1")
 
     def check_removed(self) -> None:
         eventually(lambda: not any(self.addresses().values()), "the containers are detached")

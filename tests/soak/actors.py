@@ -17,10 +17,10 @@ from tests.soak.state_cache import StateCache
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.lab.instance import Host, Lab
 from swarmnet.client.blocking import BlockingClient
 from swarmnet.client.control import BlockingCall
 from swarmnet.core.errors import DeadlineExceeded, InUse, NotFound, OutcomeUnknown, SwarmnetError, Unavailable
+from swarmnet.lab import Host, Lab
 
 TIMEOUT_S: Final = 60.0
 _RETRY_S: Final = 0.25

@@ -31,8 +31,8 @@ from tests.soak.web import CALLERS, INGRESS, WEB, Web
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.lab.instance import Lab
 from swarmnet.core.text.timestamps import duration
+from swarmnet.lab import Lab
 
 FIGURES: Final = "figures.jsonl"
 BROKEN: Final = "broken"
@@ -139,7 +139,7 @@ class Experiment:
             pid = (lab.folder / "pids" / host.name).read_text().strip()
             if not Path("/proc", pid).exists() and not self._context.outages.in_outage(host.name):
                 self._journal.fault(Check.ENDED, host.name, host.name)
-                lab.start_daemon(host)
+                lab.start(host.name)
 
     def _failure_summary(self) -> str:
         return ", ".join(f"{n} {check}" for check, n in self._journal.faults.items()) or "none"

@@ -23,7 +23,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
-from swarmnet.cli.lab.instance import Host
+from swarmnet.lab import Host
 
 DISKS_FILLED: Final = "disks filled"
 WITHOUT_MANAGERS: Final = "workers restarted without managers"

@@ -8,8 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from swarmnet.cli.lab.instance import STATE_DIR, Host, Lab
+from swarmnet.cli.lab.instance import STATE_DIR
 from swarmnet.core.limits import MANAGER_PORT
+from swarmnet.lab import Host, Lab
 
 Footprint: TypeAlias = Mapping[tuple[str, str], int]
 """Usage by (host, resource)."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -13,7 +13,9 @@ import grpc.aio
 from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
-from swarmnet.cli.lab.instance import Host, Lab
+from swarmnet.cli.lab.control import Lab
+from swarmnet.cli.lab.daemons import Daemon
+from swarmnet.cli.lab.instance import DaemonKind, Host
 from swarmnet.cli.output.printing import pluralize
 from swarmnet.core import status
 from swarmnet.core.errors import DeadlineExceeded, Unavailable
@@ -33,23 +35,33 @@ _MAX_CONCURRENT_JOINS: Final = 3
 ResultT = TypeVar("ResultT")
 
 
-def form(lab: Lab, *, join: bool, both: bool, report: Callable[[str], None]) -> None:
-    """Wait until all daemons respond and then, if `join` is set, form a swarm of them."""
-    asyncio.run(_form(lab, report, join=join, both=both))
-
-
-async def _form(lab: Lab, report: Callable[[str], None], *, join: bool, both: bool) -> None:
+def form(
+    lab: Lab,
+    daemons: Sequence[tuple[str, DaemonKind]],
+    *,
+    join: bool,
+    with_worker: bool,
+    report: Callable[[str], None],
+) -> None:
+    """Wait until the `daemons` respond and then, if `join` is set, form a swarm of them."""
     managers, workers = lab.of_kind("manager"), lab.of_kind("worker")
+    if with_worker:
+        workers += tuple(replace(host, kind="worker") for host in managers)
     started = time.monotonic()
     report("starting the daemons")
-    for host in (*managers, *workers):  # sequentially, so that each gets the full timeout
-        await wait_for_daemon(lab, host)
-        if both:
-            await wait_for_daemon(lab, replace(host, kind="worker" if host.kind == "manager" else "manager"))
-    daemons = f"{pluralize(len(managers), 'manager')} and {pluralize(len(workers), 'worker')}"
-    report(f"{daemons} started in {_since(started)}")
+    for host, kind in daemons:
+        Daemon.on(lab, host, kind).wait_until_answering()
+    counts = f"{pluralize(len(managers), 'manager')} and {pluralize(len(workers), 'worker')}"
+    report(f"{counts} started in {_since(started)}")
     if not join or not managers:
         return
+    asyncio.run(_join_all(lab, managers, workers))
+    on_a_host = f"`swarmnet lab exec {managers[0].name} -- COMMAND`"
+    report(f"swarm ready after {_since(started)}; run a command on a host with {on_a_host}")
+    report("for a web view, run `swarmnet dashboard`")
+
+
+async def _join_all(lab: Lab, managers: Sequence[Host], workers: Sequence[Host]) -> None:
     await init(lab, managers[0])
     tokens = await join_tokens(lab, managers[0])
     address = hostport.join(managers[0].address, BOOTSTRAP_PORT)  # the private one, if it has two
@@ -57,10 +69,8 @@ async def _form(lab: Lab, report: Callable[[str], None], *, join: bool, both: bo
         await join_host(lab, host, tokens.manager, address)
     turn = asyncio.Semaphore(_MAX_CONCURRENT_JOINS)
     await asyncio.gather(*(_join_in_turn(turn, lab, host, tokens.worker, address) for host in workers))
-    await wait_until_ready(lab, managers[0], len(managers) + len(workers))
-    on_a_host = f"`swarmnet lab exec {managers[0].name} -- COMMAND`"
-    report(f"swarm ready after {_since(started)}; run a command on a host with {on_a_host}")
-    report("for a web view, run `swarmnet dashboard`")
+    shared = len({host.name for host in managers} & {host.name for host in workers})
+    await wait_until_ready(lab, managers[0], len(managers) + len(workers), shared)
 
 
 async def wait_for_daemon(lab: Lab, host: Host) -> local_pb2.LocalInfo:
@@ -120,8 +130,8 @@ async def _join_in_turn(limit: asyncio.Semaphore, lab: Lab, host: Host, token: s
         await join_host(lab, host, token, address)
 
 
-async def wait_until_ready(lab: Lab, host: Host, count: int) -> None:
-    """Wait until the managers report `count` nodes as ready."""
+async def wait_until_ready(lab: Lab, host: Host, count: int, shared: int = 0) -> None:
+    """Wait until `count` nodes are ready, and `shared` workers are known to be on a manager's host."""
     async with _channel(lab, host) as channel:
 
         async def attempt() -> bool | None:
@@ -130,7 +140,8 @@ async def wait_until_ready(lab: Lab, host: Host, count: int) -> None:
             )
             nodes = answer.nodes if answer else ()
             ready = sum(each.node.state == types_pb2.NODE_STATE_READY for each in nodes)
-            return True if ready >= count else None
+            paired = sum(bool(each.node.host_manager_id) for each in nodes)
+            return True if ready >= count and paired >= shared else None
 
         await _poll(attempt, f"not all {count} nodes became ready", f"see `swarmnet node ls` and {lab.logs}")
 

@@ -10,9 +10,10 @@ from typing import Any, Final, TypeVar, cast, get_args
 
 import click
 
-from swarmnet.cli.lab import cables, runner, uml
 from swarmnet.cli.lab import kernel as kernels
-from swarmnet.cli.lab.instance import Lab, Layout
+from swarmnet.cli.lab import runner, uml
+from swarmnet.cli.lab.control import Lab
+from swarmnet.cli.lab.instance import Layout
 from swarmnet.cli.lab.profiles import PROFILES
 from swarmnet.cli.parsing.arguments import without_dashes
 from swarmnet.cli.parsing.groups import CommandGroup
@@ -33,6 +34,7 @@ _LAB_OPTIONS: Final = (
     click.option("--no-join", is_flag=True, help="Start the daemons without forming a swarm."),
     click.option("--both", is_flag=True,
                  help="Start both daemons on every host, so that nodes can be promoted and demoted."),
+    click.option("--with-worker", is_flag=True, help="Also run a worker on each manager's host."),
     click.option("--like", "likes", multiple=True, metavar="[HOST=]SYSTEM",
                  help=f"Emulate other software on all hosts, or on HOST: {', '.join(PROFILES)}."),
     click.option("--layout", type=click.Choice(get_args(Layout)), default="flat", show_default=True,
@@ -125,7 +127,7 @@ def disconnect(hosts: tuple[str, ...]) -> None:
     """
     here = Lab.load()
     for host in [here.host(each) for each in hosts]:
-        cables.disconnect(here, host.name)
+        here.disconnect(host.name)
 
 
 @lab.command()
@@ -139,7 +141,7 @@ def connect(hosts: tuple[str, ...]) -> None:
     """
     here = Lab.load()
     for host in [here.host(each) for each in hosts]:
-        cables.connect(here, host.name)
+        here.connect(host.name)
 
 
 @lab.command(context_settings=_COMMAND_SETTINGS)
@@ -161,6 +163,7 @@ def _run(
     kernel: str,
     no_join: bool,
     both: bool,
+    with_worker: bool,
     likes: tuple[str, ...],
     layout: Layout,
     logs: Path | None,
@@ -172,21 +175,10 @@ def _run(
 
     def start(folder: Path) -> int:
         config = runner.LabConfig(
-            managers, workers, hosts, join=not no_join, both=both, logs=folder, likes=likes, layout=layout
+            managers, workers, hosts, not no_join, both, folder, likes, layout, with_worker
         )
         if chosen == "host":
             return runner.run(config, command, report)
-        return uml.run([*_uml_command(config), "--", *command])
+        return uml.run([*config.command_line(), f"--logs={folder}", "--", *command])
 
     return runner.with_logs(logs, start)
-
-
-def _uml_command(config: runner.LabConfig) -> list[str]:
-    """Return the command line that starts the same lab inside user-mode-linux."""
-    argv = [sys.executable, "-m", "swarmnet.cli.lab", "run", "--kernel", "host"]
-    argv += ["--managers", str(config.managers), "--workers", str(config.workers)]
-    argv += [part for name in config.bare for part in ("--host", name)]
-    argv += [] if config.join else ["--no-join"]
-    argv += ["--both"] if config.both else []
-    argv += [part for each in config.likes for part in ("--like", each)]
-    return [*argv, "--layout", config.layout, "--logs", str(config.logs)]

@@ -3,6 +3,7 @@
     FOLDER/lab.json        the description; SWARMNET_LAB holds its path
     FOLDER/root.pid        the PID of the lab's init process, outside the lab
     FOLDER/pids/NAME       the PID of a host's daemon, inside the lab; NAME.KIND for a second daemon
+    FOLDER/NAME.kind       the kind of the first daemon on a bare host
 
 On a tmpfs visible only in the lab (short paths, because a socket path has at most 107 bytes):
 
@@ -14,7 +15,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final, Literal, Self
 
-from swarmnet.core.errors import FailedPrecondition, NotFound, Unavailable
+from swarmnet.core.errors import FailedPrecondition, NotFound
 
 VARIABLE: Final = "SWARMNET_LAB"
 HOSTS: Final = Path("/run/lab")
@@ -32,9 +32,7 @@ SYSTEM_PATH: Final = ("/usr/sbin", "/usr/bin", "/sbin", "/bin")
 COMMAND_TIMEOUT_S: Final = 300.0
 """Default command timeout. Only a hung command reaches it, even on a busy machine."""
 
-_START: Final = 'log=$1 pid=$2; shift 2; setsid "$@" </dev/null >>"$log" 2>&1 & echo $! >"$pid"'
-"""Shell command that starts a daemon detached in its own session, and records its PID in the lab."""
-
+DaemonKind = Literal["manager", "worker"]
 Kind = Literal["manager", "worker", "bare"]
 Layout = Literal["flat", "no-esp", "two-interfaces", "nat", "mixed-mtu", "ipv6"]
 
@@ -50,7 +48,9 @@ class Host:
 
 
 @dataclass(frozen=True, slots=True)
-class Lab:
+class Instance:
+    """The hosts of a running lab. `Lab` adds the control of daemons and faults."""
+
     folder: Path
     logs: Path
     process_namespace: int
@@ -93,11 +93,13 @@ class Lab:
         return tuple(each for each in self.hosts if each.kind == kind)
 
     def run_dir(self, host: str) -> Path:
-        """Return the path of the host's /run/swarmnet, as the lab's init process sees it."""
-        return HOSTS / host / "run"
+        """Return the path at which the caller sees the host's /run/swarmnet."""
+        return Path(f"{self.root()}{HOSTS}", self.host(host).name, "run")
 
-    def socket(self, host: Host) -> Path:
-        return self.run_dir(host.name) / f"{host.kind}.sock"
+    def socket(self, host: Host | str, daemon: DaemonKind | None = None) -> Path:
+        """Return the path at which the caller sees the socket of the host's own daemon, or of `daemon`."""
+        site = self.host(host) if isinstance(host, str) else host
+        return self.run_dir(site.name) / f"{daemon or site.kind}.sock"
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables that point a command at this lab and its first manager."""
@@ -141,9 +143,16 @@ class Lab:
 
         Entering namespaces in Python between fork and exec could deadlock on a lock held by a gRPC thread.
         """
-        lab = [] if self.is_inside() else ["nsenter", f"--target={self._first_process()}", "--pid", "--mount"]
         task = ["nsenter", f"--net={namespace}"] if namespace else []
-        return [*lab, "nsenter", f"--target={host.pid}", "--net", "--uts", "--mount", *task, *argv]
+        return self._beside(host.pid, [*task, *argv])
+
+    def on_bridge(self, argv: Sequence[str]) -> list[str]:
+        """Return an nsenter command line that runs `argv` where the lab's own shell runs."""
+        return self._beside(1, argv)
+
+    def _beside(self, pid: int, argv: Sequence[str]) -> list[str]:
+        lab = [] if self.is_inside() else ["nsenter", f"--target={self._first_process()}", "--pid", "--mount"]
+        return [*lab, "nsenter", f"--target={pid}", "--net", "--uts", "--mount", *argv]
 
     # Paths into the lab, from inside or outside it.
     def root(self) -> str:
@@ -152,43 +161,14 @@ class Lab:
 
     def _first_process(self) -> str:
         """Return the PID of the lab's init process, as seen outside the lab."""
-        return (self.folder / "root.pid").read_text()
+        try:
+            return (self.folder / "root.pid").read_text()
+        except FileNotFoundError:
+            raise FailedPrecondition(f"the lab in {self.folder} has ended", hint="Start a new one.") from None
 
     def network_namespace(self, host: Host, of: str = "") -> str:
         """Return the path of the host's network namespace, or of the namespace at the host's path `of`."""
         return f"{self.root()}/proc/{host.pid}/" + (f"root{of}" if of else "ns/net")
-
-    # Daemons.
-    def start_daemon(self, host: Host, kind: Kind | None = None) -> None:
-        """Start the host's daemon, or one of the given `kind`, logging to LOGS/NAME.log.
-
-        A second daemon on a manager's or worker's host is named NAME.KIND.
-        """
-        name = _daemon_name(host, kind)
-        files = [str(self.logs / f"{name}.log"), str(self._pid_file(name))]
-        daemon = [f"swarmnet-{kind or host.kind}"]
-        if self.layout == "nat":
-            daemon += ["--advertise-addr", host.address]
-        started = self.run(host.name, ["sh", "-c", _START, "sh", *files, *daemon])
-        if started.returncode:
-            raise Unavailable(f"cannot start the daemon on {host.name}: {started.stderr.strip()}")
-
-    def kill_daemon(
-        self, host: str, number: signal.Signals = signal.SIGKILL, kind: Kind | None = None
-    ) -> None:
-        """Send a signal to the host's daemon, or to its second daemon of the given `kind`."""
-        pid = self._pid_file(_daemon_name(self.host(host), kind)).read_text().strip()
-        # shell builtin, so procps is not needed
-        killed = self.run(host, ["sh", "-c", f"kill -{number.value} {pid}"])
-        if killed.returncode:
-            raise NotFound(f"the daemon on {host} is not running: {killed.stderr.strip()}")
-
-    def _pid_file(self, host: str) -> Path:
-        return self.folder / "pids" / host
-
-
-def _daemon_name(host: Host, kind: Kind | None) -> str:
-    return host.name if kind in (None, host.kind) or host.kind == "bare" else f"{host.name}.{kind}"
 
 
 def search_path() -> str:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 from swarmnet.cli.doctor import programs
@@ -72,10 +73,9 @@ def build(layout: Layout, hosts: Sequence[Host]) -> None:
     if layout == "nat":
         for host in hosts:
             _connect_through_router(host)
-        return
-    _ip("", *(line for host in hosts for line in _cable(UNDERLAY, host.name, host.name, "eth0")))
-    for host in hosts:
-        _ip(host.name, "link set lo up", *_interface("eth0", host.address))
+    else:
+        _connect_directly(hosts)
+    _add_filter_hooks(host.name for host in hosts)
     match layout:
         case "no-esp":
             drop_esp(hosts)
@@ -90,12 +90,23 @@ def build(layout: Layout, hosts: Sequence[Host]) -> None:
                 _ip(host.name, f"route add default via {gateway}")
 
 
+def _connect_directly(hosts: Sequence[Host]) -> None:
+    _ip("", *(line for host in hosts for line in _cable(UNDERLAY, host.name, host.name, "eth0")))
+    for host in hosts:
+        _ip(host.name, "link set lo up", *_interface("eth0", host.address))
+
+
+def _add_filter_hooks(names: Iterable[str]) -> None:
+    """Prepare ports for tc filters now, because adding a qdisc later would drop the packets in flight."""
+    with suppress(subprocess.CalledProcessError):  # a kernel without it only refuses the filters
+        _batch(["tc"], [f"qdisc add dev {name} clsact" for name in names])
+
+
 def drop_esp(hosts: Sequence[Host]) -> None:
     """Redirect ESP to an empty bridge. Some kernels lack tc's drop action and nftables for bridges."""
     _ip("", f"link add {_SINK} up type bridge")
     rule = f"protocol ip u32 match ip protocol 50 0xff action mirred egress redirect dev {_SINK}"
-    for host in hosts:
-        _batch(["tc"], [f"qdisc add dev {host.name} ingress", f"filter add dev {host.name} ingress {rule}"])
+    _batch(["tc"], [f"filter add dev {host.name} ingress {rule}" for host in hosts])
 
 
 def _add_public_network(hosts: Sequence[Host]) -> None:
@@ -106,6 +117,7 @@ def _add_public_network(hosts: Sequence[Host]) -> None:
         _ip(
             host.name, *_interface("eth1", _PUBLIC_PREFIX + _number(host)), f"route add default via {gateway}"
         )
+    _add_filter_hooks(ports("two-interfaces", host.name)[_PUBLIC] for host in hosts)
 
 
 def _connect_through_router(host: Host) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from swarmnet.cli.lab.instance import Lab
+from swarmnet.cli.lab.control import Lab
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, Unavailable
 
 _RULES: Final = Path(__file__).with_name("rules")

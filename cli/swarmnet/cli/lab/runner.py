@@ -26,8 +26,9 @@ from types import FrameType
 from typing import NoReturn
 
 from swarmnet.cli.lab import cgroups, hosts, layouts, outside, profiles, scratch
-from swarmnet.cli.lab.instance import Lab, Layout
-from swarmnet.core.errors import SwarmnetError
+from swarmnet.cli.lab.control import Lab
+from swarmnet.cli.lab.instance import DaemonKind, Layout
+from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.host.system import libc
 
 
@@ -46,6 +47,39 @@ class LabConfig:
     likes: tuple[str, ...] = ()
     """The --like values, which select profiles from profiles.py."""
     layout: Layout = "flat"
+    with_worker: bool = False
+    """Run a worker on each manager's host too, and join it."""
+
+    def check(self) -> None:
+        """Raise an error for options that no lab can have."""
+        layouts.check(self.layout, self.profiles().values())
+        if self.with_worker and not self.managers:
+            raise InvalidArgument("--with-worker needs a manager", hint="Omit it, or add --managers 1.")
+
+    def command_line(self) -> list[str]:
+        """Return the command line that starts this lab on the running kernel, without logs and COMMAND."""
+        argv = [
+            sys.executable,
+            "-m",
+            "swarmnet.cli",
+            "lab",
+            "run",
+            "--kernel=host",
+            f"--layout={self.layout}",
+        ]
+        argv += [f"--managers={self.managers}", f"--workers={self.workers}"]
+        argv += [*(f"--host={name}" for name in self.bare), *(f"--like={each}" for each in self.likes)]
+        flags = {"--no-join": not self.join, "--both": self.both, "--with-worker": self.with_worker}
+        return [*argv, *(flag for flag, is_set in flags.items() if is_set)]
+
+    def daemons(self) -> list[tuple[str, DaemonKind]]:
+        """Return the host and kind of each daemon that the lab starts."""
+        second = {"manager": self.both or self.with_worker, "worker": self.both}
+        kinds: tuple[DaemonKind, ...] = ("manager", "worker")
+        sites = (site for site in self.sites() if site.kind != "bare")
+        return [
+            (site.name, kind) for site in sites for kind in kinds if kind == site.kind or second[site.kind]
+        ]
 
     def sites(self) -> tuple[hosts.HostPlan, ...]:
         return hosts.plan(self.managers, self.workers, self.bare, self.layout)
@@ -56,7 +90,7 @@ class LabConfig:
 
 def run(wanted: LabConfig, command: Sequence[str], report: Callable[[str], None]) -> int:
     """Start a lab, run `command` in it, and return its exit status."""
-    layouts.check(wanted.layout, wanted.profiles().values())
+    wanted.check()
     with scratch.folder("swarmnet-lab-") as folder, cgroups.lab_cgroups(folder.name):
         libc.unshare(libc.CLONE_NEWPID)
         pid = os.fork()
@@ -109,10 +143,8 @@ def _run_init(
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         lab = _build(wanted, folder)
         profiles.prepare(lab, wanted.profiles())
-        for host in (*lab.of_kind("manager"), *lab.of_kind("worker")):
-            lab.start_daemon(host)
-            if wanted.both:
-                lab.start_daemon(host, "worker" if host.kind == "manager" else "manager")
+        for host, kind in wanted.daemons():
+            lab.start(host, daemon=kind, wait=False)
         status = _in_child(lambda: _form(lab, wanted, report)) or _in_child(lambda: _exec(lab, command))
     except SwarmnetError as error:
         print(f"Error: {error}", file=sys.stderr)
@@ -168,7 +200,7 @@ def _in_child(action: Callable[[], int]) -> int:
 def _form(lab: Lab, wanted: LabConfig, report: Callable[[str], None]) -> int:
     from swarmnet.cli.lab import cluster
 
-    cluster.form(lab, join=wanted.join, both=wanted.both, report=report)
+    cluster.form(lab, wanted.daemons(), join=wanted.join, with_worker=wanted.with_worker, report=report)
     return 0
 
 

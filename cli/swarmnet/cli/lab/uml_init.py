@@ -24,7 +24,7 @@ from swarmnet.host.system import libc
 MODULES: Final = (
     "xfrm_user", "esp4", "gcm", "seqiv", "vxlan", "bridge", "veth", "dummy", "nf_tables",
     "ip_tables", "iptable_filter", "iptable_nat", "xt_policy", "xt_tcpudp", "xt_nat", "xt_statistic",
-    "sch_netem", "sch_tbf", "sch_prio", "cls_u32", "overlay",
+    "sch_ingress", "sch_netem", "sch_tbf", "sch_prio", "cls_u32", "overlay",
 )  # fmt: skip
 _CHUNK_BYTES: Final = 65536
 _LAST_OUTPUT_S: Final = 2.0

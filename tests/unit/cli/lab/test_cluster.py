@@ -14,9 +14,9 @@ from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from swarmnet.api.v1.local_pb2_grpc import LocalServicer, add_LocalServicer_to_server
 from swarmnet.cli.lab import cluster, instance
-from swarmnet.cli.lab.instance import Host, Lab
 from swarmnet.core import status
 from swarmnet.core.errors import NoLeader, PermissionDenied, SwarmnetError
+from swarmnet.lab import Host, Lab
 
 
 class Slow(LocalServicer, ControlServicer):
@@ -53,7 +53,12 @@ class Slow(LocalServicer, ControlServicer):
 
 def _form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Slow) -> None:
     monkeypatch.setattr(instance, "HOSTS", tmp_path)
-    lab = Lab(tmp_path, tmp_path, 0, (Host("m1", "manager", "10.133.0.11", 1),))
+    lab = Lab(
+        tmp_path,
+        tmp_path,
+        Path("/proc/self/ns/pid").stat().st_ino,
+        (Host("m1", "manager", "10.133.0.11", 1),),
+    )
     socket = lab.socket(lab.host("m1"))
     socket.parent.mkdir(parents=True)
 

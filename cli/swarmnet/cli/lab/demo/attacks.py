@@ -40,10 +40,7 @@ def refuse_outsiders(stage: Stage, facts: Facts) -> None:
 
 
 def _refuse_join(stage: Stage) -> None:
-    host = stage.lab.host(OUTSIDER)
-    stage.lab.start_daemon(host, "worker")
-    socket = stage.lab.run_dir(OUTSIDER) / "worker.sock"
-    wait_for(socket.exists, "the outside host's swarmnet-worker does not start")
+    stage.lab.start(OUTSIDER, daemon="worker")
     manager = f"{stage.lab.host('m1').address}:2378"
     genuine = stage.ask("swarmnet swarm join-token -q worker").strip()
     authentic_part, _, secret = genuine.rpartition("-")
@@ -53,7 +50,7 @@ def _refuse_join(stage: Stage) -> None:
         stage.show(
             command.format(token), host=OUTSIDER, expect=1, shown_as=command.format(shown), secret=token
         )
-    stage.lab.kill_daemon(OUTSIDER)
+    stage.lab.kill(OUTSIDER)
     names = [row["Hostname"] for row in stage.rows("swarmnet node ls")]
     check(OUTSIDER not in names, "the outsider joined the swarm")
 

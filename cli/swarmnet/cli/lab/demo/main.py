@@ -10,11 +10,11 @@ import subprocess
 import sys
 import time
 
+from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.demo.attacks import INJECTION, OUTSIDERS
 from swarmnet.cli.lab.demo.screen import Screen
 from swarmnet.cli.lab.demo.stage import CheckFailed, Stage
 from swarmnet.cli.lab.demo.steps import FALLBACK, POLICY, SETUP, UNDER_STRESS
-from swarmnet.cli.lab.instance import Lab
 
 
 def main() -> int:

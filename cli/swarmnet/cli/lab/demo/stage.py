@@ -9,10 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.demo.screen import Screen
 from swarmnet.cli.lab.demo.timeouts import Outcome, outlast_timeouts
 from swarmnet.cli.lab.demo.wire import Target
-from swarmnet.cli.lab.instance import COMMAND_TIMEOUT_S, RUN_DIR, Host, Lab
+from swarmnet.cli.lab.instance import COMMAND_TIMEOUT_S, RUN_DIR, Host
 from swarmnet.core.ids import SHORT_ID_LENGTH
 
 _PAUSE_S: Final = 0.05

@@ -220,7 +220,7 @@ def kill_leader(stage: Stage, facts: Facts) -> None:
     leader = _wait_for_leader(stage)
     stage.manager = next(host.name for host in stage.lab.of_kind("manager") if host.name != leader)
     stage.screen.command(leader, "kill -9 $(pidof swarmnet-manager)")
-    stage.lab.kill_daemon(leader)
+    stage.lab.kill(leader)
     command = f"swarmnet service create --name second --replicas 2 --network {NETWORK} host sleep infinity"
     taken = stage.timed("after_leader_killed_s", lambda: stage.watch(command))
     _wait_for_tasks(stage, "second", 2)

@@ -1,0 +1,84 @@
+"""The public `Lab`: a running lab with the operations that start daemons and inject faults."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from swarmnet.cli.lab import faults
+from swarmnet.cli.lab.daemons import Daemon
+from swarmnet.cli.lab.instance import DaemonKind, Instance
+from swarmnet.core.errors import FailedPrecondition
+
+if TYPE_CHECKING:
+    from swarmnet.client.blocking import BlockingClient
+
+
+class Lab(Instance):
+    """A running lab. An operation that cannot apply raises a SwarmnetError and changes nothing.
+
+    `daemon` selects one of a host's two daemons. The default is the host's own kind, or the first daemon that
+    was started on a bare host.
+    """
+
+    def client(self) -> BlockingClient:
+        """Return a client for the managers' Unix sockets, which network faults do not affect."""
+        from swarmnet.client.blocking import BlockingClient
+
+        if not (managers := self.of_kind("manager")):
+            raise FailedPrecondition("this lab has no managers", hint="Start a lab with at least one.")
+        return BlockingClient([f"unix:{self.socket(host)}" for host in managers])
+
+    def start(
+        self, host: str, *, daemon: DaemonKind | None = None, options: Sequence[str] = (), wait: bool = True
+    ) -> None:
+        """Start a daemon with further command-line `options`, and wait until it answers on its socket."""
+        chosen = Daemon.on(self, host, daemon)
+        chosen.start(options)
+        if wait:
+            chosen.wait_until_answering()
+
+    def kill(self, host: str, *, daemon: DaemonKind | None = None) -> None:
+        """Send SIGKILL to a daemon, and wait until it has ended."""
+        Daemon.on(self, host, daemon).end(signal.SIGKILL)
+
+    def stop(self, host: str, *, daemon: DaemonKind | None = None) -> None:
+        """Send SIGTERM to a daemon, resume it if it is paused, and wait until it has ended."""
+        Daemon.on(self, host, daemon).end(signal.SIGTERM)
+
+    def pause(self, host: str, *, daemon: DaemonKind | None = None) -> None:
+        """Freeze a daemon with SIGSTOP. Its connections stay open, and its tasks keep running."""
+        Daemon.on(self, host, daemon).pause()
+
+    def resume(self, host: str, *, daemon: DaemonKind | None = None) -> None:
+        """Let a paused daemon continue."""
+        Daemon.on(self, host, daemon).resume()
+
+    def partition(self, side: Sequence[str], other: Sequence[str] = (), *, one_way: bool = False) -> None:
+        """Drop the packets between two sets of hosts, or with `one_way` only those from `side` to `other`.
+
+        "managers" and "workers" name all such hosts. `other` defaults to all other hosts. Partitions add up.
+        """
+        faults.partition(self, side, other, one_way=one_way)
+
+    def impair(
+        self, host: str, *, loss: float = 0.0, delay_s: float = 0.0, ports: Sequence[int] = ()
+    ) -> None:
+        """Drop and delay the packets between `host` and the other hosts, in each direction.
+
+        `ports` selects TCP and UDP packets from or to these ports. This replaces the host's last impairment.
+        """
+        faults.impair(self, host, loss, delay_s, ports)
+
+    def disconnect(self, host: str) -> None:
+        """Drop all packets of `host`, including those of the lab's own shell."""
+        faults.disconnect(self, host)
+
+    def connect(self, host: str) -> None:
+        """Undo `disconnect`."""
+        faults.connect(self, host)
+
+    def heal(self) -> None:
+        """End all partitions, impairments and disconnections. Daemons stay as they are."""
+        faults.heal(self)
