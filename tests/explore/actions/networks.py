@@ -1,0 +1,133 @@
+"""Actions on networks and their keys."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from tests.explore.actions import rules
+from tests.explore.actions.action import Action, Dice, options
+from tests.explore.model.state import NETWORKS, Model, Network, require
+
+if TYPE_CHECKING:
+    from tests.explore.driver.swarm import Swarm
+
+
+class CreateNetwork(Action):
+    verb, weight = "network create", 3
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        name = dice.pick(set(NETWORKS) - set(model.networks))
+        words = _draw_addresses(dice, model, name[1])
+        words += ["--opt=encrypted"] * (model.setup.esp and dice.chance(0.8))
+        words += ["--attachable"] * dice.chance(0.7)
+        words += ["--internal"] if dice.chance(0.3) else ["--opt=open-egress"] * dice.chance(0.2)
+        words += [f"--opt=policy={dice.pick(['learn', 'enforce', 'enforce'])}"] * dice.chance(0.6, "policy")
+        words += ["--opt=mtu=1300"] * dice.chance(0.2, "mtu")
+        yield " ".join([self.verb, name, *words])
+
+    def expect(self, model: Model, name: str, *words: str) -> None:
+        network = Network()
+        for option, value in options(words):
+            match [option, *value.split("=")]:
+                case ["subnet", cidr]:
+                    network.ranges.append(cidr)
+                case ["ip-range", cidr]:
+                    network.ranges[-1] = cidr
+                case ["gateway", address] | ["aux-address", _, address]:
+                    network.reserved.add(address)
+                case ["opt", "policy", mode]:
+                    network.policy = mode
+                case ["opt", "mtu", size]:
+                    network.mtu = int(size)
+                case ["internal" | "attachable" as flag, ""] | ["opt", "encrypted" | "open-egress" as flag]:
+                    setattr(network, flag.replace("-", "_"), True)
+        if "--ingress" in words:
+            require(model.ingress is None)
+            model.ingress = network
+        else:
+            require(name not in model.networks)
+            model.networks[name] = network
+
+
+def draw_ingress(dice: Dice, model: Model) -> Iterator[str]:
+    """Yield the creation of the ingress network, or with ESP sometimes leave it to the first port."""
+    if not model.setup.esp or dice.chance(0.5):
+        subnets = ["--subnet=10.59.0.0/26", "--subnet=fd00:59::/64"][: dice.randint(0, 1 + dice.uses("ipv6"))]
+        encryption = "--opt=encrypted" if model.setup.esp else "--opt=encrypted=false"
+        yield " ".join(["network create ingress --ingress", encryption, *subnets])
+
+
+def _draw_addresses(dice: Dice, model: Model, number: str) -> list[str]:
+    prefix, ipv6 = f"10.5{number}.0", f"--subnet=fd00:5{number}::/64"
+    ranged = f"--ip-range={prefix}.64/27 --gateway={prefix}.65 --aux-address=spare={prefix}.67"
+    choices = ["", f"--subnet={prefix}.0/27", f"--subnet={prefix}.0/24 {ranged}"]
+    choices += [f"--subnet={prefix}.0/29 --subnet={prefix}.32/27"]
+    if dice.uses("ipv6"):
+        choices += [f"--subnet={prefix}.0/27 {ipv6}"] * 2 + [ipv6] * (not model.setup.emulated)
+    return dice.pick(choices).split()
+
+
+class UpdateNetwork(Action):
+    verb, weight = "network update", 5
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        name = dice.pick(model.networks)
+        if dice.chance(0.2, "mtu"):
+            option = f"--mtu={dice.pick([0, 1280, 1400])}"
+        elif dice.chance(0.7, "policy"):
+            option = f"--policy={dice.pick(['off', 'learn', 'enforce', 'enforce'])}"
+        else:
+            require(dice.uses("policy"))
+            option = rules.draw_edit(
+                dice, "allow-from", model.networks[name].allow_from, rules.draw_source(dice)
+            )
+        yield f"{self.verb} {name} {option}"
+
+    def expect(self, model: Model, name: str, *words: str) -> None:
+        require(network := model.networks.get(name))
+        for option, value in options(words):
+            if option == "mtu":
+                network.mtu = int(value)
+            elif option == "policy":
+                network.policy = value
+            else:
+                require(network.attachable)
+                rules.edit(network.allow_from, option, value)
+
+
+class RemoveNetwork(Action):
+    verb, weight = "network rm", 0.7
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        name = dice.pick(model.networks)
+        for user, each in model.containers.items():
+            if name in each.networks:
+                yield f"container disconnect {user} {name}"
+        for user, each in model.services.items():
+            if name in each.networks:
+                yield (
+                    f"service rm {user}" if dice.chance(0.3) else f"service update {user} --network-rm={name}"
+                )
+        yield f"{self.verb} {name}"
+
+    def expect(self, model: Model, name: str) -> None:
+        require(not model.faults and model.networks.pop(name, None))
+        require(all(name not in each.networks for each in model.containers.values()))
+        model.previous = {key: each for key, each in model.previous.items() if name not in each.networks}
+
+    def perform(self, swarm: Swarm, name: str) -> None:
+        swarm.settle()  # an update keeps its previous version's networks in use
+        swarm.command("network", "rm", name)
+
+
+class RotateKeys(Action):
+    verb, weight = "key rotate", 2
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        encrypted = [f"--network={name}" for name, each in model.networks.items() if each.encrypted]
+        yield f"{self.verb} --detach {dice.pick(['', *encrypted])}".strip()
+
+    def expect(self, model: Model, *words: str) -> None:
+        for option, name in options(words):
+            require(option != "network" or (name in model.networks and model.networks[name].encrypted))

@@ -1,0 +1,35 @@
+"""Random policy rules, and the effect of the options that add and remove them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from tests.explore.actions.action import Dice
+from tests.explore.model.state import ATTACHED, OUTSIDE_ADDRESS, OUTSIDE_NAME, SERVICES, STACK, require
+
+
+def draw_source(dice: Dice, networks: Iterable[str] = ()) -> str:
+    source = dice.pick([*SERVICES, "*", "*", ATTACHED, f"{STACK}_*"])
+    ports = dice.pick(["", ":80", ":80-81", ":81/udp", ":udp", ":tcp"])
+    return source + ports + (f"@{dice.pick(networks)}" if networks and dice.chance(0.2) else "")
+
+
+def draw_destination(dice: Dice) -> str:
+    outside = [f"{OUTSIDE_ADDRESS}:80", f"{OUTSIDE_ADDRESS}:81/udp", f"{OUTSIDE_NAME}:81"]
+    return dice.pick([*outside, "10.133.0.0/24", "10.133.0.16/29:8080-8081"])
+
+
+def draw_edit(dice: Dice, option: str, rules: set[str], new: str) -> str:
+    """Return the option that adds the new rule, or one that removes an existing rule."""
+    return f"--{option}-rm={dice.pick(rules)}" if rules and dice.chance(0.4) else f"--{option}-add={new}"
+
+
+def edit(rules: set[str], option: str, rule: str) -> None:
+    """Apply an option. Removing a bare source or destination removes all of its rules."""
+    if option.endswith("-rm"):
+        require(rule in rules)
+        rules -= {each for each in rules if rule in (each, re.split(r":|(?<=.)@", each)[0])}
+    else:
+        require(rule not in rules)
+        rules.add(rule)

@@ -1,0 +1,268 @@
+"""Actions on services and their tasks."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from tests.explore.actions import rules
+from tests.explore.actions.action import Action, Dice, fields, options
+from tests.explore.model.state import (
+    ALIASES,
+    OUTSIDE_ADDRESS,
+    PORT_KEYS,
+    SERVICES,
+    STACK,
+    TARGET_PORTS,
+    Model,
+    Port,
+    PortKey,
+    Service,
+    host_address,
+    require,
+)
+
+if TYPE_CHECKING:
+    from tests.explore.driver.swarm import Swarm
+
+_SHORT_WAITS: Final = ("--restart-delay=1s", "--update-monitor=1s", "--rollback-monitor=1s")
+
+
+# Each aspect returns the options of `service update` that change it at random.
+def _network(dice: Dice, model: Model, service: Service) -> str:
+    if (name := dice.pick(model.networks)) in service.networks:
+        return f"--network-rm={name}"
+    return f"--network-add=name={name}" + (f",alias={dice.pick(ALIASES)}" if dice.chance(0.4) else "")
+
+
+def _port(dice: Dice, model: Model, service: Service) -> str:
+    free = [each for each in PORT_KEYS if not model.publisher(each)[0]]
+    key = dice.pick(service.ports if service.ports and dice.chance(0.6) else free)
+    if key in service.ports and dice.chance(0.4):
+        return f"--publish-rm={key.number}:{service.ports[key].target}/{key.protocol}"
+    port = service.ports.get(key)
+    if port is None or dice.chance(0.4):
+        host_mode = service.dnsrr or dice.chance(0.3)
+        port = Port(dice.pick(TARGET_PORTS), host_mode, host_ip=dice.pick(["any"] * 4 + [host_address("w2")]))
+    keeps = not port.host_mode and dice.chance(0.4)
+    return (
+        f"--publish-add=published={key.number},protocol={key.protocol},target={port.target},"
+        f"mode={'host' if port.host_mode else 'ingress'},client-address={'keep' if keeps else 'default'},"
+        f"from={dice.pick(['any', 'any', OUTSIDE_ADDRESS, '10.133.0.0/28'])},host-ip={port.host_ip}"
+    )
+
+
+def _sources(dice: Dice, _model: Model, service: Service) -> str:
+    return rules.draw_edit(dice, "allow-from", service.allow_from, rules.draw_source(dice, service.networks))
+
+
+def _egress(dice: Dice, model: Model, service: Service) -> str:
+    edit = rules.draw_edit(dice, "allow-to", service.allow_to, rules.draw_destination(dice))
+    mode = dice.pick(["off", "learn", "enforce", "enforce"])
+    return "" if model.setup.emulated else f"{edit} --egress-policy={mode}"
+
+
+def _replicas(dice: Dice, _model: Model, service: Service) -> str:
+    return "" if service.replicas is None else f"--replicas={dice.pick([0, 1, 1, 2, 2, 3])}"
+
+
+def _endpoint_mode(_dice: Dice, _model: Model, service: Service) -> str:
+    return f"--endpoint-mode={'vip' if service.dnsrr else 'dnsrr'}"
+
+
+def _locality(_dice: Dice, _model: Model, service: Service) -> str:
+    return f"--endpoint-locality={'any' if service.prefers_node else 'prefer-node'}"
+
+
+def _stack(_dice: Dice, _model: Model, service: Service) -> str:
+    return f"--label-add=com.docker.stack.namespace={'other' if service.stack == STACK else STACK}"
+
+
+def _constraint(dice: Dice, model: Model, service: Service) -> str:
+    if service.constraint:
+        return f"--constraint-rm={service.constraint}"
+    return f"--constraint-add=node.hostname{dice.pick(['==', '!='])}{dice.pick(model.setup.workers)}"
+
+
+_ASPECTS: Final[dict[Callable[[Dice, Model, Service], str], tuple[float, str]]] = {
+    _network: (2, ""),
+    _port: (3, "ports"),
+    _sources: (3, "policy"),
+    _egress: (2, "egress"),
+    _replicas: (2, ""),
+    _endpoint_mode: (1, ""),
+    _locality: (0.5, ""),
+    _stack: (0.7, ""),
+    _constraint: (0.7, ""),
+}
+"""The weight and the feature of each aspect."""
+
+
+def _draw_options(dice: Dice, model: Model, service: Service, count: int) -> list[str]:
+    weights = [weight * dice.uses(feature) for weight, feature in _ASPECTS.values()]
+    aspects = dict.fromkeys(dice.choices(list(_ASPECTS), weights, k=count))
+    return [word for aspect in aspects for word in aspect(dice, model, service).split()]
+
+
+def _apply(service: Service, words: Sequence[str]) -> None:
+    for option, value in options(words):
+        if option.startswith("allow-"):
+            rules.edit(service.allow_from if "from" in option else service.allow_to, option, value)
+        elif option.startswith("network"):
+            _apply_network(service, option, value)
+        elif option.startswith("publish"):
+            _apply_port(service, option, value)
+        elif option.startswith("constraint"):
+            require(service.constraint == (value if option.endswith("-rm") else ""))
+            service.constraint = "" if service.constraint else value
+        elif option == "replicas":
+            require(service.replicas is not None)
+            service.replicas = int(value)
+        elif option in _SETTINGS:
+            name, parse = _SETTINGS[option]
+            setattr(service, name, parse(value))
+
+
+_SETTINGS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
+    "mode": ("replicas", lambda _: None),
+    "egress-policy": ("egress_policy", str),
+    "endpoint-mode": ("dnsrr", lambda value: value == "dnsrr"),
+    "endpoint-locality": ("prefers_node", lambda value: value == "prefer-node"),
+    "label": ("stack", lambda value: value.partition("=")[2]),
+    "label-add": ("stack", lambda value: value.partition("=")[2]),
+}
+
+
+def _apply_network(service: Service, option: str, value: str) -> None:
+    if option == "network-rm":
+        require(service.networks.pop(value, None) is not None)
+    else:
+        given = fields(value)
+        require(given["name"] not in service.networks)
+        service.networks[given["name"]] = given.get("alias", "")
+
+
+def _apply_port(service: Service, option: str, value: str) -> None:
+    if option == "publish-rm":
+        published, target, protocol = value.replace("/", ":").split(":")
+        port = service.ports.pop(PortKey(int(published), protocol), None)
+        require(port and port.target == int(target))
+    else:
+        given = fields(value)
+        service.ports[PortKey(int(given["published"]), given["protocol"])] = Port(
+            int(given["target"]), given["mode"] == "host", given["client-address"] == "keep",
+            given["from"], given["host-ip"],
+        )  # fmt: skip
+
+
+def _task_spec(service: Service) -> object:
+    """Return the settings whose change may replace tasks (docs/services.md, "Rolling updates")."""
+    ports = {key: replace(each, source="", keeps_client=False) for key, each in service.ports.items()}
+    return list(service.networks.items()), ports, service.dnsrr, service.constraint, service.forced
+
+
+def _store(model: Model, name: str, new: Service) -> None:
+    old, changes = model.services[name], model.changes
+    require(new != old)
+    if _task_spec(new) != _task_spec(old):
+        changes.replaced.add(name)
+    if new.replicas != old.replicas:
+        changes.lost_tasks[name] += max(old.replicas - new.replicas, 0)
+    model.previous.pop(name, None)
+    if name not in changes.edited:  # otherwise the old version's update may be incomplete, and is skipped
+        model.previous[name] = old
+    changes.edited.add(name)
+    model.services[name] = new
+
+
+class CreateService(Action):
+    verb, weight = "service create", 9
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        name = dice.pick(set(SERVICES) - set(model.services))
+        service = Service(replicas=None if dice.chance(0.15) else 1)
+        words = ["--mode=global"] if service.replicas is None else []
+        if model.networks and dice.chance(0.95):
+            words.append(_network(dice, model, service))
+            _apply(service, words)
+        words += [each for each in _draw_options(dice, model, service, 4) if "-rm=" not in each]
+        words += ["--health-cmd=true", "--health-interval=2s"] * dice.chance(0.2, "health")
+        words += ["--update-parallelism=0"] * dice.chance(0.7)
+        words += ["--update-order=start-first"] * dice.chance(0.3)
+        yield " ".join([self.verb, name, *words]).replace("-add=", "=")
+
+    def expect(self, model: Model, name: str, *words: str) -> None:
+        require(name not in model.services)
+        model.services[name] = Service(model.next_serial())
+        _apply(model.services[name], words)
+        model.changes.edited.add(name)
+        model.changes.replaced.add(name)
+
+    def perform(self, swarm: Swarm, name: str, *words: str) -> None:
+        swarm.command(
+            "service", "create", "-d", f"--name={name}", *words, *_SHORT_WAITS, "host", *swarm.server
+        )
+
+
+class UpdateService(Action):
+    verb, weight = "service update", 16
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        name = dice.pick(model.services)
+        words = _draw_options(dice, model, model.services[name], dice.pick([1, 1, 2]))
+        yield " ".join([self.verb, name, *words, *["--force"] * dice.chance(0.08)])
+
+    def expect(self, model: Model, name: str, *words: str) -> None:
+        require(name in model.services)
+        service = copy.deepcopy(model.services[name])
+        _apply(service, words)
+        if "--force" in words:
+            service.forced = model.next_serial()
+        _store(model, name, service)
+
+    def perform(self, swarm: Swarm, *words: str) -> None:
+        swarm.command("service", "update", "-d", *words)
+
+
+class RollBackService(Action):
+    verb, weight = "service rollback", 3
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        yield f"{self.verb} {dice.pick(model.previous)}"
+
+    def expect(self, model: Model, name: str) -> None:
+        require(name in model.previous)
+        _store(model, name, model.previous[name])
+
+    def perform(self, swarm: Swarm, name: str) -> None:
+        swarm.command("service", "rollback", "-d", name)
+
+
+class RemoveService(Action):
+    verb, weight = "service rm", 1.5
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        yield f"{self.verb} {dice.pick(model.services)}"
+
+    def expect(self, model: Model, name: str) -> None:
+        require(model.services.pop(name, None))
+        model.previous.pop(name, None)
+        model.changes.replaced.add(name)
+
+
+class CrashTask(Action):
+    verb, weight, needs_manager = "task crash", 1.5, False
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        name = dice.pick(model.services)
+        yield f"{self.verb} {name} {dice.pick(range(model.task_count(model.services[name])))}"
+
+    def expect(self, model: Model, name: str, _number: str) -> None:
+        require(name in model.services and name not in model.changes.edited)  # that would pause an update
+        model.changes.lost_tasks[name] += 1
+
+    def perform(self, swarm: Swarm, name: str, number: str) -> None:
+        for task in swarm.placement.of(name)[int(number) :][:1]:
+            swarm.crash(task)

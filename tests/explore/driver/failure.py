@@ -1,0 +1,17 @@
+"""A broken invariant."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Failure:
+    invariant: str
+    text: str
+    known: str = ""
+    """The known fault that explains the failure, which then does not end the episode."""
+
+
+class Stuck(Exception):
+    """A failure after which the model no longer describes the swarm. Takes the arguments of Failure."""

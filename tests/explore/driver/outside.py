@@ -1,0 +1,45 @@
+"""The world outside the swarm: a server, and the DNS server of the workers' hosts."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Sequence
+from functools import lru_cache
+
+import dns.message
+import dns.rcode
+import dns.rrset
+from tests.explore.driver.prober import inside
+from tests.explore.model.state import OUTSIDE, OUTSIDE_ADDRESS, OUTSIDE_NAME, SWARM_PORT
+
+from swarmnet.lab import Lab
+
+
+def start(lab: Lab, server: Sequence[str], workers: Sequence[str]) -> None:
+    lab.popen(OUTSIDE, [*server, str(SWARM_PORT)], env={"SWARMNET_TASK_ID": OUTSIDE})
+    with inside(lab.network_namespace(lab.host(OUTSIDE))):
+        sock = socket.socket(type=socket.SOCK_DGRAM)
+    sock.bind((OUTSIDE_ADDRESS, 53))
+    threading.Thread(target=_serve_dns, args=[sock], daemon=True).start()
+    (settings := lab.folder / "resolv.conf").write_text(f"nameserver {OUTSIDE_ADDRESS}\n")
+    for host in workers:
+        lab.run(host, ["mount", "--bind", str(settings), "/etc/resolv.conf"]).check_returncode()
+
+
+def _serve_dns(sock: socket.socket) -> None:
+    while True:
+        query, client = sock.recvfrom(4096)
+        sock.sendto(query[:2] + _response(query[2:]), client)
+
+
+@lru_cache(maxsize=4096)
+def _response(query: bytes) -> bytes:
+    """Answer a query. Both messages lack the ID, so that the answer can be cached."""
+    response = dns.message.make_response(dns.message.from_wire(bytes(2) + query), recursion_available=True)
+    name = response.question[0].name
+    if name.to_text().lower() == f"{OUTSIDE_NAME}.":
+        response.answer.append(dns.rrset.from_text(name, 5, "IN", "A", OUTSIDE_ADDRESS))
+    else:
+        response.set_rcode(dns.rcode.NXDOMAIN)
+    return response.to_wire()[2:]

@@ -1,0 +1,168 @@
+"""Real connections and DNS queries from the network namespaces of tasks, containers and hosts."""
+
+from __future__ import annotations
+
+import os
+import selectors
+import socket
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import count
+from typing import Final
+
+import dns.message
+from tests.explore.model.names import Answer, Lookup
+from tests.explore.model.routes import Flow, Route
+
+from swarmnet.host.system import libc
+
+SECRET: Final = b"must-be-encrypted"
+"""The start of every request that crosses an encrypted network."""
+_HOME: Final = f"/proc/self/fd/{os.open('/proc/self/ns/net', os.O_RDONLY)}"
+_LARGE_BYTES: Final = 3000
+_BURST: Final = 100
+_NUMBERS: Final = count()
+
+
+@contextmanager
+def inside(namespace: str) -> Iterator[None]:
+    """Move this thread into a network namespace. Sockets and child processes stay there."""
+    libc.setns(namespace, libc.CLONE_NEWNET)
+    try:
+        yield
+    finally:
+        libc.setns(_HOME, libc.CLONE_NEWNET)
+
+
+@dataclass(eq=False)
+class Probe:
+    """One request, which is never repeated, and its reply."""
+
+    target: Route | Lookup
+    timeout_s: float
+    sock: socket.socket | None = None
+    """An open connection to use. Otherwise the prober opens one."""
+    keep_open: bool = False
+    request: bytes = b""
+    sent_at: float = 0.0
+    finished_at: float = 0.0
+    reply: str | Answer | None = None
+    error: str = "timed out"
+
+    def close(self) -> None:
+        if self.sock is not None:
+            self.sock.close()
+
+
+class Prober:
+    """Many probes in flight at once, on one thread."""
+
+    def __init__(self) -> None:
+        self._selector = selectors.DefaultSelector()
+        self._finished: list[Probe] = []
+        self._lasting_ports: dict[object, int] = {}
+        self.sent = 0
+
+    @property
+    def in_flight(self) -> int:
+        return len(self._selector.get_map())
+
+    def exchange(self, probes: Iterable[Probe]) -> list[Probe]:
+        """Send the probes, and return them when each has its reply or has failed."""
+        finished = []
+        for number, probe in enumerate(probes, 1):
+            self.launch(probe)
+            if number % _BURST == 0:
+                finished += self.collect(0.02)
+        while self.in_flight:
+            finished += self.collect(0.05)
+        return finished + self.collect(0)
+
+    def launch(self, probe: Probe) -> None:
+        self.sent += 1
+        probe.request, probe.sent_at = _request(probe.target), time.monotonic()
+        try:
+            probe.sock = probe.sock or self._connect(probe.target)
+        except OSError as error:
+            probe.error = error.strerror
+            self._finished.append(probe)
+        else:
+            self._selector.register(probe.sock, selectors.EVENT_WRITE, probe)
+
+    def collect(self, wait_s: float) -> list[Probe]:
+        """Work for up to `wait_s`, and return the probes that have finished since the last call."""
+        until = time.monotonic() + wait_s
+        while ready := self._selector.select(max(until - time.monotonic(), 0) if self.in_flight else 0):
+            for key, _ in ready:
+                self._advance(key.data, key.events)
+        now = time.monotonic()
+        for key in list(self._selector.get_map().values()):
+            if now > key.data.sent_at + key.data.timeout_s:
+                self._finish(key.data)
+        finished, self._finished = self._finished, []
+        return finished
+
+    def _connect(self, target: Route | Lookup) -> socket.socket:
+        family = socket.AF_INET6 if ":" in target.address else socket.AF_INET
+        kind = socket.SOCK_STREAM if target.protocol == "tcp" else socket.SOCK_DGRAM
+        with inside(target.source.namespace):
+            sock = socket.socket(family, kind | socket.SOCK_NONBLOCK)
+        try:
+            if isinstance(target, Route) and target.flow is Flow.LASTING:
+                flow = target.source.id, target.address, target.port
+                sock.bind(
+                    ("", self._lasting_ports.setdefault(flow, 10_000 + len(self._lasting_ports) % 9999))
+                )
+            with suppress(BlockingIOError):
+                sock.connect((target.address, target.port))
+        except OSError:
+            sock.close()
+            raise
+        return sock
+
+    def _advance(self, probe: Probe, awaited: int) -> None:
+        try:
+            if awaited == selectors.EVENT_WRITE:
+                probe.sock.send(probe.request)
+                self._selector.modify(probe.sock, selectors.EVENT_READ, probe)
+                return
+            if not (data := probe.sock.recv(9999)):
+                probe.error = "closed"
+            elif isinstance(probe.target, Lookup):
+                probe.reply = _addresses(data)
+            elif probe.request in data:
+                probe.reply = data.decode()[:80]
+            else:
+                return  # a late reply to an earlier request
+        except BlockingIOError:
+            return
+        except OSError as error:
+            probe.error = error.strerror
+        self._finish(probe)
+
+    def _finish(self, probe: Probe) -> None:
+        self._selector.unregister(probe.sock)
+        probe.finished_at = time.monotonic()
+        if not probe.keep_open:
+            probe.close()
+        self._finished.append(probe)
+
+
+def _request(target: Route | Lookup) -> bytes:
+    if isinstance(target, Lookup):
+        return _query(target.name, "AAAA" if target.ipv6 else "A")
+    request = (SECRET if target.encrypted else b"") + b"<%d>" % next(_NUMBERS)
+    return request.ljust(_LARGE_BYTES if target.flow is Flow.LARGE else 0, b".")
+
+
+@lru_cache(maxsize=4096)
+def _query(name: str, kind: str) -> bytes:
+    return dns.message.make_query(name, kind).to_wire()
+
+
+@lru_cache(maxsize=4096)
+def _addresses(reply: bytes) -> Answer:
+    return frozenset(each.address for records in dns.message.from_wire(reply).answer for each in records)

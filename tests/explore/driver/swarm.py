@@ -1,0 +1,200 @@
+"""The real swarm of an episode: commands, and waiting until it runs the tasks that the model expects."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from tests.e2e.cli import Result, run_cli
+from tests.explore.driver.containers import Containers
+from tests.explore.driver.failure import Stuck
+from tests.explore.driver.prober import inside
+from tests.explore.model.state import (
+    OUTSIDE,
+    OUTSIDE_ADDRESS,
+    TARGET_PORTS,
+    Endpoint,
+    Model,
+    Placement,
+    host_address,
+)
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.client.blocking import BlockingClient
+from swarmnet.core.errors import SwarmnetError
+from swarmnet.lab import Lab
+
+_SETTLE_S: Final = 90.0
+_POLL_S: Final = 0.3
+_RUNNING: Final = types.TASK_STATE_RUNNING
+_COMPLETE: Final = (types.UPDATE_STATE_COMPLETED, types.UPDATE_STATE_ROLLBACK_COMPLETED, 0)
+
+
+@dataclass(frozen=True)
+class _Listing:
+    """The managers' state."""
+
+    nodes: dict[str, types.Node]
+    networks: dict[str, str]
+    services: list[types.Service]
+    tasks: list[types.Task]
+
+
+class Swarm:
+    def __init__(self, lab: Lab, model: Model) -> None:
+        self.lab = lab
+        self.model = model
+        """The state before the action that is being performed."""
+        self.placement = Placement()
+        """The placement at the last check."""
+        program = Path(__file__).with_name("server.py").read_text()
+        self.server = ["/usr/bin/python3", "-ISc", program, *map(str, TARGET_PORTS)]
+        self.containers = Containers(lab, self.server)
+        self._crashed: set[str] = set()
+        self._clients = self.new_clients(timeout_s=self.limit_s(_SETTLE_S))
+
+    def limit_s(self, seconds: float) -> float:
+        return seconds * self.model.setup.slowness
+
+    def new_clients(self, timeout_s: float) -> dict[str, BlockingClient]:
+        return {
+            host: BlockingClient([f"unix:{self.lab.run_dir(host)}/manager.sock"], timeout_s=timeout_s)
+            for host in self.model.setup.manager_hosts
+        }
+
+    @property
+    def api(self) -> BlockingClient:
+        return self._clients[self.model.serving_manager()]
+
+    def attempt(self, *words: str, on: str = "") -> Result:
+        """Run `swarmnet` on a host, by default on a manager that has the quorum."""
+        return run_cli(
+            words, run_dir=str(self.lab.run_dir(on or self.model.serving_manager())), context="default"
+        )
+
+    def command(self, *words: str, on: str = "") -> str:
+        """Run a command that the manual accepts, and return its output."""
+        self._await_leader()
+        result = self.attempt(*words, on=on)
+        if result.status:
+            raise Stuck("commands_succeed", f"swarmnet {' '.join(words[:2])}: {result.err.strip()}")
+        return result.out
+
+    def shell(self, host: str, script: str) -> str:
+        done = self.lab.run(host, ["sh", "-ec", script])
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def crash(self, task: Endpoint) -> None:
+        with suppress(OSError), inside(task.namespace), socket.socket(type=socket.SOCK_DGRAM) as sock:
+            sock.sendto(b"crash", ("127.0.0.1", TARGET_PORTS[0]))  # fails if the task has ended already
+            self._crashed.add(task.id)
+
+    def settle(self) -> Placement:
+        """Wait until each service runs the tasks that the model expects, and return their placement."""
+        deadline = time.monotonic() + self.limit_s(_SETTLE_S)
+        while unsettled := list(self._unsettled(listing := self._list())):
+            if time.monotonic() > deadline:
+                raise Stuck("swarm_settles", "; ".join(unsettled))
+            time.sleep(_POLL_S)
+        return self._placement(listing)
+
+    def _await_leader(self) -> None:
+        deadline = time.monotonic() + self.limit_s(_SETTLE_S)
+        while True:
+            try:
+                self.api.ListNetworks(control.ListRequest())
+            except SwarmnetError as error:
+                if time.monotonic() > deadline:
+                    raise Stuck("commands_succeed", f"the managers do not answer: {error}") from None
+                time.sleep(_POLL_S)
+            else:
+                return
+
+    def _list(self) -> _Listing:
+        self._await_leader()
+        return _Listing(
+            {each.node.meta.id: each.node for each in self.api.ListNodes(control.ListNodesRequest()).nodes},
+            {each.meta.id: each.name for each in self.api.ListNetworks(control.ListRequest()).networks},
+            [each.service for each in self.api.ListServices(control.ListRequest()).services],
+            [each for each in self.api.ListTasks(control.ListTasksRequest()).tasks if each.state <= _RUNNING],
+        )
+
+    def _unsettled(self, listing: _Listing) -> Iterator[str]:
+        for node in listing.nodes.values():
+            if node.state != types.NODE_STATE_READY:
+                yield f"{node.hostname} is not ready"
+        for task in listing.tasks:
+            if not task.state == task.desired_state == _RUNNING or task.meta.id in self._crashed:
+                states = map(types.TaskState.Name, (task.state, task.desired_state))
+                yield "{}.{} is {}, to be {}: {}".format(task.spec.name, task.slot, *states, task.message)
+        for service in listing.services:
+            yield from (f"{service.spec.name} {each}" for each in self._lacks(service, listing))
+        leased = {
+            e.address.split("/")[0] for task in listing.tasks if not task.service_id for e in task.attachments
+        }
+        if leased != {each[0] for container in self._connected() for each in container.addresses.values()}:
+            yield f"containers have the leases {sorted(leased)}"
+
+    def _lacks(self, service: types.Service, listing: _Listing) -> Iterator[str]:
+        tasks = [each for each in listing.tasks if each.service_id == service.meta.id]
+        hosts = [
+            listing.nodes[each.node_id].hostname if each.node_id in listing.nodes else "" for each in tasks
+        ]
+        if service.update_status.state not in _COMPLETE:
+            yield f"is in an update: {service.update_status.message}"
+        if (expected := self.model.services.get(service.spec.name)) is None:
+            if service.spec.name != "ingress" or sorted(hosts) != self.model.setup.workers:
+                yield f"runs on {hosts}"
+        elif len(tasks) != self.model.task_count(expected) or set(hosts) - set(self.model.eligible(expected)):
+            yield f"runs on {hosts}"
+        elif any(each.spec_version != service.spec_version for each in tasks):
+            yield "has tasks of an old version"
+        elif any(
+            set(self._addresses(each.attachments, listing)) - {"ingress"} != set(expected.networks)
+            for each in tasks
+        ):
+            yield "has tasks on other networks"
+
+    def _connected(self) -> list[Endpoint]:
+        """Return the containers but those of a worker that was drained by force, which have no network."""
+        return [each for each in self.containers.endpoints() if not self.model.drained.get(each.host)]
+
+    def _addresses(
+        self, items: Iterable[types.Attachment | types.VirtualAddress], listing: _Listing
+    ) -> dict[str, list[str]]:
+        return {
+            listing.networks.get(each.network_id, ""): list(
+                dict.fromkeys(one.split("/")[0] for one in (each.address, each.address_v6) if one)
+            )
+            for each in items
+        }
+
+    def _placement(self, listing: _Listing) -> Placement:
+        tasks = []
+        for task in (each for each in listing.tasks if each.service_id and each.spec.name != "ingress"):
+            host, service, id_ = listing.nodes[task.node_id].hostname, task.spec.name, task.meta.id
+            addresses = self._addresses(task.attachments, listing)
+            in_order = {each: addresses[each] for each in self.model.services[service].networks}
+            namespace = self._namespace(host, f"/run/swarmnet/netns/t-{id_[:12]}")
+            name, ingress = f"{service}.{task.slot or task.node_id}", tuple(addresses.get("ingress", ()))
+            tasks.append(Endpoint(id_, name, service, host, in_order, namespace, ingress))
+        virtual_ips = {e.spec.name: self._addresses(e.virtual_addresses, listing) for e in listing.services}
+        clients = [
+            (OUTSIDE, OUTSIDE_ADDRESS, self._namespace(OUTSIDE)),
+            ("bridge", "10.133.0.1", "/proc/1/ns/net"),
+            ("w1", host_address("w1"), self._namespace("w1")),
+        ]
+        hosts = tuple(
+            Endpoint(name, name, "", name, {"": [address]}, path) for name, address, path in clients
+        )
+        return Placement((*sorted(tasks, key=str), *self._connected()), virtual_ips, hosts)
+
+    def _namespace(self, host: str, path: str = "") -> str:
+        return self.lab.network_namespace(self.lab.host(host), path)

@@ -1,0 +1,88 @@
+"""Traffic during a round: a steady sample of the last check's probes, and requests on open connections."""
+
+from __future__ import annotations
+
+import random
+import socket
+import threading
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from tests.explore.driver.prober import Probe, Prober
+from tests.explore.model.names import Lookup, all_lookups
+from tests.explore.model.routes import Flow, Route, all_routes
+from tests.explore.model.state import Endpoint, Model, Placement
+
+_TICK_S: Final = 0.1
+_PER_TICK: Final = 4
+"""The probes of each group."""
+_REPLY_S: Final = 5.0
+_SILENCE_S: Final = 1.0
+
+
+@dataclass(eq=False)
+class Connection:
+    """A TCP connection that stays open from one check to the next."""
+
+    route: Route
+    server: Endpoint
+    sock: socket.socket
+    is_busy: bool
+    """True if it carries requests during the round."""
+    error: str = ""
+
+    def probe(self, timeout_s: float) -> Probe:
+        return Probe(self.route, timeout_s, self.sock, keep_open=True)
+
+
+class Traffic:
+    """A thread that probes until `stop`, and keeps each result that the earlier check would not accept."""
+
+    def __init__(self, model: Model, placement: Placement, connections: Sequence[Connection]) -> None:
+        self.surprises: list[Probe] = []
+        self.prober = Prober()
+        self._model = model
+        self._busy = {each.sock: each for each in connections if each.is_busy}
+        self._ready = list(self._busy.values())
+        routes = [each for each in all_routes(model, placement) if each.servers and each.flow is Flow.NEW]
+        lookups = list(all_lookups(model, placement))
+        self._groups: list[Sequence[Route | Lookup]] = [
+            routes,
+            [each for each in routes if each.service and each.verdict(model).passes],
+            lookups,
+            [each for each in lookups if all(each.answers)],
+        ]
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._stopping.set()
+        self._thread.join()
+
+    def _run(self) -> None:
+        slowness = self._model.setup.slowness
+        while not self._stopping.is_set():
+            tick_ends = time.monotonic() + _TICK_S * slowness
+            for group in filter(None, self._groups):
+                for target in random.choices(group, k=_PER_TICK):
+                    silent = isinstance(target, Route) and not target.verdict(self._model).passes
+                    self.prober.launch(Probe(target, _SILENCE_S if silent else _REPLY_S * slowness))
+            for connection in self._ready[:_PER_TICK]:
+                self.prober.launch(connection.probe(_REPLY_S * slowness))
+            del self._ready[:_PER_TICK]
+            self._collect(_TICK_S * slowness)
+            self._stopping.wait(tick_ends - time.monotonic())
+        while self.prober.in_flight:
+            self._collect(_TICK_S)
+
+    def _collect(self, wait_s: float) -> None:
+        for probe in self.prober.collect(wait_s):
+            if not probe.keep_open:
+                self.surprises += [probe] if probe.target.mistake(self._model, probe.reply) else []
+            elif probe.reply:
+                self._ready.append(self._busy[probe.sock])
+            else:
+                self._busy[probe.sock].error = probe.error

@@ -1,0 +1,66 @@
+"""A capture of the underlay that looks for plaintext of encrypted networks, and for repeated AES-GCM IVs."""
+
+from __future__ import annotations
+
+import socket
+import struct
+import threading
+from typing import Final
+
+from tests.explore.driver.prober import SECRET
+from tests.explore.model.state import PORT_KEYS
+
+_ETH_P_ALL: Final = 3
+_SO_RCVBUFFORCE: Final = 33
+_ESP: Final = 50
+_ESP_IN_UDP_PORT: Final = 4500
+_ENCRYPTED_VXLAN_PORTS: Final = range(20000, 24096)
+_PUBLISHED: Final = {each.number for each in PORT_KEYS}
+
+
+class Wire:
+    def __init__(self) -> None:
+        self.problems: list[str] = []
+        self._ciphertexts: dict[bytes, bytes] = {}
+        """The start of the ciphertext for each sender, receiver, SPI and IV."""
+
+    @property
+    def encrypted_packets(self) -> int:
+        return len(self._ciphertexts)
+
+    def capture(self) -> None:
+        """Inspect, from now on, each frame that enters the lab's bridge."""
+        sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
+        sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 64 << 20)
+        threading.Thread(target=self._read, args=[sock], daemon=True).start()
+
+    def _read(self, sock: socket.socket) -> None:
+        while True:
+            frame, (_, protocol, direction, *_) = sock.recvfrom(2048)
+            if direction != socket.PACKET_OUTGOING and protocol == 0x0800:
+                self.inspect(frame[14:])
+
+    def inspect(self, packet: bytes) -> None:
+        """Inspect an IPv4 packet."""
+        ends, payload = packet[12:20], packet[(packet[0] & 15) * 4 :]
+        if int.from_bytes(packet[6:8]) & 0x1FFF or len(payload) < 8:  # a later fragment has no headers
+            return
+        ports = struct.unpack("!HH", payload[:4])
+        is_udp = packet[9] == socket.IPPROTO_UDP
+        if packet[9] == _ESP:
+            self._inspect_esp(ends, payload)
+        elif is_udp and ports[1] == _ESP_IN_UDP_PORT:
+            self._inspect_esp(ends, payload[8:])
+        elif packet[9] == socket.IPPROTO_ICMP or not _PUBLISHED.isdisjoint(ports):
+            pass  # a client's own leg to a published port is not encrypted, and an error may quote it
+        elif SECRET in payload or (is_udp and ports[1] in _ENCRYPTED_VXLAN_PORTS and ports[0] != 53):
+            self.problems.append(f"plaintext {_describe(ends)} to port {ports[1]}")
+
+    def _inspect_esp(self, ends: bytes, esp: bytes) -> None:
+        spi, iv, ciphertext = esp[:4], esp[8:16], esp[16:80]
+        if self._ciphertexts.setdefault(ends + spi + iv, ciphertext) != ciphertext:
+            self.problems.append(f"IV {iv.hex()} repeats {_describe(ends)} with SPI {spi.hex()}")
+
+
+def _describe(ends: bytes) -> str:
+    return f"from {socket.inet_ntoa(ends[:4])} to {socket.inet_ntoa(ends[4:])}"

@@ -1,0 +1,188 @@
+"""One episode, inside its lab: perform a plan, check the invariants after each round, and remove everything.
+
+python -m tests.explore.episode FOLDER      reads FOLDER/plan.txt and writes FOLDER/result.json
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import os
+import random
+import resource
+import sys
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import asdict
+from pathlib import Path
+from typing import Final
+
+from tests.explore import plan as plans
+from tests.explore.actions.faults import recovery
+from tests.explore.driver import outside
+from tests.explore.driver.failure import Failure, Stuck
+from tests.explore.driver.observer import Observer
+from tests.explore.driver.swarm import Swarm
+from tests.explore.driver.traffic import Traffic
+from tests.explore.driver.wire import Wire
+from tests.explore.invariants import bystanders, kernel, packets, reports
+from tests.explore.invariants.evidence import Evidence, Known, Mismatch
+from tests.explore.model.history import Round, Step
+from tests.explore.model.state import Model
+
+from swarmnet.lab import Lab
+
+INVARIANTS: Final = (
+    bystanders.bystanders_keep_running,
+    bystanders.bystanders_keep_connecting,
+    bystanders.bystanders_keep_resolving,
+    bystanders.ended_endpoints_stay_gone,
+    packets.names_resolve,
+    packets.new_connections_follow_rules,
+    packets.open_connections_follow_rules,
+    packets.wire_is_encrypted,
+    kernel.interfaces_match_networks,
+    reports.policy_check_is_true,
+    reports.logs_have_no_errors,
+)
+_SHOWN: Final = 8
+
+
+class Episode:
+    def __init__(self, lab: Lab, plan: plans.Plan) -> None:
+        self.swarm = swarm = Swarm(lab, Model(plan.setup))
+        outside.start(lab, swarm.server, plan.setup.workers)
+        swarm.command("swarm", "update", f"--dispatcher-heartbeat={plan.setup.heartbeat_s}s")
+        self.evidence = Evidence(swarm, Observer(swarm), Wire(), random.Random(str(plan)))
+        if plan.setup.esp:
+            self.evidence.wire.capture()
+        self.failures: list[Failure] = []
+        self.performed: list[str] = []
+        self._begin_round()
+
+    @property
+    def has_failed(self) -> bool:
+        return any(not each.known for each in self.failures)
+
+    def follow(self, lines: Iterable[str], until: float = float("inf")) -> None:
+        """Perform lines up to the first failure, or to the first check after the wall-clock time `until`."""
+        try:
+            for line in lines:
+                self.performed.append(line)
+                if line != plans.CHECK:
+                    self._perform(line)
+                    continue
+                self._check()
+                if self.has_failed or time.time() > until:
+                    break
+            if not self.has_failed:
+                self._remove_everything()
+        except Stuck as stuck:
+            self._record([Failure(*stuck.args)])
+
+    def _perform(self, line: str) -> None:
+        _say(line)
+        action, words = plans.split(line)
+        began, model = time.monotonic(), plans.after(self.swarm.model, line)
+        action.perform(self.swarm, *words)
+        self._advance(model, began)
+        self.evidence.counts["steps"] += action.verb != "wait"
+        self.evidence.counts["faults"] += action.is_fault and action.weight > 0
+
+    def _advance(self, model: Model, began: float) -> None:
+        self.swarm.model = model
+        self.evidence.steps.append(Step(began, time.monotonic(), model))
+
+    def _begin_round(self) -> None:
+        self._first_step = len(self.evidence.steps)
+        self._advance(plans.after(self.swarm.model, plans.CHECK), time.monotonic())
+        self._traffic = Traffic(self.swarm.model, self.swarm.placement, self.evidence.connections)
+
+    def _check(self) -> None:
+        swarm, evidence = self.swarm, self.evidence
+        for line in recovery(swarm.model):
+            self._perform(line)
+        _say(plans.CHECK)
+        recovered = copy.deepcopy(swarm.model)
+        recovered.faults.clear()
+        self._advance(recovered, time.monotonic())
+        swarm.settle()
+        reports.await_green(swarm)
+        before, swarm.placement = swarm.placement, swarm.settle()  # a worker that was away reports late
+        self._traffic.stop()
+        _say("    " + " ".join(map(str, swarm.placement.endpoints)))
+        started = evidence.observer.services_with_new_tasks(before.ids())
+        started |= {each.owner for each in swarm.placement.endpoints if each.id not in before.ids()}
+        evidence.round = Round(evidence.steps[self._first_step :], before, swarm.placement, started)
+        evidence.surprises = self._traffic.surprises
+        evidence.counts.update({"rounds": 1, "probes": self._traffic.prober.sent})
+        for invariant in INVARIANTS:
+            self._verify(invariant)
+        self._begin_round()
+
+    def _remove_everything(self) -> None:
+        self._traffic.stop()
+        for each in self.evidence.connections:
+            each.sock.close()
+        self.evidence.connections = []
+        model = self.swarm.model
+        lines = [f"container end {each}" for each in model.containers]
+        lines += [f"service rm {each}" for each in model.services]
+        for line in (*lines, *(f"network rm {each}" for each in model.networks)):
+            self._perform(line)
+        self.swarm.settle()
+        if model.ingress:
+            self.swarm.attempt("service", "rm", "ingress")  # it exists only if a port was ever published
+            self.swarm.command("network", "rm", "ingress")
+        self._verify(kernel.nothing_is_left)
+        self._verify(reports.logs_have_no_errors)
+
+    def _verify(self, invariant: Callable[[Evidence], Iterable[Mismatch]]) -> None:
+        found = (each if isinstance(each, Known) else (each,) for each in invariant(self.evidence))
+        self._record([Failure(invariant.__name__, *each) for each in found])
+
+    def _record(self, failures: list[Failure]) -> None:
+        unknown = [each for each in failures if not each.known]
+        examples = {each.known: each for each in failures if each.known}.values()
+        for each in (*unknown[:_SHOWN], *examples):
+            _say(f"{'KNOWN' if each.known else 'FAIL'} {each.invariant}: {each.text}")
+            self.failures.append(each)
+        if len(unknown) > _SHOWN:
+            _say(f"    and {len(unknown) - _SHOWN} more")
+
+    def result(self) -> dict[str, object]:
+        totals = {"probes": self.evidence.prober.sent, "ESP packets": self.evidence.wire.encrypted_packets}
+        counts = self.evidence.counts + type(self.evidence.counts)(totals)
+        return {"failures": list(map(asdict, self.failures)), "performed": self.performed, "counts": counts}
+
+
+def _say(text: str) -> None:
+    print(time.strftime("%T", time.gmtime()), text, file=sys.__stdout__, flush=True)
+
+
+def main(folder: Path, until: float) -> None:
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    plan = plans.Plan.parse((folder / "plan.txt").read_text())
+    episode = Episode(Lab.load(), plan)
+    episode.follow(plan.lines, until)
+    if episode.has_failed:
+        _save_state(episode.swarm, folder / "state.txt")
+    (folder / "result.json").write_text(json.dumps(episode.result()))
+
+
+def _save_state(swarm: Swarm, file: Path) -> None:
+    """Save what an operator would look at, because the lab ends with the episode."""
+    with file.open("w") as out:
+        print(swarm.model, *map(repr, swarm.placement.endpoints), sep="\n", file=out)
+        commands = "status", "node ls", "ps", "key ls", "events --since=1h --until=0s"
+        for command in commands if swarm.model.serving_manager() else ():
+            result = swarm.attempt(*command.split())
+            print(f"$ swarmnet {command}\n{result.out}{result.err}", file=out)
+        for host in swarm.model.setup.workers:
+            print(f"$ kernel of {host}\n{kernel.dump(swarm, host)}", file=out)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), float(sys.argv[2]))
+    sys.stdout.flush()
+    os._exit(0)  # the lab ends the servers and threads

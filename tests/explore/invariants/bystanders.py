@@ -1,0 +1,91 @@
+"""Invariants of everything that a round's actions and faults do not concern, while they happen."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from tests.explore.driver.prober import Probe
+from tests.explore.invariants import known
+from tests.explore.invariants.evidence import Evidence, Mismatch
+from tests.explore.model.access import Verdict
+from tests.explore.model.history import Round
+from tests.explore.model.names import Answer, Lookup
+from tests.explore.model.routes import Route
+from tests.explore.model.state import OUTSIDE_NAME
+
+_NEWS_S: Final = 4.0
+"""The time in which a sound node learns that an endpoint has ended. The manual says usually one second."""
+
+
+def bystanders_keep_running(evidence: Evidence) -> Iterator[Mismatch]:
+    for task in evidence.round.lost_without_cause():
+        yield f"{task} ({task.id}) was replaced"
+
+
+def bystanders_keep_connecting(evidence: Evidence) -> Iterator[Mismatch]:
+    """No allowed connection or datagram is lost, and no denied one passes."""
+    for probe in evidence.surprises:
+        if isinstance(route := probe.target, Route) and _is_wrong(evidence.round, route, bool(probe.reply)):
+            yield f"{_when(probe)} {route}: {probe.reply or probe.error}"
+
+
+def _is_wrong(round_: Round, route: Route, was_answered: bool) -> bool:
+    verdicts = {route.verdict(each) for each in round_.models}
+    if len(verdicts) > 1 or not round_.survived(route.source, *route.servers):
+        return False
+    if was_answered:
+        return verdicts == {Verdict.DENIED}
+    return route.service not in round_.churned and not round_.breaks_path(route.hosts())
+
+
+def bystanders_keep_resolving(evidence: Evidence) -> Iterator[Mismatch]:
+    """A name keeps its addresses. During a fault it may lack those of a silent worker, but not all."""
+    round_ = evidence.round
+    for probe in evidence.surprises:
+        lookup, model = probe.target, round_.models[0]
+        if not isinstance(lookup, Lookup) or known.of_probe(model, lookup, probe.reply):
+            continue
+        if _is_steady(round_, lookup) and not _is_excused(round_, lookup, probe.reply):
+            yield f"{_when(probe)} {lookup}: {lookup.mistake(model, probe.reply)}"
+
+
+def _is_steady(round_: Round, lookup: Lookup) -> bool:
+    first = round_.models[0]
+    if not round_.survived(lookup.source) or not round_.churned.isdisjoint(lookup.owners(first)):
+        return False
+    if lookup.label == OUTSIDE_NAME and lookup.source.owner in round_.model.changes.replaced:
+        return False
+    return all(lookup.basis(each) == lookup.basis(first) for each in round_.models)
+
+
+def _is_excused(round_: Round, lookup: Lookup, reply: Answer | None) -> bool:
+    if reply is None or lookup.label == OUTSIDE_NAME:
+        return lookup.source.host in round_.disturbed and not reply
+    holders = (each for owner in lookup.owners(round_.models[0]) for each in round_.before.of(owner))
+    hosts = {lookup.source.host, *(each.host for each in holders)}
+    if hosts & (round_.at_risk | round_.model.changes.evicted):
+        return True
+    is_hidden = bool(hosts & round_.cut_off)
+    return bool(hosts & round_.disturbed) and (
+        is_hidden or (bool(reply) and any(reply <= e for e in lookup.answers))
+    )
+
+
+def ended_endpoints_stay_gone(evidence: Evidence) -> Iterator[Mismatch]:
+    """No answer has an address that has been free for a while, unless a fault delays that news."""
+    round_, news_s = evidence.round, evidence.swarm.limit_s(_NEWS_S)
+    for probe in evidence.surprises:
+        is_live = isinstance(probe.target, Lookup) and round_.survived(probe.target.source)
+        for address in probe.reply or () if is_live else ():
+            vacancy = evidence.observer.vacancy(address, probe.sent_at - news_s, probe.finished_at)
+            is_news = vacancy and vacancy.since > round_.steps[0].performed and vacancy.last_host
+            is_late = is_news and round_.disturbed & {probe.target.source.host, vacancy.last_host}
+            if vacancy and vacancy.last_host and not is_late:
+                ended = f"ended on {vacancy.last_host} {probe.sent_at - vacancy.since:.0f} s before"
+                yield f"{_when(probe)} {probe.target}: {address} {ended}"
+
+
+def _when(probe: Probe) -> str:
+    return time.strftime("%T", time.gmtime(probe.sent_at - time.monotonic() + time.time()))

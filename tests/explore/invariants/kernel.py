@@ -1,0 +1,74 @@
+"""Invariants of the interfaces in tasks, and of what remains on the hosts at the end."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from collections.abc import Iterator
+from typing import Final
+
+from tests.explore.driver.prober import inside
+from tests.explore.driver.swarm import Swarm
+from tests.explore.invariants.evidence import Evidence, Mismatch
+from tests.explore.model.access import within
+from tests.explore.model.history import mtu_range
+from tests.explore.model.state import Endpoint
+
+_KERNEL_STATE: Final = """
+    exec 2>/dev/null; set +e
+    ip -o link; ip route show table all; ip rule; ip neigh show nud permanent; ip -o xfrm policy
+    ip -o xfrm state | cut -c-70; nft -s list ruleset; iptables-legacy-save; ip6tables-legacy-save
+    grep -o ' /run/swarmnet/[^ ]*' /proc/self/mounts; true
+"""
+_LEFTOVER: Final = re.compile(
+    r"/run/swarmnet/(netns|containers)/|proto esp|\b808\d\b|\b10\.(0|5\d)\.\d+\.\d|fd00:5\d"
+    r"|^\d+: (?!lo:|eth0@|sn-egress:|\w+@NONE)"
+)
+"""A namespace, an SA or IPsec policy, a published port, an overlay's address, or an interface."""
+_EXPIRING: Final = re.compile(r"ct count over|limit rate .* timeout")
+"""A quota's counters, which packets create and the kernel removes."""
+_CLEAN_UP_S: Final = 20
+
+
+def interfaces_match_networks(evidence: Evidence) -> Iterator[Mismatch]:
+    """Each endpoint has its addresses, from the network's range, and the network's MTU."""
+    endpoints = evidence.round.after.endpoints
+    yield from evidence.lasting(lambda: [text for each in endpoints for text in _flaws(evidence, each)], 10)
+
+
+def _flaws(evidence: Evidence, endpoint: Endpoint) -> Iterator[str]:
+    with inside(endpoint.namespace):
+        links = json.loads(subprocess.run(["ip", "-j", "address"], capture_output=True, check=True).stdout)
+    mtus = {each["local"]: link["mtu"] for link in links for each in link["addr_info"] if each}
+    for name, addresses in endpoint.addresses.items():
+        network = evidence.round.model.networks[name]
+        allowed = mtu_range(evidence.steps, network, endpoint.host)
+        for address in addresses:
+            in_range = any(within(address, each) for each in network.ranges or ["10.0.0.0/8"])
+            if not in_range or address in network.reserved:
+                yield f"{endpoint} has {address}, which {name} must not assign"
+            if address not in mtus:
+                yield f"{endpoint} lacks its address {address} on {name}"
+            elif mtus[address] not in allowed:
+                yield f"{endpoint} has MTU {mtus[address]} on {name}, not {allowed[0]} to {allowed[-1]}"
+    for address in endpoint.ingress_addresses:
+        allowed = mtu_range(evidence.steps, evidence.round.model.ingress, endpoint.host)
+        if mtus.get(address) not in allowed:
+            yield f"{endpoint} has MTU {mtus.get(address)} on ingress, not {allowed[0]} to {allowed[-1]}"
+
+
+def dump(swarm: Swarm, host: str) -> str:
+    return swarm.shell(host, _KERNEL_STATE)
+
+
+def nothing_is_left(evidence: Evidence) -> Iterator[Mismatch]:
+    """After the removal of all services, containers and networks, the hosts' kernels have none of them."""
+    swarm = evidence.swarm
+
+    def leftovers() -> list[str]:
+        lines = ((e, line) for e in swarm.model.setup.workers for line in dump(swarm, e).splitlines())
+        found = ((host, line) for host, line in lines if _LEFTOVER.search(line))
+        return [f"{host}: {line.strip()[:200]}" for host, line in found if not _EXPIRING.search(line)]
+
+    yield from evidence.lasting(leftovers, _CLEAN_UP_S)

@@ -1,0 +1,67 @@
+"""Invariants of what the swarm reports: `status`, `node wait`, `policy check` and the daemons' logs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from itertools import product
+from typing import Final
+
+from tests.explore.driver.failure import Stuck
+from tests.explore.driver.swarm import Swarm
+from tests.explore.invariants.evidence import Evidence, Mismatch
+from tests.explore.model.access import Verdict, admits, may_enter, may_leave
+from tests.explore.model.state import ATTACHED, OUTSIDE_ADDRESS, PROTOCOLS, TARGET_PORTS, Model, Placement
+
+_RECOVERY_S: Final = 75
+_QUESTIONS: Final = 12
+_DENIED: Final = 2
+
+
+def await_green(swarm: Swarm) -> None:
+    """Wait until all nodes have applied the changes, and `status` finds no problem."""
+    limit = f"{swarm.limit_s(_RECOVERY_S):.0f}s"
+    for words in (("node", "wait", f"--timeout={limit}"), ("status", "--wait", f"--wait-duration={limit}"))[
+        1:
+    ]:
+        if (result := swarm.attempt(*words)).status:
+            raise Stuck("status_turns_green", result.out + result.err)
+
+
+def policy_check_is_true(evidence: Evidence) -> Iterator[Mismatch]:
+    """`policy check` gives the model's verdict, which the packets have confirmed."""
+    round_ = evidence.round
+    questions = sorted(set(_questions(round_.model, round_.after)))
+    for source, destination, allowed in evidence.sample(
+        questions, int(_QUESTIONS / round_.model.setup.slowness)
+    ):
+        result = evidence.swarm.attempt("policy", "check", source, destination)
+        evidence.counts["policy checks"] += 1
+        if result.status != (0 if allowed else _DENIED):
+            yield f"policy check {source} {destination} exits with {result.status}: {result.out}{result.err}"
+
+
+def _questions(model: Model, placement: Placement) -> Iterator[tuple[str, str, bool]]:
+    for source, port, protocol in product(placement.endpoints, TARGET_PORTS, PROTOCOLS):
+        if source.owner != ATTACHED:
+            allowed = may_leave(model, source, OUTSIDE_ADDRESS, port, protocol)
+            if allowed is not Verdict.ALLOWED_BY_NAME:  # the command does not resolve names
+                yield source.owner, f"{OUTSIDE_ADDRESS}:{port}/{protocol}", allowed.passes
+        for server in placement.endpoints:
+            for network in source.addresses.keys() & server.addresses.keys() if server is not source else ():
+                allowed = admits(model, source.owner, server.owner, network, port, protocol)
+                yield source.owner, f"{server.owner}:{port}/{protocol}@{network}", allowed
+    for (name, service), client in product(model.services.items(), placement.hosts[:2]):
+        for key, port in service.ports.items():
+            allowed = any(may_enter(port, client, each) for each in model.setup.workers)
+            yield client.addresses[""][0], f"{name}:{key.number}/{key.protocol}", allowed
+
+
+def logs_have_no_errors(evidence: Evidence) -> Iterator[Mismatch]:
+    for log in sorted(evidence.swarm.lab.logs.glob("[mw][0-9]*.log")):
+        with log.open("rb") as file:
+            file.seek(evidence.log_offsets[log.name])
+            text = file.read().decode(errors="replace")
+            evidence.log_offsets[log.name] = file.tell()
+        for line in re.findall(r".*(?:level=error|level=critical|Traceback).*", text):
+            yield f"{log.name}: {line[:600]}"

@@ -1,0 +1,153 @@
+"""The steps of an episode with their times, and what they may disturb. Everything else is a bystander."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import combinations
+from typing import Final
+
+from tests.explore.model.state import ATTACHED, Endpoint, Fault, Kind, Model, Network, Placement
+
+UNDERLAY_MTU: Final = 1500
+_MTU_RISE_S: Final = 120.0
+_RECONNECT_S: Final = 2.0
+
+
+@dataclass(frozen=True)
+class Step:
+    """An action, from before it was performed until the next began, and the state to which it led."""
+
+    began: float
+    performed: float
+    model: Model
+
+
+@dataclass(frozen=True)
+class Round:
+    """The steps between two checks. The first has the state of the earlier check, and the last no faults."""
+
+    steps: Sequence[Step]
+    before: Placement
+    after: Placement
+    started: frozenset[str] = frozenset()
+    """The services that had a new task at any time."""
+
+    @property
+    def model(self) -> Model:
+        return self.steps[-1].model
+
+    @property
+    def models(self) -> list[Model]:
+        return [each.model for each in self.steps]
+
+    @cached_property
+    def faults(self) -> set[Fault]:
+        return {each for model in self.models for each in model.faults}
+
+    def hosts_with(self, *kinds: Kind) -> set[str]:
+        return {each.host for each in self.faults if each.kind in kinds and each.daemon != "manager"}
+
+    @cached_property
+    def disturbed(self) -> set[str]:
+        """The workers that may lag behind the others in any way."""
+        return self.hosts_with(*Kind) | self.cut_off | self.at_risk | self.model.changes.evicted
+
+    @cached_property
+    def cut_off(self) -> set[str]:
+        """The workers that may not reach some other host at all."""
+        return self.hosts_with(Kind.CUT, Kind.NARROWED) | {one for each in self.faults for one in each.others}
+
+    @cached_property
+    def at_risk(self) -> set[str]:
+        """The workers that the managers may have marked down (docs/cluster.md)."""
+        setup = self.model.setup
+        if len(self.faults) == 1:
+            (fault,) = self.faults
+            if fault.host in setup.manager_hosts and fault.others | {fault.host} >= set(setup.workers):
+                return set()  # all fall silent together, so the leader waits for them
+        return {each for each in setup.workers if self._may_be_down(each)}
+
+    def _may_be_down(self, worker: str) -> bool:
+        setup = self.model.setup
+        managers = [] if worker in setup.manager_hosts else setup.manager_hosts
+
+        def is_absent(fault: Fault) -> bool:
+            return (fault.host, fault.daemon) == (worker, "worker")
+
+        def is_silenced(fault: Fault) -> bool:
+            if fault.kind in (Kind.IMPAIRED, Kind.NARROWED):
+                return bool(managers) and fault.host in (worker, *managers)
+            return any(fault.separates(worker, each) for each in managers)
+
+        # The last heartbeat can precede a fault by one period. TCP's backoff doubles the time of a cut.
+        silence_s = self._duration_s(is_absent) + 2 * self._duration_s(is_silenced)
+        return silence_s > 2 * setup.heartbeat_s - _RECONNECT_S * setup.slowness
+
+    def _duration_s(self, selects: Callable[[Fault], bool]) -> float:
+        """Return the time from the first selected fault until the last one had ended."""
+        during = [at for at, each in enumerate(self.steps) if any(map(selects, each.model.faults))]
+        return self.steps[during[-1] + 1].performed - self.steps[during[0]].began if during else 0.0
+
+    def loses_state(self, hosts: set[str]) -> bool:
+        """Report whether one of the hosts may lose its networks or its address translations."""
+        return bool(hosts & (self.hosts_with(Kind.FLUSHED) | self.at_risk | self.model.changes.evicted))
+
+    def breaks_path(self, hosts: set[str]) -> bool:
+        """Report whether packets between these hosts may be lost. A daemon's outage alone loses none."""
+        if self.loses_state(hosts) or self.hosts_with(Kind.IMPAIRED, Kind.NARROWED) & hosts:
+            return True
+        return any(each.separates(*pair) for each in self.faults for pair in combinations(hosts, 2))
+
+    @cached_property
+    def ended(self) -> list[Endpoint]:
+        alive = self.after.ids()
+        return [each for each in self.before.endpoints if each.id not in alive]
+
+    def survived(self, *endpoints: Endpoint) -> bool:
+        return not any(each.id == gone.id for each in endpoints for gone in self.ended)
+
+    @cached_property
+    def churned(self) -> set[str]:
+        """The services and containers of which a task or endpoint has started or ended."""
+        changes = self.model.changes
+        ended = {each.name if each.owner == ATTACHED else each.owner for each in self.ended}
+        return ended | self.started | changes.replaced | set(changes.lost_tasks)
+
+    def lost_without_cause(self) -> list[Endpoint]:
+        changes = self.model.changes
+        hosts = self.at_risk | changes.drained | changes.evicted
+        suspects = [
+            e for e in self.ended if e.owner not in (ATTACHED, *changes.replaced) and e.host not in hosts
+        ]
+        excess = Counter(each.owner for each in suspects) - changes.lost_tasks
+        return [each for each in suspects if each.owner in excess]
+
+
+def mtu_range(steps: Sequence[Step], network: Network, host: str) -> range:
+    """Return the MTUs that the network may have on the host after all steps (docs/underlay.md, "MTU")."""
+    headers = 84 if network.encrypted else 50
+    lowest = highest = network.mtu or UNDERLAY_MTU - headers
+    if network.encrypted and any(not each.daemon for step in steps for each in step.model.faults):
+        headers += 8  # workers may have fallen back to ESP in UDP
+        lowest = min(lowest, UNDERLAY_MTU - headers)
+    for fault, later in _recent_narrowings(steps):
+        is_usable = fault.mtu - headers >= (1280 if network.has_ipv6 else 576)
+        is_followed = not network.mtu and any(fault.host not in each.model.drained for each in later)
+        if fault.host == host or (is_usable and is_followed):
+            lowest = min(lowest, fault.mtu - headers)
+    return range(lowest, highest + 1)
+
+
+def _recent_narrowings(steps: Sequence[Step]) -> list[tuple[Fault, Sequence[Step]]]:
+    """Return the lowered MTUs that may still count, each with the steps since it began."""
+    narrowings = []
+    for at, step in enumerate(steps):
+        for fault in step.model.faults:
+            if fault.kind is Kind.NARROWED and fault not in steps[at - 1].model.faults:
+                ended = next(each.performed for each in steps[at:] if fault not in each.model.faults)
+                narrowings.append((fault, steps[at:], steps[-1].performed - ended))
+    relapsed = len(narrowings) > 1  # then the rise can take 16 minutes
+    return [(fault, later) for fault, later, age_s in narrowings if relapsed or age_s < _MTU_RISE_S]

@@ -1,0 +1,114 @@
+"""The names that each task and container can look up, and their answers according to docs/networks.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import product
+from typing import ClassVar, Final
+
+from tests.explore.model.access import is_internal, networks_of
+from tests.explore.model.state import (
+    ALIASES,
+    ATTACHED,
+    CONTAINERS,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_NAME,
+    SERVICES,
+    Endpoint,
+    Model,
+    Placement,
+)
+
+Answer = frozenset[str]
+_EMPTY: Final[Answer] = frozenset()
+_LABELS: Final = (*SERVICES, *(f"tasks.{each}" for each in SERVICES), *ALIASES, "sa.1", "sb.2", *CONTAINERS)
+
+
+@dataclass(frozen=True, eq=False)
+class Lookup:
+    source: Endpoint
+    label: str
+    scope: str
+    """The network whose name is appended, if any."""
+    ipv6: bool
+    answers: tuple[Answer, ...]
+    """The right answers. There are several only where the manual allows a choice."""
+
+    address: ClassVar = "127.0.0.11"
+    port: ClassVar = 53
+    protocol: ClassVar = "udp"
+
+    @property
+    def name(self) -> str:
+        return f"{self.label}.{self.scope}" if self.scope else self.label
+
+    def owners(self, model: Model) -> list[str]:
+        return _owners(model, self.label)
+
+    def basis(self, model: Model) -> object:
+        """Return all of the model that decides the answer, for comparison with another state."""
+        source = model.services.get(self.source.owner)
+        owners = [
+            (e.serial, list(e.networks.items()), getattr(e, "dnsrr", None), getattr(e, "stack", None))
+            for e in map((model.services | model.containers).get, self.owners(model))
+        ]
+        return networks_of(model, self.source), source and source.stack, owners
+
+    def mistake(self, _model: Model, reply: Answer | None) -> str:
+        if reply in self.answers:
+            return ""
+        wanted = " or ".join(str(sorted(each)) for each in self.answers)
+        return f"{'no reply' if reply is None else sorted(reply)} instead of {wanted}"
+
+    def __str__(self) -> str:
+        return f"{self.source} looks up {self.name} {'AAAA' if self.ipv6 else 'A'}"
+
+
+def all_lookups(model: Model, placement: Placement) -> Iterator[Lookup]:
+    for source in placement.endpoints:
+        networks = list(source.addresses)
+        forwarded = _EMPTY if is_internal(model, networks) else frozenset([OUTSIDE_ADDRESS])
+        yield Lookup(source, OUTSIDE_NAME, "", False, (forwarded,))
+        has_ipv6 = any(model.networks[each].has_ipv6 for each in networks) and not model.setup.emulated
+        for label, scope, ipv6 in product(_LABELS, ["", *networks], [False, True][: 1 + has_ipv6]):
+            if label != source.name:  # a task also knows its own name on the ingress network
+                found = _candidates(model, placement, source, label, [scope] if scope else networks)
+                answers = [frozenset(one for one in each if (":" in one) == ipv6) for each in found]
+                yield Lookup(source, label, scope, ipv6, _first(answers, ordered=source.owner != ATTACHED))
+
+
+def _owners(model: Model, label: str) -> list[str]:
+    """Return the services or the container that can have this name."""
+    if label in ALIASES:
+        return [name for name, each in model.services.items() if label in each.networks.values()]
+    name = label.removeprefix("tasks.").partition(".")[0]
+    return [name] if name in model.services or name in model.containers else []
+
+
+def _candidates(
+    model: Model, placement: Placement, source: Endpoint, label: str, networks: list[str]
+) -> list[list[str]]:
+    """Return the addresses of each owner on each network: the source's own stack first, then by network."""
+    stack = model.services[source.owner].stack if source.owner in model.services else ""
+    found = []
+    for network, owner in product(networks, _owners(model, label)):
+        service = model.services.get(owner)
+        if label in ALIASES and service.networks.get(network) != label:
+            continue
+        if service and network not in service.networks:
+            continue
+        if service and not service.dnsrr and label in (owner, *ALIASES):
+            addresses = placement.virtual_ips[owner][network]
+        else:
+            holders = placement.of(label if label.startswith(f"{owner}.") else owner)
+            addresses = [one for each in holders for one in each.addresses.get(network, [])]
+        if addresses or service:
+            found.append((not (stack and service and service.stack == stack), addresses))
+    return [addresses for _, addresses in sorted(found, key=lambda each: each[0])]
+
+
+def _first(answers: list[Answer], *, ordered: bool) -> tuple[Answer, ...]:
+    """Return the first answer. The manual leaves open whether one without addresses hides the next."""
+    last = next((at for at, each in enumerate(answers) if each and ordered), len(answers))
+    return tuple(dict.fromkeys(answers[: last + 1])) or (_EMPTY,)

@@ -1,0 +1,270 @@
+"""The swarm as the operator's accepted commands and the injected faults define it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+ATTACHED: Final = "@attached"
+OUTSIDE: Final = "outside"
+"""A host without daemons. It is a client of published ports, the tasks' destination, and the DNS server."""
+OUTSIDE_ADDRESS: Final = "10.133.0.31"
+OUTSIDE_NAME: Final = "out.test"
+SERVICES: Final = ("sa", "sb", "sc", "sd")
+NETWORKS: Final = ("n1", "n2", "n3")
+CONTAINERS: Final = ("b1", "b2", "b3")
+ALIASES: Final = ("x", "y")
+STACK: Final = "st"
+TARGET_PORTS: Final = (80, 81)
+PROTOCOLS: Final = ("tcp", "udp")
+SWARM_PORT: Final = 2377
+"""A port that tasks may not reach on any host, unless a network has the option open-egress."""
+
+
+class Inapplicable(Exception):
+    """The manual refuses the action in this state, or does not define its result."""
+
+
+def require(condition: object) -> None:
+    if not condition:
+        raise Inapplicable
+
+
+class PortKey(NamedTuple):
+    number: int
+    protocol: str
+
+
+PORT_KEYS: Final = tuple(PortKey(number, each) for number in (8080, 8081, 8082) for each in PROTOCOLS)
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The lab: one manager with its own worker and two more workers, or three of each."""
+
+    managers: int = 1
+    esp: bool = False
+    emulated: bool = False
+    """True in user-mode-linux, which lacks egress policy and IPv6 virtual IPs."""
+    heartbeat_s: int = 5
+
+    @property
+    def slowness(self) -> float:
+        """The factor for all time limits. A slow lab gets a longer heartbeat period than the default."""
+        return self.heartbeat_s / 5
+
+    @property
+    def manager_hosts(self) -> list[str]:
+        return [f"m{number + 1}" for number in range(self.managers)]
+
+    @property
+    def workers(self) -> list[str]:
+        return ["m1", "w1", "w2"] if self.managers == 1 else ["w1", "w2", "w3"]
+
+    @property
+    def hosts(self) -> list[str]:
+        return sorted({*self.manager_hosts, *self.workers})
+
+
+def host_address(host: str) -> str:
+    return f"10.133.0.{'1' if host[0] == 'm' else '2'}{host[1]}"
+
+
+@dataclass
+class Network:
+    ranges: list[str] = field(default_factory=list)
+    """The CIDRs from which addresses come. Empty for an automatic subnet."""
+    reserved: set[str] = field(default_factory=set)
+    encrypted: bool = False
+    internal: bool = False
+    attachable: bool = False
+    open_egress: bool = False
+    policy: str = "off"
+    allow_from: set[str] = field(default_factory=set)
+    mtu: int = 0
+
+    @property
+    def has_ipv6(self) -> bool:
+        return any(":" in each for each in self.ranges)
+
+
+@dataclass(frozen=True)
+class Port:
+    target: int = 80
+    host_mode: bool = False
+    keeps_client: bool = False
+    source: str = "any"
+    host_ip: str = "any"
+
+
+@dataclass
+class Service:
+    serial: int = 0
+    """Distinguishes a service from an earlier one of the same name."""
+    replicas: int | None = 1
+    """None for a global service."""
+    networks: dict[str, str] = field(default_factory=dict)
+    """The alias on each network, or an empty string."""
+    ports: dict[PortKey, Port] = field(default_factory=dict)
+    allow_from: set[str] = field(default_factory=set)
+    allow_to: set[str] = field(default_factory=set)
+    egress_policy: str = "off"
+    dnsrr: bool = False
+    prefers_node: bool = False
+    stack: str = ""
+    constraint: str = ""
+    forced: int = 0
+
+
+@dataclass
+class Container:
+    serial: int
+    host: str
+    networks: dict[str, PortKey | None] = field(default_factory=dict)
+    """The port that was published when joining each network."""
+
+    @property
+    def ports(self) -> dict[PortKey, Port]:
+        return {key: Port(host_mode=True) for key in self.networks.values() if key}
+
+
+class Kind(StrEnum):
+    STOPPED = "stopped"
+    PAUSED = "paused"
+    CUT = "cut"
+    IMPAIRED = "impaired"
+    GOSSIP_IMPAIRED = "gossip impaired"
+    NARROWED = "narrowed"
+    FLUSHED = "flushed"
+
+
+@dataclass(frozen=True)
+class Fault:
+    kind: Kind
+    host: str
+    daemon: str = ""
+    """`worker` or `manager` if the fault is a daemon's."""
+    others: frozenset[str] = frozenset()
+    """The hosts on the other side of a cut."""
+    mtu: int = 0
+
+    def separates(self, one: str, other: str) -> bool:
+        return (self.host == one and other in self.others) or (self.host == other and one in self.others)
+
+
+@dataclass
+class Changes:
+    """The changes since the last check, which may still be under way."""
+
+    edited: set[str] = field(default_factory=set)
+    """The services that got a new spec."""
+    replaced: set[str] = field(default_factory=set)
+    """The services that may lose any task, and the containers that have ended."""
+    lost_tasks: Counter[str] = field(default_factory=Counter)
+    """The number of tasks that each service loses by scaling down and by crashes."""
+    drained: set[str] = field(default_factory=set)
+    evicted: set[str] = field(default_factory=set)
+    """The workers that lost all their networks, by leaving the swarm or by a forced drain."""
+    ports: set[PortKey] = field(default_factory=set)
+    """The ports that were published at any time."""
+
+
+@dataclass
+class Model:
+    setup: Setup
+    networks: dict[str, Network] = field(default_factory=dict)
+    ingress: Network | None = None
+    services: dict[str, Service] = field(default_factory=dict)
+    previous: dict[str, Service] = field(default_factory=dict)
+    """The spec to which each service rolls back, if timing cannot change that."""
+    containers: dict[str, Container] = field(default_factory=dict)
+    drained: dict[str, bool] = field(default_factory=dict)
+    """The drained workers, and whether the drain was forced."""
+    faults: list[Fault] = field(default_factory=list)
+    changes: Changes = field(default_factory=Changes)
+    serial: int = 0
+
+    def next_serial(self) -> int:
+        self.serial += 1
+        return self.serial
+
+    def publisher(self, key: PortKey) -> tuple[str, Port | None]:
+        """Return the service or container that publishes a port, and the port's options."""
+        for name, each in (self.services | self.containers).items():
+            if key in each.ports:
+                return name, each.ports[key]
+        return "", None
+
+    def eligible(self, service: Service) -> list[str]:
+        """Return the workers that may run the service's tasks."""
+        active = [each for each in self.setup.workers if each not in self.drained]
+        if not service.constraint:
+            return active
+        return [each for each in active if (each == service.constraint[-2:]) == ("==" in service.constraint)]
+
+    def task_count(self, service: Service) -> int:
+        return len(self.eligible(service)) if service.replicas is None else service.replicas
+
+    def serving_manager(self) -> str | None:
+        """Return a manager that is sure to accept commands, or None."""
+        managers = self.setup.manager_hosts
+        faulty = {each.host for each in self.faults if each.daemon == "manager"}
+        for each in self.faults if len(managers) > 1 else ():
+            if each.kind in (Kind.IMPAIRED, Kind.NARROWED) or each.others & set(managers):
+                faulty.add(each.host)
+        sound = [each for each in managers if each not in faulty]
+        return sound[0] if 2 * len(sound) > len(managers) else None
+
+    def validate(self) -> None:
+        """Raise Inapplicable unless the swarm accepts this state, and can run all of its tasks."""
+        ports = [key for each in (self.services | self.containers).values() for key in each.ports]
+        aliases = [pair for each in self.services.values() for pair in each.networks.items() if pair[1]]
+        require(len(ports) == len(set(ports)) and len(aliases) == len(set(aliases)))
+        self.changes.ports.update(ports)
+        for each in self.services.values():
+            in_mesh = any(not port.host_mode for port in each.ports.values())
+            has_host_port = any(port.host_mode for port in each.ports.values())
+            require(self.eligible(each) and set(each.networks) <= set(self.networks))
+            require(not has_host_port or self.task_count(each) <= len(self.eligible(each)))
+            require(not (each.dnsrr and (in_mesh or each.prefers_node)))
+            require(all(rule[-2:] in each.networks for rule in each.allow_from if rule[-3:-1] == "@n"))
+            if in_mesh and self.ingress is None:
+                require(self.setup.esp)
+                self.ingress = Network(encrypted=True)
+
+
+@dataclass(frozen=True, eq=False)
+class Endpoint:
+    """A task, a container, or a process of a host."""
+
+    id: str
+    name: str
+    owner: str
+    """The service, ATTACHED for a container, or an empty string for a host's process."""
+    host: str
+    addresses: dict[str, list[str]]
+    """The addresses on each network but ingress. A host has its own under the name of no network."""
+    namespace: str = ""
+    ingress_addresses: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.name[:8]}@{self.host}" if self.owner else self.name
+
+
+@dataclass(frozen=True)
+class Placement:
+    """The choices that the manual leaves to the swarm: where tasks run, and which addresses they have."""
+
+    endpoints: tuple[Endpoint, ...] = ()
+    virtual_ips: dict[str, dict[str, list[str]]] = field(default_factory=dict)
+    hosts: tuple[Endpoint, ...] = ()
+    """The clients of published ports that are not on any network. The first one is OUTSIDE."""
+
+    def of(self, name: str) -> tuple[Endpoint, ...]:
+        """Return the tasks of a service, or the task or container of that name."""
+        return tuple(each for each in self.endpoints if name in (each.owner, each.name))
+
+    def ids(self) -> set[str]:
+        return {each.id for each in (*self.endpoints, *self.hosts)}

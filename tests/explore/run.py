@@ -1,0 +1,168 @@
+"""Test a whole swarm against a model of its manual, with random operator actions and faults.
+
+    make explore MINUTES=60                         new seeds
+    make explore SEED=7                             one seed
+    make explore REPLAY=out/explore/7/shortest.txt  a plan, which may be written by hand
+
+Each seed is an episode in a new lab. Odd seeds have one manager with its own worker, even seeds have three.
+Every fifth has ESP, in user-mode-linux if necessary. CONTRIBUTING.md says how to read a failure.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+from tests.explore import plan as plans
+from tests.explore.driver.failure import Failure
+from tests.explore.model.state import OUTSIDE, Setup
+from tests.explore.plan import Plan
+from tests.explore.shrink import shrink
+
+from swarmnet.cli.lab import kernel
+
+_ROOT: Final = Path(__file__).parents[2]
+_SLOW_HEARTBEAT_S: Final = 20
+_HUNG_S: Final = 3600
+
+
+@dataclass(frozen=True)
+class Outcome:
+    performed: Plan
+    failures: list[Failure]
+    counts: Counter[str]
+
+    @property
+    def faults(self) -> list[Failure]:
+        return [each for each in self.failures if not each.known]
+
+
+def setup_for(*, managers: int, esp: bool) -> Setup:
+    emulated = bool(kernel.missing_privilege()) or (esp and not kernel.has_esp())
+    return Setup(managers, esp, emulated, _SLOW_HEARTBEAT_S if emulated else Setup.heartbeat_s)
+
+
+def play(plan: Plan, folder: Path, until: float = float("inf")) -> Outcome:
+    """Run an episode in a new lab. `folder` gets its plan, its log and the daemons' logs."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    (folder / "plan.txt").write_text(str(plan))
+    setup, is_small = plan.setup, plan.setup.managers == 1
+    lab = [
+        str(Path(sys.executable).with_name("swarmnet")),
+        "lab",
+        "run",
+        f"--host={OUTSIDE}",
+        f"--logs={folder}",
+    ]
+    lab += [f"--kernel={'uml' if setup.emulated else 'host'}", f"--managers={setup.managers}"]
+    lab += ["--workers=2", "--with-worker"] if is_small else ["--workers=3"]
+    episode = [sys.executable, "-m", "tests.explore.episode", str(folder), str(until)]
+    began = time.monotonic()
+    with (log := folder / "episode.txt").open("w") as out:
+        argv = ["timeout", str(_HUNG_S), *lab, "--", *episode]
+        subprocess.run(argv, cwd=_ROOT, stdin=subprocess.DEVNULL, stdout=out, stderr=out, check=False)
+    seconds = Counter(seconds=round(time.monotonic() - began))
+    if not (file := folder / "result.json").exists():
+        return Outcome(plan, [Failure("episode_ends", log.read_text()[-1500:])], seconds)
+    result = json.loads(file.read_text())
+    performed = replace(plan, lines=tuple(result["performed"]))
+    return Outcome(
+        performed, [Failure(**each) for each in result["failures"]], Counter(result["counts"]) + seconds
+    )
+
+
+def shorten(outcome: Outcome, folder: Path, seconds: float) -> Plan:
+    """Return the shortest plan found in that time which breaks the same invariant."""
+    invariant, deadline = outcome.faults[0].invariant, time.monotonic() + seconds
+    evidence = " ".join(each.text for each in outcome.faults if each.invariant == invariant)
+
+    def replay(plan: Plan) -> Plan | None:
+        again = play(plan, folder / "replay")
+        return again.performed if any(each.invariant == invariant for each in again.faults) else None
+
+    return shrink(outcome.performed, evidence, replay, lambda: time.monotonic() < deadline)
+
+
+def _explore(name: str, plan: Plan, until: float, arguments: argparse.Namespace) -> Outcome:
+    folder = (arguments.logs / name).absolute()
+    outcome = play(plan, folder, until)
+    counts, header = outcome.counts, str(plan).partition("\n")[0]
+    lines = [f"{name}: {header}: {counts['steps']} steps in {counts['seconds']} s"]
+    lines += [f"  known: {each}" for each in sorted({each.known for each in outcome.failures} - {""})]
+    print(*lines, *(f"  FAIL {each.invariant}: {each.text}" for each in outcome.faults), sep="\n", flush=True)
+    if outcome.faults:
+        shortest = shorten(outcome, folder, 0 if arguments.replay else arguments.shrink_minutes * 60)
+        (file := folder / "shortest.txt").write_text(str(shortest))
+        print(
+            f"{name} fails with this plan. To replay it: make explore REPLAY={file}\n{shortest}", flush=True
+        )
+    return outcome
+
+
+def _plans(arguments: argparse.Namespace) -> Iterator[tuple[str, Plan]]:
+    if arguments.replay:
+        plan = Plan.parse(arguments.replay.read_text(encoding="utf-8-sig"))
+        if refused := Counter(plan.lines) - Counter(plan.applicable().lines):
+            sys.exit(f"the model refuses `{next(iter(refused))}` at its place in {arguments.replay}")
+        yield "replay", plan
+        return
+    for seed in arguments.seed or count(arguments.first):
+        esp = {"all": True, "none": False, "some": seed % 5 == 0}[arguments.esp]
+        yield str(seed), plans.draw(seed, setup_for(managers=1 if seed % 2 else 3, esp=esp), arguments.rounds)
+
+
+def _arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--minutes", type=float, default=10, help="how long to try new seeds")
+    parser.add_argument("--first", type=int, default=int(time.time()) % 10**8, help="the first new seed")
+    parser.add_argument("--seed", type=int, nargs="+", help="run only these seeds, to their end")
+    parser.add_argument("--replay", type=Path, metavar="FILE", help="run this plan")
+    parser.add_argument("--rounds", type=int, default=12, help="the rounds of each seed")
+    parser.add_argument("--esp", choices=("some", "all", "none"), default="some", help="the seeds with ESP")
+    parser.add_argument("--labs", type=int, default=len(os.sched_getaffinity(0)), help="labs at once")
+    parser.add_argument("--shrink-minutes", type=float, default=5, help="how long to shorten a failing plan")
+    parser.add_argument("--logs", type=Path, default=Path("out/explore"))
+    return parser.parse_args()
+
+
+def main() -> int:
+    arguments = _arguments()
+    until = float("inf") if arguments.seed or arguments.replay else time.time() + arguments.minutes * 60
+    queue, lock, outcomes = _plans(arguments), threading.Lock(), []
+
+    def work(_lab: int) -> None:
+        while time.time() < until:
+            with lock:
+                if (episode := next(queue, None)) is None:
+                    return
+            outcomes.append(_explore(*episode, until, arguments))
+
+    with ThreadPoolExecutor(arguments.labs) as pool:
+        list(pool.map(work, range(arguments.labs)))
+    totals = sum((each.counts for each in outcomes), Counter())
+    failed = sum(bool(each.faults) for each in outcomes)
+    rate = round(60 * totals["steps"] / max(totals["seconds"], 1), 1)
+    print(
+        json.dumps({"episodes": len(outcomes), "failed": failed, **totals, "steps per minute and lab": rate})
+    )
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,116 @@
+"""The explorer's own logic, without a lab."""
+
+from __future__ import annotations
+
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.explore import plan as plans
+from tests.explore.actions.action import ACTIONS
+from tests.explore.driver.prober import SECRET
+from tests.explore.driver.wire import Wire
+from tests.explore.model.history import Round, Step, mtu_range
+from tests.explore.model.state import Endpoint, Model, Network, Placement, Setup
+from tests.explore.plan import CHECK, Plan
+from tests.explore.shrink import shrink
+
+
+def steps_of(*lines, managers=1):
+    """Return the steps of a round in which only `wait` takes time."""
+    steps = [Step(0, 0, Model(Setup(managers)))]
+    for line in lines:
+        now = steps[-1].performed
+        wait_s = float(line.split()[1]) if line.startswith("wait") else 0
+        steps.append(Step(now, now + wait_s, plans.after(steps[-1].model, line)))
+    return steps
+
+
+def test_model_and_plans_use_no_code_of_the_product():
+    modules = "tests.explore.plan, tests.explore.model.routes, tests.explore.model.names"
+    program = f"import sys, {modules}; print(*(each for each in sys.modules if each.startswith('swarmnet')))"
+    root = Path(__file__).parents[2]
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=root, text=True).split() == []
+
+
+def test_seeds_use_every_action_and_their_plans_survive_as_text():
+    drawn = [plans.draw(seed, Setup(1 + 2 * (seed % 2), esp=seed % 5 == 0), 12) for seed in range(20)]
+    assert {plans.split(line)[0].verb for each in drawn for line in each.lines if line != CHECK} == {*ACTIONS}
+    assert Plan.parse(str(drawn[0]).replace("\n", "  # a remark\r\n")) == drawn[0]
+    assert plans.draw(0, Setup(esp=True), 12) == drawn[0]
+
+
+@pytest.mark.parametrize(
+    ("managers", "lines", "at_risk"),
+    [
+        (1, ["kill w1 worker", "wait 5", "start w1 worker"], set()),
+        (1, ["kill w1 worker", "wait 12", "start w1 worker"], {"w1"}),
+        (1, ["partition w2 m1 both", "wait 6", "heal"], {"w2"}),
+        (1, ["partition w2 w1 both", "wait 30", "heal"], set()),
+        (1, ["partition m1 w1,w2 both", "wait 30", "heal"], set()),
+        (3, ["partition m1 m2,m3,w1,w2,w3 both", "wait 30", "heal"], set()),
+        (3, ["kill m1 manager", "wait 30", "start m1 manager"], set()),
+    ],
+)
+def test_only_a_long_silence_excuses_a_workers_tasks(managers, lines, at_risk):
+    assert Round(steps_of(*lines, managers=managers), Placement(), Placement()).at_risk == at_risk
+
+
+@pytest.mark.parametrize(
+    ("change", "ended", "excused"),
+    [
+        ("--allow-from-add=sb", 1, False),
+        ("--replicas=2", 1, True),
+        ("--replicas=2", 2, False),
+        ("--force", 3, True),
+    ],
+)
+def test_an_update_excuses_only_the_tasks_that_it_replaces(change, ended, excused):
+    steps = steps_of("service create sa --replicas=3", CHECK, f"service update sa {change}")
+    tasks = tuple(Endpoint(f"id{slot}", f"sa.{slot}", "sa", "w1", {}) for slot in (1, 2, 3))
+    assert (not Round(steps[2:], Placement(tasks), Placement(tasks[ended:])).lost_without_cause()) == excused
+
+
+def test_mtu_may_follow_only_an_active_host_and_only_for_a_while():
+    dip = "narrow w2 1300", "wait 5", "heal"
+    drained = steps_of("node update w2 --availability=drain", *dip)
+    assert mtu_range(steps_of(*dip), Network(), "w1") == range(1250, 1451)
+    assert mtu_range(steps_of(*dip, "wait 200"), Network(), "w1") == range(1450, 1451)
+    assert (mtu_range(drained, Network(), "w1")[0], mtu_range(drained, Network(), "w2")[0]) == (1450, 1250)
+
+
+def test_shrinking_keeps_only_the_lines_that_the_failure_needs():
+    start = plans.draw(3, Setup(), 6)
+    needed = "kill w1 worker", "partition w2 m1 both"
+    plan = Plan(start.setup, (*start.lines, needed[0], "wait 2", needed[1], CHECK))
+    shortest = shrink(plan, "", lambda each: each if set(needed) <= set(each.lines) else None, lambda: True)
+    assert shortest.lines == (*needed, CHECK)
+
+
+def packet(protocol, payload):
+    return bytes([0x45, *bytes(8), protocol, 0, 0, 10, 133, 0, 21, 10, 133, 0, 22]) + payload
+
+
+def udp(port, payload):
+    return packet(17, struct.pack("!4H", 50000, port, 0, 0) + payload)
+
+
+ESP = b"spi1seq1" + b"same  iv"
+
+
+@pytest.mark.parametrize(
+    ("packets", "problem"),
+    [
+        ([udp(4789, SECRET)], "plaintext"),
+        ([udp(20001, b"any frame")], "plaintext"),
+        ([packet(50, ESP + b"one"), udp(4500, ESP + b"two")], "IV"),
+        ([packet(50, ESP + b"one"), packet(50, ESP + b"one"), udp(8080, SECRET), udp(4789, b"open")], ""),
+    ],
+)
+def test_capture_finds_plaintext_and_repeated_ivs(packets, problem):
+    wire = Wire()
+    for each in packets:
+        wire.inspect(each)
+    assert [each.split()[0] for each in wire.problems] == [problem] * bool(problem)
