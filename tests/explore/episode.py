@@ -33,16 +33,16 @@ from tests.explore.model.state import Model
 from swarmnet.lab import Lab
 
 INVARIANTS: Final = (
+    packets.names_resolve,
+    packets.new_connections_follow_rules,
+    kernel.interfaces_match_networks,
+    reports.policy_check_is_true,
     bystanders.bystanders_keep_running,
     bystanders.bystanders_keep_connecting,
     bystanders.bystanders_keep_resolving,
     bystanders.ended_endpoints_stay_gone,
-    packets.names_resolve,
-    packets.new_connections_follow_rules,
     packets.open_connections_follow_rules,
     packets.wire_is_encrypted,
-    kernel.interfaces_match_networks,
-    reports.policy_check_is_true,
     reports.logs_have_no_errors,
 )
 _SHOWN: Final = 8
@@ -96,7 +96,7 @@ class Episode:
     def _begin_round(self) -> None:
         self._first_step = len(self.evidence.steps)
         self._advance(plans.after(self.swarm.model, plans.CHECK), time.monotonic())
-        self._traffic = Traffic(self.swarm.model, self.swarm.placement, self.evidence.connections)
+        self.evidence.traffic = Traffic(self.swarm.model, self.swarm.placement, self.evidence.connections)
 
     def _check(self) -> None:
         swarm, evidence = self.swarm, self.evidence
@@ -107,21 +107,22 @@ class Episode:
         recovered.faults.clear()
         self._advance(recovered, time.monotonic())
         swarm.settle()
+        _say("    settled")
         reports.await_green(swarm)
+        _say("    green")
         before, swarm.placement = swarm.placement, swarm.settle()  # a worker that was away reports late
-        self._traffic.stop()
+        evidence.traffic.stop()
         _say("    " + " ".join(map(str, swarm.placement.endpoints)))
         started = evidence.observer.services_with_new_tasks(before.ids())
         started |= {each.owner for each in swarm.placement.endpoints if each.id not in before.ids()}
         evidence.round = Round(evidence.steps[self._first_step :], before, swarm.placement, started)
-        evidence.surprises = self._traffic.surprises
-        evidence.counts.update({"rounds": 1, "probes": self._traffic.prober.sent})
         for invariant in INVARIANTS:
             self._verify(invariant)
+        evidence.counts.update({"rounds": 1, "probes": evidence.traffic.prober.sent})
         self._begin_round()
 
     def _remove_everything(self) -> None:
-        self._traffic.stop()
+        self.evidence.traffic.finish()
         for each in self.evidence.connections:
             each.sock.close()
         self.evidence.connections = []
@@ -138,8 +139,11 @@ class Episode:
         self._verify(reports.logs_have_no_errors)
 
     def _verify(self, invariant: Callable[[Evidence], Iterable[Mismatch]]) -> None:
+        began = time.monotonic()
         found = (each if isinstance(each, Known) else (each,) for each in invariant(self.evidence))
         self._record([Failure(invariant.__name__, *each) for each in found])
+        if (took_s := time.monotonic() - began) > 1:
+            _say(f"    {invariant.__name__} took {took_s:.1f} s")
 
     def _record(self, failures: list[Failure]) -> None:
         unknown = [each for each in failures if not each.known]

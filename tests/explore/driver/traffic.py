@@ -38,10 +38,10 @@ class Connection:
 
 
 class Traffic:
-    """A thread that probes until `stop`, and keeps each result that the earlier check would not accept."""
+    """A thread that probes until it is stopped."""
 
     def __init__(self, model: Model, placement: Placement, connections: Sequence[Connection]) -> None:
-        self.surprises: list[Probe] = []
+        self._surprises: list[Probe] = []
         self.prober = Prober()
         self._model = model
         self._busy = {each.sock: each for each in connections if each.is_busy}
@@ -59,8 +59,14 @@ class Traffic:
         self._thread.start()
 
     def stop(self) -> None:
+        """Send no more probes."""
         self._stopping.set()
+
+    def finish(self) -> list[Probe]:
+        """Wait for the probes in flight, and return the results that the earlier check would not accept."""
+        self.stop()
         self._thread.join()
+        return self._surprises
 
     def _run(self) -> None:
         slowness = self._model.setup.slowness
@@ -81,7 +87,7 @@ class Traffic:
     def _collect(self, wait_s: float) -> None:
         for probe in self.prober.collect(wait_s):
             if not probe.keep_open:
-                self.surprises += [probe] if probe.target.mistake(self._model, probe.reply) else []
+                self._surprises += [probe] if probe.target.mistake(self._model, probe.reply) else []
             elif probe.reply:
                 self._ready.append(self._busy[probe.sock])
             else:

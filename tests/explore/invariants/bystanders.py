@@ -26,7 +26,7 @@ def bystanders_keep_running(evidence: Evidence) -> Iterator[Mismatch]:
 
 def bystanders_keep_connecting(evidence: Evidence) -> Iterator[Mismatch]:
     """No allowed connection or datagram is lost, and no denied one passes."""
-    for probe in evidence.surprises:
+    for probe in evidence.traffic.finish():
         if isinstance(route := probe.target, Route) and _is_wrong(evidence.round, route, bool(probe.reply)):
             yield f"{_when(probe)} {route}: {probe.reply or probe.error}"
 
@@ -43,7 +43,7 @@ def _is_wrong(round_: Round, route: Route, was_answered: bool) -> bool:
 def bystanders_keep_resolving(evidence: Evidence) -> Iterator[Mismatch]:
     """A name keeps its addresses. During a fault it may lack those of a silent worker, but not all."""
     round_ = evidence.round
-    for probe in evidence.surprises:
+    for probe in evidence.traffic.finish():
         lookup, model = probe.target, round_.models[0]
         if not isinstance(lookup, Lookup) or known.of_probe(model, lookup, probe.reply):
             continue
@@ -76,7 +76,7 @@ def _is_excused(round_: Round, lookup: Lookup, reply: Answer | None) -> bool:
 def ended_endpoints_stay_gone(evidence: Evidence) -> Iterator[Mismatch]:
     """No answer has an address that has been free for a while, unless a fault delays that news."""
     round_, news_s = evidence.round, evidence.swarm.limit_s(_NEWS_S)
-    for probe in evidence.surprises:
+    for probe in evidence.traffic.finish():
         is_live = isinstance(probe.target, Lookup) and round_.survived(probe.target.source)
         for address in probe.reply or () if is_live else ():
             vacancy = evidence.observer.vacancy(address, probe.sent_at - news_s, probe.finished_at)

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from tests.explore.driver.observer import Observer
-from tests.explore.driver.prober import Probe, Prober
+from tests.explore.driver.prober import Prober
 from tests.explore.driver.swarm import Swarm
-from tests.explore.driver.traffic import Connection
+from tests.explore.driver.traffic import Connection, Traffic
 from tests.explore.driver.wire import Wire
 from tests.explore.model.history import Round, Step
 
@@ -42,8 +42,7 @@ class Evidence:
     round: Round = field(init=False)
     steps: list[Step] = field(default_factory=list)
     """All steps of the episode."""
-    surprises: Sequence[Probe] = ()
-    """The results during the round that differ from those of the check before it."""
+    traffic: Traffic = field(init=False)
     connections: list[Connection] = field(default_factory=list)
     prober: Prober = field(default_factory=Prober)
     counts: Counter[str] = field(default_factory=Counter)

@@ -75,6 +75,7 @@ def _describe(model: Model, probe: Probe) -> str:
 def open_connections_follow_rules(evidence: Evidence) -> Iterator[Mismatch]:
     """An open connection lasts while it is allowed and its ends run, and stops when it is denied."""
     round_ = evidence.round
+    evidence.traffic.finish()
     alive = [each for each in evidence.connections if round_.survived(each.route.source, each.server)]
     lasting = [each for each in alive if _must_last(round_, each)]
     denied = [each for each in alive if each.route.verdict(round_.model) is Verdict.DENIED and not each.error]
