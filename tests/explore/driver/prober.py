@@ -137,8 +137,8 @@ class Prober:
                 probe.reply = data.decode()[:80]
             else:
                 return  # a late reply to an earlier request
-        except BlockingIOError:
-            return
+        except BlockingIOError:  # an ICMP error from the local kernel leaves a TCP socket connecting
+            probe.error = os.strerror(probe.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
         except OSError as error:
             probe.error = error.strerror
         self._finish(probe)

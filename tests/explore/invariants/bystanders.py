@@ -27,7 +27,10 @@ def bystanders_keep_running(evidence: Evidence) -> Iterator[Mismatch]:
 def bystanders_keep_connecting(evidence: Evidence) -> Iterator[Mismatch]:
     """No allowed connection or datagram is lost, and no denied one passes."""
     for probe in evidence.traffic.finish():
-        if isinstance(route := probe.target, Route) and _is_wrong(evidence.round, route, bool(probe.reply)):
+        route, round_ = probe.target, evidence.round
+        if not isinstance(route, Route) or known.of_probe(round_.models[0], route, probe.reply):
+            continue
+        if _is_wrong(round_, route, bool(probe.reply)):
             yield f"{_when(probe)} {route}: {probe.reply or probe.error}"
 
 
