@@ -54,8 +54,9 @@ class Rejoin(Action):
     def perform(self, swarm: Swarm, host: str, how: str) -> None:
         if how == "evict":
             swarm.command("node", "rm", "--force", host)
-        swarm.command("swarm", "leave", on=host)
-        if how == "leave":
+            swarm.attempt("swarm", "leave", on=host)  # fails if the worker has learned of its removal
+        else:
+            swarm.command("swarm", "leave", on=host)
             swarm.command("node", "rm", "--force", host)
         token = swarm.command("swarm", "join-token", "-q", "worker").strip()
         swarm.command("swarm", "join", f"--token={token}", f"{host_address('m1')}:2378", on=host)
