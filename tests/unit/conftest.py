@@ -41,6 +41,7 @@ _TIMEOUTS: Final = {
     "manager.cluster.demotion": "_CALL_S",
     "manager.cluster.init_and_join": "_JOIN_S",
     "manager.compat.task_attachments": "_PLACEMENT_TIMEOUT_S",
+    "manager.control.node_queries.confirmation": "_LAST_ANSWER_S _POLICY_ANSWER_S",
     "manager.control.node_queries.execution": "_SPEC_TIMEOUT_S",
     "manager.control.raft": "_QUERY_TIMEOUT_S",
     "manager.control.specs.image_digests": "_PLATFORMS_S _WORKERS_S",

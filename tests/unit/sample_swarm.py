@@ -322,6 +322,9 @@ def answers() -> Mapping[str, list[Any]]:
         "ListVolumes": [control.ListVolumesResponse(volumes=VOLUMES, warnings=[f"node w2: {_NO_SESSION}"])],
         "ListImages": [control.ListImagesResponse(images=IMAGES, warnings=[f"node w2: {_NO_SESSION}"])],
         "GetVolume": [_by_ref("volume", [("", each.name, each) for each in VOLUMES])],
+        "ConfirmApplied": [control.ConfirmAppliedResponse(unconfirmed=[
+            control.UnconfirmedNode(node_id="2" * 25, hostname="w2", reason="it is down")
+        ])],
         "ConfirmPolicy": [control.ConfirmPolicyResponse()],
         "ListFlows": [control.ListFlowsResponse(flows=[FLOW])],
         "GetTaskUsage": [partial(_usage, count(1))],

@@ -26,7 +26,7 @@ from swarmnet.client.failures import (
     unreachable,
 )
 from swarmnet.client.nearest import first_reachable
-from swarmnet.client.tries import TIMEOUT_S, Pages, RetryState, WatchCursor
+from swarmnet.client.tries import TIMEOUT_S, Pages, RetryState, WatchCursor, requested_wait_s
 from swarmnet.core.errors import Conflict, SwarmnetError, Unavailable
 
 if TYPE_CHECKING:
@@ -89,7 +89,9 @@ class BlockingClient(Control):
 
     def invoke(self, rpc: Rpc[Q, A], request: Q, timeout_s: float | None = None) -> A:
         """Call a unary RPC with retries and join its pages. See `RetryState` for the errors."""
-        ends_at = time.monotonic() + (self._timeout_s if timeout_s is None else timeout_s)
+        ends_at = time.monotonic() + (
+            self._timeout_s + requested_wait_s(request) if timeout_s is None else timeout_s
+        )
         if not rpc.in_pages:
             return rpc.answer.FromString(self._call_with_retries(RetryState(rpc, request, ends_at)))
         pages, whole = Pages(rpc, request), None

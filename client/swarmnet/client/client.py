@@ -21,7 +21,7 @@ from swarmnet.client.control import A, BidiStream, Control, Q, Rpc, Stream
 from swarmnet.client.failures import NotSent, translate_error
 from swarmnet.client.managers import Identity, Managers
 from swarmnet.client.pipe import Pipe
-from swarmnet.client.tries import TIMEOUT_S, TRANSIENT, Pages, RetryState, WatchCursor
+from swarmnet.client.tries import TIMEOUT_S, TRANSIENT, Pages, RetryState, WatchCursor, requested_wait_s
 from swarmnet.core.errors import Conflict, SwarmnetError, Unavailable
 from swarmnet.host.aio.streams import preserve_status
 
@@ -50,7 +50,7 @@ class Client(Control):
     async def invoke(self, rpc: Rpc[Q, A], request: Q, timeout_s: float | None = None) -> A:
         """Call a unary RPC with retries and join its pages. See `RetryState` for the errors."""
         now = asyncio.get_running_loop().time
-        ends_at = now() + (self._timeout_s if timeout_s is None else timeout_s)
+        ends_at = now() + (self._timeout_s + requested_wait_s(request) if timeout_s is None else timeout_s)
         if not rpc.in_pages:
             return rpc.answer.FromString(await self._call_with_retries(RetryState(rpc, request, ends_at)))
         pages, whole = Pages(rpc, request), None

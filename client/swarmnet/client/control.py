@@ -151,6 +151,7 @@ class Control:
     ListFlows = Rpc(control.GetRequest, control.ListFlowsResponse)
     CheckPolicy = Rpc(control.CheckPolicyRequest, control.CheckPolicyResponse)
     ConfirmPolicy = Rpc(control.ConfirmPolicyRequest, control.ConfirmPolicyResponse)
+    ConfirmApplied = Rpc(control.ConfirmAppliedRequest, control.ConfirmAppliedResponse)
     RemoveNetwork = Rpc(control.GetRequest, control.RemoveResponse)
     AttachNetwork = Rpc(control.AttachNetworkRequest, control.RemoveResponse)
     CreateConfig = Rpc(control.CreateConfigRequest, control.CreateConfigResponse)

@@ -25,6 +25,7 @@ from swarmnet.core.errors import (
     SwarmnetError,
     Unavailable,
 )
+from swarmnet.core.limits import APPLIED_WAIT_S, MAX_APPLIED_WAIT_S
 
 TIMEOUT_S: Final = 10.0
 NOT_APPLIED: Final = (NotSent, NoLeader, NotLeader)
@@ -38,6 +39,14 @@ _LONGEST_PAUSE_S: Final = 0.5
 PAGE_SIZE: Final = 10_000
 """The page size to request. Managers may return smaller pages."""
 _MAX_STARTS: Final = 5
+
+
+def requested_wait_s(request: Message) -> float:
+    """Return the time for which the request asks the manager to wait. It extends the default timeout."""
+    if not isinstance(request, control.ConfirmAppliedRequest):
+        return 0.0
+    wait_s = request.timeout.ToNanoseconds() / 1e9 if request.HasField("timeout") else APPLIED_WAIT_S
+    return wait_s if 0 <= wait_s <= MAX_APPLIED_WAIT_S else 0.0  # the manager refuses any other at once
 
 
 class RetryState:

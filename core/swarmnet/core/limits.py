@@ -125,6 +125,9 @@ QUIC_MTU: Final = 1280
 MAX_TASK_MTU: Final = 65_000
 MAX_NODE_QUERIES: Final = 8
 """Queries from managers that a worker handles concurrently."""
+APPLIED_WAIT_S: Final = 30.0
+"""The default timeout of ConfirmApplied."""
+MAX_APPLIED_WAIT_S: Final = 3600.0
 NODE_QUERY_TIMEOUT_S: Final = 8.0
 EXECUTION_TIMEOUT_S: Final = 6.0
 """The timeout of a one-shot command in a task, short enough for the node to answer the query in time."""

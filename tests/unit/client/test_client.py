@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from importlib import import_module
@@ -85,9 +86,7 @@ def test_every_unary_rpc_is_declared_with_its_message_types() -> None:
         method = wanted[name]
         assert rpc.request.DESCRIPTOR is method.input_type
         assert rpc.answer.DESCRIPTOR is method.output_type
-        assert rpc.reads == (
-            name.startswith(("Get", "List", "Check", "ConfirmPolicy")) and name != "CheckChanges"
-        )
+        assert rpc.reads == (name.startswith(("Get", "List", "Check", "Confirm")) and name != "CheckChanges")
 
 
 async def test_all_calls_share_one_stream(
@@ -349,6 +348,26 @@ def test_default_timeout_is_per_page_and_explicit_timeout_is_per_call(
     clock[0] = 0.0
     with pytest.raises(DeadlineExceeded):
         client.ListNetworks(control.ListRequest(), timeout_s=10)
+
+
+@pytest.mark.parametrize(("timeout", "deadline_s"), [(None, 40), ({"seconds": 600}, 610), ({}, 10)])
+async def test_default_deadline_outlasts_a_requested_wait(timeout: Any, deadline_s: float) -> None:
+    left = []
+
+    class Blocking(BlockingClient):
+        def _attempt(self, retry: tries.RetryState) -> bytes:
+            left.append(retry.ends_at)
+            return b""
+
+    class Async(Client):
+        async def _attempt(self, retry: tries.RetryState, left_s: float) -> bytes:
+            left.append(retry.ends_at)
+            return b""
+
+    request, before = control.ConfirmAppliedRequest(timeout=timeout), time.monotonic()
+    Blocking(["unix:x"]).ConfirmApplied(request)
+    await Async(["unix:x"]).ConfirmApplied(request)
+    assert [before <= each - deadline_s <= time.monotonic() for each in left] == [True, True]
 
 
 def test_explicit_page_size_returns_a_single_page() -> None:

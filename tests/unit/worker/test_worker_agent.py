@@ -317,6 +317,31 @@ async def test_confirmation_fails_only_for_what_the_kernel_refused(bench: Bench,
         await bench.agent.confirm(dispatcher.AppliedQuestion(**{kind: [id_]}))
 
 
+async def test_confirmation_of_everything_fails_for_any_error(bench: Bench) -> None:
+    await bench.after(assigned())
+    bench.kernel.broken = OSError("no memory")
+    await bench.agent.confirm(dispatcher.AppliedQuestion(network_ids=[NET]))
+    with pytest.raises(FailedPrecondition, match="no memory"):
+        await bench.agent.confirm(dispatcher.AppliedQuestion(everything=True))
+
+
+async def test_confirmation_lists_task_states_and_unexpected_endpoints(bench: Bench) -> None:
+    bench.gossip.remote = (ENDPOINT,)
+    await bench.after(assigned(task(NET)))
+    question = dispatcher.AppliedQuestion(endpoints=[{"network_id": NET, "buckets": [0]}])
+    answer = await bench.agent.confirm(question)
+    assert (answer.running_tasks, answer.ended_tasks) == ([TASK], [])
+    uses = {each.id: each.use for each in answer.differences[0].endpoints}
+    assert uses == dict.fromkeys((TASK, ENDPOINT.id), dispatcher.ENDPOINT_USE_SERVING)
+
+    bench.tasks.becomes(TASK, types.TASK_STATE_FAILED)
+    bench.gossip.remote, bench.gossip.alive = (), ()
+    answer = await bench.agent.confirm(question)
+    assert (answer.running_tasks, answer.ended_tasks) == ([], [TASK])
+    uses = {each.id: each.use for each in answer.differences[0].endpoints}
+    assert uses == {ENDPOINT.id: dispatcher.ENDPOINT_USE_FALLBACK}
+
+
 def record_calls(monkeypatch: pytest.MonkeyPatch, calls: list[str], target: object, *methods: str) -> None:
     """Append the name of each method to `calls` when it is called."""
 

@@ -15,8 +15,10 @@ from typing import Final, Protocol
 import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError, one_line
 from swarmnet.core.ids import service_mark
+from swarmnet.core.network.endpoint_digests import differences
 from swarmnet.worker.assignment import GroupCache, split_assignment
 from swarmnet.worker.network.interface import NetworkAssignment, NetworkStatus, Sandbox
 from swarmnet.worker.network.reconciler import NetworkReconciler
@@ -62,8 +64,8 @@ class Agent:
         self._resumed: TaskAssignment | None = None
         self._next_pass = asyncio.Event()
         """Set at the end of the next pass to begin."""
-        self._failures: Mapping[str, str] | None = None
-        """The last pass's errors by network and sandbox id, or None if it was aborted."""
+        self._status: NetworkStatus | None = None
+        """The result of the last pass, or None if it was aborted."""
         self.last_error = ""
         """A summary of the errors of the last pass; empty if the node matches its assignment."""
 
@@ -95,19 +97,28 @@ class Agent:
         await self._network.replace_keys()
         self._wake.set()
 
-    async def confirm(self, question: dispatcher.AppliedQuestion) -> None:
-        """Wait for a pass on the newest assignment.
+    async def confirm(self, question: dispatcher.AppliedQuestion) -> dispatcher.AppliedAnswer:
+        """Wait for a pass on the newest assignment, and return the tasks' states and unexpected endpoints.
 
-        Raise FailedPrecondition if it failed for one of the question's networks or services.
+        Raise FailedPrecondition if the pass failed for something that the question covers.
         """
         self._wake.set()
         await self._next_pass.wait()
-        if self._failures is None:
+        if self._status is None:
             raise FailedPrecondition(self.last_error or "this node has no assignment yet")
-        marks = set(map(service_mark, question.service_ids))
-        for id_, error in self._failures.items():
-            if id_ in question.network_ids or service_mark(id_) in marks:
-                raise FailedPrecondition(error)
+        if error := _error_for(question, self._status):
+            raise FailedPrecondition(error)
+        answer = dispatcher.AppliedAnswer()
+        for task_id, status in self._reported[0].items():
+            if status.state > types.TASK_STATE_RUNNING or status.retained:
+                answer.ended_tasks.append(task_id)
+            elif status.state == types.TASK_STATE_RUNNING:
+                answer.running_tasks.append(task_id)
+        for expected in question.endpoints:
+            zone = self._network.zones.get(expected.network_id)
+            if zone is not None and (found := differences(zone, expected)).buckets:
+                answer.differences.append(found)
+        return answer
 
     async def run(self) -> None:
         """Reconcile the node whenever requested or due, retrying errors with backoff. Never returns."""
@@ -123,7 +134,7 @@ class Agent:
             try:
                 error = await self.reconcile(now)
             except Exception as exception:  # tasks and traffic continue
-                error, self._failures = self._report_failure(exception), None
+                error, self._status = self._report_failure(exception), None
             self.last_error = error
             this_pass.set()
             self._retry_s = min(self._retry_s * 2 or _FIRST_RETRY_S, _LONGEST_RETRY_S) if error else 0
@@ -148,7 +159,7 @@ class Agent:
         status = await self._network.reconcile(networks, self._sandboxes(tasks), now)
         self._tasks.reconcile(tasks, status, now)
         self._report_status(tasks, status)
-        self._failures = status.failures
+        self._status = status
         return status.error
 
     def _sandboxes(self, tasks: TaskAssignment) -> list[Sandbox]:
@@ -184,3 +195,14 @@ class Agent:
             status = self._network.failed_status(networks, self._sandboxes(tasks), error)
             self._report_status(tasks, status)
         return error
+
+
+def _error_for(question: dispatcher.AppliedQuestion, status: NetworkStatus) -> str:
+    """Return an error of the pass that concerns the question, or an empty string."""
+    if question.everything and status.error:
+        return status.error
+    marks = set(map(service_mark, question.service_ids))
+    for id_, error in status.failures.items():
+        if id_ in question.network_ids or service_mark(id_) in marks:
+            return error
+    return next(filter(None, (status.unserved.get(each.network_id) for each in question.endpoints)), "")

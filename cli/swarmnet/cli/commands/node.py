@@ -1,4 +1,4 @@
-"""`swarmnet node`: ls, ps, inspect, update, promote, demote, rm."""
+"""`swarmnet node`: ls, ps, inspect, update, promote, demote, rm, wait."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.node_refs import SELF, find_node, host_ref, resolve_filters, worker_ref
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.durations import rfc3339
+from swarmnet.cli.doctor.findings import EXIT_DEGRADED
+from swarmnet.cli.output.durations import parse_duration, rfc3339
 from swarmnet.cli.output.printing import (
     Listing,
     Row,
@@ -29,12 +30,16 @@ from swarmnet.cli.output.printing import (
     pretty_option,
     print_pairs,
     sorted_map,
+    table_format_option,
 )
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import parse_pairs
 from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
 from swarmnet.cli.parsing.groups import CommandGroup
+from swarmnet.client.tries import TIMEOUT_S, requested_wait_s
+from swarmnet.core.errors import NotAManager, NotSupportedHere
 from swarmnet.core.identity.hosts import NamedNode
+from swarmnet.core.limits import APPLIED_WAIT_S
 from swarmnet.core.network import conditions
 
 NODES: Final = Listing(
@@ -57,6 +62,9 @@ NODES: Final = Listing(
     },
     shown=("ID", "Hostname", "Status", "Availability", "ManagerStatus"),
     marked="Self",
+)
+UNCONFIRMED: Final = Listing(
+    {"ID": "ID", "Hostname": "HOSTNAME", "Reason": "REASON"}, shown=("ID", "Hostname", "Reason")
 )
 FILTERS: Final[Mapping[str, Matcher[control_pb2.NodeView]]] = {
     "name": lambda view, text: text in view.node.hostname,
@@ -316,6 +324,49 @@ def rm(session: Session, nodes: tuple[str, ...], force: bool) -> None:
         return ref
 
     act_on_each(nodes, remove)
+
+
+@node.command()
+@click.option("--service", "services", multiple=True, metavar="NAME", shell_complete=names.services,
+              help="Wait only for this service and its networks.")  # fmt: skip
+@click.option("--network", "networks", multiple=True, metavar="NAME", shell_complete=names.networks,
+              help="Wait only for this network.")  # fmt: skip
+@click.option("--timeout", default=f"{APPLIED_WAIT_S:g}s", show_default=True, metavar="DURATION",
+              help="Longest time to wait, at most 1h. 0s asks each node once.")  # fmt: skip
+@table_format_option
+@click.pass_obj
+def wait(
+    session: Session, *, services: tuple[str, ...], networks: tuple[str, ...], timeout: str, format_: str
+) -> None:
+    """Wait until every worker has applied all changes so far.
+
+    Packets and DNS answers then match what the managers have stored. It does not wait for tasks to be
+    scheduled, started or updated.
+
+    The exit status is 0 if all workers have confirmed. Otherwise it is 2, and the others are listed with what
+    they lack.
+
+    \b
+    Example:
+      swarmnet node wait --service web --timeout 1m
+    """
+    UNCONFIRMED.lines([], format_, quiet=False)  # refuse an invalid format before the wait
+    request = control_pb2.ConfirmAppliedRequest(
+        services=services, networks=networks, timeout=parse_duration(timeout)
+    )
+    try:
+        unconfirmed = session.manager.ConfirmApplied(
+            request, requested_wait_s(request) + TIMEOUT_S
+        ).unconfirmed
+    except NotAManager:  # also how a manager answers an unknown call
+        session.manager.GetCluster(control_pb2.GetClusterRequest())
+        raise NotSupportedHere("managers before 0.5.0 cannot wait for nodes", hint="Upgrade them.") from None
+    if unconfirmed:
+        rows = [
+            {"ID": each.node_id, "Hostname": each.hostname, "Reason": each.reason} for each in unconfirmed
+        ]
+        UNCONFIRMED.print(rows, format_=format_)
+        raise SystemExit(EXIT_DEGRADED)
 
 
 def _same_host_names(nodes: Sequence[types.Node]) -> Mapping[str, str]:

@@ -1387,8 +1387,62 @@ class ConfirmPolicyResponse(_message.Message):
 Global___ConfirmPolicyResponse: _TypeAlias = ConfirmPolicyResponse  # noqa: Y015
 
 @_typing.final
+class ConfirmAppliedRequest(_message.Message):
+    """no service and no network = everything on every worker"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICES_FIELD_NUMBER: _builtins.int
+    NETWORKS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """names or ids; a service includes its networks"""
+
+    @_builtins.property
+    def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
+        """at most 1 hour; unset = 30 seconds; 0 = ask each node once"""
+
+    def __init__(
+        self,
+        *,
+        services: _abc.Iterable[_builtins.str] | None = ...,
+        networks: _abc.Iterable[_builtins.str] | None = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["networks", b"networks", "services", b"services", "timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmAppliedRequest: _TypeAlias = ConfirmAppliedRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmAppliedResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def unconfirmed(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnconfirmedNode]: ...
+    def __init__(
+        self,
+        *,
+        unconfirmed: _abc.Iterable[Global___UnconfirmedNode] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["unconfirmed", b"unconfirmed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmAppliedResponse: _TypeAlias = ConfirmAppliedResponse  # noqa: Y015
+
+@_typing.final
 class UnconfirmedNode(_message.Message):
-    """a node that may still apply an earlier policy"""
+    """a node that may not have applied a change"""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -173,6 +173,11 @@ class ControlStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyResponse.FromString,
                 _registered_method=True)
+        self.ConfirmApplied = channel.unary_unary(
+                '/swarmnet.api.v1.Control/ConfirmApplied',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmAppliedRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmAppliedResponse.FromString,
+                _registered_method=True)
         self.RemoveNetwork = channel.unary_unary(
                 '/swarmnet.api.v1.Control/RemoveNetwork',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
@@ -630,6 +635,16 @@ class ControlServicer:
     def ConfirmPolicy(self, request, context):
         """Waits until every node concerned has the current rules, modes and port sources of these services and
         networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ConfirmApplied(self, request, context):
+        """Waits until the workers have applied what is stored when the call begins: each has its assignment in its
+        kernel, has reported the tasks that started or ended on it, and has exactly the running tasks in its DNS and
+        load balancing. Returns the nodes that have not when the timeout ends, or shortly before the call's deadline.
+        Does not wait for tasks to be scheduled, started or updated. Since 0.5.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1150,6 +1165,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ConfirmPolicy,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyResponse.SerializeToString,
+            ),
+            'ConfirmApplied': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmApplied,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmAppliedRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmAppliedResponse.SerializeToString,
             ),
             'RemoveNetwork': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveNetwork,
@@ -2056,6 +2076,33 @@ class Control:
             '/swarmnet.api.v1.Control/ConfirmPolicy',
             swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmPolicyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmApplied(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/ConfirmApplied',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmAppliedRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ConfirmAppliedResponse.FromString,
             options,
             channel_credentials,
             insecure,

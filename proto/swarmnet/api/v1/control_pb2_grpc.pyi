@@ -147,6 +147,12 @@ class ControlStub:
     """Waits until every node concerned has the current rules, modes and port sources of these services and
     networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
     """
+    ConfirmApplied: _grpc.UnaryUnaryMultiCallable[_control_pb2.ConfirmAppliedRequest, _control_pb2.ConfirmAppliedResponse]
+    """Waits until the workers have applied what is stored when the call begins: each has its assignment in its
+    kernel, has reported the tasks that started or ended on it, and has exactly the running tasks in its DNS and
+    load balancing. Returns the nodes that have not when the timeout ends, or shortly before the call's deadline.
+    Does not wait for tasks to be scheduled, started or updated. Since 0.5.0.
+    """
     RemoveNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]
     """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
     call's deadline, or 8 seconds without one.
@@ -442,6 +448,12 @@ class ControlAsyncStub(ControlStub):
     ConfirmPolicy: _aio.UnaryUnaryMultiCallable[_control_pb2.ConfirmPolicyRequest, _control_pb2.ConfirmPolicyResponse]  # type: ignore[assignment]
     """Waits until every node concerned has the current rules, modes and port sources of these services and
     networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
+    """
+    ConfirmApplied: _aio.UnaryUnaryMultiCallable[_control_pb2.ConfirmAppliedRequest, _control_pb2.ConfirmAppliedResponse]  # type: ignore[assignment]
+    """Waits until the workers have applied what is stored when the call begins: each has its assignment in its
+    kernel, has reported the tasks that started or ended on it, and has exactly the running tasks in its DNS and
+    load balancing. Returns the nodes that have not when the timeout ends, or shortly before the call's deadline.
+    Does not wait for tasks to be scheduled, started or updated. Since 0.5.0.
     """
     RemoveNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
     """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
@@ -879,6 +891,18 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_control_pb2.ConfirmPolicyResponse, _abc.Awaitable[_control_pb2.ConfirmPolicyResponse]]:
         """Waits until every node concerned has the current rules, modes and port sources of these services and
         networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
+        """
+
+    @_abc_1.abstractmethod
+    def ConfirmApplied(
+        self,
+        request: _control_pb2.ConfirmAppliedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ConfirmAppliedResponse, _abc.Awaitable[_control_pb2.ConfirmAppliedResponse]]:
+        """Waits until the workers have applied what is stored when the call begins: each has its assignment in its
+        kernel, has reported the tasks that started or ended on it, and has exactly the running tasks in its DNS and
+        load balancing. Returns the nodes that have not when the timeout ends, or shortly before the call's deadline.
+        Does not wait for tasks to be scheduled, started or updated. Since 0.5.0.
         """
 
     @_abc_1.abstractmethod

@@ -28,6 +28,29 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _EndpointUse:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EndpointUseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EndpointUse.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ENDPOINT_USE_IDLE: _EndpointUse.ValueType  # 0
+    """only its own names resolve to it"""
+    ENDPOINT_USE_SERVING: _EndpointUse.ValueType  # 1
+    """it gets new connections"""
+    ENDPOINT_USE_FALLBACK: _EndpointUse.ValueType  # 2
+    """gossip no longer lists it; it serves if no other one does"""
+
+class EndpointUse(_EndpointUse, metaclass=_EndpointUseEnumTypeWrapper): ...
+
+ENDPOINT_USE_IDLE: EndpointUse.ValueType  # 0
+"""only its own names resolve to it"""
+ENDPOINT_USE_SERVING: EndpointUse.ValueType  # 1
+"""it gets new connections"""
+ENDPOINT_USE_FALLBACK: EndpointUse.ValueType  # 2
+"""gossip no longer lists it; it serves if no other one does"""
+Global___EndpointUse: _TypeAlias = EndpointUse  # noqa: Y015
+
 class _TaskKind:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -751,6 +774,7 @@ class Answer(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     IMAGES_FIELD_NUMBER: _builtins.int
     FLOWS_FIELD_NUMBER: _builtins.int
+    APPLIED_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     error: _builtins.str
     """why the question could not be answered"""
@@ -776,6 +800,10 @@ class Answer(_message.Message):
     def images(self) -> _images_pb2.NodeImages: ...
     @_builtins.property
     def flows(self) -> _flows_pb2.NodeFlows: ...
+    @_builtins.property
+    def applied(self) -> Global___AppliedAnswer:
+        """since 0.5.0"""
+
     def __init__(
         self,
         *,
@@ -792,10 +820,11 @@ class Answer(_message.Message):
         volumes: _volumes_pb2.NodeVolumes | None = ...,
         images: _images_pb2.NodeImages | None = ...,
         flows: _flows_pb2.NodeFlows | None = ...,
+        applied: Global___AppliedAnswer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "error", b"error", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "error", b"error", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -804,30 +833,163 @@ Global___Answer: _TypeAlias = Answer  # noqa: Y015
 @_typing.final
 class AppliedQuestion(_message.Message):
     """Asks whether the assignment that precedes this question is in the kernel, for these networks and the tasks
-    of these services. The answer is empty once it is, or has the kernel's error. Since 0.4.0.
+    of these services. The answer comes once it is, or has the kernel's error. Since 0.4.0.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     NETWORK_IDS_FIELD_NUMBER: _builtins.int
     SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    EVERYTHING_FIELD_NUMBER: _builtins.int
+    ENDPOINTS_FIELD_NUMBER: _builtins.int
+    everything: _builtins.bool
+    """any error of the node counts; since 0.5.0"""
     @_builtins.property
     def network_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def endpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndpointDigests]:
+        """since 0.5.0"""
+
     def __init__(
         self,
         *,
         network_ids: _abc.Iterable[_builtins.str] | None = ...,
         service_ids: _abc.Iterable[_builtins.str] | None = ...,
+        everything: _builtins.bool = ...,
+        endpoints: _abc.Iterable[Global___EndpointDigests] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["network_ids", b"network_ids", "service_ids", b"service_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "everything", b"everything", "network_ids", b"network_ids", "service_ids", b"service_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AppliedQuestion: _TypeAlias = AppliedQuestion  # noqa: Y015
+
+@_typing.final
+class EndpointDigests(_message.Message):
+    """The endpoints that the managers expect on a network, hashed into buckets (core/network/endpoint_digests.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORK_ID_FIELD_NUMBER: _builtins.int
+    BUCKETS_FIELD_NUMBER: _builtins.int
+    network_id: _builtins.str
+    @_builtins.property
+    def buckets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        network_id: _builtins.str = ...,
+        buckets: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buckets", b"buckets", "network_id", b"network_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndpointDigests: _TypeAlias = EndpointDigests  # noqa: Y015
+
+@_typing.final
+class AppliedAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUNNING_TASKS_FIELD_NUMBER: _builtins.int
+    ENDED_TASKS_FIELD_NUMBER: _builtins.int
+    DIFFERENCES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def running_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the ids of the assigned tasks that run"""
+
+    @_builtins.property
+    def ended_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the ids of those that have ended, and of retained leases"""
+
+    @_builtins.property
+    def differences(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndpointDifferences]:
+        """for the networks that the node is on and sees differently"""
+
+    def __init__(
+        self,
+        *,
+        running_tasks: _abc.Iterable[_builtins.str] | None = ...,
+        ended_tasks: _abc.Iterable[_builtins.str] | None = ...,
+        differences: _abc.Iterable[Global___EndpointDifferences] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "ended_tasks", b"ended_tasks", "running_tasks", b"running_tasks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AppliedAnswer: _TypeAlias = AppliedAnswer  # noqa: Y015
+
+@_typing.final
+class EndpointDifferences(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORK_ID_FIELD_NUMBER: _builtins.int
+    BUCKETS_FIELD_NUMBER: _builtins.int
+    ENDPOINTS_FIELD_NUMBER: _builtins.int
+    network_id: _builtins.str
+    @_builtins.property
+    def buckets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the positions of the buckets whose digests differ"""
+
+    @_builtins.property
+    def endpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___KnownEndpoint]:
+        """all that the node has in those buckets"""
+
+    def __init__(
+        self,
+        *,
+        network_id: _builtins.str = ...,
+        buckets: _abc.Iterable[_builtins.int] | None = ...,
+        endpoints: _abc.Iterable[Global___KnownEndpoint] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buckets", b"buckets", "endpoints", b"endpoints", "network_id", b"network_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndpointDifferences: _TypeAlias = EndpointDifferences  # noqa: Y015
+
+@_typing.final
+class KnownEndpoint(_message.Message):
+    """an endpoint in a node's DNS records"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    USE_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    node_id: _builtins.str
+    use: Global___EndpointUse.ValueType
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """only for an attachment, whose names can change"""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        use: Global___EndpointUse.ValueType = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "names", b"names", "node_id", b"node_id", "use", b"use"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KnownEndpoint: _TypeAlias = KnownEndpoint  # noqa: Y015
 
 @_typing.final
 class ExecutionQuestion(_message.Message):

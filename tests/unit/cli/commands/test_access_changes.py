@@ -1,5 +1,7 @@
 """Commands say how access changed, and which nodes have not applied that."""
 
+import json
+
 import pytest
 from tests.unit import local_raft as local
 from tests.unit.cli.commands import test_policy
@@ -44,6 +46,18 @@ def test_down_node_is_named_although_its_tasks_were_given_up(run, swarm, answers
     local.edit(swarm.state, types.Task, "t2", lambda t: setattr(t, "state", types.TASK_STATE_ORPHANED))
     answers["node-w2"].error = "it has no session with the managers"
     assert W2_IS_LATE + "it is down" in run("network update --policy enforce front").err
+
+
+def test_node_wait_lists_the_nodes_that_do_not_confirm(run, answers):
+    for number in (1, 2):
+        answers[f"node-w{number}"].applied.running_tasks.append(f"t{number}")
+    assert run("node wait --service db --network front").out == ""
+    answers["node-w2"].error = "no memory"
+    assert run("node wait --timeout 0s", 2).out.split()[3:] == ["node-w2", "w2", "no", "memory"]
+    listed = json.loads(run("node wait --timeout 0s --format json", 2).out)
+    assert listed == {"ID": "node-w2", "Hostname": "w2", "Reason": "no memory"}
+    assert "no such service" in run("node wait --service nope", 1).err
+    assert "invalid timeout" in run("node wait --timeout 2h", 1).err
 
 
 def test_rollback_names_the_rule_that_it_restores(run):

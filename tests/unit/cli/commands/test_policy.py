@@ -52,6 +52,7 @@ def run(host, swarm, answers):
     api = make_api(swarm, FakeManagers({HERE: True, "node-m2": False}), ask)
 
     def answer(name, request):
+        swarm.attach(local.LocalRaft(swarm))  # a read barrier belongs to one event loop
         return asyncio.run(getattr(api, name)(request, NO_CONTEXT))
 
     def run(command, status=0):

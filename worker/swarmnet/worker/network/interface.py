@@ -149,6 +149,8 @@ class NetworkStatus:
     """The first errors of the reconciliation; empty if the node matches its assignment."""
     failures: Mapping[str, str] = field(default_factory=dict)
     """The error of each network and sandbox that may differ from its assignment, by id."""
+    unserved: Mapping[str, str] = field(default_factory=dict)
+    """The reason that a tunnel to a peer is missing, by network id."""
 
 
 class SandboxRunner(Protocol):

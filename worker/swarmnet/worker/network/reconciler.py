@@ -220,6 +220,8 @@ class NetworkReconciler:
         self._desired_sandboxes = ResultCache(desired_sandboxes)
         self._views = ResultCache(_build_views)
         self._namespaces = ResultCache(kernel.sandbox_namespace)
+        self.zones: Mapping[str, Zone] = {}
+        """The DNS records by network id. They follow the kernel, so their endpoints are in the data path."""
         self._gateways: dict[str, str] = {}
         self._with_clients_to_move: set[str] = set()
         self._connected: set[str] = set()
@@ -378,10 +380,10 @@ class NetworkReconciler:
     ) -> None:
         for network in groups.values():
             network.update_zone()
+        self.zones = {id_: each.zone for id_, each in groups.items()}
         if self._serve_dns is not None:
             served = [each for each in sandboxes if each.in_use or each.id in self._connected]
-            zones = {id_: each.zone for id_, each in groups.items()}
-            await self._serve_dns(self._views.of("", assignment, served, zones, self._gateways))
+            await self._serve_dns(self._views.of("", assignment, served, self.zones, self._gateways))
 
     async def _has_clients_to_move(self, sandbox: Sandbox, groups: Mapping[str, NetworkGroups]) -> bool:
         joined = (groups[each.network_id] for each in sandbox.endpoints if each.network_id in groups)
@@ -411,7 +413,8 @@ class NetworkReconciler:
         failures = {id_: each.error for id_, each in report.networks.items() if each.error}
         failures |= {id_: each.error or error for id_, each in statuses.items() if each.error or error}
         summary = error or _summarize(assignment, report, self._retired.error)
-        return NetworkStatus(statuses, keys, summary, failures)
+        unserved = {id_: why for id_, each in report.networks.items() for why in each.unserved.values()}
+        return NetworkStatus(statuses, keys, summary, failures, unserved)
 
     def _sandbox_status(
         self, assignment: NetworkAssignment, sandbox: Sandbox, report: Report, pass_error: str

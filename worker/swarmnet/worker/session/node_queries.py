@@ -61,7 +61,7 @@ class QueryHandlers:
     read_usage: Callable[[usage.UsageQuestion], Awaitable[usage.NodeUsage]]
     manage_volumes: Callable[[volumes.VolumesQuestion], Awaitable[volumes.NodeVolumes]]
     manage_images: Callable[[images.ImagesQuestion], Awaitable[images.NodeImages]]
-    confirm: Callable[[dispatcher.AppliedQuestion], Awaitable[None]]
+    confirm: Callable[[dispatcher.AppliedQuestion], Awaitable[dispatcher.AppliedAnswer]]
 
     def by_kind(self) -> Mapping[str, Callable[[Any], Awaitable[Any]]]:
         """Return the handlers whose Question and Answer fields share a name, keyed by that name."""
@@ -72,6 +72,7 @@ class QueryHandlers:
             "volumes": self.manage_volumes,
             "images": self.manage_images,
             "hops": self.try_hops,
+            "applied": self.confirm,
         }
 
 
@@ -110,8 +111,6 @@ async def _dispatch(
         reply.flows.CopyFrom(await kernel.flows(question.flows.network_id, question.flows.egress_of))
     elif question.HasField("exec"):
         await handlers.begin_exec(question.exec)
-    elif question.HasField("applied"):
-        await handlers.confirm(question.applied)
     elif question.HasField("health"):
         reply.health.CopyFrom(await handlers.read_health())
     elif question.HasField("reach"):
