@@ -19,13 +19,11 @@ _DENIED: Final = 2
 
 
 def await_green(swarm: Swarm) -> None:
-    """Wait until all nodes have applied the changes, and `status` finds no problem."""
+    """Wait until `status` finds no problem, and all nodes have applied the changes."""
     limit = f"{swarm.limit_s(_RECOVERY_S):.0f}s"
-    for words in (("node", "wait", f"--timeout={limit}"), ("status", "--wait", f"--wait-duration={limit}"))[
-        1:
-    ]:
-        if (result := swarm.attempt(*words)).status:
-            raise Stuck("status_turns_green", result.out + result.err)
+    for command in (f"status --wait --wait-duration={limit}", f"node wait --timeout={limit}"):
+        if (result := swarm.attempt(*command.split())).status:
+            raise Stuck("status_turns_green", f"swarmnet {command}: {result.out}{result.err}")
 
 
 def policy_check_is_true(evidence: Evidence) -> Iterator[Mismatch]:
