@@ -1,10 +1,10 @@
 """A change of rules is in force when its command ends, or the command names the node that lacks it."""
 
-from tests.e2e.labs import running
+from swarmnet.lab import running
 
 
 def test_rule_change_waits_for_the_node_or_names_it(tmp_path):
-    with running(tmp_path, "--managers", "1", "--workers", "1") as lab:
+    with running(managers=1, workers=1, logs=tmp_path) as lab:
 
         def run(command):
             ran = lab.run("m1", ["swarmnet", *command.split()])
