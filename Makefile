@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH):/usr/sbin:/sbin
 
-.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-wheel test-host test-kernel test-vm test-applications test-runtimes test-compose test-docker-tools product demo sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-host test-kernel test-vm test-applications test-runtimes test-compose test-docker-tools product demo sim sim-years sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz fresh package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use:
@@ -38,7 +38,8 @@ Develop (ARGS="-k NAME" selects tests):
   check                   Run the linters and mypy (no root)
   test-quick              Run the fast unit tests (no root)
   test                    Run unit tests, simulations and an encrypted swarm
-  test-extended           Run the other tests of CI (installs 1 GiB of packages)
+  test-extended           Run CI's other tests, without the nightly ones (installs 1 GiB)
+  test-nightly            Run the slow tests that test-extended leaves out
   docs                    Regenerate the reference pages, and build out/site
   proto                   Regenerate the gRPC stubs
   clean                   Remove .venv, out/ and caches
@@ -57,6 +58,7 @@ Maintain:
 Test:
   check-extended          Check the rotation model and the alert rules (part of test-extended)
   test-wheel              Test the compiled wheel (part of test-extended)
+  test-bench              Run each benchmark at tiny sizes (part of test-nightly)
   test-host               Run tests on this kernel [ARGS="FILE -k NAME"]
   test-kernel             Run tests that need ESP [ARGS="FILE -k NAME"]
   test-vm                 Test the Debian package on two VMs [RELEASE=trixie DEB=FILE FROM_DEB=OLDER_FILE]
@@ -81,6 +83,7 @@ Inject faults:
   attack                  Attack the data path; nothing may be delivered or leak [COUNT=50]
   chaos-raft              Check real managers for linearizability [MINUTES=10 SEED=7]
   drills                  Run the recovery procedures [ARGS="--only lost-majority"]
+  explore                 Check random operations and faults against a model [MINUTES=10 SEED=7 REPLAY=FILE]
   hitless                 Rotate keys under traffic and faults, without loss [ROTATIONS=1000 SEED=1]
   kills                   Kill the data path during changes [KILLS=200 SEED=1]
   soak                    Run a swarm under churn [MINUTES=60 SEED="1 2 3"]
@@ -259,6 +262,9 @@ test-extended: setup
 	@$(MAKE) --no-print-directory -j2 check-extended test-wheel ARGS=
 	$(SUITE)
 
+test-nightly test-bench: setup
+	@$(SUITE)
+
 test-wheel: setup compiled
 	@$(PACKAGED)/bin/python -m tests.suites $@ $(ARGS)
 
@@ -356,6 +362,9 @@ sim-rotation: setup
 
 chaos-raft: setup
 	@$(BIN)/python -m tests.chaos.run --minutes $(or $(MINUTES),10) --seed $(or $(SEED),1) $(ARGS)
+
+explore: setup
+	@$(BIN)/python -m tests.explore.run --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(REPLAY),--replay $(REPLAY)) $(ARGS)
 
 hitless: setup
 	@$(BIN)/python -m tests.hitless.run --rotations $(or $(ROTATIONS),1000) --seed $(or $(SEED),1) $(ARGS)

@@ -7,9 +7,11 @@ import os
 import signal
 from collections.abc import Generator
 from functools import cache
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from tests.durations import Durations
 
 from swarmnet.cli.lab import kernel
 
@@ -24,7 +26,14 @@ settings.register_profile(
 settings.load_profile("swarmnet")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--durations-file", type=Path, help="write each test's wall time to this file")
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    # An xdist worker sends its reports to the controller, which writes them.
+    if (file := config.getoption("--durations-file")) and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Durations(file))
     signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in a script's background jobs
     # mypyc's generators use this form of throw(), which Python 3.12 and later deprecate.
     throw_warning = r"ignore:the \(type, exc, tb\) signature of throw:DeprecationWarning"

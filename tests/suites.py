@@ -1,4 +1,4 @@
-"""The tests of each make target, and the runner that starts their parts side by side.
+"""The tests of each make target.
 
 python -m tests.suites TARGET [PYTEST ARGUMENT...]     run a target's tests
 python -m tests.suites --check                         fail if a test belongs to no target
@@ -6,72 +6,22 @@ python -m tests.suites --check                         fail if a test belongs to
 
 from __future__ import annotations
 
-import shutil
-import subprocess
 import sys
-import tempfile
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
-from pathlib import Path
+from dataclasses import replace
 from typing import Final
 
 import pytest
-
-from swarmnet.cli.lab import kernel
-
-TESTS: Final = Path(__file__).parent
-_OUT: Final = TESTS.parent / "out"
-
-
-@dataclass(frozen=True)
-class Part:
-    """One pytest run. `paths` and `markers` are lists of words, in which a leading `-` excludes."""
-
-    name: str
-    paths: str
-    markers: str = ""
-    niceness: int = 0
-    options: str = ""
-    needs_esp: bool = False
-    """True if even the tests without the marker `kernel` run on a kernel with ESP."""
-
-    def selects(self, file: Path, markers: Collection[str]) -> bool:
-        needed, excluded = _split(self.markers)
-        return self._covers(file) and set(needed) <= set(markers) and set(excluded).isdisjoint(markers)
-
-    def _covers(self, file: Path) -> bool:
-        inside, excluded = (any(file.is_relative_to(TESTS / p) for p in each) for each in _split(self.paths))
-        return inside and not excluded
-
-    def files(self) -> list[Path]:
-        """Return the files that can hold this part's tests. Collecting all is slow in user-mode-linux."""
-        marks = [f"mark.{each}" for each in _split(self.markers)[0]]
-        covered = filter(self._covers, sorted(TESTS.rglob("test_*.py")))
-        return [file for file in covered if all(each in file.read_text() for each in marks)]
-
-    def command(self, temporary: Path) -> list[str]:
-        needed, excluded = _split(self.markers)
-        argv = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *self.options.split()]
-        argv += ["-m", " and ".join([*needed, *(f"not {each}" for each in excluded)])]
-        argv += map(str, self.files())
-        if "kernel" in needed or self.needs_esp or ("root" in needed and kernel.missing_privilege()):
-            return [str(Path(sys.executable).with_name("swarmnet")), "lab", "kernel", "--", *argv]
-        return ["nice", "-n", str(self.niceness), *argv, f"--basetemp={temporary / self.name}"]
-
-
-def _split(words: str) -> tuple[list[str], list[str]]:
-    every = words.split()
-    return [each for each in every if each[0] != "-"], [each[1:] for each in every if each[0] == "-"]
-
+from tests.parts import TESTS, Part, contains, file_of, without
+from tests.runner import run
 
 _PATIENT: Final = "--timeout 1800"
 """The limit for a test of `make test`, which must also pass on a machine that is ten times slower."""
 _UNITS: Final = (
-    Part("manager", "unit/manager -unit/manager/raft"),
-    Part("raft", "unit/manager/raft"),
-    Part("cli", "unit/cli"),
-    Part("units", "unit -unit/cli -unit/core -unit/manager"),
-    Part("core", "unit/core scenarios sim", niceness=5),  # it never waits, so it fills the gaps
+    Part("manager", "unit/manager -unit/manager/raft", labs=0),
+    Part("raft", "unit/manager/raft", labs=0),
+    Part("cli", "unit/cli", labs=0),
+    Part("units", "explore unit -unit/cli -unit/core -unit/manager", labs=0),
+    Part("core", "unit/core scenarios sim", labs=0, niceness=5),  # it never waits, so it fills the gaps
 )
 _ROTATION: Final = "e2e/test_encrypted_swarm.py"
 _DOCKER: Final = "e2e/test_docker_client.py"
@@ -85,31 +35,82 @@ _COMPILED_RAFT: Final = """
     unit/manager/raft -unit/manager/raft/test_raft_rollback_detection.py
 """
 
+# The slow tests that run every night instead of on every change, and what covers their subjects meanwhile.
+_SMOKES: Final = "bench/test_smoke.py::test_smoke_run_prints_all_figures_and_judges_none"
+_NIGHTLY_FAULTS: Final = "chaos/test_chaos.py drills soak/test_soak.py"  # explore, and the Raft simulation
+_NIGHTLY_ESP: Final = " ".join(
+    (
+        "e2e/test_local_faults.py",  # kernel/test_repair.py, and the full disks of unit/worker
+        # The plain variants of these two, and tests/kernel
+        "e2e/test_entitlement.py::test_a_worker_holds_the_keys_of_its_tasks_and_no_others[encrypted]",
+        "e2e/test_other_programs.py::test_encrypted_networks_coexist_with_other_programs",
+        # The quick start with blocked ESP, and tests/kernel
+        "e2e/test_underlays.py::test_public_address_is_enough_behind_nat",
+        "e2e/test_underlays.py::test_all_tasks_get_the_mtu_of_the_narrowest_host",
+        "e2e/test_underlays.py::test_ipv6_only_hosts_need_no_options",
+    )
+)
+_NIGHTLY_E2E: Final = " ".join(
+    (
+        "e2e/test_cluster.py",  # test-wheel runs it on the compiled wheel
+        "e2e/test_cluster_store_zookeeper_consul.py",  # kv, and the same lab with etcd
+        "e2e/test_policy_adoption.py",  # test_policy_guide.py
+        "e2e/test_raft_full_disk.py",  # unit/manager/raft/test_raft_full_disk.py
+        "e2e/test_recovered_lab.py",  # test_operate_managers.py
+        "e2e/test_releases.py",  # unit/worker/orchestrator/images
+        "e2e/test_short_lived_certificates.py",  # test_expired_certificates.py
+        "tools/test_stack_differential.py",  # test_stacks.py
+        # The demo in a fresh root
+        "e2e/test_lab.py::test_lab_in_a_container_boots_user_mode_linux_and_names_the_missing_capability",
+        # The other tests of these files, and unit/manager/cluster
+        "e2e/test_certificates.py::test_root_rotation_resumes_after_any_daemon_is_killed",
+        "e2e/test_roles.py::test_promotion_resumes_after_any_daemon_is_killed",
+        "e2e/test_roles.py::test_demotion_resumes_after_any_daemon_is_killed",
+    )
+)
+# The other rotation simulations, and the model of check-extended
+_NIGHTLY_SIM: Final = "sim/test_rotation_sim.py::test_rotation_survives_a_fault_at_any_step"
+
+_BENCH: Final = (Part("bench", _SMOKES, "-kernel"), Part("bench-esp", _SMOKES, "kernel"))
+_BY_FILE: Final = "--dist loadfile --no-loadscope-reorder"
+
 TARGETS: Final[dict[str, list[list[Part]]]] = {
-    "test-quick": [[replace(each, markers="-root -slow -extended") for each in _UNITS]],
+    "test-quick": [[replace(each, markers="-root -slow -extended -explore") for each in _UNITS]],
     "test": [
         [
             Part("esp", _ROTATION, "kernel", options=_PATIENT),
             Part("root", "unit", "root -extended", options=_PATIENT),
-            *(replace(each, markers="-root -extended", options=_PATIENT) for each in _UNITS),
+            *(replace(each, markers="-root -extended -explore", options=_PATIENT) for each in _UNITS),
         ]
     ],
     "test-extended": [
         [
-            Part("long", "attack chaos drills engine soak", "-kernel"),
-            Part("kernel", f"attack bench e2e kernel kills -{_ROTATION}", "kernel -tools"),
-            Part("e2e", "e2e", "-kernel", options="-n 3 --dist loadfile --no-loadscope-reorder"),
-            Part("datapath", f"hitless kernel kills kv tools {_WITHOUT_TRAEFIK}", "-kernel"),
-            Part("bench", "bench fuzz", "-kernel"),
-            Part("extended", "unit sim", "extended", niceness=4),
+            Part("kernel", f"attack e2e kernel kills -{_ROTATION} {without(_NIGHTLY_ESP)}", "kernel -tools"),
+            Part("e2e", f"e2e {without(_NIGHTLY_E2E)}", "-kernel", labs=2, options=_BY_FILE),
+            Part("datapath", "attack hitless kernel kills", "-kernel"),
+            Part("programs", f"engine kv tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
+            Part("extended", f"unit sim -{_NIGHTLY_SIM}", "extended", labs=0, niceness=4),
+            Part("fuzz", f"bench chaos fuzz soak -{_SMOKES} {without(_NIGHTLY_FAULTS)}", labs=0, niceness=4),
         ],
-        [Part("hitless", "hitless", "kernel")],  # alone: a lab that is short of CPU time drops packets
+        # These two run alone: a lab that is short of CPU time drops packets.
+        [Part("hitless", "hitless", "kernel")],
+        [Part("explore", "explore", "explore", labs=2)],
     ],
+    "test-nightly": [
+        [
+            Part("nightly-esp", _NIGHTLY_ESP, "kernel"),
+            *_BENCH,
+            Part("nightly-e2e", _NIGHTLY_E2E),
+            Part("nightly-faults", _NIGHTLY_FAULTS),
+            Part("nightly-sim", _NIGHTLY_SIM, labs=0, niceness=4),
+        ]
+    ],
+    "test-bench": [[*_BENCH]],
     "test-wheel": [
         [
             Part("wheel-e2e", "e2e/test_cluster.py unit/cli/commands/test_stack.py"),
-            Part("wheel-network", _COMPILED_NETWORK, "-extended"),
-            Part("wheel-raft", _COMPILED_RAFT),
+            Part("wheel-network", _COMPILED_NETWORK, "-extended", labs=0),
+            Part("wheel-raft", _COMPILED_RAFT, labs=0),
         ]
     ],
     "test-applications": [[Part("applications", "applications", needs_esp=True)]],
@@ -128,46 +129,27 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
     "test-runtimes": [[Part("runtimes", "runtimes", "-kernel")], [Part("kernel", "runtimes", "kernel")]],
     "test-vm": [[Part("vm", "vm")]],
 }
-"""The stages of each target. Stages run one after another, and the parts of a stage side by side."""
-
-
-def run(stages: Sequence[Sequence[Part]], arguments: Sequence[str]) -> bool:
-    """Run the stages, printing one part's output after the other. Report whether all tests passed."""
-    _OUT.mkdir(exist_ok=True)
-    temporary, statuses, summary = Path(tempfile.mkdtemp(prefix="tests-", dir="/tmp")), [], []
-    for stage in stages:
-        started = []
-        for part in stage:
-            with (log := _OUT / f"test-{part.name}.txt").open("w") as out:
-                command = [*part.command(temporary), *arguments]
-                process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
-            started.append((part, process, log))
-        for part, process, log in started:
-            with subprocess.Popen(["tail", "-n", "+1", "-f", "-s", "0.2", f"--pid={process.pid}", log]):
-                statuses.append(process.wait())
-            last_line = log.read_text(errors="replace").strip().rpartition("\n")[2]
-            summary.append(f"{part.name}: {last_line}")
-    print(*summary, sep="\n")
-    if arguments:  # they may select nothing in some parts
-        statuses = [each for each in statuses if each != pytest.ExitCode.NO_TESTS_COLLECTED]
-    if passed := set(statuses) == {0}:
-        shutil.rmtree(temporary, ignore_errors=True)
-    return passed
+"""The stages of each target. Stages run one after another. List the longest part of a stage first."""
 
 
 class _Coverage:
-    """A pytest plugin that fails the collection if no target runs some test."""
+    """A pytest plugin that fails the collection if no target runs some test, or a named test is gone."""
 
     @pytest.hookimpl(tryfirst=True)  # before pytest lists the tests
     def pytest_collection_finish(self, session: pytest.Session) -> None:
-        parts = {part: set(part.files()) for stages in TARGETS.values() for stage in stages for part in stage}
+        every = [part for stages in TARGETS.values() for stage in stages for part in stage]
+        parts = {part: set(map(file_of, part.collected())) for part in every}
+        tests = {item: item.nodeid.removeprefix(f"{TESTS.name}/") for item in session.items}
 
         def is_run(item: pytest.Item) -> bool:
-            markers = {each.name for each in item.iter_markers()}
+            test, markers = tests[item], {each.name for each in item.iter_markers()}
             return any(
-                item.path in files and part.selects(item.path, markers) for part, files in parts.items()
+                file_of(test) in files and part.selects(test, markers) for part, files in parts.items()
             )
 
+        named = sorted({each for part in parts for each in part.named_tests()})
+        if unknown := [each for each in named if not any(contains(each, test) for test in tests.values())]:
+            pytest.exit("\n".join(["tests/suites.py names these tests, which were not found:", *unknown]), 1)
         if orphans := [each.nodeid for each in session.items if not is_run(each)]:
             pytest.exit("\n".join(["no target in tests/suites.py runs these tests:", *orphans]), 1)
         if not session.testsfailed:

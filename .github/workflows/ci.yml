@@ -40,6 +40,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
+          - targets: test-nightly
+          - {targets: explore, minutes: "60"} # without SEED, it draws new seeds
           - targets: test-vm
           - targets: test-applications test-compose
           - targets: test-runtimes test-docker-tools
@@ -56,4 +58,5 @@ jobs:
     with:
       targets: ${{ matrix.targets }}
       from: ${{ matrix.from || '' }}
+      minutes: ${{ matrix.minutes || '' }}
       micromamba: true

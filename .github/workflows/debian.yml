@@ -8,6 +8,7 @@ on:
       release: {type: string, default: bookworm}
       run-as: {type: string, default: root}
       from: {type: string, default: ""}
+      minutes: {type: string, default: ""}
       micromamba: {type: boolean, default: false}
 
 permissions:
@@ -22,6 +23,7 @@ jobs:
       RELEASE: ${{ inputs.release }}
       RUN_AS: ${{ inputs.run-as }}
       FROM: ${{ inputs.from }}
+      MINUTES: ${{ inputs.minutes }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -29,4 +31,4 @@ jobs:
       - if: inputs.micromamba
         uses: mamba-org/setup-micromamba@v2
       - run: sudo packaging/install-missing debian-archive-keyring
-      - run: sudo --preserve-env=TARGETS,RELEASE,RUN_AS,FROM env "PATH=$PATH" make fresh
+      - run: sudo --preserve-env=TARGETS,RELEASE,RUN_AS,FROM,MINUTES env "PATH=$PATH" make fresh
