@@ -150,7 +150,7 @@ class Swarm:
         if service.update_status.state not in _COMPLETE:
             yield f"is in an update: {service.update_status.message}"
         if (expected := self.model.services.get(service.spec.name)) is None:
-            if service.spec.name != "ingress" or sorted(hosts) != self.model.setup.workers:
+            if service.spec.name != "ingress" or sorted(hosts) != self.model.with_keys():
                 yield f"runs on {hosts}"
         elif len(tasks) != self.model.task_count(expected) or set(hosts) - set(self.model.eligible(expected)):
             yield f"runs on {hosts}"
@@ -163,8 +163,7 @@ class Swarm:
             yield "has tasks on other networks"
 
     def _connected(self) -> list[Endpoint]:
-        """Return the containers but those of a worker that was drained by force, which have no network."""
-        return [each for each in self.containers.endpoints() if not self.model.drained.get(each.host)]
+        return [each for each in self.containers.endpoints() if each.host in self.model.with_keys()]
 
     def _addresses(
         self, items: Iterable[types.Attachment | types.VirtualAddress], listing: _Listing

@@ -188,7 +188,8 @@ def _to_ports(model: Model, placement: Placement) -> Iterator[Route]:
     for key, host in product(PORT_KEYS, model.setup.workers):
         name, options = model.publisher(key)
         in_mesh = options is not None and not options.host_mode
-        servers = tuple(each for each in placement.of(name) if in_mesh or each.host == host) if name else ()
+        holders = placement.of(name) if name and host in model.with_keys() else ()
+        servers = tuple(each for each in holders if in_mesh or each.host == host)
         for source in (*placement.hosts, *(placement.endpoints if options else ())):
             yield ToPort(
                 source=source, address=host_address(host), port=key.number, protocol=key.protocol,

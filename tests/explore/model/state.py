@@ -197,6 +197,10 @@ class Model:
                 return name, each.ports[key]
         return "", None
 
+    def with_keys(self) -> list[str]:
+        """Return the workers that may be on networks: all but those that are drained by force."""
+        return [each for each in self.setup.workers if not self.drained.get(each)]
+
     def eligible(self, service: Service) -> list[str]:
         """Return the workers that may run the service's tasks."""
         active = [each for each in self.setup.workers if each not in self.drained]
