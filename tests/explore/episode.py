@@ -19,13 +19,13 @@ from typing import Final
 
 from tests.explore import plan as plans
 from tests.explore.actions.faults import recovery
-from tests.explore.driver import outside
+from tests.explore.driver import hosts, outside
 from tests.explore.driver.failure import Failure, Stuck
 from tests.explore.driver.observer import Observer
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.traffic import Traffic
 from tests.explore.driver.wire import Wire
-from tests.explore.invariants import bystanders, kernel, packets, reports
+from tests.explore.invariants import bystanders, files, kernel, orchestration, packets, reports
 from tests.explore.invariants.evidence import Evidence, Known, Mismatch
 from tests.explore.model.history import Round, Step
 from tests.explore.model.state import Model
@@ -43,6 +43,10 @@ INVARIANTS: Final = (
     bystanders.ended_endpoints_stay_gone,
     packets.open_connections_follow_rules,
     packets.wire_is_encrypted,
+    orchestration.nodes_stay_up,
+    orchestration.tasks_do_not_fail,
+    orchestration.rotations_finish,
+    files.tasks_have_their_files,
     reports.logs_have_no_errors,
 )
 _SHOWN: Final = 8
@@ -53,6 +57,8 @@ class Episode:
         self.swarm = swarm = Swarm(lab, Model(plan.setup))
         outside.start(lab, swarm.server, plan.setup.workers)
         swarm.command("swarm", "update", f"--dispatcher-heartbeat={plan.setup.heartbeat_s}s")
+        if plan.setup.soak:
+            hosts.prepare(swarm)
         self.evidence = Evidence(swarm, Observer(swarm), Wire(), random.Random(str(plan)))
         if plan.setup.esp:
             self.evidence.wire.capture()
@@ -80,11 +86,21 @@ class Episode:
         except Stuck as stuck:
             self._record([Failure(*stuck.args)])
 
+    def begin_again(self) -> None:
+        """Return to the state of a new lab after `follow` has removed everything."""
+        for host in self.swarm.model.drained:
+            self._perform(f"node update {host} --availability=active")
+        for host in self.swarm.model.moved:
+            self._perform(f"readdress {host}")
+        self.swarm.model = Model(self.swarm.model.setup)
+        self.swarm.placement = self.swarm.settle()
+        self._begin_round()
+
     def _perform(self, line: str) -> None:
         _say(line)
         action, words = plans.split(line)
         began, model = time.monotonic(), plans.after(self.swarm.model, line)
-        action.perform(self.swarm, *words)
+        self.evidence.counts.update(action.perform(self.swarm, *words))
         self._advance(model, began)
         self.evidence.counts["steps"] += action.verb != "wait"
         self.evidence.counts["faults"] += action.is_fault and action.weight > 0
@@ -129,6 +145,7 @@ class Episode:
         model = self.swarm.model
         lines = [f"container end {each}" for each in model.containers]
         lines += [f"service rm {each}" for each in model.services]
+        lines += [f"files rm {each}" for each in model.files]
         for line in (*lines, *(f"network rm {each}" for each in model.networks)):
             self._perform(line)
         self.swarm.settle()
@@ -170,11 +187,11 @@ def main(folder: Path, until: float) -> None:
     episode = Episode(Lab.load(), plan)
     episode.follow(plan.lines, until)
     if episode.has_failed:
-        _save_state(episode.swarm, folder / "state.txt")
+        save_state(episode.swarm, folder / "state.txt")
     (folder / "result.json").write_text(json.dumps(episode.result()))
 
 
-def _save_state(swarm: Swarm, file: Path) -> None:
+def save_state(swarm: Swarm, file: Path) -> None:
     """Save what an operator would look at, because the lab ends with the episode."""
     with file.open("w") as out:
         print(swarm.model, *map(repr, swarm.placement.endpoints), sep="\n", file=out)

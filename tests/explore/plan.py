@@ -19,7 +19,16 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Final, Self
 
-from tests.explore.actions import containers, faults, networks, nodes, services  # noqa: F401  they register
+from tests.explore.actions import (  # noqa: F401  they register
+    containers,
+    faults,
+    files,
+    hosts,
+    networks,
+    nodes,
+    services,
+    updates,
+)
 from tests.explore.actions.action import ACTIONS, Action, Dice
 from tests.explore.model.state import Changes, Inapplicable, Model, Setup, require
 
@@ -80,8 +89,9 @@ def after(model: Model, line: str) -> Model:
     return model
 
 
-def draw(seed: int, setup: Setup, rounds: int) -> Plan:
-    author = _Author(Dice(seed), Model(setup))
+def draw(seed: int, setup: Setup, rounds: int, opening: Sequence[str] = ()) -> Plan:
+    author = _Author(Dice(seed, omits=not setup.soak), Model(setup))
+    author.add(opening)
     author.add(networks.draw_ingress(author.dice, author.model))
     for verb in ("network create",) * 2 + ("service create",) * 3:
         author.add_any([ACTIONS[verb]])

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.explore import plan as plans
+from tests.explore.driver.clock import Clocks
 from tests.explore.driver.failure import Failure
 from tests.explore.model.state import OUTSIDE, Setup
 from tests.explore.plan import Plan
@@ -50,9 +51,19 @@ class Outcome:
         return [each for each in self.failures if not each.known]
 
 
-def setup_for(*, managers: int, esp: bool) -> Setup:
-    emulated = bool(kernel.missing_privilege()) or (esp and not kernel.has_esp())
+def setup_for(*, managers: int, esp: bool, emulated: bool = False) -> Setup:
+    emulated = emulated or bool(kernel.missing_privilege()) or (esp and not kernel.has_esp())
     return Setup(managers, esp, emulated, _SLOW_HEARTBEAT_S if emulated else Setup.heartbeat_s)
+
+
+def prepare_lab(setup: Setup, folder: Path) -> list[str]:
+    """Return the command that starts the lab, which logs to `folder`."""
+    variables = Clocks.build(folder / "clocks", setup.hosts).environment() if setup.soak else {}
+    lab = ["env", *map("=".join, variables.items()), str(Path(sys.executable).with_name("swarmnet"))]
+    lab += ["lab", "run", f"--host={OUTSIDE}", f"--logs={folder}"]
+    lab += [f"--kernel={'uml' if setup.emulated else 'host'}", f"--managers={setup.managers}"]
+    is_small = setup.managers == 1
+    return [*lab, f"--workers={setup.worker_count - is_small}", *["--with-worker"] * is_small]
 
 
 def play(plan: Plan, folder: Path, until: float = float("inf")) -> Outcome:
@@ -60,16 +71,7 @@ def play(plan: Plan, folder: Path, until: float = float("inf")) -> Outcome:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     (folder / "plan.txt").write_text(str(plan))
-    setup, is_small = plan.setup, plan.setup.managers == 1
-    lab = [
-        str(Path(sys.executable).with_name("swarmnet")),
-        "lab",
-        "run",
-        f"--host={OUTSIDE}",
-        f"--logs={folder}",
-    ]
-    lab += [f"--kernel={'uml' if setup.emulated else 'host'}", f"--managers={setup.managers}"]
-    lab += ["--workers=2", "--with-worker"] if is_small else ["--workers=3"]
+    lab = prepare_lab(plan.setup, folder)
     episode = [sys.executable, "-m", "tests.explore.episode", str(folder), str(until)]
     began = time.monotonic()
     with (log := folder / "episode.txt").open("w") as out:

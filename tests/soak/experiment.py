@@ -1,75 +1,87 @@
-"""The soak run inside its lab: apply churn and faults, remove everything, and measure the resource usage.
+"""The soak run inside its lab: follow the explorer's rounds, remove everything, and measure the usage.
 
-    python -m tests.soak.experiment FOLDER SECONDS SEED [--light]      (run.py creates the lab)
+    python -m tests.soak.experiment FOLDER SECONDS SEED SETUP [--light]      (run.py creates the lab)
 
 The cycle runs twice. The first one sets the baseline: one-time allocations have happened and bounded
-tables are full. Logs to standard error, and writes the figures and failure reports to FOLDER.
+tables are full. Logs to standard error, and writes the figures, plans and failures to FOLDER.
 """
 
 from __future__ import annotations
 
 import os
+import resource
 import sys
 import threading
 import time
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from bench.report import line
-from tests.soak import footprint, history
-from tests.soak.actors import Actor, Context, WaitTimeout
-from tests.soak.clock import Clocks
-from tests.soak.faults import Faults
+from tests.e2e.cli import shorten_retire_grace
+from tests.explore import plan as plans
+from tests.explore.driver.failure import Failure
+from tests.explore.episode import Episode, save_state
+from tests.explore.model.state import Setup
+from tests.soak import figures, footprint, history
 from tests.soak.footprint import DESCRIPTORS, MEMORY, PROCESSES, STATE, SURPLUS, Footprint
-from tests.soak.journal import Check, Journal
-from tests.soak.judge import BYSTANDER, FAILS, Outages
-from tests.soak.objects import Clients, Keys, Objects
-from tests.soak.services import SHARED, Services, make_spec
-from tests.soak.state_cache import StateCache
+from tests.soak.load import Actor, Clients, Objects, acting, manager_sockets
 from tests.soak.viewers import Viewers
-from tests.soak.web import CALLERS, INGRESS, WEB, Web
 
-from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.text.timestamps import duration
 from swarmnet.lab import Lab
 
 FIGURES: Final = "figures.jsonl"
-BROKEN: Final = "broken"
-UNSTARTABLE: Final = "unstartable"
-"""An encrypted network whose MTU leaves no room for ESP, and the global service on it."""
-_RETIRE_GRACE_S: Final = 2
+REPORTS: Final = "faults.txt"
 LONG_S: Final = 1200.0
 """The shortest run in which a leak can be distinguished from bounded tables filling up."""
-_BRIEF_S: Final = 60.0
-"""Runs of at most this length inject faults in quick succession."""
+OPENING: Final = (
+    "network create ingress --ingress --opt=encrypted=false",
+    "network create n1",
+    (
+        "service create sa --network=name=n1 --replicas=2 --publish=published=8080,protocol=tcp,target=80,"
+        "mode=ingress,client-address=default,from=any,host-ip=any"
+    ),
+    "service create sb --network=name=n1 --mode=global",
+    "files give sb f1",
+    plans.CHECK,
+    "clock m1 -2700",
+    "service roll sa",
+    "service break sa rollback",
+    "clock m1 0",
+    "disk fill",
+    "managers away",
+    "kill w1 worker",
+    "start w1 worker",
+    plans.CHECK,
+)
+"""The start of the first cycle, which even the shortest run completes."""
+_SHORTEST_ROUND_S: Final = 3.0
+_FILLING_S: Final = 3600.0
+"""More than it takes to fill the histories."""
 _LIGHT_PAUSE_S: Final = (5.0, 20.0)
 _AFTER_FILLING_S: Final = 360.0
 """The time for the churn to displace the filler's much smaller changes from the managers' history."""
-_PROGRESS_S: Final = 30.0
 _POLL_S: Final = 3.0
 _SETTLE_TIMEOUT_S: Final = 90.0
 """More than the minute for which data keys and retired keys may remain after their last use."""
 
 
 class Experiment:
-    def __init__(self, lab: Lab, folder: Path, seed: int) -> None:
-        self._folder = folder
-        self._journal = Journal(folder, [host.name for host in lab.of_kind("manager")], f"seed {seed}")
-        outages = Outages()
-        sockets = [f"unix:{lab.socket(host)}" for host in lab.of_kind("manager")]
-        self._cache = StateCache(sockets, self._journal, outages)
-        self._context = context = Context(lab, seed, self._cache, self._journal, outages)
-        self._web = Web(context)
-        self._actors: list[Actor] = [
-            Services(context, 1),
-            Services(context, 2),
-            Objects(context),
-            Keys(context),
-        ]
-        self._faults = Faults(context, Clocks.of_lab())
-        self._actors += [Clients(context), self._web, self._faults]
+    def __init__(self, lab: Lab, folder: Path, seed: int, setup: Setup, *, light: bool) -> None:
+        self._lab, self._folder, self._seed, self._setup, self._light = lab, folder, seed, setup, light
+        self._episode = Episode(lab, plans.Plan(setup, ()))
+        shorten_retire_grace(str(lab.run_dir("m1")))
+        self._actors: list[Actor] = [Objects(lab, seed), Clients(lab, seed)]
         self._servers: dict[str, int] = {}
+        if light:
+            for actor in self._actors:
+                actor.pause_s = _LIGHT_PAUSE_S
+        else:
+            self._actors.append(viewers := Viewers(lab, seed))
+            self._servers = {name: server.pid for name, server in viewers.servers.items()}
+        self._failures: list[Failure] = []
         self._long = False
         self.ok = True
 
@@ -79,107 +91,82 @@ class Experiment:
         with (self._folder / FIGURES).open("a") as file:
             file.write(f"{record}\n")
 
-    def run(self, seconds: float, *, light: bool) -> None:
-        self._long = seconds >= LONG_S and not light
-        if light:
-            for actor in self._actors:
-                if isinstance(actor, Services | Objects | Clients):
-                    actor.pause_s = _LIGHT_PAUSE_S
-        else:
-            self._actors.append(viewers := Viewers(self._context))
-            self._servers = {name: server.pid for name, server in viewers.servers.items()}
-        if seconds <= _BRIEF_S:
-            self._faults.shorten()
-        self._cache.begin()
-        try:
-            self._web.client.UpdateCluster(
-                control.UpdateClusterRequest(retire_grace=duration(_RETIRE_GRACE_S))
-            )
-            self._faults.prepare()
-            first_s = seconds / (2 if self._long else 4)
-            self._churn(first_s, history.begin(self._context.sockets()) if self._long else None)
+    def run(self, seconds: float) -> None:
+        self._long = seconds >= LONG_S and not self._light
+        first_s = seconds / (2 if self._long else 4)
+        filling = history.begin(manager_sockets(self._lab)) if self._long else None
+        if self._cycle(1, first_s, OPENING, filling):
             before = self._measure_when_settled({})
-            self._churn(seconds - first_s)
-            self._compare(before, self._measure_when_settled(before))
-        except WaitTimeout:
-            self._journal.announce("the run cannot continue")
-        for what, count in sorted(self._journal.counts.items()):
+            if self._cycle(2, seconds - first_s):
+                self._compare(before, self._measure_when_settled(before))
+        self._report()
+
+    def _cycle(
+        self,
+        number: int,
+        seconds: float,
+        opening: tuple[str, ...] = (),
+        filling: threading.Thread | None = None,
+    ) -> bool:
+        """Follow a new plan for that long, and remove everything. Return False if the explorer fails."""
+        episode, first = self._episode, len(self._episode.performed)
+        rounds = 1 + int((seconds + _FILLING_S * bool(filling)) / _SHORTEST_ROUND_S)
+        plan = plans.draw(2 * self._seed + number, self._setup, rounds, opening)
+
+        def lines() -> Iterator[str]:
+            until = time.monotonic() + seconds
+            for count, text in enumerate(plan.lines, 1):
+                yield text
+                if filling and filling.is_alive():
+                    until = max(until, time.monotonic() + _AFTER_FILLING_S)
+                if text == plans.CHECK:
+                    self._announce(f"cycle {number}: {count} lines of the plan are done")
+                    if count >= len(opening) and time.monotonic() > until:
+                        return
+
+        try:
+            with acting(self._actors):
+                episode.follow(lines())
+        finally:
+            performed = replace(plan, lines=tuple(episode.performed[first:]))
+            (self._folder / f"cycle-{number}.txt").write_text(str(performed))
+        if episode.has_failed:
+            self._failures += [Failure(figures.ENDED, each) for each in self._ended_daemons()]
+            save_state(episode.swarm, self._folder / "state.txt")
+            return False
+        episode.begin_again()
+        self._announce("everything is removed")
+        return True
+
+    def _ended_daemons(self) -> list[str]:
+        """Return the hosts whose daemon has ended, although no fault stops it."""
+        faulty = {each.host for each in self._episode.swarm.model.faults if each.daemon}
+        hosts = (self._lab.host(each) for each in self._setup.hosts if each not in faulty)
+        return [each.name for each in hosts if not footprint.daemon_of(self._lab, each).exists()]
+
+    def _report(self) -> None:
+        episode = self._episode
+        found = (*episode.failures, *self._failures, *(e for actor in self._actors for e in actor.failures))
+        failures = [each for each in found if not each.known]
+        texts = [f"{each.invariant}: {each.text}" for each in failures]
+        (self._folder / REPORTS).write_text("".join(f"{each}\n" for each in texts))
+        for text in texts:
+            self._announce(f"FAIL {text}")
+        counts = figures.of_actions(episode.performed) + episode.evidence.counts
+        for what, count in sorted(sum((each.counts for each in self._actors), Counter(counts)).items()):
             self.figure(what, count)
-        self.figure("requests answered in start-first updates", self._web.answered)
-        for check in Check:
-            self.figure(check, self._journal.faults[check], 0)
+        for check, count in figures.of_failures(failures).items():
+            self.figure(check, count, 0)
 
-    def _churn(self, seconds: float, filling: threading.Thread | None = None) -> None:
-        self._build()
-        self._journal.announce("the churn begins")
-        self._context.stopping.clear()
-        for actor in self._actors:
-            actor.start()
-        until = time.monotonic() + seconds
-        while (left_s := until - time.monotonic()) > 0:
-            time.sleep(min(left_s, _PROGRESS_S))
-            if filling is not None and filling.is_alive():
-                until = max(until, time.monotonic() + _AFTER_FILLING_S)
-            self._restart_crashed()
-            self._journal.announce(
-                f"{sum(self._journal.counts.values())} actions, failures: {self._failure_summary()}"
-            )
-        self._context.stopping.set()
-        for actor in self._actors:
-            actor.join()
-        self._tear_down()
-        for actor in self._actors:
-            actor.client.close()  # an open connection would count towards a manager's usage
-        self._journal.announce("everything is removed")
-
-    def _restart_crashed(self) -> None:
-        """Record a failure for each daemon that exited without being killed, and restart it."""
-        lab = self._context.lab
-        for host in (*self._context.managers, *self._context.workers):
-            pid = (lab.folder / "pids" / host.name).read_text().strip()
-            if not Path("/proc", pid).exists() and not self._context.outages.in_outage(host.name):
-                self._journal.fault(Check.ENDED, host.name, host.name)
-                lab.start(host.name, wait=False)
-
-    def _failure_summary(self) -> str:
-        return ", ".join(f"{n} {check}" for check, n in self._journal.faults.items()) or "none"
-
-    def _build(self) -> None:
-        """Create the networks and services that last through the churn."""
-        client = self._web.client
-        client.CreateNetwork(control.CreateNetworkRequest(name=SHARED, driver="overlay"))
-        options = {"encrypted": "true", "com.docker.network.driver.mtu": "1450"}
-        client.CreateNetwork(
-            control.CreateNetworkRequest(name=UNSTARTABLE, driver="overlay", options=options)
-        )
-        for name, networks in ((BYSTANDER, []), (UNSTARTABLE, [UNSTARTABLE])):
-            spec = make_spec(name, replicas=0)
-            spec.mode, spec.networks[:] = types.SERVICE_MODE_GLOBAL, networks
-            client.CreateService(control.CreateServiceRequest(spec=spec))
-        self._web.build()
-        self._web.settle(BYSTANDER)
-        if not any(node.capabilities.esp for node in list(self._cache.nodes.values())):
-            self._journal.announce(f"without ESP, {UNSTARTABLE} reaches no worker; use --kernel auto")
-        broken = make_spec(BROKEN, "sh", "-c", "echo so it goes; exit 3", replicas=2)
-        broken.labels[FAILS] = "always"
-        client.CreateService(control.CreateServiceRequest(spec=broken))
-
-    def _tear_down(self) -> None:
-        for name in (BROKEN, BYSTANDER, UNSTARTABLE, CALLERS, WEB, INGRESS):
-            self._web.remove(self._web.client.RemoveService, name)
-        self._web.wait(lambda: not self._cache.tasks, "all tasks are gone")
-        for name in (SHARED, UNSTARTABLE, INGRESS):
-            self._web.remove(self._web.client.RemoveNetwork, name)
+    def _announce(self, text: str) -> None:
+        print(f"seed {self._seed} {time.strftime('%T', time.gmtime())} {text}", file=sys.stderr, flush=True)
 
     def _measure_when_settled(self, before: Footprint) -> Footprint:
         """Return the usage once it is back to `before` (or stable, without a baseline), or on timeout."""
-        until, last = (
-            time.monotonic() + _SETTLE_TIMEOUT_S,
-            footprint.measure(self._context.lab, self._servers),
-        )
+        until, last = time.monotonic() + _SETTLE_TIMEOUT_S, footprint.measure(self._lab, self._servers)
         while time.monotonic() < until:
             time.sleep(_POLL_S)
-            now = footprint.measure(self._context.lab, self._servers)
+            now = footprint.measure(self._lab, self._servers)
             if now == last if not before else not self._grown(before, now):
                 return now
             last = now
@@ -198,14 +185,14 @@ class Experiment:
         left = self._grown(before, after)
         for (host, what), now in footprint.grown(before, after).items():
             text = f"{host}: {what}: {before.get((host, what), 0)}, now {now}"
-            if (host, what) in left:
-                self._journal.fault(Check.LEFT, text, host)
-                if what in (DESCRIPTORS, SURPLUS):
-                    self._journal.note(footprint.connections(self._context.lab, host))
-                if what == PROCESSES:
-                    self._journal.note(footprint.running())
-            else:
-                self._journal.announce(text)
+            if (host, what) not in left:
+                self._announce(text)
+                continue
+            if what in (DESCRIPTORS, SURPLUS):
+                text += f"\n{footprint.connections(self._lab, host)}"
+            if what == PROCESSES:
+                text += f"\n{footprint.running()}"
+            self._failures.append(Failure(figures.GROWN, text))
 
 
 def _raise_priority() -> None:
@@ -222,12 +209,16 @@ def main() -> int:
     """Run the soak. Return 1 if a check fails."""
     folder, seconds, seed = Path(sys.argv[1]), float(sys.argv[2]), int(sys.argv[3])
     _raise_priority()
-    experiment = Experiment(Lab.load(), folder, seed)
-    experiment.run(seconds, light="--light" in sys.argv)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    with (folder / "journal.txt").open("w") as journal:
+        os.dup2(journal.fileno(), sys.stdout.fileno())  # the episode prints each step
+    setup = plans.Plan.parse(sys.argv[4]).setup
+    experiment = Experiment(Lab.load(), folder, seed, setup, light="--light" in sys.argv)
+    experiment.run(seconds)
     return 0 if experiment.ok else 1
 
 
 if __name__ == "__main__":
     result = main()
     sys.stderr.flush()
-    os._exit(result)  # do not wait for the watches, which never end
+    os._exit(result)  # the lab ends the servers and threads

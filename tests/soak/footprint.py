@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -36,14 +38,14 @@ STATE: Final = "state on disk, MiB"
 def measure(lab: Lab, servers: Mapping[str, int]) -> Footprint:
     """Measure every host, the `servers` (PIDs by name) and the whole lab. Must be called inside the lab.
 
-    Memory is measured only on the last manager and the last worker, which are never killed (faults.py),
+    Memory is measured only on the last manager and the last worker, which are never killed (Setup.spared),
     because a daemon's memory grows for about ten minutes after it starts while its tables fill.
     """
     footprint: dict[tuple[str, str], int] = {}
     for hosts in (lab.of_kind("manager"), lab.of_kind("worker")):
         for host in hosts:
             footprint.update({(host.name, resource): count for resource, count in _of_host(lab, host)})
-        footprint[hosts[-1].name, MEMORY] = _resident(_daemon(lab, hosts[-1])) // _MIB
+        footprint[hosts[-1].name, MEMORY] = _resident(daemon_of(lab, hosts[-1])) // _MIB
     for name, pid in servers.items():
         footprint[name, MEMORY] = _resident(Path(f"/proc/{pid}")) // _MIB
     footprint.update({("lab", resource): count for resource, count in _of_lab()})
@@ -51,9 +53,9 @@ def measure(lab: Lab, servers: Mapping[str, int]) -> Footprint:
 
 
 def _of_host(lab: Lab, host: Host) -> Iterator[tuple[str, int]]:
-    daemon = _daemon(lab, host)
+    daemon = daemon_of(lab, host)
     peers = _api_peers(lab, host)
-    yield DESCRIPTORS, len(os.listdir(daemon / "fd")) - len(peers)
+    yield DESCRIPTORS, len(os.listdir(daemon / "fd")) - len(peers) - _own_connections(daemon)
     outgoing = sum(peer.endswith(f":{MANAGER_PORT}") for peer in peers)
     yield SURPLUS, max(0, outgoing - 1)
     yield THREADS, len(os.listdir(daemon / "task"))
@@ -66,7 +68,7 @@ def _of_host(lab: Lab, host: Host) -> Iterator[tuple[str, int]]:
         yield STATE, sum(_size(each) for each in files) // _MIB
 
 
-def _daemon(lab: Lab, host: Host) -> Path:
+def daemon_of(lab: Lab, host: Host) -> Path:
     return Path("/proc", (lab.folder / "pids" / host.name).read_text().strip())
 
 
@@ -96,6 +98,17 @@ def _api_peers(lab: Lab, host: Host) -> list[str]:
     ports = f"( sport = :{MANAGER_PORT} or dport = :{MANAGER_PORT} )"
     result = lab.run(host.name, ["ss", "--tcp", "--numeric", "--no-header", "state", "established", ports])
     return [line.split()[3] for line in result.stdout.splitlines()]
+
+
+def _own_connections(daemon: Path) -> int:
+    """Count this process's connections to the daemon, which the explorer opens when it first needs them."""
+    own = set()
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):
+            own.add(os.readlink(descriptor))
+    sockets = subprocess.check_output(["ss", "--unix", "--numeric", "--processes", "--no-header"], text=True)
+    peers = re.findall(rf"(\d+) +users:.*pid={daemon.name},", sockets)
+    return sum(f"socket:[{inode}]" in own for inode in peers)
 
 
 def _resident(process: Path) -> int:

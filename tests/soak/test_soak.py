@@ -1,4 +1,4 @@
-"""Half a minute of churn and faults. `make soak` is the long run."""
+"""The shortest soak: its fixed opening, and one round of a second cycle. `make soak` is the long run."""
 
 from __future__ import annotations
 
@@ -7,31 +7,28 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from tests.soak.experiment import FIGURES
-from tests.soak.faults import DISKS_FILLED, WITHOUT_MANAGERS
-from tests.soak.journal import Check
+from tests.explore.driver import requests
+from tests.explore.model.state import Setup
+from tests.soak.experiment import FIGURES, REPORTS
 from tests.soak.run import begin
 from tests.soak.viewers import ANSWERED, VIEWED
 
-SECONDS: Final = 30.0
 SEED: Final = 490
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 def test_short_soak_loses_no_node_task_or_command(tmp_path: Path) -> None:
-    begin(SECONDS, SEED, 3, 3, tmp_path).wait()
+    status = begin(0, SEED, Setup(managers=3, heartbeat_s=10, soak=True), tmp_path).wait()
+    assert (status, (tmp_path / REPORTS).read_text()) == (0, "")
     figures = [json.loads(each) for each in (tmp_path / FIGURES).read_text().splitlines()]
-    counts = {each["case"]: each["max"] for each in figures}
-    assert counts["services made"] > 0
-    assert counts["start-first updates under requests"] > 0
-    assert counts["requests answered in start-first updates"] > 0
-    assert counts[ANSWERED] > 0
-    assert counts[VIEWED] > 0
-    assert counts[DISKS_FILLED] > 0
-    assert counts[WITHOUT_MANAGERS] > 0
-    assert [counts[each] for each in (Check.DOWN, Check.REPLACED, Check.BYSTANDER, Check.COMMAND)] == [
-        0,
-        0,
-        0,
-        0,
-    ]
+    assert {each["case"] for each in figures if each["max"]} >= {
+        "services made",
+        "things removed",
+        "clients killed",
+        "disks filled",
+        "workers restarted without managers",
+        "memory of m3 after the second cycle",
+        requests.ANSWERED,
+        ANSWERED,
+        VIEWED,
+    }

@@ -10,9 +10,10 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import urlsplit
 
-from tests.soak.actors import TIMEOUT_S, Actor, Context
+from tests.soak.load import TIMEOUT_S, Actor
 
 from swarmnet.cli.lab.outside import outside
+from swarmnet.lab import Lab
 
 ANSWERED: Final = "requests answered by docker-api"
 VIEWED: Final = "dashboard streams read"
@@ -23,18 +24,17 @@ _VIEW_S: Final = 3.0
 class Viewers(Actor):
     """Both servers, on the manager that is never killed, and their clients. They end with the lab."""
 
-    name = "viewers"
     pause_s = (0.5, 1.0)
 
-    def __init__(self, context: Context) -> None:
-        super().__init__(context)
-        self._socket = context.lab.folder / "docker.sock"
+    def __init__(self, lab: Lab, seed: int) -> None:
+        super().__init__(lab, seed)
+        self._socket = lab.folder / "docker.sock"
         cli = (
             sys.executable,
             "-m",
             "swarmnet.cli",
             "--host",
-            f"unix://{context.lab.socket(context.managers[-1])}",
+            f"unix://{lab.socket(lab.of_kind('manager')[-1])}",
         )
         api = subprocess.Popen([*cli, "docker-api", "--engine=", f"--listen=unix://{self._socket}"])
         dashboard = subprocess.Popen([*cli, "dashboard", "--port=0"], stdout=subprocess.PIPE, text=True)
@@ -50,7 +50,7 @@ class Viewers(Actor):
                 api.connect(str(self._socket))
                 api.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
                 with suppress(TimeoutError):  # faults may leave the swarm without a leader
-                    self.journal.counts[ANSWERED] += answer.read().startswith(b"HTTP/1.0 200")
+                    self.counts[ANSWERED] += answer.read().startswith(b"HTTP/1.0 200")
 
     def _view_dashboard(self) -> None:
         with outside():
@@ -58,7 +58,7 @@ class Viewers(Actor):
         headers = f"Host: {self._url.netloc}\r\nAuthorization: Bearer {self._url.fragment}"
         with browser, suppress(TimeoutError):
             browser.sendall(f"GET /stream HTTP/1.0\r\n{headers}\r\n\r\n".encode())
-            self.journal.counts[VIEWED] += browser.recv(1 << 16).startswith(b"HTTP/1.0 200")
+            self.counts[VIEWED] += browser.recv(1 << 16).startswith(b"HTTP/1.0 200")
             browser.settimeout(_VIEW_S)
             until = time.monotonic() + _VIEW_S
             while time.monotonic() < until and browser.recv(1 << 16):

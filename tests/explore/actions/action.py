@@ -18,12 +18,12 @@ ACTIONS: Final[dict[str, Action]] = {}
 class Dice(random.Random):
     """A seed's random choices. Each seed omits some features, so that it combines the others more often."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, omits: bool = True) -> None:
         super().__init__(seed)
-        self._seed = seed
+        self._seed, self._share = seed, 0.75 if omits else 1
 
     def uses(self, feature: str) -> bool:
-        return not feature or random.Random(f"{self._seed} {feature}").random() < 0.75
+        return not feature or random.Random(f"{self._seed} {feature}").random() < self._share
 
     def chance(self, probability: float, feature: str = "") -> bool:
         return self.random() < probability and self.uses(feature)
@@ -56,8 +56,8 @@ class Action:
     def expect(self, model: Model, *words: str) -> None:
         """Change the model as the manual says, or raise Inapplicable."""
 
-    def perform(self, swarm: Swarm, *words: str) -> None:
-        """Act on the real swarm. By default, the line is a `swarmnet` command."""
+    def perform(self, swarm: Swarm, *words: str) -> dict[str, int] | None:
+        """Act on the real swarm, and return any counts. By default, the line is a `swarmnet` command."""
         swarm.command(*self.verb.split(), *words)
 
     def undo(self, *words: str) -> str:

@@ -46,6 +46,7 @@ class _DaemonFault(_Fault):
 
     def expect(self, model: Model, host: str, daemon: str) -> None:
         require(all((each.host, each.daemon) != (host, daemon) for each in model.faults))
+        require(self.kind is Kind.PAUSED or (host, daemon) not in model.setup.spared)
         model.faults.append(Fault(self.kind, host, daemon))
 
     def perform(self, swarm: Swarm, host: str, daemon: str) -> None:

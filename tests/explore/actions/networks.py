@@ -131,3 +131,4 @@ class RotateKeys(Action):
     def expect(self, model: Model, *words: str) -> None:
         for option, name in options(words):
             require(option != "network" or (name in model.networks and model.networks[name].encrypted))
+        model.changes.rotated.add(dict(options(words)).get("network", ""))

@@ -48,6 +48,7 @@ class Rejoin(Action):
     def expect(self, model: Model, host: str, _how: str) -> None:
         require(not model.faults and host not in model.setup.manager_hosts)
         require(all(each.host != host for each in model.containers.values()))
+        require((host, "worker") not in model.setup.spared)
         model.drained.pop(host, None)
         model.changes.evicted.add(host)
 

@@ -47,6 +47,10 @@ class Evidence:
     prober: Prober = field(default_factory=Prober)
     counts: Counter[str] = field(default_factory=Counter)
     log_offsets: Counter[str] = field(default_factory=Counter)
+    last_event: str = ""
+    failed_tasks: set[str] = field(default_factory=set)
+    epochs: dict[str, int] = field(default_factory=dict)
+    """The newest epoch of each key scope at the last check."""
 
     def sample(self, items: Sequence[T], limit: int) -> list[T]:
         return self.rng.sample(items, min(limit, len(items)))

@@ -20,7 +20,6 @@ from tests.explore.model.state import (
     Placement,
     Port,
     PortKey,
-    host_address,
 )
 
 _TARGETS: Final = tuple(product(TARGET_PORTS, PROTOCOLS))
@@ -192,7 +191,7 @@ def _to_ports(model: Model, placement: Placement) -> Iterator[Route]:
         servers = tuple(each for each in holders if in_mesh or each.host == host)
         for source in (*placement.hosts, *(placement.endpoints if options else ())):
             yield ToPort(
-                source=source, address=host_address(host), port=key.number, protocol=key.protocol,
+                source=source, address=model.address(host), port=key.number, protocol=key.protocol,
                 servers=servers, service=name if in_mesh else "", via=host, publisher=name, options=options,
                 encrypted=in_mesh and model.ingress.encrypted,
             )  # fmt: skip

@@ -49,6 +49,9 @@ class Setup:
     emulated: bool = False
     """True in user-mode-linux, which lacks egress policy and IPv6 virtual IPs."""
     heartbeat_s: int = 5
+    worker_count: int = 3
+    soak: bool = False
+    """True if hosts have adjustable clocks, w1 has a small disk, and two daemons are spared."""
 
     @property
     def slowness(self) -> float:
@@ -61,7 +64,13 @@ class Setup:
 
     @property
     def workers(self) -> list[str]:
-        return ["m1", "w1", "w2"] if self.managers == 1 else ["w1", "w2", "w3"]
+        names = ["m1"] * (self.managers == 1) + [f"w{number + 1}" for number in range(self.worker_count)]
+        return names[: self.worker_count]
+
+    @property
+    def spared(self) -> list[tuple[str, str]]:
+        """The daemons that never end, so that their memory shows any growth over a whole soak."""
+        return [(self.manager_hosts[-1], "manager"), (self.workers[-1], "worker")] if self.soak else []
 
     @property
     def hosts(self) -> list[str]:
@@ -116,6 +125,8 @@ class Service:
     stack: str = ""
     constraint: str = ""
     forced: int = 0
+    files: str = ""
+    """The name of the secret and of the config that the tasks have."""
 
 
 @dataclass
@@ -169,6 +180,8 @@ class Changes:
     """The workers that lost all their networks, by leaving the swarm or by a forced drain."""
     ports: set[PortKey] = field(default_factory=set)
     """The ports that were published at any time."""
+    rotated: set[str] = field(default_factory=set)
+    """The networks whose keys were told to rotate. An empty string stands for all keys."""
 
 
 @dataclass
@@ -185,6 +198,14 @@ class Model:
     faults: list[Fault] = field(default_factory=list)
     changes: Changes = field(default_factory=Changes)
     serial: int = 0
+    files: set[str] = field(default_factory=set)
+    """The names that exist both as a secret and as a config."""
+    wrong_clock: str = ""
+    moved: dict[str, str] = field(default_factory=dict)
+    """The hosts that have another address than at first."""
+
+    def address(self, host: str) -> str:
+        return self.moved.get(host, host_address(host))
 
     def next_serial(self) -> int:
         self.serial += 1

@@ -1,0 +1,84 @@
+"""Updates that are watched to their end (docs/services.md, "Rolling updates" and "Rollbacks")."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from tests.explore.actions.action import Action, Dice
+from tests.explore.actions.services import _store
+from tests.explore.model.state import Kind, Model, require
+
+if TYPE_CHECKING:
+    from tests.explore.driver.swarm import Swarm
+
+_HEALTH_CHECK: Final = (
+    "--health-cmd=bash -c '</dev/tcp/127.0.0.1/81'",
+    "--health-interval=30s",
+    "--health-start-period=1m",
+    "--health-start-interval=1s",
+)
+_OUTCOMES: Final = {"pause": "paused", "rollback": "rollback_completed"}
+"""The state in which a failure action leaves an update whose tasks all fail."""
+
+
+def _require_tasks_on_sound_workers(model: Model, name: str) -> None:
+    require(name in model.services and model.task_count(model.services[name]))
+    require(all((each.kind, each.daemon) == (Kind.STOPPED, "manager") for each in model.faults))
+
+
+class BreakService(Action):
+    """`service break NAME ACTION` updates to a failing command with that failure action, and rolls back."""
+
+    verb, weight, feature = "service break", 1, "failing updates"
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        yield f"{self.verb} {dice.pick(model.services)} {dice.pick([*_OUTCOMES, 'continue'])}"
+
+    def expect(self, model: Model, name: str, _action: str) -> None:
+        _require_tasks_on_sound_workers(model, name)
+        model.previous.pop(name, None)
+        for each in (model.changes.edited, model.changes.replaced):
+            each.add(name)
+        model.changes.lost_tasks[name] += 1
+
+    def perform(self, swarm: Swarm, name: str, action: str) -> None:
+        from tests.explore.driver import waits
+
+        swarm.settle()
+        monitor = "--update-monitor=1m"  # a busy host reports the exit late
+        failing = "--args=sh -c 'echo so it goes; exit 3'", f"--update-failure-action={action}"
+        swarm.command("service", "update", "-d", name, monitor, *failing)
+        if action == "continue":
+            waits.until_all_slots_are_updated(swarm, name)
+        else:
+            waits.until_update_is(swarm, name, _OUTCOMES[action])
+        if action != "rollback":
+            swarm.command("service", "rollback", "-d", name)
+        swarm.settle()
+
+
+class RollService(Action):
+    """`service roll NAME` replaces the tasks start-first, with a health check. No request may fail."""
+
+    verb, weight, feature = "service roll", 1, "health"
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        yield f"{self.verb} {dice.pick(model.services)}"
+
+    def expect(self, model: Model, name: str) -> None:
+        _require_tasks_on_sound_workers(model, name)
+        service = model.services[name]
+        require(not service.dnsrr and not any(each.host_mode for each in service.ports.values()))
+        _store(model, name, replace(service, forced=model.next_serial()))
+
+    def perform(self, swarm: Swarm, name: str) -> dict[str, int]:
+        from tests.explore.driver.requests import ANSWERED, none_may_fail
+
+        def update() -> None:
+            options = "--force", "--update-order=start-first", *_HEALTH_CHECK
+            swarm.command("service", "update", "-d", name, *options)
+            swarm.settle()
+
+        return {ANSWERED: none_may_fail(swarm, name, update)}

@@ -1,0 +1,69 @@
+"""Waits within an action, for updates and rotations."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from tests.explore.driver.failure import Stuck
+from tests.explore.driver.swarm import Swarm
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+
+_LIMIT_S: Final = 60.0
+_POLL_S: Final = 0.3
+
+
+def until_none(swarm: Swarm, invariant: str, problems: Callable[[], list[str]]) -> None:
+    """Wait until there are no problems, or raise Stuck."""
+    deadline = time.monotonic() + swarm.limit_s(_LIMIT_S)
+    while found := problems():
+        if time.monotonic() > deadline:
+            raise Stuck(invariant, "; ".join(found[:5]))
+        time.sleep(_POLL_S)
+
+
+def until_update_is(swarm: Swarm, name: str, state: str) -> None:
+    def other_state() -> list[str]:
+        status = swarm.api.GetService(control.GetRequest(ref=name)).service.update_status
+        now = types.UpdateState.Name(status.state).removeprefix("UPDATE_STATE_").lower()
+        return [] if now == state else [f"the update of {name} is {now}, not {state}: {status.message}"]
+
+    until_none(swarm, "failing_updates_follow_their_action", other_state)
+
+
+def until_all_slots_are_updated(swarm: Swarm, name: str) -> None:
+    service = swarm.api.GetService(control.GetRequest(ref=name)).service
+
+    def old_tasks() -> list[str]:
+        tasks = swarm.api.ListTasks(control.ListTasksRequest()).tasks
+        running = (
+            e for e in tasks if e.service_id == service.meta.id and e.state == types.TASK_STATE_RUNNING
+        )
+        return [f"{name}.{e.slot} is not updated" for e in running if e.spec_version != service.spec_version]
+
+    until_none(swarm, "failing_updates_follow_their_action", old_tasks)
+
+
+def keys(swarm: Swarm) -> list[control.KeyView]:
+    return list(swarm.api.ListKeys(control.ListKeysRequest()).keys)
+
+
+def epochs(view: control.KeyView) -> list[int]:
+    return sorted(each.number for each in view.scope.epochs)
+
+
+def rotate_all_keys(swarm: Swarm) -> None:
+    """Rotate all keys, and wait until the old ones are retired."""
+    old = {each.scope.meta.id: epochs(each)[-1] for each in keys(swarm)}
+    swarm.command("key", "rotate", "--detach")
+
+    def unretired() -> list[str]:
+        late = (each for each in keys(swarm) if epochs(each)[0] <= old.get(each.scope.meta.id, -1))
+        return [
+            f"{each.name} has the epochs {epochs(each)}, and waits for {each.waiting_for}" for each in late
+        ]
+
+    until_none(swarm, "rotations_finish", unretired)

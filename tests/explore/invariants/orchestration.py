@@ -1,0 +1,62 @@
+"""Invariants of the managers' records of nodes, tasks and keys."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from tests.explore.driver.waits import epochs, keys
+from tests.explore.invariants.evidence import Evidence, Mismatch
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+
+_FAILED: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+_UNDER_WAY: Final = (types.ROTATION_PHASE_PREPARE, types.ROTATION_PHASE_SWITCH)
+_ROTATION_S: Final = 90
+"""Much less than a rotation's deadline, and more than the delay of those that workers cause."""
+
+
+def nodes_stay_up(evidence: Evidence) -> Iterator[Mismatch]:
+    """Only a worker that has missed three heartbeats, or has left, is marked down (docs/cluster.md)."""
+    excused = evidence.round.at_risk | evidence.round.model.changes.evicted
+    request = control.EventsRequest(types=[types.EVENT_TYPE_NODE], after=evidence.last_event)
+    for event in evidence.swarm.api.ListEvents(request).events:
+        evidence.last_event = event.meta.id
+        if event.attributes.get("state.new") == "down":
+            yield from (f"{each.name} was marked down" for each in event.subjects if each.name not in excused)
+
+
+def tasks_do_not_fail(evidence: Evidence) -> Iterator[Mismatch]:
+    """No task fails on a sound worker unless it was made to, even one that lives only between two checks."""
+    round_, api = evidence.round, evidence.swarm.api
+    hosts = {
+        each.node.meta.id: each.node.hostname for each in api.ListNodes(control.ListNodesRequest()).nodes
+    }
+    sound = set(round_.model.setup.workers) - round_.disturbed
+    seen = evidence.failed_tasks
+    failed = [each for each in api.ListTasks(control.ListTasksRequest()).tasks if each.state in _FAILED]
+    evidence.failed_tasks = {each.meta.id for each in failed}
+    for task in (each for each in failed if each.service_id and each.meta.id not in seen):
+        if hosts.get(task.node_id) in sound and not round_.model.changes.lost_tasks[task.spec.name]:
+            yield f"{task.spec.name}.{task.slot} failed on {hosts[task.node_id]}: {task.message}"
+
+
+def rotations_finish(evidence: Evidence) -> Iterator[Mismatch]:
+    """Each rotation that was requested happens, and all end (docs/encryption.md).
+
+    A rotation's last step may last until the next check, so that no check waits for the grace period.
+    """
+    before, rotated = evidence.epochs, evidence.round.model.changes.rotated
+
+    def unfinished() -> list[str]:
+        views, late = keys(evidence.swarm), []
+        evidence.epochs = {each.scope.meta.id: epochs(each)[-1] for each in views}
+        for view in views:
+            oldest, newest, last = epochs(view)[0], epochs(view)[-1], before.get(view.scope.meta.id, -1)
+            is_due = bool(rotated & {"", view.name}) and newest <= last
+            if is_due or oldest < last or view.scope.again or view.scope.phase in _UNDER_WAY:
+                late.append(f"{view.name} had epoch {last}, has {epochs(view)}, waits for {view.waiting_for}")
+        return late
+
+    yield from evidence.lasting(unfinished, _ROTATION_S)
