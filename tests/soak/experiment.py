@@ -57,7 +57,8 @@ OPENING: Final = (
     plans.CHECK,
 )
 """The start of the first cycle, which even the shortest run completes."""
-_SHORTEST_ROUND_S: Final = 3.0
+_ROUND_S: Final = 6.0
+"""Less than the average round takes, so that a plan outlasts its cycle."""
 _FILLING_S: Final = 3600.0
 """More than it takes to fill the histories."""
 _LIGHT_PAUSE_S: Final = (5.0, 20.0)
@@ -110,7 +111,7 @@ class Experiment:
     ) -> bool:
         """Follow a new plan for that long, and remove everything. Return False if the explorer fails."""
         episode, first = self._episode, len(self._episode.performed)
-        rounds = 1 + int((seconds + _FILLING_S * bool(filling)) / _SHORTEST_ROUND_S)
+        rounds = 1 + int((seconds + _FILLING_S * bool(filling)) / _ROUND_S)
         plan = plans.draw(2 * self._seed + number, self._setup, rounds, opening)
 
         def lines() -> Iterator[str]:

@@ -35,16 +35,17 @@ def until_update_is(swarm: Swarm, name: str, state: str) -> None:
 
 
 def until_all_slots_are_updated(swarm: Swarm, name: str) -> None:
+    """Wait until each slot has had a task of the newest version. With start-first, the old ones remain."""
     service = swarm.api.GetService(control.GetRequest(ref=name)).service
+    wanted = swarm.model.task_count(swarm.model.services[name])
 
-    def old_tasks() -> list[str]:
+    def too_few() -> list[str]:
         tasks = swarm.api.ListTasks(control.ListTasksRequest()).tasks
-        running = (
-            e for e in tasks if e.service_id == service.meta.id and e.state == types.TASK_STATE_RUNNING
-        )
-        return [f"{name}.{e.slot} is not updated" for e in running if e.spec_version != service.spec_version]
+        new = (e for e in tasks if (e.service_id, e.spec_version) == (service.meta.id, service.spec_version))
+        count = len({each.slot or each.node_id for each in new})
+        return [f"the update of {name} has reached {count} of {wanted} slots"] * (count < wanted)
 
-    until_none(swarm, "failing_updates_follow_their_action", old_tasks)
+    until_none(swarm, "failing_updates_follow_their_action", too_few)
 
 
 def keys(swarm: Swarm) -> list[control.KeyView]:
