@@ -14,8 +14,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +25,7 @@ from tests.explore.driver.failure import Failure
 from tests.explore.episode import Episode, save_state
 from tests.explore.model.state import Setup
 from tests.soak import figures, footprint, history
+from tests.soak.fixed_plans import OPENING, closing
 from tests.soak.footprint import DESCRIPTORS, MEMORY, PROCESSES, STATE, SURPLUS, Footprint
 from tests.soak.load import Actor, Clients, Objects, acting, manager_sockets
 from tests.soak.viewers import Viewers
@@ -36,27 +36,6 @@ FIGURES: Final = "figures.jsonl"
 REPORTS: Final = "faults.txt"
 LONG_S: Final = 1200.0
 """The shortest run in which a leak can be distinguished from bounded tables filling up."""
-OPENING: Final = (
-    "network create ingress --ingress --opt=encrypted=false",
-    "network create n1",
-    (
-        "service create sa --network=name=n1 --replicas=2 --publish=published=8080,protocol=tcp,target=80,"
-        "mode=ingress,client-address=default,from=any,host-ip=any"
-    ),
-    "service create sb --network=name=n1 --mode=global",
-    "files give sb f1",
-    plans.CHECK,
-    "clock m1 -2700",
-    "service roll sa",
-    "service break sa rollback",
-    "clock m1 0",
-    "disk fill",
-    "managers away",
-    "kill w1 worker",
-    "start w1 worker",
-    plans.CHECK,
-)
-"""The start of the first cycle, which even the shortest run completes."""
 _ROUND_S: Final = 6.0
 """Less than the average round takes, so that a plan outlasts its cycle."""
 _FILLING_S: Final = 3600.0
@@ -110,7 +89,6 @@ class Experiment:
         filling: threading.Thread | None = None,
     ) -> bool:
         """Follow a new plan for that long, and remove everything. Return False if the explorer fails."""
-        episode, first = self._episode, len(self._episode.performed)
         rounds = 1 + int((seconds + _FILLING_S * bool(filling)) / _ROUND_S)
         plan = plans.draw(2 * self._seed + number, self._setup, rounds, opening)
 
@@ -125,19 +103,27 @@ class Experiment:
                     if count >= len(opening) and time.monotonic() > until:
                         return
 
+        with acting(self._actors):
+            is_sound = self._follow(lines(), f"cycle-{number}.txt")
+        if not is_sound or not self._follow(closing(self._setup), "closing.txt"):
+            return False
+        self._announce("everything is removed")
+        return True
+
+    def _follow(self, lines: Iterable[str], file: str) -> bool:
+        """Perform the lines, remove everything, and save the plan. Return False if the explorer fails."""
+        episode, first = self._episode, len(self._episode.performed)
         try:
-            with acting(self._actors):
-                episode.follow(lines())
+            episode.follow(lines)
         finally:
-            performed = replace(plan, lines=tuple(episode.performed[first:]))
-            (self._folder / f"cycle-{number}.txt").write_text(str(performed))
+            performed = plans.Plan(self._setup, tuple(episode.performed[first:]))
+            (self._folder / file).write_text(str(performed))
         if episode.has_failed:
             self._failures += [Failure(figures.ENDED, each) for each in self._ended_daemons()]
             save_state(episode.swarm, self._folder / "state.txt")
-            return False
-        episode.begin_again()
-        self._announce("everything is removed")
-        return True
+        else:
+            episode.begin_again()
+        return not episode.has_failed
 
     def _ended_daemons(self) -> list[str]:
         """Return the hosts whose daemon has ended, although no fault stops it."""

@@ -1,4 +1,4 @@
-"""The shortest soak: its fixed opening, and one round of a second cycle. `make soak` is the long run."""
+"""The shortest soak: its fixed plans, and one round of a second cycle. `make soak` is the long run."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ def _require_tasks_on_sound_workers(model: Model, name: str) -> None:
 class BreakService(Action):
     """`service break NAME ACTION` updates to a failing command with that failure action, and rolls back."""
 
-    verb, weight, feature = "service break", 1, "failing updates"
+    verb, weight, feature = "service break", 2, "failing updates"
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         yield f"{self.verb} {dice.pick(model.services)} {dice.pick([*_OUTCOMES, 'continue'])}"
@@ -62,7 +62,7 @@ class BreakService(Action):
 class RollService(Action):
     """`service roll NAME` replaces the tasks start-first, with a health check. No request may fail."""
 
-    verb, weight, feature = "service roll", 1, "health"
+    verb, weight, feature = "service roll", 2, "health"
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         yield f"{self.verb} {dice.pick(model.services)}"
