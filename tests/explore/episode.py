@@ -5,7 +5,6 @@ python -m tests.explore.episode FOLDER      reads FOLDER/plan.txt and writes FOL
 
 from __future__ import annotations
 
-import copy
 import json
 import os
 import random
@@ -103,7 +102,7 @@ class Episode:
         for line in recovery(swarm.model):
             self._perform(line)
         _say(plans.CHECK)
-        recovered = copy.deepcopy(swarm.model)
+        recovered = swarm.model.copy()
         recovered.faults.clear()
         self._advance(recovered, time.monotonic())
         swarm.settle()

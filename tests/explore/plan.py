@@ -13,7 +13,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -24,7 +23,6 @@ from tests.explore.actions.action import ACTIONS, Action, Dice
 from tests.explore.model.state import Changes, Inapplicable, Model, Setup, require
 
 CHECK: Final = "check"
-_FAULT_LASTS_S: Final = (0, 0, 0, 2, 2, 6, 6, 13, 22)
 _ATTEMPTS: Final = 30
 
 
@@ -69,7 +67,7 @@ def split(line: str) -> tuple[Action, list[str]]:
 
 def after(model: Model, line: str) -> Model:
     """Return the state to which a line leads, or raise Inapplicable."""
-    model = copy.deepcopy(model)
+    model = model.copy()
     if line == CHECK:
         model.faults, model.changes = [], Changes()
     else:
@@ -119,15 +117,15 @@ class _Author:
         kinds = [True] * dice.pick([0, 0, 1, 1, 1, 2, 2]) + [False] * dice.pick([1, 2, 3, 4, 6, 8])
         if dice.chance(0.4):  # otherwise the faults come first
             dice.shuffle(kinds)
-        endings = []
+        endings: dict[str, Action] = {}
         for is_fault in kinds:
             for line in self.add_any([each for each in ACTIONS.values() if each.is_fault == is_fault]):
                 action, words = split(line)
-                endings += filter(None, [action.undo(*words)])
+                if ending := action.undo(*words):
+                    endings[ending] = action
             self.add(self._pause([0, 0, 0, 0, 0.3, 1]))
-        dice.shuffle(endings)
-        for number, line in enumerate(dict.fromkeys(endings)):
-            self.add([*self._pause([0, 3, 6] if number else _FAULT_LASTS_S), line])
+        for number, line in enumerate(dice.sample(list(endings), len(endings))):
+            self.add([*self._pause([0, 3, 6] if number else endings[line].lasts_s), line])
         self.add([CHECK])
 
     def _pause(self, choices_s: Sequence[float]) -> Iterator[str]:

@@ -43,6 +43,8 @@ class Action:
     """How often the action is drawn, relative to the other commands or the other faults."""
     feature: ClassVar[str] = ""
     is_fault: ClassVar[bool] = False
+    lasts_s: ClassVar[Sequence[float]] = (0, 0, 0, 2, 2, 6, 13, 22)
+    """The choices for how long a fault goes on after the round's last command."""
     needs_manager: ClassVar[bool] = True
 
     def __init_subclass__(cls) -> None:

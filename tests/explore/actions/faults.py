@@ -80,6 +80,8 @@ class Resume(Start):
 
 
 class _LinkFault(_Fault):
+    lasts_s = (0, 2, 6, 13, 22, 22)  # often longer than the failure detectors wait
+
     def undo(self, *_words: str) -> str:
         return "heal"
 
@@ -91,9 +93,9 @@ class Partition(_LinkFault):
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         setup = model.setup
-        host = dice.pick(setup.manager_hosts) if dice.chance(0.3) else _draw_worker(dice, model)
-        group = dice.pick([setup.hosts, setup.manager_hosts, setup.manager_hosts, [dice.pick(setup.workers)]])
-        others = [each for each in group if each != host]
+        host = dice.pick(setup.manager_hosts) if dice.chance(0.4) else _draw_worker(dice, model)
+        other_role = setup.workers if host in setup.manager_hosts else setup.manager_hosts
+        others = [e for e in dice.pick([setup.hosts, other_role, [dice.pick(setup.hosts)]]) if e != host]
         require(others)
         yield f"{self.verb} {host} {','.join(others)} {dice.pick(['both', 'both', 'outbound', 'inbound'])}"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections import Counter
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -185,6 +186,9 @@ class Model:
     faults: list[Fault] = field(default_factory=list)
     changes: Changes = field(default_factory=Changes)
     serial: int = 0
+
+    def copy(self) -> Model:
+        return pickle.loads(pickle.dumps(self))  # several times faster than deepcopy
 
     def next_serial(self) -> int:
         self.serial += 1
