@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from ipaddress import ip_address
@@ -162,6 +162,8 @@ class Cluster:
         self.now = 0.0
         self.nodes: dict[str, Node] = {}
         self.clocks: dict[str, Clock] = {}
+        self.off_network: set[str] = set()
+        """The nodes that are expected to know no endpoints."""
         self.sent = 0
         self.sent_bytes = 0
         self.on_datagram: Callable[[str, str, bytes], None] | None = None
@@ -182,8 +184,14 @@ class Cluster:
         for name in sorted(self.peers):
             self.start(name)
 
-    def start(self, name: str, *, published: tuple[tuple[Endpoint, bytes], ...] = ()) -> Node:
-        """Start or restart a node, without any state from an earlier boot."""
+    def start(
+        self,
+        name: str,
+        *,
+        published: tuple[tuple[Endpoint, bytes], ...] = (),
+        versions: Mapping[str, int] | None = None,
+    ) -> Node:
+        """Start or restart a node. Its only state from an earlier process is the saved `versions`."""
         number = int(name[1:])
         address = f"10.{9 + number // 62500}.{number // 250 % 250}.{number % 250 + 1}:7946"
         clock = self.clocks.get(name, Clock())
@@ -210,6 +218,8 @@ class Cluster:
         core.start(clock.read(self.now))
         core.join(seeds)
         core.publish(NETWORK, published, clock.read(self.now))
+        if versions:
+            core.resume(NETWORK, versions)
         self.settle(node)
         return node
 
@@ -235,6 +245,17 @@ class Cluster:
         node = self.nodes[name]
         node.published = tuple(signed(name, ip) for ip in ips)
         node.core.publish(NETWORK, node.published, node.clock.read(self.now))
+        self.settle(node)
+
+    def list_peers(self, name: str, peers: frozenset[str]) -> None:
+        """Give one node the managers' list of the network's nodes, which may make it leave or join."""
+        node = self.nodes[name]
+        if name in peers:
+            node.core.set_peers(NETWORK, peers)
+            node.core.publish(NETWORK, node.published, node.clock.read(self.now))
+        else:
+            node.published = ()
+            node.core.leave_network(NETWORK, node.clock.read(self.now))
         self.settle(node)
 
     def settle(self, node: Node) -> None:
@@ -299,7 +320,7 @@ class Cluster:
         everything = {each[0] for node in self.nodes.values() for each in node.published}
         for node in self.nodes.values():
             own = {each[0] for each in node.published}
-            if set(node.core.endpoints(NETWORK)) != everything - own:
+            if node.name not in self.off_network and set(node.core.endpoints(NETWORK)) != everything - own:
                 return False
         return True
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
-from tests.sim.cluster import Clock, Cluster, Node, paired_epochs, signed
+from tests.sim.cluster import NETWORK, Clock, Cluster, Node, paired_epochs, signed
 from tests.sim.gossip_wire import groups
 
-from swarmnet.core.network.gossip.outbox import Event, MemberDown, MemberUp
+from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.gossip.members import State
+from swarmnet.core.network.gossip.outbox import EndpointsChanged, Event, MemberDown, MemberUp
 from swarmnet.core.network.gossip.timing import Timing
 
 TIMING: Final = Timing(dead_keep_s=4.0, tombstone_keep_s=2.0, cleanup_period_s=1.0, reconnect_period_s=2.0)
@@ -18,6 +21,8 @@ REFUTED_WITHIN_S: Final = 6.0
 """The longest time for which a live, reachable node may be considered dead."""
 RECOVERY_S: Final = 60.0
 STEPS: Final = 4
+LAG_S: Final = 2.5
+"""The longest delay of a peer list. It is below `dead_keep_s`, for which a former peer is remembered."""
 PREJOINED: Final = 0.75
 """The fraction of runs that start with full member lists. Joining takes as long as the rest of a run."""
 
@@ -47,6 +52,14 @@ class Simulation:
         self._wrong: dict[tuple[str, str], float] = {}
         self._healed_at = 0.0
         self._next_ip = 0
+        self._lists = 0
+        """The number of peer lists that the managers have made."""
+        self._listed: dict[str, int] = {}
+        """The number of each node's latest peer list."""
+        self._saved: dict[str, dict[str, int]] = {}
+        self._seen: dict[str, set[Endpoint]] = {name: set() for name in self._names}
+        self._seen_removed: dict[str, set[Endpoint]] = {name: set() for name in self._names}
+        self._returned: str | None = None
         self._choose_clocks()
 
     def run_to_end(self) -> Outcome:
@@ -62,10 +75,12 @@ class Simulation:
         self._log(f"loss {wire.loss}, duplication {wire.duplication}, delay up to {wire.delay[1]} s")
         for _ in range(STEPS):
             self._step()
-            self.cluster.run(random.uniform(0.0, 1.2))
-        return Outcome(
-            self.seed, self._check_recovery(), self.cluster.sent, self.cluster.now, tuple(self.trace)
-        )
+            self.cluster.run(random.uniform(0.0, 0.6))
+            if random.random() < 0.5:
+                self._change_peers()
+            self.cluster.run(random.uniform(0.0, 0.6))
+        violation = self._check_recovery() or self._returned
+        return Outcome(self.seed, violation, self.cluster.sent, self.cluster.now, tuple(self.trace))
 
     # Faults
 
@@ -79,27 +94,71 @@ class Simulation:
     def _step(self) -> None:
         choose: Callable[[list[str]], str] = self.cluster.random.choice
         up = sorted(self.cluster.nodes)
-        match choose(["publish"] * 5 + ["crash", "crash", "restart", "leave", "heal", "cut", "cut one way"]):
+        faults = ["crash", "crash", "restart", "bounce", "leave", "heal", "cut", "cut one way"]
+        match choose(["publish"] * 5 + faults):
             case "publish":
-                name = choose(up)
-                ips = [self._fresh_ip() for _ in range(self.cluster.random.choice([0, 1, 1, 2, 15]))]
-                self._log(f"{name} has {len(ips)} endpoints")
-                self.cluster.publish(name, *ips)
+                self._publish(choose(up))
+            case "bounce":
+                node = self.cluster.nodes[choose(up)]
+                self._log(f"{node.name} is killed and started")
+                self._crash(node.name)
+                self._start(node.name, node.published)
             case "crash" if len(up) > len(self._names) // 2:
                 self._down.append(choose(up))
                 self._log(f"{self._down[-1]} crashes")
-                self.cluster.crash(self._down[-1])
+                self._crash(self._down[-1])
             case "leave" if len(up) > len(self._names) // 2:
                 self._leave(choose(up))
             case "restart" if self._down:
                 name = self._down.pop()
                 self._log(f"{name} starts again")
-                self.cluster.start(name, published=(signed(name, self._fresh_ip()),))
+                self._start(name, (signed(name, self._fresh_ip()),))
             case "cut" | "cut one way" as kind:
                 self._cut(one_way=kind != "cut")
             case "heal":
                 self._log("partition healed")
                 self._heal()
+
+    def _publish(self, name: str) -> None:
+        if name in self.cluster.peers:
+            ips = [self._fresh_ip() for _ in range(self.cluster.random.choice([0, 1, 1, 2, 15]))]
+            self._log(f"{name} has {len(ips)} endpoints")
+            self.cluster.publish(name, *ips)
+
+    def _crash(self, name: str) -> None:
+        self._saved[name] = self.cluster.nodes[name].core.versions(NETWORK)
+        self._seen[name] = set()
+        self.cluster.crash(name)
+
+    def _start(self, name: str, published: tuple[tuple[Endpoint, bytes], ...]) -> None:
+        self._listed[name] = self._lists
+        self.cluster.start(name, published=published, versions=self._saved[name])
+        self.cluster.list_peers(name, self.cluster.peers)
+
+    def _change_peers(self) -> None:
+        """Take a node with some history off the network, or put one back. Some nodes hear of it late."""
+        cluster, random = self.cluster, self.cluster.random
+        absent = sorted(cluster.off_network & cluster.nodes.keys())
+        name = random.choice(absent if absent and random.random() < 0.7 else sorted(cluster.nodes))
+        for _ in range(2):
+            self._publish(name)
+            cluster.run(0.1)
+        cluster.peers ^= {name}
+        cluster.off_network ^= {name}
+        self._lists += 1
+        self._log(f"{name} {'joins' if name in cluster.peers else 'leaves'} the network")
+        self._list_peers(name, self._lists, cluster.peers)
+        self._publish(name)
+        for other in self._names:
+            lag_s = random.uniform(0.0, LAG_S if random.random() < 0.3 else 0.01)
+            cluster.at(cluster.now + lag_s, partial(self._list_peers, other, self._lists, cluster.peers))
+
+    def _list_peers(self, name: str, number: int, peers: frozenset[str]) -> None:
+        if name in self.cluster.nodes and number > self._listed.get(name, 0):
+            self._listed[name] = number
+            if name not in peers:  # it has no task left that could remember an endpoint
+                self._seen[name], self._seen_removed[name] = set(), set()
+            self.cluster.list_peers(name, peers)
 
     def _leave(self, name: str) -> None:
         self._log(f"{name} leaves")
@@ -107,12 +166,12 @@ class Simulation:
         node.core.leave(node.clock.read(self.cluster.now))
         self.cluster.settle(node)
         self.cluster.run(0.3)
-        self.cluster.crash(name)
+        self._crash(name)
         self._down.append(name)
 
     def _cut(self, *, one_way: bool) -> None:
         part = {name for name in self._names if self.cluster.random.random() < 0.4}
-        both = groups(part, self.cluster.peers - part)
+        both = groups(part, set(self._names) - part)
         self._log(f"{' '.join(sorted(part))} are cut off" + (", one way" if one_way else ""))
         self.cluster.wire.cut = (lambda s, t: s in part and both(s, t)) if one_way else both
 
@@ -158,11 +217,27 @@ class Simulation:
         live = sum(len(node.published) for node in self.cluster.nodes.values())
         for node in self.cluster.nodes.values():
             sizes = node.core.sizes()
-            expected = {"members": len(self.cluster.nodes) - 1, "queued": 0, "entries": live}
+            expected = {"members": len(self.cluster.nodes) - 1, "queued": 0, "former_peers": 0}
+            expected["entries"] = live if node.name in self.cluster.peers else 0
             expected |= {name: min(sizes[name], 1) for name in ("probes", "syncs")}
             if sizes != expected:
                 return f"{node.name} holds {sizes}, not {expected}"
         return None
+
+    def _check_endpoints(self, node: Node) -> None:
+        """Check that no endpoint returns to a node that has seen its removal, even after a restart.
+
+        An endpoint may return if it still exists, or was only hidden because its owner seemed dead.
+        """
+        current, removed = set(node.core.endpoints(NETWORK)), self._seen_removed[node.name]
+        for each in sorted(current & removed, key=lambda each: each.id):
+            self._returned = self._returned or f"{each.ip} of {each.node_id} returned on {node.name}"
+            self._log(f"  {node.name}: {each.ip} returned")
+        if missing := self._seen[node.name] - current:
+            reachable = {each.node_id for each in node.core.members() if each.state < State.DEAD}
+            existing = {each for other in self.cluster.nodes.values() for each, _ in other.published}
+            removed.update(each for each in missing - existing if each.node_id in reachable)
+        self._seen[node.name] = current
 
     def _on_event(self, node: Node, event: Event) -> None:
         now = self.cluster.now
@@ -175,6 +250,9 @@ class Simulation:
             case MemberDown(name):
                 if name in self.cluster.nodes:
                     self._wrong[node.name, name] = now
+            case EndpointsChanged():
+                self._check_endpoints(node)
+                return
             case _:
                 return
         self._log(f"  {node.name}: {event}")

@@ -112,6 +112,15 @@ class SimGossip:
     def endpoints(self, network_id: str) -> tuple[Endpoint, ...]:
         return ()
 
+    def resume(self, network_id: str, versions: Mapping[str, int]) -> None:
+        pass
+
+    def complete_owners(self, network_id: str) -> frozenset[str]:
+        return frozenset()
+
+    def versions(self, network_id: str) -> Mapping[str, int]:
+        return {}
+
     def members(self) -> tuple[Rumor, ...]:
         return ()
 

@@ -107,6 +107,7 @@ class Gossip:
     peers: dict[str, frozenset[str]] = field(default_factory=dict)
     published: dict[str, list[tuple[Endpoint, bytes]]] = field(default_factory=dict)
     remote: tuple[Endpoint, ...] = ()
+    remote_versions: Mapping[str, int] = field(default_factory=dict)
     boots: int = 1
     alive: tuple[str, ...] = (PEER,)
     seeds: list[tuple[str, str]] = field(default_factory=list)
@@ -142,6 +143,15 @@ class Gossip:
 
     def endpoints(self, network_id: str) -> tuple[Endpoint, ...]:
         return self.remote if network_id in self.published else ()
+
+    def resume(self, network_id: str, versions: Mapping[str, int]) -> None:
+        self.remote_versions = versions
+
+    def complete_owners(self, network_id: str) -> frozenset[str]:
+        return frozenset(self.alive)
+
+    def versions(self, network_id: str) -> Mapping[str, int]:
+        return self.remote_versions
 
     def members(self) -> tuple[Rumor, ...]:
         return tuple(Rumor(each, "192.0.2.2:7946", 1, State.ALIVE) for each in self.alive)
@@ -485,7 +495,7 @@ async def test_silent_nodes_endpoints_stay_until_it_is_no_longer_a_peer(bench: B
 
 
 async def test_restarted_agent_uses_the_saved_endpoints(bench: Bench, tmp_path: Path) -> None:
-    remote_endpoints.EndpointsFile(tmp_path / "endpoints.json").save([ENDPOINT])
+    remote_endpoints.EndpointsFile(tmp_path / "endpoints.json").save(remote_endpoints.Saved([ENDPOINT], {}))
     restarted = Bench(tmp_path / "endpoints.json")
     job = asyncio.create_task(restarted.agent.run())
     await restarted.after(assigned(task(NET)))
@@ -656,28 +666,31 @@ async def test_superseded_task_stays_a_backend_until_its_replacement_is_known(
     assert bench.views[TASK].find("web") == ((endpoint.ip,) if superseded else ())
 
 
-async def test_unconfirmed_period_that_ends_during_a_pass_triggers_the_next(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A probably gone endpoint stops getting connections well before it expires from the data path."""
-    monkeypatch.setattr(remote_endpoints, "UNCONFIRMED_S", 0.001)
-    monkeypatch.setattr(remote_endpoints, "LINGER_S", 10 * TIMEOUT_S)
-    monkeypatch.setattr(network_module, "REPAIR_PERIOD_S", 10 * TIMEOUT_S)
-    service = "s" * 25
+async def test_saved_endpoint_serves_until_its_nodes_list_is_known(tmp_path: Path) -> None:
+    service, virtual = "s" * 25, "10.0.1.2"
     named = assigned(task(NET))
-    named.networks[0].services.add(id=service, name="web")
-    bench.gossip.remote = remote = (replace(ENDPOINT, id="u" * 16 + service[-9:]),)
-    await bench.after(named)
-    assert bench.views[TASK].find("web") == (ENDPOINT.ip,)
+    named.networks[0].services.add(id=service, name="web", addresses=[virtual])
+    first = Bench(tmp_path / "endpoints.json")
+    first.agent.assign(named)
+    await first.agent.reconcile(1)
+    first.gossip.remote = remote = (replace(ENDPOINT, id="u" * 16 + service[-9:]),)
+    first.gossip.remote_versions = {PEER: 7}
+    await first.agent.reconcile(2)
+    await first.network.close()
 
-    def take_long(networks: Mapping[str, object], _: dispatcher.KeyReport) -> None:
-        time.sleep(0.01)
+    second = Bench(tmp_path / "endpoints.json")
+    second.gossip.alive = ()
+    second.agent.assign(named)
+    for now in (3, 1000):
+        await second.agent.reconcile(now)
+        assert second.views[TASK].find("tasks.web") == (ENDPOINT.ip,)
+        assert second.kernel.desired[-1].networks[0].virtuals[0].targets == (str(ENDPOINT.ip),)
+    assert second.gossip.remote_versions == {PEER: 7}
 
-    monkeypatch.setattr(bench.agent, "_report", take_long)
-    bench.gossip.remote = ()
-    bench.agent.wake()
-    await until(lambda: not bench.views[TASK].find("web"), every_s=0.001)
-    assert bench.kernel.desired[-1].networks[0].endpoints == remote
+    second.gossip.alive = (PEER,)
+    await second.agent.reconcile(1001)
+    assert second.views[TASK].find("tasks.web") == ()
+    assert second.kernel.desired[-1].networks[0].endpoints == remote, "open connections can still close"
 
 
 async def test_stalled_disk_does_not_delay_a_stop(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -951,6 +964,28 @@ async def test_saved_assignment_keeps_all_sandboxes_until_the_engine_has_answere
     bench.agent.resume(dispatcher.Assignment(node_id=WORKER, tasks=[task()]))
     await bench.agent.reconcile(1)
     assert ([each.id for each in bench.kernel.desired[-1].sandboxes], bench.tasks.specs) == ([TASK], {})
+
+
+async def test_task_is_a_last_resort_backend_until_the_engine_has_answered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench, saved = Bench(tmp_path / "endpoints.json"), assigned(task(NET))
+    saved.networks[0].services.add(id="s" * 16 + TASK[-9:], name="web")
+    announced, publish = list[list[tuple[bool, bool]]](), bench.gossip.publish
+
+    def record(network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]]) -> None:
+        announced.append([(each.serving, each.superseded) for each, _ in endpoints])
+        publish(network_id, endpoints)
+
+    monkeypatch.setattr(bench.gossip, "publish", record)
+    bench.tasks.ready = False
+    bench.agent.resume(saved)
+    await bench.agent.reconcile(1)
+    assert bench.views[TASK].find("web")
+    bench.tasks.ready = True
+    bench.tasks.becomes(TASK, types.TASK_STATE_RUNNING)
+    await bench.agent.reconcile(2)
+    assert announced == [[(False, True)], [(True, False)]]
 
 
 async def test_failing_task_stays_published_and_serves_unless_it_lacks_an_interface(tmp_path: Path) -> None:

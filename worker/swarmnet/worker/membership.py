@@ -36,6 +36,7 @@ from swarmnet.worker.attach.source import Managers
 from swarmnet.worker.config import Config
 from swarmnet.worker.host_address import AddressWatch
 from swarmnet.worker.metrics import MemberReading
+from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.keys import epoch_pair_keys
 from swarmnet.worker.network.reconciler import Discovery
 from swarmnet.worker.runtime import Datapath, Runtime, ShowNetworks
@@ -240,7 +241,8 @@ class Membership:
         await self._runtime.close()
         records.erase(self._config.containers, self._config.state_dir)
         epoch_pair_keys.erase(self._config.epoch_pair_keys)
-        for file in (self._config.endpoints, self._config.names, self._config.paths):
+        remote_endpoints.erase(self._config.endpoints)
+        for file in (self._config.names, self._config.paths):
             file.unlink(missing_ok=True)
         if not comes_back:
             self._config.retired_epochs.unlink(missing_ok=True)

@@ -11,9 +11,10 @@ import pytest
 from swarmnet.core.network.endpoints import Endpoint, mac_of
 from swarmnet.worker.network.remote_endpoints import (
     LINGER_S,
-    UNCONFIRMED_S,
     EndpointsFile,
     RemoteEndpoints,
+    Saved,
+    erase,
     load,
 )
 
@@ -31,7 +32,7 @@ ONE, TWO = endpoint("10.0.1.3"), endpoint("10.0.1.4", THERE, "t2")
 def test_gossiped_endpoints_are_used() -> None:
     remote_endpoints = RemoteEndpoints()
     assert remote_endpoints.update(NET, (ONE, TWO), BOTH, BOTH, 1) == (ONE, TWO)
-    assert remote_endpoints.next_deadline(20) is None
+    assert remote_endpoints.next_deadline() is None
 
 
 def test_silent_nodes_endpoints_are_retained_while_it_is_a_peer() -> None:
@@ -44,24 +45,31 @@ def test_silent_nodes_endpoints_are_retained_while_it_is_a_peer() -> None:
 def test_endpoint_that_a_live_node_omits_expires_after_the_linger_time() -> None:
     remote_endpoints = RemoteEndpoints([ONE])
     assert remote_endpoints.update(NET, (), BOTH, BOTH, 10) == (ONE,)
-    assert remote_endpoints.next_deadline(10) == 10 + UNCONFIRMED_S
-    assert remote_endpoints.next_deadline(20) == 10 + LINGER_S
+    assert remote_endpoints.next_deadline() == 10 + LINGER_S
     assert remote_endpoints.update(NET, (), BOTH, BOTH, 10 + LINGER_S - 0.1) == (ONE,)
     assert remote_endpoints.update(NET, (), BOTH, BOTH, 10 + LINGER_S) == ()
 
 
-def test_silence_restarts_the_linger_time() -> None:
+def test_ended_endpoint_does_not_return_when_its_node_goes_silent() -> None:
     remote_endpoints = RemoteEndpoints([ONE])
     remote_endpoints.update(NET, (), BOTH, BOTH, 10)
     remote_endpoints.update(NET, (), BOTH, frozenset(), 12)
-    assert remote_endpoints.update(NET, (), BOTH, BOTH, 10 + LINGER_S) == (ONE,)
-    assert remote_endpoints.update(NET, (ONE,), BOTH, BOTH, 14) == (ONE,)
-    assert remote_endpoints.next_deadline(20) is None
+    assert remote_endpoints.unconfirmed(NET) == ()
+    assert remote_endpoints.update(NET, (ONE,), BOTH, BOTH, 14) == (ONE,), "unless its node announces it"
+    assert remote_endpoints.next_deadline() is None
+
+
+def test_ended_endpoint_does_not_return_after_a_restart(tmp_path: Path) -> None:
+    remote_endpoints = RemoteEndpoints([ONE, TWO])
+    remote_endpoints.update(NET, (), BOTH, frozenset({HERE}), 10, versions={HERE: 5, THERE: 7})
+    EndpointsFile(tmp_path / "endpoints").save(remote_endpoints.to_save())
+    restarted = load(tmp_path / "endpoints")
+    assert (restarted.unconfirmed(NET), restarted.versions(NET)) == ((TWO,), {HERE: 5, THERE: 7})
 
 
 def test_older_assignment_of_an_address_does_not_replace_a_retained_one(tmp_path: Path) -> None:
     holder, former = replace(ONE, number=5), replace(ONE, node_id=THERE, id="t9", number=4)
-    EndpointsFile(tmp_path / "endpoints").save([holder])
+    EndpointsFile(tmp_path / "endpoints").save(Saved([holder], {}))
     remote_endpoints = load(tmp_path / "endpoints")
     assert remote_endpoints.update(NET, (former,), BOTH, frozenset({THERE}), 1) == (holder,)
     later = replace(former, number=6)
@@ -76,10 +84,10 @@ def test_new_holder_of_an_address_replaces_a_retained_endpoint(claim: Endpoint) 
 def test_retained_endpoint_gets_connections_only_while_unconfirmed() -> None:
     remote_endpoints = RemoteEndpoints([ONE, TWO])
     remote_endpoints.update(NET, (TWO,), BOTH, frozenset({THERE}), 10)
-    assert remote_endpoints.unconfirmed(NET, 10_000) == (ONE,), "its node is silent"
-    remote_endpoints.update(NET, (TWO,), BOTH, BOTH, 20)
-    assert remote_endpoints.unconfirmed(NET, 20) == (ONE,), "its node may not have announced it yet"
-    assert remote_endpoints.unconfirmed(NET, 20 + UNCONFIRMED_S) == ()
+    remote_endpoints.update(NET, (TWO,), BOTH, frozenset({THERE}), 10_000)
+    assert remote_endpoints.unconfirmed(NET) == (ONE,), "its node's list is not known"
+    remote_endpoints.update(NET, (TWO,), BOTH, BOTH, 10_001)
+    assert remote_endpoints.unconfirmed(NET) == ()
 
 
 def test_a_network_that_is_left_is_forgotten() -> None:
@@ -90,10 +98,16 @@ def test_a_network_that_is_left_is_forgotten() -> None:
 
 def test_endpoints_are_saved_and_a_damaged_file_is_ignored(tmp_path: Path) -> None:
     path = tmp_path / "endpoints.json"
-    assert load(path).all_endpoints() == ()
+    assert load(path).unconfirmed(NET) == ()
     file = EndpointsFile(path)
-    file.save([ONE, endpoint("10.0.1.9")])
-    file.save([ONE, TWO])
-    assert load(path).all_endpoints() == (ONE, TWO)
-    path.write_text("[[1,")
-    assert load(path).all_endpoints() == ()
+    file.save(Saved([ONE, endpoint("10.0.1.9")], {}))
+    file.save(Saved([ONE, TWO], {NET: {HERE: 5}}))
+    assert load(path).unconfirmed(NET) == (ONE, TWO)
+    assert load(path).versions(NET) == {HERE: 5, THERE: 1}, (
+        "every saved endpoint's node is asked for its list"
+    )
+    for each in tmp_path.iterdir():
+        each.write_text("[[1,")
+    assert (load(path).unconfirmed(NET), load(path).versions(NET)) == ((), {})
+    erase(path)
+    assert not list(tmp_path.iterdir())

@@ -51,7 +51,8 @@ class Sandbox:
     serving: bool = False
     """True if DNS and load balancers should send new connections to its endpoints."""
     superseded: bool = False
-    """True if a replacement exists: the sandbox gets new connections only until that one is known."""
+    """True if a replacement exists: the sandbox gets new connections only until that one is known.
+    Also true while it is unknown whether its task survived a restart of the worker."""
     starting: bool = False
     """True until it first serves. It then also resolves its own group's endpoints that do not serve yet."""
     dns_search: tuple[str, ...] = ()

@@ -21,7 +21,7 @@ from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.dns_names import View, Zone
 from swarmnet.core.network.endpoints import Endpoint, number_of, signed_names
-from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.gossip.members import Rumor
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.result_cache import ResultCache
@@ -75,9 +75,12 @@ class Discovery(Protocol):
     def set_peers(self, network_id: str, peers: frozenset[str]) -> None: ...
     def join(self, seeds: Sequence[tuple[str, str]]) -> None: ...
     def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]]) -> None: ...
+    def resume(self, network_id: str, versions: Mapping[str, int]) -> None: ...
     def leave_network(self, network_id: str) -> None: ...
     def restart(self) -> None: ...
     def endpoints(self, network_id: str) -> tuple[Endpoint, ...]: ...
+    def complete_owners(self, network_id: str) -> frozenset[str]: ...
+    def versions(self, network_id: str) -> Mapping[str, int]: ...
     def members(self) -> tuple[Rumor, ...]: ...
     def installed(self, scope: str) -> tuple[tuple[int, ...], int]: ...
 
@@ -87,6 +90,7 @@ class _Announcer:
     """Passes this node's keys and endpoints to gossip or the cluster store, but only when they change."""
 
     discovery: Discovery
+    saved_versions: Callable[[str], Mapping[str, int]]
     keys: Mapping[str, Epochs] = field(default_factory=dict)
     networks: dict[str, tuple[frozenset[str], list[tuple[Endpoint, bytes]]]] = field(default_factory=dict)
     """The peers and the signed local endpoints of each joined network."""
@@ -123,10 +127,12 @@ class _Announcer:
             self.discovery.leave_network(network_id)
         for network_id, endpoints in self._signed_endpoints(assignment, sandboxes).items():
             peers = assignment.networks[network_id].peer_ids
-            if self.networks.get(network_id) != (peers, endpoints):
+            if (before := self.networks.get(network_id)) != (peers, endpoints):
                 self.networks[network_id] = peers, endpoints
                 self.discovery.set_peers(network_id, peers)
                 self.discovery.publish(network_id, endpoints)
+                if before is None:
+                    self.discovery.resume(network_id, self.saved_versions(network_id))
 
     def local(self, network_id: str) -> list[Endpoint]:
         """Return the endpoints that this node has published on a network."""
@@ -204,7 +210,6 @@ class NetworkReconciler:
         self._address, self._encap, self._pair_key = address, encap, pair_key
         self._kernel = kernel
         self._programmer = _Programmer(kernel, notify, report_tunnels)
-        self._announcer = _Announcer(discovery)
         self._moved: tuple[str, Discovery] | None = None
         self._serve_dns = serve_dns
         self._prober = prober
@@ -213,8 +218,9 @@ class NetworkReconciler:
         self._retired = RetiredEpochs(retired_file)
         self._epoch_pair_keys = EpochPairKeys(pair_keys_dir, pair_key)
         self._remote = remote_endpoints.load(endpoints_file)
-        self._remote_writer = BackgroundWriter[tuple[Endpoint, ...]](
-            remote_endpoints.EndpointsFile(endpoints_file).save, self._remote.all_endpoints()
+        self._announcer = _Announcer(discovery, self._remote.versions)
+        self._remote_writer = BackgroundWriter[remote_endpoints.Saved](
+            remote_endpoints.EndpointsFile(endpoints_file).save, self._remote.to_save()
         )
         self._groups = ResultCache(NetworkGroups)
         self._desired_sandboxes = ResultCache(desired_sandboxes)
@@ -241,17 +247,19 @@ class NetworkReconciler:
         sandboxes = tuple(replace(e, serving=False) if e.id in self._disconnected else e for e in sandboxes)
         if self._moved is not None:
             (self._address, discovery), self._moved = self._moved, None
-            self._announcer = _Announcer(discovery)
+            self._announcer = _Announcer(discovery, self._remote.versions)
         if assignment.rollback and await self._kernel.handle_rollback(assignment.rollback):
             log.warning("host was restored from a snapshot; replacing its keys to prevent nonce reuse")
             self._announcer.discovery.restart()
         # Gossip gets keys first, so that it can hear a peer that already has the next epoch.
         await self._update_keys(assignment, sandboxes)
         # Changes to existing endpoints do not wait for the kernel: peers must stop using a draining one.
-        existing = [each for each in sandboxes if each.in_use or each.id in self._connected]
+        existing = [
+            each for each in sandboxes if each.in_use or each.superseded or each.id in self._connected
+        ]
         self._announcer.publish(assignment, existing)
         remote = self._update_remote_endpoints(assignment, now)
-        groups = self._update_groups(assignment, now)
+        groups = self._update_groups(assignment)
         mesh_ports = next(
             (groups[id_].ports for id_, e in assignment.networks.items() if e.network.ingress), ()
         )
@@ -280,7 +288,7 @@ class NetworkReconciler:
             self._announcer.publish(assignment, connected)
         withdrawn = (each for each in connected if each.in_use and not (each.serving or each.starting))
         self._with_clients_to_move = {e.id for e in withdrawn if await self._has_clients_to_move(e, groups)}
-        self._remote_writer.keep(self._remote.all_endpoints())
+        self._remote_writer.keep(self._remote.to_save())
         return self._status(assignment, sandboxes, report, error)
 
     async def repair_firewall(self, now: float) -> None:
@@ -298,7 +306,7 @@ class NetworkReconciler:
         """Return the time of the next pass that a timer requires, given that the last one began at `now`."""
         if self._zones_outdated:
             return now
-        times = self._programmer.repair_at, self._remote.next_deadline(now)
+        times = self._programmer.repair_at, self._remote.next_deadline()
         return min((at for at in times if at is not None and at > now), default=None)
 
     def move(self, address: str, discovery: Discovery) -> None:
@@ -356,22 +364,27 @@ class NetworkReconciler:
     ) -> dict[str, tuple[Endpoint, ...]]:
         """Return other nodes' endpoints by network id, including those retained for silent nodes."""
         discovery = self._announcer.discovery
-        alive = frozenset(each.node_id for each in discovery.members() if each.state is not State.DEAD)
         self._remote.keep_only(assignment.networks)
         return {
             id_: self._remote.update(
-                id_, discovery.endpoints(id_), each.peer_ids, alive, now, local=self._announcer.local(id_)
+                id_,
+                discovery.endpoints(id_),
+                each.peer_ids,
+                discovery.complete_owners(id_),
+                now,
+                local=self._announcer.local(id_),
+                versions=discovery.versions(id_),
             )
             for id_, each in assignment.networks.items()
         }
 
-    def _update_groups(self, assignment: NetworkAssignment, now: float) -> dict[str, NetworkGroups]:
+    def _update_groups(self, assignment: NetworkAssignment) -> dict[str, NetworkGroups]:
         self._groups.keep_only(assignment.networks)
         groups = {}
         for id_, each in assignment.networks.items():
             subnets = tuple(subnet.cidr for subnet in each.network.subnets)
             groups[id_] = self._groups.of(id_, each.network.name, subnets)
-            remote = self._remote.confirmed(id_), self._remote.unconfirmed(id_, now)
+            remote = self._remote.confirmed(id_), self._remote.unconfirmed(id_)
             groups[id_].update(each.groups, self._announcer.local(id_), *remote, each.policy)
         return groups
 

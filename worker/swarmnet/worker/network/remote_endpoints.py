@@ -1,27 +1,29 @@
 """Retention of other nodes' endpoints after gossip has stopped listing them.
 
 Gossip drops a node's endpoints when the node goes silent, and knows none after a restart. That node's
-containers may still be running, because its worker only programs the kernel. So the data path retains an
-endpoint
+containers may still be running, because its worker only programs the kernel. So a missing endpoint is
 
-    while its node is silent     for as long as the managers list the node as a peer on the network
-    once its node is back        for LINGER_S, in which the node announces the endpoints that it still has
+    unconfirmed   until its node's complete list is known. It keeps its names, and gets new connections if its
+                  group has no confirmed endpoint.
+    ended         once that list omits it. It stays in the data path for LINGER_S, but has no names and gets
+                  no new connections, even if its node goes silent or this worker restarts.
 
-and drops it immediately when the node leaves the network, or when another endpoint proves an equally recent
-or newer assignment of its address. A retained endpoint gets new connections only while it is unconfirmed and
-its group has no confirmed one. Every retained endpoint had its signature verified when it was received.
+It is dropped immediately when its node leaves the network, or when another endpoint proves an equally recent
+or newer assignment of its address. Every retained endpoint had its signature verified when it was received.
+
+The versions of the nodes' lists are saved with the endpoints, so that gossip does not take an older list for
+the complete one after a restart.
 """
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
-from itertools import chain
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmnet.core.differences import Index, removed_and_added
 from swarmnet.core.network.dns_names import Address
@@ -29,13 +31,16 @@ from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.host.system.files import replace_file
 
 LINGER_S: Final = 30.0
-"""The time that a returning node needs to announce everything, even when overloaded and at 20% packet loss.
-
-Too long a time sends packets to an unused address; too short a time loses packets.
+"""The time for which packets still reach an ended endpoint's node. It lets open connections close, and covers
+for a restarted worker of release 0.4.0, whose first list may be partial.
 """
 
-UNCONFIRMED_S: Final = 0.5
-"""The part of LINGER_S in which the node may still be silent. After it, the endpoint is probably gone."""
+
+class Saved(NamedTuple):
+    """The endpoints that have not ended, and the versions of their lists by network id and node id."""
+
+    endpoints: Sequence[Endpoint]
+    versions: Mapping[str, Mapping[str, int]]
 
 
 @dataclass(slots=True)
@@ -43,13 +48,8 @@ class _Retained:
     """A remote endpoint that stays in the data path although gossip no longer lists it."""
 
     endpoint: Endpoint
-    missing_since: float | None = None
-    """The time since which its node has been alive without announcing it."""
-
-    def is_unconfirmed(self, now: float) -> bool:
-        return self.missing_since is None or (
-            self.endpoint.serving and now < self.missing_since + UNCONFIRMED_S
-        )
+    ended_at: float | None = None
+    """The time at which its node's complete list first omitted it; None while it is unconfirmed."""
 
 
 class _Network:
@@ -58,6 +58,7 @@ class _Network:
     def __init__(self) -> None:
         self.confirmed: tuple[Endpoint, ...] = ()
         self.effective: tuple[Endpoint, ...] = ()
+        self.versions: Mapping[str, int] = {}
         self.retained: dict[Address, _Retained] = {}
         self._listed, self._local = (Index[Endpoint, Address](lambda each: each.ip) for _ in range(2))
         self._winners: dict[Address, list[Endpoint]] = {}
@@ -91,32 +92,43 @@ class _Network:
 class RemoteEndpoints:
     """The current and retained remote endpoints of each network. Times are seconds on a monotonic clock."""
 
-    def __init__(self, saved: Iterable[Endpoint] = ()) -> None:
+    def __init__(
+        self, saved: Iterable[Endpoint] = (), versions: Mapping[str, Mapping[str, int]] | None = None
+    ) -> None:
         self._networks: defaultdict[str, _Network] = defaultdict(_Network)
         for endpoint in saved:
             self._networks[endpoint.network_id].retained[endpoint.ip] = _Retained(endpoint)
+        for network_id, known in (versions or {}).items():
+            self._networks[network_id].versions = known
         for network in self._networks.values():
             network.effective = tuple(each.endpoint for each in network.retained.values())
+            # Release 0.4.0 saved no versions. Even the lowest makes gossip ask the node for its list.
+            network.versions = {each.node_id: 1 for each in network.effective} | dict(network.versions)
 
     def update(
         self,
         network_id: str,
         listed: tuple[Endpoint, ...],
         peers: frozenset[str],
-        alive: frozenset[str],
+        complete: frozenset[str],
         now: float,
         *,
         local: Sequence[Endpoint] = (),
+        versions: Mapping[str, int] | None = None,
     ) -> tuple[Endpoint, ...]:
         """Return a network's remote endpoints: those `listed` by gossip, and missing ones that may still
         exist. Leave out those whose address was assigned more recently to another, such as a `local` one.
+
+        `complete` are the nodes whose whole lists are in `listed`.
         """
         network = self._networks[network_id]
+        network.versions = versions or {}
         network.update(
             listed,
             local,
             lambda each: (
-                each.endpoint.node_id in peers and _should_retain(each, each.endpoint.node_id in alive, now)
+                each.endpoint.node_id in peers
+                and _should_retain(each, each.endpoint.node_id in complete, now)
             ),
         )
         return network.effective
@@ -125,40 +137,62 @@ class RemoteEndpoints:
         """Return the remote endpoints that gossip lists, except those whose address has been reassigned."""
         return self._networks[network_id].confirmed
 
-    def unconfirmed(self, network_id: str, now: float) -> tuple[Endpoint, ...]:
-        """Return the endpoints that gossip dropped only because their nodes are, or just were, silent."""
+    def unconfirmed(self, network_id: str) -> tuple[Endpoint, ...]:
+        """Return the endpoints that are missing only because their nodes' complete lists are not known."""
         retained = self._networks[network_id].retained.values()
-        return tuple(each.endpoint for each in retained if each.is_unconfirmed(now))
+        return tuple(each.endpoint for each in retained if each.ended_at is None)
+
+    def versions(self, network_id: str) -> Mapping[str, int]:
+        """Return the version of each node's list, as last updated or loaded."""
+        return self._networks[network_id].versions
 
     def keep_only(self, network_ids: Iterable[str]) -> None:
         """Forget the remote endpoints of all networks except `network_ids`."""
         for gone in self._networks.keys() - set(network_ids):
             del self._networks[gone]
 
-    def next_deadline(self, now: float) -> float | None:
-        """Return when an endpoint that gossip dropped next leaves load balancing or is removed, or None."""
+    def next_deadline(self) -> float | None:
+        """Return when an ended endpoint next leaves the data path, or None."""
         retained = (each for network in self._networks.values() for each in network.retained.values())
-        times = (
-            each.missing_since + (UNCONFIRMED_S if each.is_unconfirmed(now) else LINGER_S)
-            for each in retained
-            if each.missing_since is not None
-        )
-        return min(times, default=None)
+        return min((each.ended_at + LINGER_S for each in retained if each.ended_at is not None), default=None)
 
-    def all_endpoints(self) -> tuple[Endpoint, ...]:
-        return tuple(chain.from_iterable(network.effective for network in self._networks.values()))
+    def to_save(self) -> Saved:
+        endpoints: list[Endpoint] = []
+        for network_id, network in self._networks.items():
+            endpoints += network.confirmed + self.unconfirmed(network_id)
+        return Saved(tuple(endpoints), {id_: each.versions for id_, each in self._networks.items()})
 
 
-def _should_retain(retained: _Retained, is_alive: bool, now: float) -> bool:
-    """Report whether to keep an endpoint that gossip dropped: while its node is silent, and shortly after."""
-    retained.missing_since = (retained.missing_since or now) if is_alive else None
-    return retained.missing_since is None or now - retained.missing_since < LINGER_S
+def _should_retain(retained: _Retained, is_list_complete: bool, now: float) -> bool:
+    """Report whether to keep an endpoint that gossip dropped: while it is unconfirmed, and shortly after."""
+    if is_list_complete and retained.ended_at is None:
+        retained.ended_at = now
+    return retained.ended_at is None or now < retained.ended_at + LINGER_S
+
+
+def _versions_path(path: Path) -> Path:
+    """Return the file with the versions. It is separate so that release 0.4.0 can read the endpoints."""
+    return path.with_name(f"{path.stem}-versions.json")
+
+
+def _load_versions(path: Path) -> dict[str, dict[str, int]]:
+    try:
+        saved = json.loads(_versions_path(path).read_bytes())
+        return {id_: {node: int(time) for node, time in each.items()} for id_, each in saved.items()}
+    except (FileNotFoundError, ValueError, TypeError, AttributeError):
+        return {}
+
+
+def erase(path: Path) -> None:
+    """Delete the saved endpoints and their versions."""
+    for each in (path, _versions_path(path)):
+        each.unlink(missing_ok=True)
 
 
 def load(path: Path) -> RemoteEndpoints:
     """Return the endpoints that the previous process saved; none if the file is missing or unreadable."""
     try:  # a row ends in the endpoint's number and names; 0.1.0 saved neither
-        return RemoteEndpoints(
+        endpoints = [
             Endpoint(
                 network_id,
                 id_,
@@ -170,21 +204,25 @@ def load(path: Path) -> RemoteEndpoints:
                 names=tuple(more[1:]),
             )
             for network_id, id_, ip, mac, node_id, serving, *more in json.loads(path.read_bytes())
-        )
+        ]
     except (FileNotFoundError, ValueError, TypeError):
-        return RemoteEndpoints()
+        endpoints = []
+    return RemoteEndpoints(endpoints, _load_versions(path))
 
 
 class EndpointsFile:
-    """The writer of the file that `load` reads. It encodes each endpoint only once."""
+    """The writer of the files that `load` reads. It encodes each endpoint only once."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._encoded: Sequence[Endpoint] = ()
         self._rows: dict[int, bytes] = {}
 
-    def save(self, endpoints: Sequence[Endpoint]) -> None:
+    def save(self, saved: Saved) -> None:
         """Save the endpoints, without fsync: like the kernel's state, they need not survive a reboot."""
+        endpoints, versions = saved
+        # Versions first: after a kill they may be newer than the endpoints, but never older.
+        replace_file(_versions_path(self._path), json.dumps(versions).encode(), durable=False)
         removed, added = removed_and_added(self._encoded, endpoints)
         self._encoded = endpoints
         for each in removed:

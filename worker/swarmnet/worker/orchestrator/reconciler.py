@@ -7,7 +7,7 @@ balancing, and keeps its sandbox until it has exited.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, Protocol
 
@@ -74,6 +74,8 @@ class TaskReconciler:
         self._drains: dict[str, tuple[float, float]] = {}
         """The start and end of each draining task's drain period, in event loop time."""
         self._live_sandboxes = ResultCache(_live_sandbox)
+        self._unadopted: Collection[str] = frozenset()
+        """The ids of the previous process's tasks that may be running in an engine that has not answered."""
 
     def already_started(self, assignment: TaskAssignment) -> TaskAssignment:
         """Return the assignment for only maintaining the tasks that have started.
@@ -82,6 +84,7 @@ class TaskReconciler:
         """
         known, is_complete = self._runner.statuses(), self._runner.ready
         tasks = {id_: each for id_, each in assignment.tasks.items() if id_ in known or not is_complete}
+        self._unadopted = tasks.keys() - known.keys()
         return replace(assignment, tasks=tasks, may_start=False)
 
     def remove_unassigned(self, assignment: TaskAssignment) -> None:
@@ -107,6 +110,12 @@ class TaskReconciler:
                 sandboxes.append(self._live_sandboxes.of(task_id, each.sandbox, *state))
             elif each.should_run and task_id not in known:
                 sandboxes.append(replace(each.sandbox, starting=True))
+        if self._unadopted and not self._runner.ready:
+            # Like the endpoints of a silent node, they get the connections that no other task can take.
+            return [
+                replace(e, superseded=True) if e.starting and e.id in self._unadopted else e
+                for e in sandboxes
+            ]
         return sandboxes
 
     def reconcile(self, assignment: TaskAssignment, network: NetworkStatus, now: float) -> None:

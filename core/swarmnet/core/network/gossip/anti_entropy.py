@@ -4,6 +4,7 @@ members   a recent difference: send the latest changes in one datagram; a lastin
 tables    send the version vector in one datagram and get deltas back; sync over TCP the first time, or
           if the vector does not fit
 rejoins   when a peer comes back, immediately compare the two rows that it and this node own
+floors    ask an owner for its row until the row is as new as this node has known it before
 """
 
 from __future__ import annotations
@@ -13,10 +14,12 @@ from math import inf
 
 from swarmnet.api.v1 import gossip_pb2 as pb
 from swarmnet.core.network.gossip import messages
+from swarmnet.core.network.gossip.limits import MAX_ROW_REQUESTS
 from swarmnet.core.network.gossip.members import Member
 from swarmnet.core.network.gossip.messages import Ping, pack_frames
 from swarmnet.core.network.gossip.network import Network
 from swarmnet.core.network.gossip.outbox import Outbox
+from swarmnet.core.network.gossip.randomness import Randomness, sample_up_to
 from swarmnet.core.network.gossip.swim import Swim
 from swarmnet.core.network.gossip.timing import Timing
 from swarmnet.core.network.gossip.wire_ids import handle_number
@@ -126,6 +129,14 @@ class AntiEntropy:
         """
         if node_id in network.peers and (member := self._swim.members.get(node_id)) is not None:
             self._out.send(network.id, member, messages.vector_frame(network.vector_between(node_id)))
+
+    def request_rows(self, network: Network, randomness: Randomness, now: float) -> None:
+        """Ask some of the owners whose rows are below their floors."""
+        owners = network.take_awaited_owners(now + self._timing.request_period_s)
+        for owner in sample_up_to(randomness, owners, MAX_ROW_REQUESTS):
+            if (member := self._swim.members.get(owner)) is not None:
+                for vector in network.requests(owner):
+                    self._out.send(network.id, member, messages.vector_frame(vector))
 
     def answer_vector(self, network: Network, member: Member, vector: pb.Vector, now: float) -> None:
         """Send a peer the endpoint updates that it lacks, according to its version vector.

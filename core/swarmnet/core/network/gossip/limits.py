@@ -66,6 +66,10 @@ MAX_ENTRIES: Final = 20_000
 MAX_ENTRIES_PER_OWNER: Final = 4096
 SYNC_BATCH_SIZE: Final = 32
 """The number of a sync's deltas or rumors applied before yielding to other work: a few milliseconds."""
+MAX_SYNC_BATCH_ENTRIES: Final = 128
+"""The number of entries up to which a batch of deltas may grow in order to finish an owner's row."""
+MAX_ROW_REQUESTS: Final = 8
+"""The most owners that are asked for their rows per Timing.request_period_s."""
 MAX_OWN_DELTAS: Final = 32
 """The number of incremental deltas after which a node broadcasts its full row instead."""
 MAX_SIGNED_DELTAS_PER_OWNER: Final = 4096

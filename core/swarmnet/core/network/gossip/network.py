@@ -3,12 +3,15 @@
 An owner sends each delta to all peers itself, which costs a receiver one datagram and no check of the owner's
 signature. Receivers do not relay it, but advertise it to a few peers (advertisements.py). A delta that comes
 from a third node is verified and relayed, as is every delta of a network with more than MAX_DIRECT_PEERS.
+
+Nodes learn at different times who is on the network. The row of a node that the managers do not list here is
+therefore accepted, but hidden: it may be a new peer's, or the history of a former one.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import inf
 from typing import Final, TypeAlias
 
@@ -23,6 +26,7 @@ from swarmnet.core.network.gossip.limits import (
     MAX_REPAIR_DATAGRAMS,
     MAX_REPAIR_VERIFICATIONS,
     MAX_SIGNED_DELTAS_PER_OWNER,
+    MAX_SYNC_BATCH_ENTRIES,
     SYNC_BATCH_SIZE,
 )
 from swarmnet.core.network.gossip.members import Member, Members
@@ -77,6 +81,11 @@ class Network:
         """The time at which this table last matched a peer's."""
         self.compared_at = -inf
         """The time at which this node last asked a peer for missing deltas."""
+        self.request_at = inf
+        """The time at which to ask owners for the rows that are below their floors."""
+        self._next_request_at = -inf
+        self._unlisted_at: dict[str, float] = {}
+        """The time since which each floor of a node that is not a peer has been unused."""
         self.awaiting_sync: list[str] = []
         """The peers whose repair was cut short at MAX_REPAIR_VERIFICATIONS."""
         self.verifying = False
@@ -133,18 +142,25 @@ class Network:
 
     @property
     def due(self) -> float:
-        """Return when endpoint updates next need to be applied, verified, broadcast or advertised."""
+        """Return when endpoint updates next need to be applied, verified, sent or requested."""
         if self._backlog or self._changed or self.verifying:
             return -inf
-        return min(self.broadcast.due, self.advertisements.due)
+        return min(self.broadcast.due, self.advertisements.due, self.request_at)
 
     def process_backlog(self, now: float) -> bool:
         """Apply one batch of the endpoint updates queued by full state syncs, or raise Malformed.
 
         Return True only after the last batch, and only if endpoints changed, so that a sync causes one event.
+        A batch ends between two owners if it can, because part of a row's history lists removed endpoints.
         """
-        for _ in range(min(len(self._backlog), SYNC_BATCH_SIZE)):
+        owner, entries = "", 0
+        for count in range(len(self._backlog)):
             raw, sender = self._backlog.popleft()
+            change = parse_delta(self.id, raw)
+            if count >= SYNC_BATCH_SIZE and (change.owner != owner or entries >= MAX_SYNC_BATCH_ENTRIES):
+                self._backlog.appendleft((raw, sender))
+                break
+            owner, entries = change.owner, entries + max(len(change.entries), 1)
             self._changed = self.apply_deltas((raw,), now, sender) or self._changed
         if self._backlog or not self._changed:
             return False
@@ -163,6 +179,16 @@ class Network:
             self._endpoints = self._table.changes, tuple([each for each in known if each.node_id != self._me])
         return self._endpoints[1]
 
+    def is_complete(self, owner: str) -> bool:
+        return self._table.is_complete(owner)
+
+    def versions(self) -> dict[str, int]:
+        return self._table.versions()
+
+    def resume(self, versions: Mapping[str, int]) -> None:
+        self._table.resume(versions)
+        self._request_rows()
+
     @property
     def digest(self) -> int:
         return self._table.digest
@@ -170,6 +196,10 @@ class Network:
     def size(self) -> int:
         """Return the number of entries in the endpoint table, including tombstones."""
         return len(self._table)
+
+    def former_peers(self) -> list[str]:
+        """Return the nodes that are not peers, but whose rows' floors are still kept."""
+        return [each for each in self._table.floors if each not in self.peers]
 
     def keys_changed(self) -> bool:
         """Drop endpoints whose signing key the managers have retired. Return True if there were any."""
@@ -223,7 +253,8 @@ class Network:
                 break
             known, kept = theirs.get(row.handle, 0), self._signed_deltas.get(row.owner)
             if kept is None or (signed := kept.between(known, row.known)) is None:
-                frames += [encoded for _, encoded in delta_frames(row.since(known))]
+                if row.is_whole:  # otherwise the peer would take the first pieces for all
+                    frames += [encoded for _, encoded in delta_frames(row.since(known))]
                 continue
             signed = signed[: limit - len(frames)]
             deferred = [raw for raw in signed if raw in kept.unverified]
@@ -234,6 +265,27 @@ class Network:
             if self._verify_deferred(row.owner, deferred):
                 frames += [frame(DELTA, raw) for raw in signed]
         return frames[:limit]
+
+    def take_awaited_owners(self, next_at: float) -> list[str]:
+        """Return the reachable peers whose rows are below their floors. If any are, repeat at `next_at`."""
+        owners = [each for each in self._table.floors if not self._should_hide(each)]
+        self.request_at = inf
+        if owners:
+            self.request_at = self._next_request_at = next_at
+        return owners
+
+    def requests(self, owner: str) -> list[pb.Vector]:
+        """Return the version vectors that make an owner bring its row up to its floor here.
+
+        The first asks for the missing deltas. The second claims the floor, which an owner that is below it
+        refutes with a newer full row: one that restarted without endpoints, or whose clock went back.
+        """
+        times = self._table.known(owner), self._table.floors[owner]
+        return [pb.Vector(owners=[handle_number(owner)], times=[time]) for time in times]
+
+    def _request_rows(self) -> None:
+        if self._table.floors:
+            self.request_at = self._next_request_at
 
     def _postpone_repair(self, peer: str) -> None:
         self.verifying = True
@@ -258,12 +310,24 @@ class Network:
     # Peers
 
     def set_peers(self, peers: frozenset[str]) -> bool:
-        """Set the network's other nodes, as the managers list them. Return True if endpoints were dropped."""
-        removed, self.peers = self.peers - peers, peers
+        """Set the network's other nodes, as the managers list them. Return True if endpoints changed."""
+        removed, added, self.peers = self.peers - peers, peers - self.peers, peers
         self._distrusted &= peers
+        changed = self._forget(sorted(removed))
         for each in removed:
+            if each in self._table.floors:
+                self._table.floors[each] += 1  # its endpoints have ended, even if the withdrawal was lost
+        for each in added:
+            changed = self.update_visibility(each) or changed
+        return changed
+
+    def _forget(self, owners: Collection[str]) -> bool:
+        for each in owners:
             self._signed_deltas.pop(each, None)
-        return self._table.forget(removed)
+            self._unlisted_at.pop(each, None)
+        changed = self._table.forget(owners)
+        self._request_rows()
+        return changed
 
     def targets(self, members: Members) -> list[Member]:
         """Return the reachable peers on this network, to gossip to. The list is cached: do not modify it."""
@@ -281,8 +345,12 @@ class Network:
         return (row := self._table.row(node_id)) is not None and row.hidden
 
     def update_visibility(self, node_id: str) -> bool:
-        """Hide or show a node's endpoints after it went down or came up. Return True if that affected any."""
-        return self._table.hide(node_id, hidden=self._is_gone(node_id))
+        """Hide or show a node's endpoints after it went down, came up or became a peer. Report a change."""
+        self._request_rows()
+        return self._table.hide(node_id, hidden=self._should_hide(node_id))
+
+    def _should_hide(self, node_id: str) -> bool:
+        return node_id not in self.peers or self._is_gone(node_id)
 
     def prune(self, known: Callable[[str], bool], tombstones_before: float) -> bool:
         """Drop old tombstones, and endpoints of unknown nodes and non-peers. Return True if endpoints
@@ -290,10 +358,14 @@ class Network:
         """
         self._table.reap(tombstones_before)
         owners = {row.owner for row in self._table.rows()} - {self._me}
-        removed = {each for each in owners if not known(each) or each not in self.peers}
-        for each in removed:
-            self._signed_deltas.pop(each, None)
-        return self._table.forget(removed)
+        return self._forget(sorted(each for each in owners if not known(each) or each not in self.peers))
+
+    def expire_floors(self, now: float, keep_s: float) -> None:
+        """Drop the floors of former peers whose rows nobody has sent for `keep_s`."""
+        self._unlisted_at = {each: self._unlisted_at.get(each, now) for each in self.former_peers()}
+        for each, since in self._unlisted_at.items():
+            if now - since >= keep_s:
+                del self._table.floors[each]
 
     # Verification
 
@@ -318,8 +390,7 @@ class Network:
             return True
         self.counters["dropped_not_the_owners"] += 1
         self._distrusted.add(owner)
-        del self._signed_deltas[owner]
-        self._changed = self._table.forget((owner,)) or self._changed
+        self._changed = self._forget((owner,)) or self._changed
         return False
 
     def _apply(self, change: Delta, raw: bytes, now: float, sender: str, *, paired: bool) -> bool:
@@ -329,16 +400,20 @@ class Network:
         deferred_key = self._statements.signing_key(owner) if defer else b""
         if not self._verify(change, raw, sender, authenticated=bool(deferred_key)):
             return False
-        size = len(self._table)
+        size, was_complete = len(self._table), self._table.is_complete(owner)
+        floor = self._table.floors.get(owner, 0)
         match self._table.apply(change, now):
             case Outcome.APPLIED:
                 if signed:
                     self._keep(change, raw, deferred_key)
+                if owner not in self.peers:
+                    self._table.hide_unlisted(owner, floor)
                 if direct:
                     self.advertisements.add(handle_number(owner), now)
-                else:
+                elif change.until >= floor:  # below it, this is history and no news to relay
                     self.broadcast.put((owner, change.until), frame(DELTA, raw), now)
-                return bool(change.entries) or len(self._table) != size
+                changed = bool(change.entries) or len(self._table) != size or not was_complete
+                return changed and self._table.is_shown(owner)
             case Outcome.DISPUTED:
                 self._refute(change, now)
             case Outcome.STALE:
@@ -377,7 +452,8 @@ class Network:
             self.counters["dropped_not_the_owners"] += 1
             return False
         live = [entry for entry in change.entries if entry.endpoint is not None]
-        if not live and change.owner not in self.peers:
+        has_version = self._table.row(change.owner) is not None or change.owner in self._table.floors
+        if not live and not has_version and change.owner not in self.peers:
             self.counters["dropped_not_a_peer"] += 1
             return False
         for entry in live:

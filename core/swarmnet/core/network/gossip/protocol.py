@@ -270,6 +270,13 @@ class Gossip:
         network = self._networks.get(network_id) or self._join_network(network_id)
         network.publish(endpoints, now)
 
+    def resume(self, network_id: str, versions: Mapping[str, int]) -> None:
+        """Show no list of endpoints that is older than in the saved `versions`.
+
+        Call this right after the `publish` that joins the network.
+        """
+        self._networks[network_id].resume(versions)
+
     def leave_network(self, network_id: str, now: float) -> None:
         """Withdraw this node's endpoints from a network and drop the network's table."""
         if (network := self._networks.get(network_id)) is not None:
@@ -292,6 +299,24 @@ class Gossip:
         network = self._networks.get(network_id)
         return network.endpoints() if network else ()
 
+    def complete_owners(self, network_id: str) -> frozenset[str]:
+        """Return the peers of which `endpoints` omits only endpoints that have ended."""
+        network = self._networks.get(network_id)
+        if network is None:
+            return frozenset()
+        return frozenset(
+            [each for each in network.peers if network.is_complete(each) or self._has_left(each)]
+        )
+
+    def _has_left(self, node_id: str) -> bool:
+        member = self._swim.members.get(node_id)
+        return member is not None and member.state is State.LEFT
+
+    def versions(self, network_id: str) -> dict[str, int]:
+        """Return the newest known version of each other node's endpoints, to save for `resume`."""
+        network = self._networks.get(network_id)
+        return network.versions() if network else {}
+
     def members(self) -> tuple[Rumor, ...]:
         """Return the latest rumor about every known member, this node first, including recently dead ones."""
         return tuple(self._swim.all_rumors())
@@ -311,6 +336,7 @@ class Gossip:
             "syncs": len(self._syncer),
             "queued": len(self._swim.rumors) + sum(len(network.broadcast) for network in networks),
             "entries": sum(network.size() for network in networks),
+            "former_peers": sum(len(network.former_peers()) for network in networks),
         }
 
     def installed(self, scope: str) -> tuple[tuple[int, ...], int]:
@@ -362,6 +388,8 @@ class Gossip:
             network.verify_batch()
         if network.advertisements.due <= now:
             self._anti_entropy.advertise(network, now)
+        if network.request_at <= now:
+            self._anti_entropy.request_rows(network, self._randomness, now)
         if network.broadcast.due <= now:
             self._send_deltas(network, now)
 
@@ -426,6 +454,7 @@ class Gossip:
         for network in self._networks.values():
             if network.prune(self._swim.members.knows, now - self._timing.tombstone_keep_s):
                 self._emit_endpoints_changed(network)
+            network.expire_floors(now, self._timing.dead_keep_s)
         self._verifier.forget_oldest(
             len(self._swim.members) + sum(map(Network.size, self._networks.values()))
         )

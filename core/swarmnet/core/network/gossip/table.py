@@ -15,6 +15,9 @@ full row with higher times, so the owner always wins. A deleted entry stays as a
 that is further behind gets the full row. The rows of owners that are down are hidden rather than deleted, so
 they return immediately if the owner was wrongly declared dead.
 
+A row that is forgotten leaves its version behind as a floor, and a restarted node loads the floors that it
+saved. Peers may then send the row's history again, so it is not shown until it is complete up to its floor.
+
 This module trusts its input; network.py verifies signatures first.
 
 An owner's deltas are also kept as received (`SignedDeltas`), because their signatures hold only for those
@@ -137,7 +140,7 @@ class Row:
 
     def merge(self, delta: Delta, now: float) -> None:
         if not delta.since:
-            self.awaited = {id_: each for id_, each in self.entries.items() if each.time <= delta.until}
+            self.awaited |= {id_: each for id_, each in self.entries.items() if each.time <= delta.until}
             self.full_at = delta.until + delta.rest
         if delta.since <= self.known:
             if delta.since < self.known or self.gaps:
@@ -157,9 +160,18 @@ class Row:
                 self.deleted_at.pop(entry.endpoint_id, None)
                 if entry.deleted:
                     self.deleted_at[entry.endpoint_id] = now
-        if self.known >= self.full_at:
+        if self.is_whole:
             self.awaited.clear()
         self.changed_at = now
+
+    @property
+    def is_whole(self) -> bool:
+        """False while pieces of a full row are missing."""
+        return self.known >= self.full_at
+
+    def newest(self) -> int:
+        """Return the highest Lamport time that a delta has named, even one that arrived out of order."""
+        return max(self.known, self.full_at, *self.gaps.values())
 
     def live(self) -> list[Entry]:
         return [
@@ -224,6 +236,8 @@ class Table:
         self._rows: dict[str, Row] = {}
         self._by_handle: dict[int, Row] = {}
         self._size = 0
+        self.floors: dict[str, int] = {}
+        """The version that each owner's row must reach before it is shown. It is removed once reached."""
         self.digest = 0
         """A digest of the version vector of the rows that are not hidden."""
         self.changes = 0
@@ -249,6 +263,29 @@ class Table:
     def known(self, owner: str) -> int:
         row = self._rows.get(owner)
         return row.known if row is not None else 0
+
+    def is_shown(self, owner: str) -> bool:
+        """Report whether the owner has a row that is neither hidden nor below its floor."""
+        row = self._rows.get(owner)
+        return row is not None and not row.hidden and owner not in self.floors
+
+    def is_complete(self, owner: str) -> bool:
+        """Report whether `visible` has all of the owner's endpoints, as of the newest version ever shown."""
+        return self.is_shown(owner) and self._rows[owner].known > 0 and self._rows[owner].is_whole
+
+    def versions(self) -> dict[str, int]:
+        """Return the newest version of each other owner's row that this node has heard of."""
+        versions = self.floors.copy()
+        for owner, row in self._rows.items():
+            if owner != self._me:
+                versions[owner] = max(row.newest(), versions.get(owner, 0))
+        return versions
+
+    def resume(self, versions: Mapping[str, int]) -> None:
+        """Set the floors of a new table to an earlier table's `versions`."""
+        for owner, time in versions.items():
+            # An owner cannot overtake an implausible time, so any complete row must do.
+            self.floors[owner] = time if self._clock.observe(time) else 1
 
     def publish(self, wanted: Mapping[str, tuple[Endpoint, bytes]], now: float) -> Delta | None:
         """Replace this node's endpoints with `wanted`, by id. Return the delta to gossip, or None if equal.
@@ -291,17 +328,27 @@ class Table:
         return Outcome.APPLIED
 
     def visible(self) -> list[Entry]:
-        """Return the entries that are neither deleted nor in a hidden row."""
-        return [entry for row in self._rows.values() if not row.hidden for entry in row.live()]
+        """Return the live entries of the rows that are shown."""
+        return [entry for row in self._rows.values() if self.is_shown(row.owner) for entry in row.live()]
 
     def hide(self, owner: str, *, hidden: bool) -> bool:
-        """Hide or show an owner's row. Return True if that changes the visible entries."""
+        """Hide or show an owner's row. Return True if that hides an endpoint or shows the row."""
         row = self._rows.get(owner)
         if row is None or row.hidden is hidden:
             return False
         row.hidden = hidden
         self._update_digest(row)
-        return bool(row.live())
+        return not hidden or bool(row.live())
+
+    def hide_unlisted(self, owner: str, floor: int) -> None:
+        """Hide the row of a node that is not a peer, after a delta. `floor` is its floor before that delta.
+
+        A node that rejoins starts with a full row. Until then, its deltas predate its departure.
+        """
+        row = self._rows[owner]
+        if row.full_at < floor:
+            self.floors[owner] = max(floor, row.newest() + 1)
+        self.hide(owner, hidden=True)
 
     def reap(self, before: float) -> None:
         """Drop the tombstones created before the given time."""
@@ -330,10 +377,11 @@ class Table:
         return lost > 0
 
     def forget(self, owners: Iterable[str]) -> bool:
-        """Drop all endpoint entries of these nodes. Return True if that changes the visible endpoints."""
+        """Replace these nodes' rows with floors. Return True if that changes the visible endpoints."""
         was_visible = False
         for owner in owners:
             if (row := self._rows.pop(owner, None)) is not None:
+                self.floors[owner] = max(row.newest(), self.floors.get(owner, 0))
                 self._by_handle.pop(row.handle, None)
                 self.digest ^= row.digest
                 self.changes += 1
@@ -349,6 +397,8 @@ class Table:
         size = len(row.entries)
         row.merge(delta, now)
         self._size += len(row.entries) - size
+        if row.is_whole and row.known >= self.floors.get(row.owner, 0):
+            self.floors.pop(row.owner, None)
         self._update_digest(row)
         return delta
 

@@ -55,6 +55,8 @@ class Timing:
     """The longest interval between broadcast rounds, for a node that falls behind."""
     advertise_period_s: float = 0.3
     """The least interval between a node's advertisements of the deltas that it got from their owners."""
+    request_period_s: float = 0.2
+    """The interval between requests to owners for rows that this node has known in a newer version."""
     sync_period_s: float = 3.0
     """The time for which digests may differ before a TCP sync repairs the difference."""
     first_sync_s: float = 0.4
@@ -71,7 +73,10 @@ class Timing:
     join_retry_s: float = 0.5
     """The interval between attempts to contact seeds while no member is reachable."""
     dead_keep_s: float = 600.0
-    """The time for which a dead member is remembered and retried. Absent seeds are retried forever."""
+    """The time for which a dead member is remembered and retried. Absent seeds are retried forever.
+
+    The last version of a former peer's row is kept equally long.
+    """
     tombstone_keep_s: float = 120.0
     """The time for which a tombstone is kept. A peer that is further behind gets the owner's full row."""
     cleanup_period_s: float = 10.0

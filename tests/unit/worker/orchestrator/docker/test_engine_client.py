@@ -59,6 +59,29 @@ async def test_container_exit_during_engine_upgrade_is_detected(engine: FakeEngi
     await client.close()
 
 
+@pytest.mark.parametrize(
+    ("listed", "state"),
+    [
+        ("Up 2 hours", types.TASK_STATE_RUNNING),
+        ("Up 2 hours (healthy)", types.TASK_STATE_RUNNING),
+        ("Up 2 hours (unhealthy)", types.TASK_STATE_PREPARING),
+        ("Up 1 second (health: starting)", types.TASK_STATE_PREPARING),
+    ],
+)
+async def test_adopted_container_keeps_serving_before_its_state_is_read(
+    engine: FakeEngine, tmp_path: Path, listed: str, state: types.TaskState.ValueType
+) -> None:
+    labels = {TASK_LABEL: "t"}
+    engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": labels, "State": "running", "Status": listed}]
+    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
+    async with engine.serving():
+        engine.unreadable = True
+        await client.adopt()
+        adopted = client.statuses()["t"].state
+        await client.close()
+    assert adopted == state
+
+
 async def test_task_fails_if_engine_cannot_read_its_state(
     engine: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

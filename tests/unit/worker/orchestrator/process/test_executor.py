@@ -217,7 +217,7 @@ async def test_another_worker_adopts_a_running_task_and_stops_it(bench: Bench) -
     await bench.executor.close()
     bench.executor = bench.make()
     await bench.executor.adopt()
-    await bench.reached(types.TASK_STATE_RUNNING)
+    assert bench.status().state == types.TASK_STATE_RUNNING, "the first pass would withdraw it from DNS"
     bench.executor.stop(TASK)
     await bench.reached(types.TASK_STATE_SHUTDOWN)
 

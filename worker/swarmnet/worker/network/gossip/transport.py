@@ -144,6 +144,11 @@ class Gossip:
         self._core.publish(network_id, endpoints, time.monotonic())
         self._transmit()
 
+    def resume(self, network_id: str, versions: Mapping[str, int]) -> None:
+        """Show no list of endpoints that is older than in `versions`. Call it right after joining."""
+        self._core.resume(network_id, versions)
+        self._transmit()
+
     def leave_network(self, network_id: str) -> None:
         """Withdraw this node's endpoints and drop the table. This needs the keys, so call `forget` later."""
         self._core.leave_network(network_id, time.monotonic())
@@ -159,6 +164,14 @@ class Gossip:
     def endpoints(self, network_id: str) -> tuple[Endpoint, ...]:
         """Return the other nodes' verified endpoints on a network."""
         return self._core.endpoints(network_id)
+
+    def complete_owners(self, network_id: str) -> frozenset[str]:
+        """Return the peers of which `endpoints` omits only endpoints that have ended."""
+        return self._core.complete_owners(network_id)
+
+    def versions(self, network_id: str) -> Mapping[str, int]:
+        """Return the newest known version of each other node's endpoints, to save for `resume`."""
+        return self._core.versions(network_id)
 
     def members(self) -> tuple[Rumor, ...]:
         """Return the latest rumor about every known member, this node first."""

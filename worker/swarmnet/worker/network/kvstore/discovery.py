@@ -23,6 +23,13 @@ class StoreDiscovery:
     def endpoints(self, network_id: str) -> tuple[Endpoint, ...]:
         return self._registry.cache.remote_endpoints(network_id, self._registry.host_id)
 
+    def complete_owners(self, network_id: str) -> frozenset[str]:
+        """Return the hosts that hold their leases. The store has all their endpoints."""
+        return frozenset(each.host_id for each in self._registry.cache.present.values())
+
+    def versions(self, network_id: str) -> Mapping[str, int]:
+        return {}
+
     def members(self) -> tuple[Rumor, ...]:
         """Return the hosts that hold their leases, as live members."""
         present = self._registry.cache.present.values()
@@ -47,5 +54,6 @@ class StoreDiscovery:
     def set_peers(self, network_id: str, peers: frozenset[str]) -> None: ...
     def join(self, seeds: Sequence[tuple[str, str]]) -> None: ...
     def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]]) -> None: ...
+    def resume(self, network_id: str, versions: Mapping[str, int]) -> None: ...
     def leave_network(self, network_id: str) -> None: ...
     def restart(self) -> None: ...

@@ -169,6 +169,9 @@ class EngineContainers:
                 run = self._runs.get(task_id) or self._add_run(task_id, container["Names"][0].lstrip("/"))
                 run.holder = holders.get(task_id, run.holder)  # release 0.2.0 named it differently
                 run.started.set()
+                if _is_listed_as_serving(container):  # or the next pass would withdraw it from DNS
+                    run.container_id = container["Id"]
+                    self._mark_running(run)
                 self._supervise(run, self._follow)
         for container in containers:
             if container["Labels"].get(TASK_LABEL) not in ran:
@@ -476,6 +479,13 @@ class EngineContainers:
         )
         log.info("task changed", task=task_id, state=types.TaskState.Name(state), message=message)
         self._changed()
+
+
+def _is_listed_as_serving(container: DockerContainer) -> bool:
+    """Report whether a listed container runs, and is healthy or has no health check."""
+    with suppress(KeyError):  # its status is like "Up 1 hour" or "Up 1 hour (healthy)"
+        return container["State"] == "running" and container["Status"].partition("(")[2] in ("", "healthy)")
+    return False
 
 
 async def _read_state(run: Run) -> Any:

@@ -238,6 +238,9 @@ class Executor:
         self._jobs.start(private_watch.run(self._threads, self._state_dir, self._hidden))
         for directory, saved_spec in await self._threads.run(taskdir.recover, self._state_dir):
             status = TaskStatus(task_id=directory.task_id)
+            # Known before the first pass, which would otherwise withdraw the task from DNS and balancing.
+            if await self._threads.run(_is_running, directory):
+                status.state = types.TASK_STATE_RUNNING
             run = Run(directory, status, saved_spec.grace_s, saved_spec.volumes)
             self._runs[directory.task_id] = run
             self._images.hold(directory.task_id, saved_spec.root)
@@ -440,7 +443,7 @@ class Executor:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_MAX_POLL_S):
                     await shims.readable(ready)
-        elif run.status.state:  # an adopted task's first status is read without delay
+        elif run.status.state == types.TASK_STATE_PREPARING:  # an adopted task's first read has no delay
             await asyncio.sleep(_MAX_POLL_S)
         alive, status = await self._threads.run(run.directory.poll)
         if status.state in ("", "starting"):
@@ -528,6 +531,13 @@ class Executor:
 
 def has_ended(status: TaskStatus) -> bool:
     return status.state in _ENDED
+
+
+def _is_running(directory: TaskDirectory) -> bool:
+    with suppress(OSError):  # its supervision reports the error
+        alive, status = directory.poll()
+        return alive and status.state == "running"
+    return False
 
 
 def _move_shim_out_of_worker_cgroup(directory: TaskDirectory) -> None:
