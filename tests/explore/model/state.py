@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections import Counter
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -206,6 +207,9 @@ class Model:
 
     def address(self, host: str) -> str:
         return self.moved.get(host, host_address(host))
+
+    def copy(self) -> Model:
+        return pickle.loads(pickle.dumps(self))  # several times faster than deepcopy
 
     def next_serial(self) -> int:
         self.serial += 1
