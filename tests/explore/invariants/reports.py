@@ -51,7 +51,7 @@ def _questions(model: Model, placement: Placement) -> Iterator[tuple[str, str, b
                 yield source.owner, f"{server.owner}:{port}/{protocol}@{network}", allowed
     for (name, service), client in product(model.services.items(), placement.hosts[:2]):
         for key, port in service.ports.items():
-            allowed = any(may_enter(port, client, each) for each in model.with_keys())
+            allowed = any(may_enter(port, client, each) for each in model.setup.workers)
             yield client.addresses[""][0], f"{name}:{key.number}/{key.protocol}", allowed
 
 
