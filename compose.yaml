@@ -7,6 +7,8 @@
 #       --mount source=web,target=/srv host python3 -m http.server 80 --directory /srv
 #   docker compose down -v
 #
+# For a second swarm at the same time, set COMPOSE_PROJECT_NAME and LAB_NET. compose.api.yaml publishes the API.
+#
 # Workers need NET_ADMIN for VXLAN and ESP, and SYS_ADMIN to create namespaces and write their /proc/sys settings.
 # Encrypted networks need the kernel modules xfrm_user and esp4 on this machine. Without them, their tasks stay
 # pending, and `swarmnet service ps` shows why.
@@ -41,32 +43,32 @@ services:
   m1:
     <<: *manager
     hostname: m1
-    networks: {underlay: {ipv4_address: 10.133.0.11}}
+    networks: {underlay: {ipv4_address: "${LAB_NET:-10.133.0}.11"}}
     volumes: ["m1:/var/lib/swarmnet", "m1-memory:/run/swarmnet"]
   m2:
     <<: *manager
     hostname: m2
-    networks: {underlay: {ipv4_address: 10.133.0.12}}
+    networks: {underlay: {ipv4_address: "${LAB_NET:-10.133.0}.12"}}
     volumes: ["m2:/var/lib/swarmnet", "m2-memory:/run/swarmnet"]
   m3:
     <<: *manager
     hostname: m3
-    networks: {underlay: {ipv4_address: 10.133.0.13}}
+    networks: {underlay: {ipv4_address: "${LAB_NET:-10.133.0}.13"}}
     volumes: ["m3:/var/lib/swarmnet", "m3-memory:/run/swarmnet"]
   w1:
     <<: *worker
     hostname: w1
-    networks: {underlay: {ipv4_address: 10.133.0.21}}
+    networks: {underlay: {ipv4_address: "${LAB_NET:-10.133.0}.21"}}
     volumes: ["w1:/var/lib/swarmnet", "w1-memory:/run/swarmnet"]
   w2:
     <<: *worker
     hostname: w2
-    networks: {underlay: {ipv4_address: 10.133.0.22}}
+    networks: {underlay: {ipv4_address: "${LAB_NET:-10.133.0}.22"}}
     volumes: ["w2:/var/lib/swarmnet", "w2-memory:/run/swarmnet"]
   w3:
     <<: *worker
     hostname: w3
-    networks: {underlay: {ipv4_address: 10.133.0.23}}
+    networks: {underlay: {ipv4_address: "${LAB_NET:-10.133.0}.23"}}
     volumes: ["w3:/var/lib/swarmnet", "w3-memory:/run/swarmnet"]
 
   # Joins the nodes into one swarm through their sockets, then exits. On real hosts, run these commands by hand.
@@ -88,7 +90,7 @@ services:
       - |
         on() { host=$$1; shift; SWARMNET_RUN_DIR=/hosts/$$host swarmnet "$$@"; }
         is_alone() { until state=$$(on $$1 info 2>&1); do sleep 1; done; ! echo "$$state" | grep -q 'Swarm: *active'; }
-        join() { if is_alone $$1; then on $$1 swarm join --token $$(on m1 swarm join-token -q $$2) m1:2378; fi; }
+        join() { if is_alone $$1; then on $$1 swarm join --token $$(on m1 swarm join-token -q $$2) ${LAB_NET:-10.133.0}.11:2378; fi; }
         if is_alone m1; then on m1 swarm init; fi
         for host in m2 m3; do join $$host manager; done
         for host in w1 w2 w3; do join $$host worker; done
@@ -105,7 +107,7 @@ services:
 networks:
   underlay:
     internal: true
-    ipam: {config: [{subnet: 10.133.0.0/24}]}
+    ipam: {config: [{subnet: "${LAB_NET:-10.133.0}.0/24"}]}
 
 # Run directories hold keys, so they are in memory.
 volumes:

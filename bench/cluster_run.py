@@ -9,8 +9,6 @@ the first ping reply.
 from __future__ import annotations
 
 import json
-import os
-import signal
 import subprocess
 import sys
 import time
@@ -206,9 +204,8 @@ def kill_leader(cluster: Cluster, figures: Figures) -> None:
     survivor = next(name for name in ("m1", "m2", "m3") if name != leader)
     control = cluster.control(cluster.lab.host(survivor))
     control.GetCluster(control_pb2.GetClusterRequest(), timeout=TIMEOUT_S)
-    pid = daemon_pid(cluster.lab, leader)
     started = time.monotonic()
-    os.kill(pid, signal.SIGKILL)
+    cluster.lab.kill(leader)
     request = control_pb2.CreateNetworkRequest(name="after", driver="overlay", request_id="after")
     while True:
         try:

@@ -18,7 +18,9 @@ from typing import Final
 
 from bench.report import Report, Target, new_parser, parse, reporting
 from tests.e2e.cni import FOLDER, Box, configure, hide_result_cache, sh
-from tests.e2e.labs import Swarm, eventually, running
+from tests.e2e.labs import Swarm, eventually
+
+from swarmnet.lab import running
 
 _GATEWAY: Final = "192.168.77.1"
 _BRIDGE: Final = {
@@ -91,7 +93,7 @@ def main() -> None:
     with (
         reporting("cni", smoke=options.smoke) as report,
         tempfile.TemporaryDirectory() as logs,
-        running(Path(logs), "--managers", "1", "--workers", "2") as lab,
+        running(managers=1, workers=2, logs=Path(logs)) as lab,
     ):
         swarm = Swarm(lab)
         swarm.ask("network create --attachable --subnet 10.9.0.0/22 net")

@@ -21,11 +21,12 @@ from typing import Final
 import structlog
 from bench.datapath_traffic import datagrams, location, take_turns
 from bench.report import Report, Target, new_parser, parse, reporting
-from tests.e2e.labs import Swarm, running
+from tests.e2e.labs import Swarm
 from tests.kernel.hosts import NETWORK, Host, Lab, desired, task_ip
 
 from swarmnet.core.network.datapath.balancing import VirtualIp
 from swarmnet.core.network.datapath.desired import network_name
+from swarmnet.lab import running
 from swarmnet.worker.network.reconciler import REPAIR_PERIOD_S
 
 _SETTLE_S: Final = 10.0
@@ -59,7 +60,7 @@ def cpu_s(pids: list[int]) -> float:
 
 
 def measure_cpu(report: Report, folder: Path, tasks: int) -> None:
-    with running(folder, "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=folder) as lab:
         swarm = Swarm(lab)
         swarm.ask("network create net")
         options = f"--replicas {tasks} --network net --constraint node.hostname==w1"

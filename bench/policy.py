@@ -25,7 +25,7 @@ import structlog
 from bench.datapath_traffic import Flow, stream, take_turns
 from bench.policy_changes import measure_changes
 from bench.report import Report, Target, new_parser, parse, reporting
-from tests.e2e.labs import Swarm, address, run_dir, running, sandbox_namespace
+from tests.e2e.labs import Swarm, address, run_dir, sandbox_namespace
 from tests.kernel.hosts import Lab
 from tests.kernel.policies import Task, deploy, make_policy, make_rules, state_of
 from tests.timeouts import TIMEOUT_S
@@ -33,6 +33,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.api.v1 import control_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub
 from swarmnet.core.network.datapath.desired import sandbox_name
+from swarmnet.lab import running
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _PORT: Final = 7002
@@ -126,7 +127,7 @@ def wait_until_running(control: ControlStub, service: str, count: int) -> None:
 
 def measure_rule_change(report: Report, folder: Path, rules: int) -> None:
     workers, changes, scale_ups = 2 if report.smoke else 3, [], []
-    with running(folder, "--managers", "1", "--workers", str(workers)) as lab:
+    with running(managers=1, workers=workers, logs=folder) as lab:
         swarm = Swarm(lab)
         control = ControlStub(grpc.insecure_channel(f"unix://{run_dir(lab, 'm1')}/manager.sock"))
         swarm.ask("network create --opt policy=enforce net")

@@ -16,12 +16,13 @@ from typing import Final
 import grpc
 from bench.idle_worker import cpu_s, daemon_pids
 from bench.report import Report, Target
-from tests.e2e.labs import Swarm, eventually, run_dir, running
+from tests.e2e.labs import Swarm, eventually, run_dir
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub
 from swarmnet.core.network.policy import parse_rules
+from swarmnet.lab import running
 
 _QUIET_S, _QUIET_CPU_MS = 0.2, 1.0
 _RULES: Final = 10
@@ -101,7 +102,7 @@ class Worker:
 
 
 def measure_changes(report: Report, folder: Path, services: int) -> None:
-    with running(folder, "--managers", "1", "--workers", "3") as lab:
+    with running(managers=1, workers=3, logs=folder) as lab:
         many, few = (Worker(report, Swarm(lab), host) for host in ("w1", "w2"))
         many.populate(services, "10.64.0.0/16")
         few.populate(fewer := max(services // 10, 1), "10.65.0.0/16")

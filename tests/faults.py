@@ -1,11 +1,9 @@
-"""Faults of a lab's hosts. The chaos, hitless and soak runs each decide when to inject which."""
+"""Disk faults of a lab's hosts. `swarmnet.lab` has the faults of daemons and of the network."""
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -13,39 +11,6 @@ from swarmnet.cli.lab.instance import STATE_DIR
 from swarmnet.lab import Host, Lab
 
 _LARGEST_DISK_BYTES: Final = 128 * 1024 * 1024
-
-
-@contextmanager
-def killed(lab: Lab, *hosts: Host) -> Iterator[None]:
-    """Kill the hosts' daemons, and start them afterwards. A daemon is up once its socket exists again."""
-    for host in hosts:
-        lab.kill(host.name)
-        lab.socket(host).unlink(missing_ok=True)
-    try:
-        yield
-    finally:
-        for host in hosts:
-            lab.start(host.name)
-
-
-@contextmanager
-def suspended(lab: Lab, host: Host) -> Iterator[None]:
-    """Stop the host's daemon with SIGSTOP, and continue it afterwards."""
-    lab.pause(host.name)
-    try:
-        yield
-    finally:
-        lab.resume(host.name)
-
-
-@contextmanager
-def disconnected(lab: Lab, host: Host) -> Iterator[None]:
-    """Drop all packets of the host, so that connections to it time out and are not refused."""
-    lab.disconnect(host.name)
-    try:
-        yield
-    finally:
-        lab.connect(host.name)
 
 
 def move_to_own_disk(lab: Lab, host: Host, size_bytes: int) -> None:

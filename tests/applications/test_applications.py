@@ -13,7 +13,9 @@ from pathlib import Path
 import pytest
 from tests import registries
 from tests.e2e.cli import run_cli
-from tests.e2e.labs import Swarm, run_dir, running
+from tests.e2e.labs import Swarm, run_dir
+
+from swarmnet.lab import running
 
 pytestmark = [pytest.mark.applications, pytest.mark.kernel, pytest.mark.timeout(900)]
 
@@ -42,7 +44,7 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
     with pytest.MonkeyPatch.context() as patch:
         mirror = registries.use_lab_mirror(patch)
         with (
-            running(LAYERS / "logs", "--managers", "1", "--workers", "2") as lab,
+            running(managers=1, workers=2, logs=LAYERS / "logs") as lab,
             registries.serving(folder, mirror, partial(lab.popen, "m1")),
         ):
             made = Swarm(lab)

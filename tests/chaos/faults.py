@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from tests.chaos.control import DieAt
 from tests.chaos.machine import Machine, Token
-from tests.chaos.relay import Quality
+from tests.chaos.network import Cut, Impairment, LinkFault, Unplugged
 
 Mark: TypeAlias = Callable[[Token], object]
 _KILL_WINDOW_S: Final = 5.0
@@ -108,9 +108,12 @@ def terminate(choose: random.Random, machines: Sequence[Machine]) -> Fault | Non
     return Fault("terminate", [(chosen, lambda _token: chosen.terminate())])
 
 
+def _link(machine: Machine, fault: LinkFault) -> tuple[Machine, Mark]:
+    return machine, lambda token: machine.links.update({token: fault})
+
+
 def _cut(machine: Machine, others: Sequence[Machine]) -> tuple[Machine, Mark]:
-    addresses = frozenset(each.host.address for each in others)
-    return machine, lambda token: machine.cut_from.update({token: addresses})
+    return _link(machine, Cut(tuple(each.name for each in others), machine.name))
 
 
 def isolate(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
@@ -151,7 +154,7 @@ def isolate_all(choose: random.Random, machines: Sequence[Machine]) -> Fault | N
 def unplug(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
     """Disconnect machines from the network, so that they do not even send TCP resets."""
     name, chosen = _choose_machines(choose, machines)
-    return Fault(f"dark: {name}", [(each, each.dark.add) for each in chosen])
+    return Fault(f"dark: {name}", [_link(each, Unplugged(each.name)) for each in chosen])
 
 
 def reset(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
@@ -192,29 +195,23 @@ def _jump(machine: Machine, offset_s: float, token: Token) -> None:
 
 
 def delay(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """Delay the packets of some machines by random amounts, which also reorders them."""
-    return _bad_cable(
-        "late packets", Quality(delay_s=choose.choice([0.01, 0.05, 0.2, 0.5])), choose, machines
-    )
+    """Delay the packets of some machines."""
+    return _impair("late packets", 0.0, choose.choice([0.005, 0.025, 0.1, 0.25]), choose, machines)
 
 
 def loss(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """Drop or duplicate some of the packets of some machines."""
-    quality = Quality(0.01, loss=choose.choice([0.02, 0.1, 0.3]), twice=choose.choice([0.0, 0.1, 0.5]))
-    return _bad_cable("lost and repeated packets", quality, choose, machines)
+    """Drop some of the packets of some machines."""
+    return _impair("lost packets", choose.choice([0.02, 0.1, 0.3]), 0.0, choose, machines)
 
 
-def _bad_cable(
-    kind: str, quality: Quality, choose: random.Random, machines: Sequence[Machine]
+def _impair(
+    kind: str, lost: float, delay_s: float, choose: random.Random, machines: Sequence[Machine]
 ) -> Fault | None:
-    name, chosen = _choose_machines(choose, [each for each in machines if not each.cables])
+    intact = [each for each in machines if Impairment not in map(type, each.links.values())]
+    name, chosen = _choose_machines(choose, intact)
     if not chosen:
         return None
-    return Fault(f"{kind} of {name}", [(each, partial(_impair, each, quality)) for each in chosen])
-
-
-def _impair(machine: Machine, quality: Quality, token: Token) -> None:
-    machine.cables[token] = quality
+    return Fault(f"{kind} of {name}", [_link(each, Impairment(each.name, lost, delay_s)) for each in chosen])
 
 
 KINDS: Final[Mapping[Make, int]] = {

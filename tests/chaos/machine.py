@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import random
 import signal
 import sys
 import time
@@ -19,7 +18,7 @@ from typing import Final
 import grpc.aio
 from tests.chaos.commands import environment, run
 from tests.chaos.control import Controls
-from tests.chaos.relay import Cable, Quality
+from tests.chaos.network import LinkFault, Network
 from tests.faults import fill_disk, free_disk, move_to_own_disk
 
 from swarmnet.api.v1 import local_pb2
@@ -53,14 +52,11 @@ class Machine:
     lab: Lab
     host: Host
     log_entries: int
+    network: Network
     down: set[Token] = field(default_factory=set)
     paused: set[Token] = field(default_factory=set)
-    cut_from: dict[Token, frozenset[str]] = field(default_factory=dict)
-    """The source addresses whose packets are dropped."""
     reset_from: dict[Token, frozenset[str]] = field(default_factory=dict)
     """The source addresses whose connections are reset."""
-    cables: dict[Token, Quality] = field(default_factory=dict)
-    dark: set[Token] = field(default_factory=set)
     slow: dict[Token, float] = field(default_factory=dict)
     clocks: dict[Token, float] = field(default_factory=dict)
     full: set[Token] = field(default_factory=set)
@@ -78,10 +74,11 @@ class Machine:
         self._supervisor: asyncio.Task[None] | None = None
         self._wanted = asyncio.Event()
         self._settling = asyncio.Lock()
-        self.cable = Cable(self.name, random.Random(self.name))
-        self._quality: Quality | None = None
         self._firewall = ""
-        self._is_dark = False
+
+    @property
+    def links(self) -> dict[Token, LinkFault]:
+        return self.network.wanted[self.name]
 
     @property
     def name(self) -> str:
@@ -98,15 +95,14 @@ class Machine:
     async def start(self) -> None:
         """Mount a private disk, and start the manager under a supervisor that restarts it."""
         await asyncio.to_thread(move_to_own_disk, self.lab, self.host, DISK_BYTES)
-        await self.cable.lay()
         self._wanted.set()
         self._supervisor = asyncio.create_task(self._supervise(await self._launcher()))
 
     def unmark(self, token: Token) -> None:
         """Remove all marks of one fault."""
-        for those in (self.down, self.paused, self.full, self.dark):
+        for those in (self.down, self.paused, self.full):
             those.discard(token)
-        for these in (self.cut_from, self.reset_from, self.cables, self.slow, self.clocks):
+        for these in (self.links, self.reset_from, self.slow, self.clocks):
             these.pop(token, None)
 
     async def settle(self) -> None:
@@ -206,22 +202,11 @@ class Machine:
         if firewall != self._firewall:
             await self._run("iptables-legacy-restore", "-w", text=firewall)
             self._firewall = firewall
-        if self._is_dark and not self.dark:
-            await asyncio.to_thread(self.lab.connect, self.name)
-            self._is_dark = False
-        quality = None if self.dark else next(iter(self.cables.values()), None)
-        if quality != self._quality:
-            await self.cable.set(quality)
-            self._quality = quality
-        if self.dark and not self._is_dark:
-            await asyncio.to_thread(self.lab.disconnect, self.name)
-            self._is_dark = True
+        await self.network.settle()
 
     def _rules(self) -> str:
-        cut = sorted(frozenset().union(*self.cut_from.values()))
         reset = sorted(frozenset().union(*self.reset_from.values()))
-        lines = [f"-A INPUT -s {address} -j DROP" for address in cut]
-        lines += [f"-A INPUT -s {address} -p tcp -j REJECT --reject-with tcp-reset" for address in reset]
+        lines = [f"-A INPUT -s {address} -p tcp -j REJECT --reject-with tcp-reset" for address in reset]
         return "\n".join(("*filter", ":INPUT ACCEPT", *lines, "COMMIT", ""))
 
     async def _run(self, *argv: str, text: str = "") -> None:
@@ -241,4 +226,5 @@ async def _read_line(launcher: asyncio.subprocess.Process, *, ask: bool = False)
 
 def machines_of(lab: Lab, log_entries: int) -> list[Machine]:
     """Return a machine for each host of the lab."""
-    return [Machine(lab, replace(host, kind="manager"), log_entries) for host in lab.hosts]
+    network = Network(lab)
+    return [Machine(lab, replace(host, kind="manager"), log_entries, network) for host in lab.hosts]

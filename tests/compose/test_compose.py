@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -36,6 +38,7 @@ class Compose:
 
     def __init__(self, program: str, engine: Engine) -> None:
         self._program = program
+        self._engine = engine
         self._environment = {**os.environ, "DOCKER_HOST": engine.url, "COMPOSE_PROJECT_NAME": "lab"}
 
     def __call__(self, *arguments: str, check: bool = True) -> str:
@@ -52,6 +55,19 @@ class Compose:
 
     def swarmnet(self, command: str, host: str = "m1", *, check: bool = True) -> str:
         return self("exec", "-T", host, "swarmnet", *command.split(), check=check)
+
+    def shell(self, folder: Path, script: str) -> subprocess.CompletedProcess[str]:
+        """Run the guide's commands in `folder`, on the engine's machine."""
+        program = _PROJECT / self._program if "/" in self._program else self._program
+        docker = (
+            f'docker() {{ if [ $1 = compose ]; then shift; {program} "$@"; else command docker "$@"; fi; }}'
+        )
+        environment = self._environment | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        argv = ["bash", "-eo", "pipefail", "-c", f"{docker}\n{script}"]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        with self._engine.popen(argv, cwd=folder, env=environment, text=True, **pipes) as process:
+            output, _ = process.communicate()
+        return subprocess.CompletedProcess(argv, process.returncode, output)
 
 
 @pytest.fixture(scope="module")
@@ -121,6 +137,44 @@ def test_encrypted_service_runs_or_reports_missing_esp(compose: Compose) -> None
     eventually(
         lambda: expected in compose.swarmnet("service ps vault --no-trunc"), f"`service ps` shows {expected}"
     )
+
+
+def test_guide_runs_a_second_swarm_with_a_published_api_and_faults(compose: Compose, tmp_path: Path) -> None:
+    guide = (_PROJECT / "docs/labs.md").read_text().partition("### Run a second swarm")[2]
+    project, start, call, variables = re.findall(r"(?:^    .*\n)+", guide, re.MULTILINE)
+    faults = re.findall(r"^\| .* \| `(.*)` \| `(.*)` \|$", guide, re.MULTILINE)
+    assert len(faults) == 3
+    for name in ("compose.yaml", "compose.api.yaml"):
+        (tmp_path / name).write_text((_PROJECT / name).read_text())
+    # The second swarm starts from the image that the fixture built.
+    settings = project + start.splitlines(keepends=True)[0] + variables
+
+    def run(script: str) -> str:
+        done = compose.shell(tmp_path, settings + script)
+        assert done.returncode == 0, done.stdout
+        return done.stdout
+
+    def wait_for_unreachable(count: int) -> None:
+        def is_listed() -> bool:
+            done = compose.shell(tmp_path, settings + call)
+            return done.returncode == 0 and done.stdout.count("Unreachable") == count
+
+        eventually(is_listed, f"{count} managers are unreachable")
+
+    try:
+        run(start)
+        assert "10.134.0.12" in run(f"{call} swarmnet node inspect m2")
+        eventually(lambda: run(call).count("Ready") == 6, "the second swarm is ready")
+        assert "front" not in run(f"{call} swarmnet network ls")
+        assert run("docker compose port m1 2377").split()[-1] == "127.0.0.1:23781"
+        for begin, end in faults:
+            run(begin)
+            wait_for_unreachable(1)
+            run(end)
+            wait_for_unreachable(0)
+        eventually(lambda: _nodes_ready(compose) == 6, "the first swarm still runs")
+    finally:
+        run("docker compose down -v")
 
 
 def _has_esp() -> bool:

@@ -28,7 +28,7 @@ def everything_killed(logs: Path, *, encrypted: bool) -> Outcome:
 
 def lost_majority(logs: Path, *, encrypted: bool) -> Outcome:
     """Two of three managers are permanently lost. The third forces a new cluster, and a new manager joins."""
-    with stage(logs, 3, 2, encrypted=encrypted, extra_options="--host m4") as swarm:
+    with stage(logs, 3, 2, encrypted=encrypted, hosts=["m4"]) as swarm:
         swarm.disconnect("m1", "m2")
         swarm.until("m3", "status", '"Lost quorum"')
         swarm.start_clock()
@@ -109,7 +109,7 @@ def an_old_backup(logs: Path, *, encrypted: bool) -> Outcome:
 
     The backup predates a key rotation and the join of a worker.
     """
-    with stage(logs, 3, 2, encrypted=encrypted, extra_options="--host w3") as swarm:
+    with stage(logs, 3, 2, encrypted=encrypted, hosts=["w3"]) as swarm:
         backup = _back_up(swarm, "m1", logs)
         assert swarm.create_network("m1", "since")
         swarm.lab.start("w3", daemon="worker")
@@ -223,7 +223,7 @@ def _new_address(number: int) -> str:
 
 def a_backup_elsewhere(logs: Path, *, encrypted: bool) -> Outcome:
     """All managers are lost. A backup is restored at an address that no worker knows."""
-    with stage(logs, 3, 2, encrypted=encrypted, extra_options="--host m4") as swarm:
+    with stage(logs, 3, 2, encrypted=encrypted, hosts=["m4"]) as swarm:
         backup = _back_up(swarm, "m1", logs)
         swarm.disconnect("m1", "m2", "m3")
         swarm.lab.start("m4", daemon="manager")
@@ -239,7 +239,7 @@ def a_backup_elsewhere(logs: Path, *, encrypted: bool) -> Outcome:
 
 def a_copied_manager(logs: Path, *, encrypted: bool) -> Outcome:
     """A manager's state directory is copied to another host, and both are started."""
-    with stage(logs, 3, 2, encrypted=encrypted, extra_options="--host m4") as swarm:
+    with stage(logs, 3, 2, encrypted=encrypted, hosts=["m4"]) as swarm:
         swarm.kill("m2")
         swarm.shell("m2", f"cp -a /var/lib/swarmnet {logs}/copy")
         swarm.shell("m4", f"cp -a {logs}/copy/. /var/lib/swarmnet")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import count
@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Final
 
 from tests.e2e.cli import Result
-from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on
 from tests.waiting import eventually
 
-from swarmnet.lab import Lab
+from swarmnet.lab import Lab, running
 
 TIMEOUT_S: Final = 600.0  # only a failing drill waits this long
 _SLEEP: Final = "sleep 86417"
@@ -120,11 +120,10 @@ class Stage:
     def kill(self, *hosts: str) -> None:
         for host in hosts:
             self.lab.kill(host)
-            self.lab.socket(self.lab.host(host)).unlink(missing_ok=True)
 
     def start(self, *hosts: str) -> None:
         for host in hosts:
-            self.lab.start(host)
+            self.lab.start(host, wait=False)
 
     def shell(self, host: str, script: str) -> str:
         ran = self.lab.run(host, ["sh", "-ec", script], timeout_s=TIMEOUT_S)
@@ -229,12 +228,11 @@ class Stage:
 
 @contextmanager
 def stage(
-    logs: Path, managers: int, workers: int, *, encrypted: bool, extra_options: str = ""
+    logs: Path, managers: int, workers: int, *, encrypted: bool, hosts: Sequence[str] = ()
 ) -> Iterator[Stage]:
     """Yield a stage in a new lab, with two tasks per worker, or one if there are four or more workers."""
     options = "--driver overlay " + ("--opt encrypted " if encrypted else "")
-    hosts = f"--managers {managers} --workers {workers} {extra_options}".split()
-    with running(logs, *hosts) as lab:
+    with running(managers=managers, workers=workers, hosts=hosts, logs=logs) as lab:
         made = Stage(lab, options, tasks=2 * workers if workers < 4 else workers)
         made.deploy()
         yield made

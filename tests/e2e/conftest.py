@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 
 import pytest
-from tests.e2e.labs import Swarm, running
+from tests.e2e.labs import Swarm
+
+from swarmnet.lab import running
 
 
 class _SharedLab:
@@ -24,7 +26,7 @@ class _SharedLab:
             self.end()
         self._failures = failures
         if self._swarm is None:
-            lab = self._running.enter_context(running(self._logs.mktemp("logs"), "--host", "attacker"))
+            lab = self._running.enter_context(running(hosts=["attacker"], logs=self._logs.mktemp("logs")))
             self._swarm = Swarm(lab)
             self._swarm.shorten_retire_grace()
         else:

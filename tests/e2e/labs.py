@@ -1,12 +1,11 @@
-"""Labs for tests, started with `swarmnet lab run` and controlled from outside."""
+"""Helpers that operate a lab's swarm through the CLI, from outside the lab."""
 
 from __future__ import annotations
 
 import json
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -17,26 +16,10 @@ from swarmnet.core.limits import BOOTSTRAP_PORT, HEARTBEAT_PERIOD_S
 from swarmnet.lab import Lab
 
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
-_KEEP_ALIVE: Final = ("sh", "-c", 'echo "$SWARMNET_LAB"; exec sleep infinity')
 _FIND_INIT: Final = r"""
 shim=$(sed -nE 's/.*3:pidl[0-9]+:([0-9]+)e.*/\1/p' /var/lib/swarmnet/worker/tasks/$0/status)
 init=$(cat /proc/$shim/task/$shim/children)
 """
-
-
-@contextmanager
-def running(logs: Path, *options: str) -> Iterator[Lab]:
-    """Start a lab on the current kernel and yield it once its swarm is ready. Send it SIGTERM on exit."""
-    argv = [SWARMNET, "lab", "run", "--kernel", "host", "--logs", str(logs), *options, "--", *_KEEP_ALIVE]
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        assert process.stderr is not None
-        file = process.stdout.readline().strip()
-        try:
-            assert file, process.stderr.read()
-            yield Lab.load(file)
-        finally:
-            process.terminate()
 
 
 def run_dir(lab: Lab, host: str) -> str:

@@ -8,17 +8,17 @@ import signal
 import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests.e2e.labs import SWARMNET
 from tests.kv.certificates import write_certificates
 from tests.kv.servers import command
 from tests.timeouts import TIMEOUT_S
 from tests.waiting import eventually
 
+from swarmnet import lab as labs
 from swarmnet.api.v1 import control_pb2, local_pb2
 from swarmnet.cli.connection.channels import connect_error
 from swarmnet.cli.connection.daemons import Daemon
@@ -32,7 +32,6 @@ STORE: Final = "kv"
 HOSTS: Final = ("h1", "h2", "h3")
 _PING: Final = ("ping", "-c", "3", "-i", "0.2")
 """Three pings, of which one must succeed: the first may arrive before the peer has learned of the sender."""
-_KEEP_ALIVE: Final = ("sh", "-c", 'echo "$SWARMNET_LAB"; exec sleep infinity')
 _PRINT_PID: Final = ("sh", "-c", 'echo $$; exec "$@" >&2', "sh")
 """A command prefix that prints the command's PID inside the lab."""
 
@@ -72,12 +71,13 @@ class Hosts:
         if self.tls:
             files = {"kv.cacertfile": "root", "kv.certfile": "certificate", "kv.keyfile": "key"}
             options |= {name: f"{self.folder}/{file}.pem" for name, file in files.items()}
-        argv = ["swarmnet-worker", "--cluster-store", f"{self.kind}://{self.lab.host(STORE).address}"]
+        argv = ["--cluster-store", f"{self.kind}://{self.lab.host(STORE).address}"]
         argv += [
             part for name, value in options.items() for part in ("--cluster-store-opt", f"{name}={value}")
         ]
         argv += ["--cluster-store-keys", f"{self.folder}/keys"] if self.tls else []
-        self.start(host, host, [*argv, "--cluster-advertise", address or self.lab.host(host).address, *more])
+        argv += ["--cluster-advertise", address or self.lab.host(host).address, *more]
+        self.lab.start(host, daemon="worker", options=argv, wait=False)
 
     def ask(self, host: str) -> Manager:
         """Return an API client for the host's worker, which is much faster than running the CLI."""
@@ -156,16 +156,12 @@ def running(folder: Path, kind: str = "etcd", *, managers: int = 0, tls: bool = 
 
     With `tls`, the store requires client certificates and holds the keys of encrypted networks.
     """
-    bare = [part for name in (STORE, *HOSTS) for part in ("--host", name)]
-    argv = [SWARMNET, "lab", "run", "--kernel", "host", "--managers", str(managers), "--workers", "0", *bare]
-    with subprocess.Popen([*argv, "--", *_KEEP_ALIVE], stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        hosts = Hosts(Lab.load(process.stdout.readline().strip()), folder, kind, tls=tls)
-        try:
-            hosts.start_store()
-            hosts.start_workers(*HOSTS[:2])
-            yield hosts
-        finally:
-            process.terminate()
-            for _, _, waiting in hosts.started.values():
-                _reap(waiting)
+    with (
+        ExitStack() as after_the_lab,
+        labs.running(managers=managers, workers=0, hosts=[STORE, *HOSTS], logs=folder) as lab,
+    ):
+        hosts = Hosts(lab, folder, kind, tls=tls)
+        after_the_lab.callback(lambda: [_reap(waiting) for _, _, waiting in hosts.started.values()])
+        hosts.start_store()
+        hosts.start_workers(*HOSTS[:2])
+        yield hosts

@@ -1,13 +1,15 @@
 """`status` names a port that the underlay blocks, and blames no firewall for a stopped worker."""
 
-from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 BLOCK = "table inet provider { chain c { type filter hook postrouting priority 0; udp dport 4789 drop; }; }"
 
 
 def test_status_names_the_blocked_port_and_direction_until_it_opens(tmp_path):
-    with running(tmp_path, "--managers", "1", "--workers", "3") as lab:
+    with running(managers=1, workers=3, logs=tmp_path) as lab:
         swarm = Swarm(lab)
         swarm.ask("network create net")
         swarm.ask("service create -q --name web --mode global --network net host sleep 1000")

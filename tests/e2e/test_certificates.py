@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import json
 import shutil
-import signal
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
 import pytest
-from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on
 from tests.e2e.test_roles import daemon_state, inspected, is_manager, is_worker, leader, nodes
 from tests.timeouts import TIMEOUT_S
 from tests.waiting import eventually
 
-from swarmnet.lab import Lab
+from swarmnet.lab import Lab, running
 
 ROOT: Final = Path(__file__).parents[2]
-KILL, STOP, CONT = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
 RECONNECTS: Final = (
     "session established",
     "no session",
@@ -49,7 +47,7 @@ def web(swarm: Swarm) -> Swarm:
 @pytest.fixture
 def both(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
     logs = tmp_path_factory.mktemp("logs")
-    with running(logs, "--both", "--managers", "3", "--workers", "2") as lab:
+    with running(both=True, managers=3, workers=2, logs=logs) as lab:
         yield Swarm(lab)
 
 
@@ -251,7 +249,7 @@ def accepted_calls(lab: Lab, old: Path, to: str, allowed: Mapping[str, set[str]]
 
 
 def test_certificate_probe_succeeds_with_valid_certificate(tmp_path: Path) -> None:
-    with running(tmp_path / "logs", "--managers", "2", "--workers", "0", "--host", "w2") as lab:
+    with running(managers=2, workers=0, hosts=["w2"], logs=tmp_path / "logs") as lab:
         answers = accepted_calls(lab, copy_identity(lab, "m2", "manager", tmp_path), "m1", {})
     assert answers["/swarmnet.api.v1.Control/ListNodes as an operator"].startswith("answered")
     assert answers["/grpc.health.v1.Health/Check"].startswith("answered")

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 _CHANGE = "ip address flush dev eth0 scope global; ip address add 10.133.0.77/24 dev eth0"
 
 
 def test_tasks_keep_running_and_are_reachable_after_address_change(tmp_path: Path) -> None:
-    with running(tmp_path / "logs", "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path / "logs") as lab:
         swarm = Swarm(lab)
         swarm.shorten_retire_grace()
         swarm.ask("network create net")
@@ -28,9 +30,8 @@ def test_tasks_keep_running_and_are_reachable_after_address_change(tmp_path: Pat
 
 
 def test_worker_reaches_its_own_hosts_manager_without_an_address(tmp_path: Path) -> None:
-    with running(tmp_path / "logs", "--no-join", "--managers", "1", "--workers", "0") as lab:
+    with running(join=False, managers=1, workers=0, logs=tmp_path / "logs") as lab:
         lab.start("m1", daemon="worker")
-        eventually(lambda: run_cli_on(lab, "m1", "info --worker").status == 0, "the worker runs")
         swarm = Swarm(lab)
         swarm.ask("swarm init --with-worker")
         swarm.ask("service create -q --name db host sleep infinity")

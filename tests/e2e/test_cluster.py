@@ -154,7 +154,7 @@ def test_dns_drops_dead_task_while_all_managers_are_down(web: Swarm) -> None:
     print(f"DNS dropped the task after {took_s:.3f} s")
     assert web.addresses_of("tasks.web", client) == others - {address(gone)} | {address(client)}
     for manager in ("m1", "m2", "m3"):
-        web.lab.start(manager)
+        web.lab.start(manager, wait=False)
     eventually(lambda: _responds(web, "m1") and _replaced(web, gone, len(tasks)), "all are back")
 
 

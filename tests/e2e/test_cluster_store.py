@@ -40,7 +40,9 @@ def test_processes_on_two_hosts_communicate_over_store_network(hosts: Hosts, web
 
 
 def test_attach_fails_for_process_in_host_network_namespace(hosts: Hosts, web: tuple[int, str]) -> None:
-    refused = hosts.run("h2", "attach", str(hosts.started["h2"][1]), "--network", "blue")
+    refused = hosts.run(
+        "h2", "attach", (hosts.lab.folder / "pids/h2").read_text().strip(), "--network", "blue"
+    )
     assert refused.returncode == 1
     assert "network namespace" in refused.stderr
 
@@ -71,7 +73,7 @@ def test_attach_adds_interface_and_keeps_default_route_of_bridged_container(
     assert address in inside("ip", "address", "show", "eth1")
     hosts.ok("h2", "network", "create", "second")
     second = hosts.ok("h2", "attach", str(pid), "--network", "second", "--name", "bridged")
-    hosts.kill("h2")
+    hosts.lab.kill("h2")
     hosts.start_workers("h2")
     assert hosts.reaches("h2", pid, web[1])
     hosts.ok("h2", "network", "disconnect", "blue", "bridged")
@@ -88,7 +90,7 @@ def test_duplicate_advertise_address_is_reported(hosts: Hosts, web: tuple[int, s
     conflict = f"host h1 has the address {hosts.lab.host('h1').address} already"
     eventually(lambda: conflict in hosts.run("h3", "info").stdout, "the clash is seen")
     refused = hosts.run("h3", "run", "--network", "blue", "host", "true")
-    hosts.kill("h3")
+    hosts.lab.kill("h3")
     assert refused.returncode == 1
     assert conflict in refused.stderr
 
@@ -98,7 +100,6 @@ def test_swarm_mode_and_a_cluster_store_exclude_each_other(hosts: Hosts) -> None
     joined = hosts.run("h1", "swarm", "join", "--token", token, hosts.lab.host("m1").address)
     assert EXCLUSIVE in joined.stderr
     hosts.lab.start("h1", daemon="manager")
-    eventually(lambda: hosts.run("h1", "info", "--manager").returncode == 0, "the manager daemon answers")
     assert EXCLUSIVE in hosts.run("h1", "swarm", "init").stderr
     argv = ["swarmnet-worker", "--cluster-store", "etcd://192.0.2.1", "--cluster-advertise", "192.0.2.2"]
     assert EXCLUSIVE in hosts.lab.run("m1", argv).stderr
@@ -128,8 +129,9 @@ def test_store_failures_lose_no_packet_and_allocate_no_address_twice(
     argv = ["nsenter", f"--net=/proc/{pid}/ns/net", "sh", "-c", f"exec ping -i 0.1 {web[1]} >{pings}"]
     hosts.start("pings", "h2", argv)
 
-    for name in (STORE, "h1", "h2"):  # the workers die just after learning of the client
-        hosts.kill(name)
+    hosts.kill(STORE)
+    for name in ("h1", "h2"):  # the workers die just after learning of the client
+        hosts.lab.kill(name)
     hosts.start_workers("h1", "h2", has_store=False)
     refused = hosts.run("h1", "network", "create", "red")
     assert refused.returncode == 1
@@ -145,9 +147,9 @@ def test_store_failures_lose_no_packet_and_allocate_no_address_twice(
     _, new = hosts.process("h3", "late", "blue")
     assert new not in (web[1], address)
 
-    hosts.signal("h2", signal.SIGSTOP)  # for longer than its lease
+    hosts.lab.pause("h2")  # for longer than its lease
     eventually(lambda: not hosts.present("h1", "client"), "the paused host's lease expires")
-    hosts.signal("h2", signal.SIGCONT)
+    hosts.lab.resume("h2")
     eventually(lambda: hosts.present("h1", "client"), "the paused host is back")
     assert hosts.reaches("h2", pid, new)
 

@@ -19,12 +19,13 @@ import pytest
 from tests.e2e.browser import Page, browser
 from tests.e2e.cli import run_cli
 from tests.e2e.dashboard_screenshots import served, with_flows
-from tests.e2e.labs import SWARMNET, Swarm, run_dir, running
+from tests.e2e.labs import SWARMNET, Swarm, run_dir
 from tests.e2e.swarm_secrets import PASSPHRASE, secrets_of_state, state_in
 from tests.timeouts import TIMEOUT_S
 from tests.unit.dashboard_swarm import snapshot
 
 from swarmnet.cli.dashboard.gauges import History
+from swarmnet.lab import running
 
 SECRET_VALUE = "correct-horse-battery"
 """A value placed in a variable, an argument, a secret and a config. The dashboard must never send it."""
@@ -38,7 +39,7 @@ ILLEGIBLE_NAMES = """[...document.querySelectorAll('.workers .node b')].filter(n
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path_factory.mktemp("logs")) as lab:
         made = Swarm(lab)
         made.shorten_retire_grace()
         yield made

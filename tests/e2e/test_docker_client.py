@@ -10,11 +10,13 @@ from typing import Any
 
 import pytest
 from aiohttp import ClientSession, UnixConnector
-from tests.e2e.labs import Swarm, run_dir, running
+from tests.e2e.labs import Swarm, run_dir
 from tests.e2e.manager_process import Manager, managers
 from tests.tools.client import Docker, gateway
 from tests.tools.swarm import CLIENTS
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 STACK = """
 version: "3.8"
@@ -124,7 +126,7 @@ def gateway_on(manager: Manager) -> AbstractAsyncContextManager[Docker]:
 )
 async def test_docker_cli_waits_for_services_and_jobs_to_converge(tmp_path: Path, option: str) -> None:
     fast = ("--update-monitor", "1s", "--stop-grace-period", "0s")
-    with running(tmp_path / "logs", "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path / "logs") as lab:
         swarm = Swarm(lab)
         swarm.shorten_retire_grace()
         manager = f"unix://{run_dir(lab, 'm1')}/manager.sock"

@@ -3,12 +3,13 @@
 from contextlib import contextmanager
 
 import pytest
-from tests.e2e.labs import Swarm, address, run_cli_on, running, sandbox_namespace
+from tests.e2e.labs import Swarm, address, run_cli_on, sandbox_namespace
 from tests.waiting import eventually
 
 from swarmnet.cli.lab.demo.pinger import Pinger
 from swarmnet.cli.lab.demo.timeouts import outlast_timeouts
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
+from swarmnet.lab import running
 
 pytestmark = pytest.mark.kernel
 
@@ -28,7 +29,7 @@ class PatientSwarm(Swarm):
 
 @pytest.fixture(scope="module")
 def web(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path_factory.mktemp("logs")) as lab:
         swarm = PatientSwarm(lab)
         swarm.ask("swarm update --dispatcher-heartbeat 60s")  # a restart must not count as a failure
         eventually(lambda: swarm.shorten_retire_grace() is None, ignoring=(OutcomeUnknown, Unavailable))

@@ -17,13 +17,14 @@ import pytest
 from tests.e2e import forensics
 from tests.e2e.dashboard_tunnels import check_tunnels_during_rotation
 from tests.e2e.forensics import found
-from tests.e2e.labs import Swarm, run_dir, running
+from tests.e2e.labs import Swarm, run_dir
 from tests.e2e.swarm_secrets import PASSPHRASE, state_in
 from tests.epoch_pair_keys import pair_keys_in
 from tests.waiting import eventually
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.lab import running
 
 _RECORDER: Final = Path(__file__).with_name("recorder")
 _CREATE_SERVICE: Final = "service create -q --name {name} --network {network} {where} host sleep infinity"
@@ -103,7 +104,7 @@ def scenario(tmp_path: Path) -> Iterator[Scenario]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(_RECORDER))
         patch.setenv("SWARMNET_TEST_RECORD", str(record))
-        with running(tmp_path / "logs", "--managers", "1", "--workers", "3") as lab:
+        with running(managers=1, workers=3, logs=tmp_path / "logs") as lab:
             made = Scenario(Swarm(lab), record)
             made.swarm.shorten_retire_grace()
             yield made

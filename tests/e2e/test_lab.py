@@ -8,8 +8,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tests.e2e.labs import SWARMNET, running
+from tests.e2e.labs import SWARMNET
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 BARE = ("--managers", "0", "--workers", "0", "--host", "alice", "--host", "bob")
 _ALICE = """
@@ -33,6 +35,10 @@ def lab_run(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[str]
 @pytest.mark.parametrize(("script", "status"), [("exit 0", 0), ("exit 7", 7), ("kill -9 $$", 128 + 9)])
 def test_lab_run_returns_exit_status_of_command(tmp_path: Path, script: str, status: int) -> None:
     assert lab_run(tmp_path, *BARE, "--", "sh", "-c", script).returncode == status
+
+
+def test_command_that_cannot_start_is_a_failed_set_up(tmp_path: Path) -> None:
+    assert lab_run(tmp_path, *BARE, "--", "no-such-program").returncode == 125
 
 
 def test_hosts_reach_each_other_by_name(tmp_path: Path) -> None:
@@ -128,7 +134,7 @@ def test_failed_command_keeps_logs_and_prints_their_path(tmp_path: Path) -> None
 
 
 def test_runs_commands_in_a_host_from_outside(tmp_path: Path) -> None:
-    with running(tmp_path, *BARE) as lab:
+    with running(managers=0, workers=0, hosts=["alice", "bob"], logs=tmp_path) as lab:
         env = os.environ | {"SWARMNET_LAB": str(lab.file)}
         argv = [SWARMNET, "lab", "exec", "bob", "--", "sh", "-c", "hostname; exit 3"]
         ran = subprocess.run(argv, env=env, capture_output=True, text=True, check=False)
@@ -149,7 +155,7 @@ def test_invalid_arguments_are_rejected(arguments: tuple[str, ...], expected: st
     kernel = ("--kernel", "host") if arguments[1] == "run" else ()
     argv = [SWARMNET, *arguments[:2], *kernel, *arguments[2:]]
     ran = subprocess.run(argv, capture_output=True, text=True, check=False)
-    assert ran.returncode == 1
+    assert ran.returncode == (125 if arguments[1] == "run" else 1)
     assert expected in ran.stderr
     assert "Traceback" not in ran.stderr
 
@@ -174,6 +180,6 @@ def test_lab_in_a_container_boots_user_mode_linux_and_names_the_missing_capabili
         argv += ["--inh-caps=-all", SWARMNET, "lab", "run", *BARE, *options, "--", "ping", "-c1", "bob"]
         return subprocess.run(argv, capture_output=True, text=True, check=False)
 
-    for ran, status in ((in_container(), 0), (in_container("--kernel", "host"), 1)):
+    for ran, status in ((in_container(), 0), (in_container("--kernel", "host"), 125)):
         assert ran.returncode == status, ran.stderr
         assert f"CAP_{capability.upper()}" in ran.stderr.splitlines()[0]

@@ -1,5 +1,6 @@
 """Tests of `swarmnet.lab` and of the `lab` commands that control daemons and inject faults."""
 
+import json
 import socket
 import subprocess
 import sys
@@ -13,9 +14,7 @@ import pytest
 from swarmnet.api.v1.control_pb2 import ListNodesRequest
 from swarmnet.cli.lab.demo.wire import in_namespace
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.lab import running
-
-pytestmark = [pytest.mark.slow, pytest.mark.root]
+from swarmnet.lab import Lab, running
 
 PORT, OTHER_PORT = 7000, 7001
 WAIT_S = 60
@@ -237,3 +236,60 @@ def test_faults_work_in_every_layout(layout):
         assert cut_paths(lab) == {"a>b", "b>a"}
         lab.impair("a", delay_s=0.1, ports=[PORT])
         assert min(latency_s(lab, "a", "b"), latency_s(lab, "b", "a")) >= 0.1
+
+
+def test_commands_set_and_heal_faults_from_separate_processes(lab):
+    assert command(lab, "partition --one-way a,b c").returncode == 0
+    assert command(lab, f"impair b --loss 1 --port {OTHER_PORT}").returncode == 0
+    assert command(lab, "impair a --delay 100ms --port 7002").returncode == 0
+    assert cut_paths(lab) == {"a>c", "b>c"}
+    assert not arrived(lab, "a", "b", 20, (0, OTHER_PORT))
+    assert latency_s(lab, "a", "b", 7002) >= 0.1
+    on_a_host = lab.run("a", ["env", f"SWARMNET_LAB={lab.file}", "swarmnet", "lab", "heal"])
+    assert on_a_host.returncode == 0, on_a_host.stderr
+    assert not cut_paths(lab)
+
+
+def test_commands_control_a_daemon(swarm):
+    for verb, states in (("pause", "T"), ("resume", "RSD"), ("stop", "Z")):
+        assert command(swarm, f"{verb} --daemon worker m1").returncode == 0
+        assert process_state(swarm, "m1.worker") in states
+    assert command(swarm, "start --no-wait --daemon worker m1 -- --network-only").returncode == 0
+    pid = (swarm.folder / "pids/m1.worker").read_text().strip()
+    assert "--network-only" in Path(f"{swarm.root()}/proc/{pid}/cmdline").read_text()
+    assert command(swarm, "kill --daemon worker m1").returncode == 0
+    again = command(swarm, "kill --daemon worker m1")
+    assert again.returncode == 1
+    assert "cannot kill swarmnet-worker on m1: it is stopped" in again.stderr
+    swarm.start("m1", daemon="worker")
+
+
+def test_description_from_an_older_release_still_works(lab, tmp_path):
+    fields = json.loads(lab.file.read_text())
+    del fields["layout"]
+    (tmp_path / "lab.json").write_text(json.dumps(fields))
+    Lab.load(tmp_path / "lab.json").disconnect("a")
+    assert cut_paths(lab) == {"a>b", "a>c", "b>a", "c>a"}
+
+
+def test_running_explains_a_failed_start_and_removes_its_lab(tmp_path):
+    (tmp_path / "file").touch()
+    with pytest.raises(SwarmnetError, match="Not a directory"), running(logs=tmp_path / "file/logs"):
+        pass
+    with running(managers=0, workers=0, hosts=["a"]) as lab:
+        init = Path(lab.root()).parent
+    assert not init.exists()
+    assert not lab.logs.exists()
+    with pytest.raises(SwarmnetError, match="has ended"):
+        lab.heal()
+
+
+@pytest.mark.kernel
+def test_faults_work_on_the_esp_kernel():
+    with running(managers=0, workers=0, hosts=["a", "b", "c"]) as lab:
+        lab.partition(["a"], ["b"], one_way=True)
+        lab.impair("c", delay_s=0.1, ports=[OTHER_PORT])
+        assert cut_paths(lab) == {"a>b"}
+        assert latency_s(lab, "a", "c", OTHER_PORT) >= 0.1
+        lab.impair("c", loss=1, ports=[OTHER_PORT])
+        assert not arrived(lab, "a", "c", 20, (0, OTHER_PORT))

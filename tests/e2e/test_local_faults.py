@@ -1,9 +1,11 @@
 """A worker keeps its guarantees with a full or read-only disk, and after a restart without managers."""
 
 import pytest
-from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on
 from tests.e2e.test_encrypted_swarm import pinger
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 pytestmark = pytest.mark.kernel
 STATE = "/var/lib/swarmnet"
@@ -28,7 +30,7 @@ def restart_w1(swarm, meanwhile="true", state="active"):
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path_factory.mktemp("logs")) as lab:
         made = Swarm(lab)
         made.shorten_retire_grace()
         made.ask("swarm update --dispatcher-heartbeat 60s")

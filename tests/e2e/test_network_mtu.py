@@ -1,15 +1,17 @@
 """Running tasks follow their network's MTU and survive refusals, and subnets avoid the hosts' routes."""
 
 import pytest
-from tests.e2e.labs import Swarm, run_cli_on, running, sandbox_namespace
+from tests.e2e.labs import Swarm, run_cli_on, sandbox_namespace
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 SERVE = "service create -q --name web --mode global --network net -p 8080:80 host busybox httpd -f"
 
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "2") as made:
+    with running(managers=1, workers=2, logs=tmp_path_factory.mktemp("logs")) as made:
         yield made
 
 

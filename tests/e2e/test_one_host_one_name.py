@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 
 def test_hosts_are_joined_labelled_drained_and_demoted_by_name(tmp_path: Path) -> None:
-    with running(tmp_path, "--both", "--no-join", "--managers", "2", "--workers", "0") as lab:
+    with running(both=True, join=False, managers=2, workers=0, logs=tmp_path) as lab:
         first, second = Swarm(lab), Swarm(lab, "m2")
         first.ask("swarm init --with-worker")
         *_, token, address = first.ask("swarm join-token worker").split()

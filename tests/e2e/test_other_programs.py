@@ -15,10 +15,11 @@ from subprocess import CompletedProcess
 from typing import Any, Final
 
 import pytest
-from tests.e2e.labs import Swarm, address, running
+from tests.e2e.labs import Swarm, address
 from tests.waiting import eventually
 
 from swarmnet.cli.lab.profiles import PROFILES
+from swarmnet.lab import running
 
 _FETCH: Final = """
 fetched() { error=$(timeout 20 busybox wget -q -O /dev/null "$@" 2>&1); }
@@ -31,9 +32,8 @@ fetched "$@" || for url; do fetched "$url" || echo "$url $error"; done
 @contextmanager
 def swarm_with_profiles(profiles: Sequence[str], logs: Path) -> Iterator[Swarm]:
     """Yield a swarm with one worker for each host profile."""
-    likes = [part for number, each in enumerate(profiles, 1) for part in ("--like", f"w{number}={each}")]
-    sizes = ["--managers", "1", "--workers", str(len(profiles)), "--host", "client"]
-    with running(logs, *sizes, *likes) as lab:
+    likes = [f"w{number}={each}" for number, each in enumerate(profiles, 1)]
+    with running(managers=1, workers=len(profiles), hosts=["client"], like=likes, logs=logs) as lab:
         lab.run("client", ["sh", "-c", "python3 -m http.server 9000 >/dev/null 2>&1 &"])
         yield Swarm(lab)
 

@@ -5,8 +5,10 @@ import sys
 from contextlib import contextmanager
 
 import yaml
-from tests.e2e.labs import Swarm, running
+from tests.e2e.labs import Swarm
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 # Resolves every name to its own address, and accepts connections on two ports.
 OUTSIDE = r"""
@@ -90,7 +92,7 @@ def test_learned_policy_is_enforced_without_a_failed_request(tmp_path):
     requests.touch()
     requests.chmod(0o666)
     with (
-        running(tmp_path, "--managers", "1", "--workers", "2", "--host", "outside") as lab,
+        running(managers=1, workers=2, hosts=["outside"], logs=tmp_path) as lab,
         outside_server(lab) as outside,
     ):
         swarm = Swarm(lab)

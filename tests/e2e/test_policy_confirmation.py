@@ -2,8 +2,9 @@
 
 import json
 
-from tests.e2e.labs import running
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 BLOCK_GOSSIP = """table inet no_gossip {
     chain in { type filter hook input priority -500; th dport 7946 drop; th sport 7946 drop; }
@@ -11,7 +12,7 @@ BLOCK_GOSSIP = """table inet no_gossip {
 
 
 def test_changes_wait_for_the_nodes_or_name_them(tmp_path):
-    with running(tmp_path, "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path) as lab:
 
         def run(command, status=0):
             ran = lab.run("m1", ["swarmnet", *command.split()])

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from tests.e2e.labs import running
+from swarmnet.lab import running
 
 PAGE = (Path(__file__).parents[2] / "docs/policy.md").read_text()
 
@@ -14,7 +14,7 @@ def test_guide_takes_a_stack_from_open_to_default_deny(tmp_path):
     (tmp_path / "shop.yml").write_text(stack)
     (tmp_path / "policy.yml").write_text(policy)
     steps = re.findall(r"^ {8}\$ (.*)\n((?: {8}[^$].*\n)*)", PAGE, re.MULTILINE)
-    with running(tmp_path, "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path) as lab:
 
         def run(command):
             ran = lab.run("m1", ["sh", "-ec", f"cd {tmp_path}; {command}"])

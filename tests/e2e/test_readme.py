@@ -9,10 +9,9 @@ from pathlib import Path
 import pytest
 from tests import registries
 from tests.e2e.cli import shorten_retire_grace
-from tests.e2e.labs import run_cli_on, run_dir, running
-from tests.waiting import eventually
+from tests.e2e.labs import run_dir
 
-from swarmnet.lab import Lab
+from swarmnet.lab import Lab, running
 
 ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.kernel
@@ -27,11 +26,9 @@ def test_readme_quick_start_creates_swarm_from_bare_hosts(
     mirror = registries.use_lab_mirror(monkeypatch)
     registries.add_web_server(tmp_path / "registry")
     with (
-        running(tmp_path, "--no-join", "--managers", "1", "--workers", "1") as lab,
+        running(managers=1, workers=1, with_worker=True, join=False, logs=tmp_path) as lab,
         registries.serving(tmp_path / "registry", mirror, partial(lab.popen, "m1")),
     ):
-        lab.start("m1", daemon="worker")
-        eventually(lambda: run_cli_on(lab, "m1", "info --worker").status == 0, "the first host's worker runs")
         printed = re.findall(r"^    (swarmnet swarm join .*)", run_script(lab, "m1", init), re.MULTILINE)[0]
         assert len(printed.split()) == len(join.partition("#")[0].split())
         run_script(lab, "w1", printed)

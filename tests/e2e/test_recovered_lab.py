@@ -9,10 +9,11 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.e2e.labs import Swarm, address, run_cli_on, running, sandbox_namespace
+from tests.e2e.labs import Swarm, address, run_cli_on, sandbox_namespace
 from tests.waiting import eventually
 
 from swarmnet.cli.lab.demo.pinger import Pinger
+from swarmnet.lab import running
 
 STATE = "/var/lib/swarmnet/manager"
 
@@ -20,7 +21,7 @@ STATE = "/var/lib/swarmnet/manager"
 def test_service_survives_loss_of_all_managers(tmp_path: Path) -> None:
     backup, passphrase = tmp_path / "swarm.backup", tmp_path / "passphrase"
     passphrase.write_text("correct horse battery staple\n")
-    with running(tmp_path / "logs", "--managers", "3", "--workers", "2") as lab:
+    with running(managers=3, workers=2, logs=tmp_path / "logs") as lab:
         first, last = Swarm(lab, "m1"), Swarm(lab, "m3")
         first.shorten_retire_grace()
         first.ask("network create --driver overlay net")

@@ -13,12 +13,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on
 from tests.registries import Storage, busybox, serving
 from tests.unit.image_layouts import Layout, file, packed
 from tests.waiting import eventually
 
-from swarmnet.lab import Lab
+from swarmnet.lab import Lab, running
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -84,7 +84,7 @@ class Killer:
 def small(tmp_path: Path) -> Iterator[Swarm]:
     """A swarm whose only worker has a loaded image with the releases' base, and room for five releases."""
     with (
-        running(tmp_path / "logs", "--managers", "1", "--workers", "1") as lab,
+        running(managers=1, workers=1, logs=tmp_path / "logs") as lab,
         serving(tmp_path, REGISTRY, partial(lab.popen, "w1")),
         serving(tmp_path, REGISTRY, partial(lab.popen, "m1")),
     ):

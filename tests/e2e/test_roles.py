@@ -3,36 +3,33 @@
 from __future__ import annotations
 
 import json
-import signal
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 import pytest
-from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on
 from tests.waiting import eventually
 
 from swarmnet.cli.lab.instance import Kind
-from swarmnet.lab import Lab
-
-KILL, STOP, CONT = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
+from swarmnet.lab import Lab, running
 
 
 def sized(*, managers: int, workers: int) -> pytest.MarkDecorator:
     """Choose the size of a test's `swarm`. Each host starts two daemons, so ask for few."""
-    options = ("--managers", str(managers), "--workers", str(workers))
+    options = {"managers": managers, "workers": workers}
     return pytest.mark.parametrize("swarm", [options], indirect=True, ids=[f"{managers}+{workers}"])
 
 
 @pytest.fixture
 def swarm(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Swarm]:
-    with running(tmp_path_factory.mktemp("logs"), "--both", *request.param) as lab:
+    with running(**request.param, both=True, logs=tmp_path_factory.mktemp("logs")) as lab:
         yield Swarm(lab)
 
 
 @pytest.fixture
 def swarm_of_two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
     """A swarm of two managers and a worker, with one daemon on each host."""
-    with running(tmp_path_factory.mktemp("logs"), "--managers", "2", "--workers", "1") as lab:
+    with running(managers=2, workers=1, logs=tmp_path_factory.mktemp("logs")) as lab:
         yield Swarm(lab)
 
 

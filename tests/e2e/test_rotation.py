@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 import pytest
-from tests.e2e.labs import Swarm, running
+from tests.e2e.labs import Swarm
 from tests.hitless.swarm import Swarm as Operator
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 
 @pytest.fixture
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "3") as lab:
+    with running(managers=1, workers=3, logs=tmp_path_factory.mktemp("logs")) as lab:
         made = Swarm(lab)
         made.shorten_retire_grace()
         yield made

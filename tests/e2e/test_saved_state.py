@@ -6,8 +6,10 @@ import struct
 from collections.abc import Iterator
 
 import pytest
-from tests.e2e.labs import Swarm, running
+from tests.e2e.labs import Swarm
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 pytestmark = pytest.mark.kernel
 _OWN_DEVICES = """
@@ -26,7 +28,7 @@ mount --rbind /run/devices /dev
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path_factory.mktemp("logs")) as lab:
         yield Swarm(lab)
 
 

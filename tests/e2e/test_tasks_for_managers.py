@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 import pytest
-from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.e2e.labs import Swarm, run_cli_on
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 
 @pytest.fixture
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
     """A swarm of two managers and a worker. Each host also runs the other daemon, idle."""
-    with running(tmp_path_factory.mktemp("logs"), "--both", "--managers", "2", "--workers", "1") as lab:
+    with running(both=True, managers=2, workers=1, logs=tmp_path_factory.mktemp("logs")) as lab:
         yield Swarm(lab)
 
 

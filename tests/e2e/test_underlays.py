@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 from tests import registries
-from tests.e2e.labs import Swarm, address, run_cli_on, running
+from tests.e2e.labs import Swarm, address, run_cli_on
 from tests.waiting import eventually
 
 from swarmnet.host.registry import settings
+from swarmnet.lab import running
 
 README = Path(__file__).parents[2] / "README.md"
 HOSTS = ("m1", "w1")
@@ -86,13 +87,12 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
         monkeypatch.setenv(variable, MIRROR)
 
     def start_lab(layout: str) -> QuickStart:
-        options = ("--layout", layout, "--no-join", "--managers", "1", "--workers", "1")
-        lab = stack.enter_context(running(tmp_path, *options))
-        lab.start("m1", daemon="worker")
+        lab = stack.enter_context(
+            running(managers=1, workers=1, with_worker=True, join=False, layout=layout, logs=tmp_path)
+        )
         for host in HOSTS:
             registries.add_web_server(tmp_path / host)
             stack.enter_context(registries.serving(tmp_path / host, MIRROR, partial(lab.popen, host)))
-        eventually(lambda: run_cli_on(lab, "m1", "info --worker").status == 0, "the first host's worker runs")
         return QuickStart(lab)
 
     with ExitStack() as stack:

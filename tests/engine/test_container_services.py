@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.e2e.labs import SWARMNET, Swarm, address, run_dir, running
+from tests.e2e.labs import SWARMNET, Swarm, address, run_dir
 from tests.e2e.terminal import Terminal
 from tests.engine import engine as engines
 from tests.engine import registry
@@ -19,6 +19,7 @@ from tests.tools.client import gateway
 from tests.waiting import eventually
 
 from swarmnet.core.orchestrator.registries import registry_of
+from swarmnet.lab import running
 
 _HOST = "e1"
 
@@ -28,21 +29,16 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Swarm, Eng
     """A swarm of two workers, one of which has a Docker engine."""
     folder = tmp_path_factory.mktemp("engine")
     with (
-        running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "1", "--host", _HOST) as lab,
+        running(managers=1, workers=1, hosts=[_HOST], logs=tmp_path_factory.mktemp("logs")) as lab,
         engines.running(folder, engines.host_of(lab, _HOST)) as engine,
     ):
         swarm = Swarm(lab)
         address = next(each.address for each in lab.hosts if each.name == _HOST)
-        command = ["swarmnet-worker", "--advertise-addr", address, "--docker-host", engine.url]
-        with (
-            (folder / "worker.log").open("wb") as log,
-            lab.popen(_HOST, command, stdout=log, stderr=log) as w,
-        ):
-            token = swarm.ask("swarm join-token -q worker").strip()
-            join = ["swarmnet", "swarm", "join", "--token", token, "10.133.0.11:2378"]
-            eventually(lambda: lab.run(_HOST, join).returncode == 0, "the host joins")
-            yield swarm, engine
-            w.terminate()
+        lab.start(_HOST, daemon="worker", options=["--advertise-addr", address, "--docker-host", engine.url])
+        token = swarm.ask("swarm join-token -q worker").strip()
+        join = ["swarmnet", "swarm", "join", "--token", token, "10.133.0.11:2378"]
+        eventually(lambda: lab.run(_HOST, join).returncode == 0, "the host joins")
+        yield swarm, engine
 
 
 def _check_exec(directory: str, task: str) -> None:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
-from tests.e2e.labs import Swarm, running
+from tests.e2e.labs import Swarm
 from tests.engine import engine as engines
 from tests.engine.engine import IMAGE, Engine
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 _HOST = "e1"
 _SERVE = f"--stop-signal KILL {IMAGE} httpd -f -p 8000 -h /etc"
@@ -21,20 +21,14 @@ _SERVE = f"--stop-signal KILL {IMAGE} httpd -f -p 8000 -h /etc"
 class Host:
     swarm: Swarm
     engine: Engine
-    log: Path
-    worker: subprocess.Popen[bytes] | None = None
 
     def start_worker(self) -> None:
-        command = ["swarmnet-worker", "--network-only", "--docker-host", self.engine.url]
-        command += ["--advertise-addr", self.swarm.lab.host(_HOST).address]
-        command = ["sh", "-c", 'echo $$ >/run/worker.pid; exec "$@"', "sh", *command]
-        with self.log.open("ab") as log:
-            self.worker = self.swarm.lab.popen(_HOST, command, stdout=log, stderr=log)
+        options = ["--network-only", "--docker-host", self.engine.url]
+        options += ["--advertise-addr", self.swarm.lab.host(_HOST).address]
+        self.swarm.lab.start(_HOST, daemon="worker", options=options)
 
     def stop_worker(self) -> None:
-        assert self.worker is not None
-        self.swarm.lab.run(_HOST, ["sh", "-c", "kill $(cat /run/worker.pid)"])  # nsenter passes on no signal
-        self.worker.wait()
+        self.swarm.lab.stop(_HOST)
 
     def docker(self, line: str) -> str:
         return self.engine.docker(*line.split())
@@ -61,10 +55,10 @@ class Host:
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     folder = tmp_path_factory.mktemp("engine")
     with (
-        running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "1", "--host", _HOST) as lab,
+        running(managers=1, workers=1, hosts=[_HOST], logs=tmp_path_factory.mktemp("logs")) as lab,
         engines.running(folder, engines.host_of(lab, _HOST)) as engine,
     ):
-        host = Host(Swarm(lab), engine, folder / "worker.log")
+        host = Host(Swarm(lab), engine)
         host.start_worker()
         host.swarm.ask("network create --attachable --ipv6 --subnet 10.7.0.0/24 --subnet fd00:6::/64 front")
         host.swarm.ask("network create --attachable --internal --ipv6 --subnet fd00:7::/64 back")

@@ -20,7 +20,6 @@ from typing import Final
 
 from bench.report import Target, line
 from tests.hitless.associations import Monitor, leftovers
-from tests.hitless.lossy import ControlLoss
 from tests.hitless.measure import Interval, Streams
 from tests.hitless.nemesis import Nemesis
 from tests.hitless.rotations import Rotations, all_stable
@@ -98,7 +97,6 @@ class Experiment:
 
     def run(self, count: int, faulty: int) -> None:
         """Run all phases. Raise ExperimentError if the experiment cannot continue."""
-        loss = ControlLoss(self._lab)
         with Monitor(self._lab, self._lab.of_kind("worker")) as monitor, Sniffer() as sniffer:
             self._set_up()
             plan = self._workload.plan()
@@ -108,7 +106,7 @@ class Experiment:
                 streams.start(self._scale.first_rate_per_s, _TIMEOUT_S)
                 self._check_sniffer(sniffer)
                 self._calibrate(streams)
-                self._rotate_all(streams, loss, count, faulty)
+                self._rotate_all(streams, count, faulty)
                 self._check_final_state(monitor, sniffer)
                 self._send_first(streams)
             finally:
@@ -158,11 +156,11 @@ class Experiment:
 
     # Rotations
 
-    def _rotate_all(self, streams: Streams, loss: ControlLoss, count: int, faulty: int) -> None:
+    def _rotate_all(self, streams: Streams, count: int, faulty: int) -> None:
         rotations = Rotations(self._swarm, self._workload.scope_ids(), streams.note)
         first = min(BLOCK, count - faulty)
         self._rotate(streams, rotations, first)
-        self._rotate_under_faults(streams, rotations, faulty, loss)
+        self._rotate_under_faults(streams, rotations, faulty)
         self._rotate(streams, rotations, count - rotations.done)
         self._report_intervals("in rotations", self._rotating)
         self._report_intervals("beside them, without rotation", self._controls)
@@ -190,29 +188,24 @@ class Experiment:
         if not done % _LOG_EVERY:
             self.print_log(f"{done} rotations of this block")
 
-    def _rotate_under_faults(
-        self, streams: Streams, rotations: Rotations, count: int, loss: ControlLoss
-    ) -> None:
+    def _rotate_under_faults(self, streams: Streams, rotations: Rotations, count: int) -> None:
         def rotate(interval: Interval) -> None:
             interval.rotations = rotations.run(count, lambda done: self.print_log(f"{done} under faults"))
 
-        interval = self._under_faults(streams, loss, "rotating under faults", rotate)
+        interval = self._under_faults(streams, "rotating under faults", rotate)
         self.figure("rotations under faults", "rotations", [interval.rotations], Target(count, at_least=True))
         self._report_intervals("in rotations under faults", [interval])
         if control_s := min(interval.seconds, self._scale.control_s):
             name = "faults without rotation"
-            control = self._under_faults(streams, loss, name, lambda _: time.sleep(control_s))
+            control = self._under_faults(streams, name, lambda _: time.sleep(control_s))
             self._report_intervals("under faults without rotation", [control])
         changed_networks = len(self._workload.changed_networks())
         self.figure("networks whose tasks did not live through the faults", "networks", [changed_networks], 0)
 
-    def _under_faults(
-        self, streams: Streams, loss: ControlLoss, name: str, action: Callable[[Interval], object]
-    ) -> Interval:
+    def _under_faults(self, streams: Streams, name: str, action: Callable[[Interval], object]) -> Interval:
         """Run `action` under faults, wait for the swarm to recover, and return the measured interval."""
-        lost = loss.lost()
         with streams.interval(name) as interval:
-            with loss.enabled(), Nemesis(self._swarm, self._rng) as nemesis:
+            with Nemesis(self._swarm, self._rng) as nemesis:
                 action(interval)
             streams.note("the end of the faults")
             eventually(self._swarm.all_managers_reachable, "all managers are reachable")
@@ -220,7 +213,7 @@ class Experiment:
             eventually(lambda: all_stable(self._swarm.keys()), "no rotation is in progress")
         self.print_log(f"{interval.summary()}; killed {dict(nemesis.killed)}")
         self.figure(f"daemons killed: {name}", "kills", [sum(nemesis.killed.values())])
-        self.figure(f"control packets lost: {name}", "packets", [loss.lost() - lost])
+        self.figure(f"control packets lost: {name}", "packets", [nemesis.lost])
         return interval
 
     def _report_intervals(self, where: str, intervals: list[Interval]) -> None:

@@ -1,4 +1,4 @@
-"""Fault injection: repeatedly kill and restart managers and workers, including the leader.
+"""Fault injection: drop a fifth of the control packets, and repeatedly kill and restart daemons.
 
 Every third round disconnects a manager's host instead, so that connections to it time out and are not
 refused.
@@ -7,19 +7,26 @@ refused.
 from __future__ import annotations
 
 import random
+import re
+import subprocess
 import threading
 import time
 from collections import Counter
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from types import TracebackType
 from typing import Final, Self
 
-from tests.faults import disconnected, killed
 from tests.hitless.swarm import Swarm, eventually
 
+from swarmnet.cli.lab.faults import TABLE
+from swarmnet.core.limits import BOOTSTRAP_PORT, GOSSIP_PORT, MANAGER_PORT, RAFT_PORT
 from swarmnet.lab import Host
 
+_CONTROL_PORTS: Final = (MANAGER_PORT, BOOTSTRAP_PORT, RAFT_PORT, GOSSIP_PORT)
+_LOSS_PER_HOST: Final = 1 - 0.8**0.5
+"""A packet passes the impairments of both its sender and its receiver."""
 _KINDS: Final = ("leader", "manager", "worker", "two workers", "leader and worker")
 _DEAD_S: Final = (0.1, 1.5)
 _PAUSE_S: Final = (0.2, 2.0)
@@ -41,8 +48,12 @@ class Nemesis:
         self._failure: Exception | None = None
         self.killed: Counter[str] = Counter()
         """The number of kills by host name."""
+        self.lost = 0
+        """The number of control packets dropped, once the faults have ended."""
 
     def __enter__(self) -> Self:
+        for host in (*self._swarm.managers, *self._swarm.workers):
+            self._swarm.lab.impair(host.name, loss=_LOSS_PER_HOST, ports=_CONTROL_PORTS)
         self._thread.start()
         return self
 
@@ -51,6 +62,9 @@ class Nemesis:
     ) -> None:
         self._stop.set()
         self._thread.join()
+        rules = subprocess.check_output(["nft", f"list table {TABLE}"], text=True)
+        self.lost = sum(map(int, re.findall(r"counter packets (\d+)", rules)))
+        self._swarm.lab.heal()
         if self._failure is not None and error is None:
             raise self._failure
 
@@ -82,16 +96,18 @@ class Nemesis:
         return victims[kind]
 
     def _disconnect(self, host: Host) -> None:
-        with disconnected(self._swarm.lab, host):
-            time.sleep(self._rng.uniform(*_DISCONNECTED_S))
+        self._swarm.lab.disconnect(host.name)
+        time.sleep(self._rng.uniform(*_DISCONNECTED_S))
+        self._swarm.lab.connect(host.name)
         eventually(self._swarm.all_managers_reachable, "all managers are reachable")
 
     def _kill_and_restart(self, victims: Sequence[Host]) -> None:
         lab = self._swarm.lab
-        with killed(lab, *victims):
-            self.killed.update(host.name for host in victims)
-            time.sleep(self._rng.uniform(*_DEAD_S))
         for host in victims:
-            eventually(lab.socket(host).exists, f"{host.name} is up again")
+            lab.kill(host.name)
+        self.killed.update(host.name for host in victims)
+        time.sleep(self._rng.uniform(*_DEAD_S))
+        with ThreadPoolExecutor() as together:
+            list(together.map(lab.start, [host.name for host in victims]))
         if any(host.kind == "manager" for host in victims):
             eventually(self._swarm.all_managers_reachable, "all managers are reachable")

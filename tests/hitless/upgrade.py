@@ -125,13 +125,8 @@ class Upgrade:
         cluster: types.Cluster = self._swarm.call("GetCluster", control.GetClusterRequest()).cluster
         return cluster.cluster_version
 
-    def _stop(self, host: Host) -> None:
-        pid = self._pid(host)
-        self._lab.stop(host.name)
-        eventually(lambda: not Path("/proc", pid).exists(), f"the daemon of {host.name} ends")
-
     def _replace(self, host: Host) -> None:
-        self._stop(host)
+        self._lab.stop(host.name)
         self._lab.start(host.name)
         eventually(self._swarm.all_managers_reachable, "all managers are reachable")
         eventually(self._swarm.all_workers_ready, "all workers are ready")
@@ -163,7 +158,7 @@ class Upgrade:
     def _start_old_manager(self, host: Host) -> None:
         """Check that the old release refuses the upgraded state directory and leaves it unchanged."""
         stamp = HOSTS / host.name / "state/manager" / RELEASE_FILE
-        self._stop(host)
+        self._lab.stop(host.name)
         before = stamp.read_text()
         old = self._lab.run(host.name, [str(self._old_bin / "swarmnet-manager")])
         print(old.stderr, file=sys.stderr)
@@ -174,7 +169,7 @@ class Upgrade:
 
     def _start_old_worker(self, host: Host) -> None:
         """Check that the managers refuse a worker of the old release, and accept it once it is upgraded."""
-        self._stop(host)
+        self._lab.stop(host.name)
         files = [str(self._old_bin / "swarmnet-worker"), str(self._lab.logs / "downgraded.log")]
         old = self._lab.run(host.name, ["sh", "-c", _UNTIL_REFUSED, "sh", *files], timeout_s=_TIMEOUT_S)
         print(old.stdout, file=sys.stderr)

@@ -65,9 +65,7 @@ def _record(release: str, command: str, work: Path) -> None:
     assert attached.stdout.readline() == b"up\n"
     run(f"swarm backup {work}/backup --passphrase-file -", PASSPHRASE)
 
-    pid = (lab.folder / "pids/m1").read_text().strip()
     lab.stop("m1")
-    _wait_until(lambda: not Path("/proc", pid).exists())
     attached.kill()
     with tarfile.open(FOLDER / f"{release}.tar.xz", "w:xz") as archive:
         archive.add(state_dir, "state")

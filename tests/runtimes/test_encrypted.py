@@ -8,17 +8,18 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.cni import Box, configure, hide_result_cache, sh
-from tests.e2e.labs import Swarm, running
+from tests.e2e.labs import Swarm
 from tests.timeouts import TIMEOUT_S
 from tests.waiting import eventually
 
+from swarmnet.lab import running
 from swarmnet.worker.attach.attacher import RETAIN_S
 
 pytestmark = [pytest.mark.runtimes, pytest.mark.kernel, pytest.mark.timeout(900)]
 
 
 def test_rotation_loses_no_packet_and_keys_leave_after_the_last_container(tmp_path: Path) -> None:
-    with running(tmp_path, "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path) as lab:
         swarm = Swarm(lab)
         swarm.shorten_retire_grace()
         swarm.ask("network create --attachable --opt encrypted secret")

@@ -6,15 +6,17 @@ from collections.abc import Iterator
 
 import pytest
 from tests.e2e.cni import Box, attached, plugin, prepare, sh, wait_until_released
-from tests.e2e.labs import Swarm, address, run_cli_on, running
+from tests.e2e.labs import Swarm, address, run_cli_on
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 pytestmark = pytest.mark.runtimes
 
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path_factory.mktemp("logs")) as lab:
         yield prepare(Swarm(lab))
 
 

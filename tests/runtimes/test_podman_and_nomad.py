@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.cni import attached, configure
-from tests.e2e.labs import Swarm, running
+from tests.e2e.labs import Swarm
 from tests.runtimes.hosts import HOSTS, Nomad, Podman
 from tests.waiting import eventually
+
+from swarmnet.lab import running
 
 pytestmark = pytest.mark.runtimes
 
@@ -26,7 +28,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    with running(tmp_path_factory.mktemp("logs"), "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path_factory.mktemp("logs")) as lab:
         made = Swarm(lab)
         made.ask("network create --attachable apps")
         made.ask("service create -q --name web --network apps host busybox httpd -f -p 8000")

@@ -12,7 +12,6 @@ import io
 import json
 import re
 import shlex
-import signal
 import sys
 import tarfile
 from collections.abc import Callable, Iterator, Mapping
@@ -23,12 +22,12 @@ from typing import Final
 
 import pytest
 from tests.e2e.cni import FOLDER, attached, sh
-from tests.e2e.labs import Swarm, run_cli_on, running
+from tests.e2e.labs import Swarm
 from tests.engine import engine as docker
 from tests.runtimes.hosts import HOSTS, Nomad, Podman
 from tests.waiting import eventually
 
-from swarmnet.lab import Lab
+from swarmnet.lab import Lab, running
 
 pytestmark = [pytest.mark.runtimes, pytest.mark.timeout(600)]
 
@@ -84,7 +83,7 @@ def image(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def swarm(tmp_path: Path) -> Iterator[Swarm]:
-    with running(tmp_path / "logs", "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=tmp_path / "logs") as lab:
         made = Swarm(lab)
         for network in NETWORKS:
             made.ask(f"network create --attachable {network}")
@@ -119,22 +118,13 @@ class Workers:
 
     def __init__(self, lab: Lab, options: Mapping[str, str] | None = None) -> None:
         self._lab, self._options = lab, options or {}
-        self.stop(signal.SIGTERM, *HOSTS)
+        for host in HOSTS:
+            lab.stop(host)
         self.start(*HOSTS)
 
-    def stop(self, number: signal.Signals, *hosts: str) -> None:
-        for host in hosts:
-            self._lab.kill_daemon(host, number)
-            pid = (self._lab.folder / "pids" / host).read_text().strip()
-            sh(self._lab, host, f"while [ -e /proc/{pid}/fd/1 ]; do sleep 0.05; done")
-
     def start(self, *hosts: str) -> None:
-        lab = self._lab
         for host in hosts:
-            worker = f"swarmnet-worker --network-only {self._options.get(host, '')}"
-            pid = sh(lab, host, f"setsid {worker} >>{lab.logs}/{host}.log 2>&1 & echo $!")
-            (lab.folder / "pids" / host).write_text(pid)
-        eventually(lambda: not any(run_cli_on(lab, each, "info").status for each in hosts), "the workers run")
+            self._lab.start(host, options=["--network-only", *self._options.get(host, "").split()])
 
 
 @dataclass
@@ -201,8 +191,8 @@ class Application:
         assert "packets 0 " in sh(lab, API.host, "nft list table ip leaks")
 
     def _restart_workers(self, db: str) -> None:
-        self.workers.stop(signal.SIGTERM, PROXY.host)
-        self.workers.stop(signal.SIGKILL, API.host)
+        self.swarm.lab.stop(PROXY.host)
+        self.swarm.lab.kill(API.host)
         assert self.reaches(API, db)
         assert self.fetch().startswith("proxy")
         self.workers.start(*HOSTS)

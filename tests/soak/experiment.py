@@ -139,7 +139,7 @@ class Experiment:
             pid = (lab.folder / "pids" / host.name).read_text().strip()
             if not Path("/proc", pid).exists() and not self._context.outages.in_outage(host.name):
                 self._journal.fault(Check.ENDED, host.name, host.name)
-                lab.start(host.name)
+                lab.start(host.name, wait=False)
 
     def _failure_summary(self) -> str:
         return ", ".join(f"{n} {check}" for check, n in self._journal.faults.items()) or "none"

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Final
 
 import grpc
-from tests.faults import disconnected, fill_disk, free_disk, killed, move_to_own_disk, suspended
+from tests.faults import fill_disk, free_disk, move_to_own_disk
 from tests.soak.actors import TIMEOUT_S, Actor, Context, WaitTimeout
 from tests.soak.clock import Clocks
 from tests.soak.journal import Check
@@ -123,7 +123,10 @@ class Faults(Actor):
     @contextmanager
     def _killed(self, *hosts: Host) -> Iterator[None]:
         """Kill the hosts' daemons, and afterwards start them and wait until they respond."""
-        with killed(self.context.lab, *hosts):
+        with ExitStack() as afterwards:
+            for host in hosts:
+                self.context.lab.kill(host.name)
+                afterwards.callback(self.context.lab.start, host.name, wait=False)
             yield
         for host in hosts:
             self._await(host, lambda info: info.state in ("active", "pending"), "responds again")
@@ -134,7 +137,9 @@ class Faults(Actor):
         with self.context.disruption_lock:
             self.journal.record_action(WITHOUT_MANAGERS, f"all managers stop, and {host.name} is restarted")
             outages = [self.context.outages.begin(e.name, self.journal.now_s()) for e in (host, *others)]
-            with self._killed(*others), suspended(self.context.lab, last):
+            with self._killed(*others), ExitStack() as afterwards:
+                self.context.lab.pause(last.name)
+                afterwards.callback(self.context.lab.resume, last.name)
                 with self._killed(host):
                     time.sleep(_DEAD_S[0])
                 time.sleep(self.rng.uniform(*_DEAD_S))
@@ -194,8 +199,9 @@ class Faults(Actor):
             self.journal.record_action(
                 what, f"{host.name} is disconnected for {duration_s:.1f} s", *_subjects(host)
             )
-            with disconnected(self.context.lab, host):
-                time.sleep(duration_s)
+            self.context.lab.disconnect(host.name)
+            time.sleep(duration_s)
+            self.context.lab.connect(host.name)
             self.journal.note(f"{host.name} is back on the network", *_subjects(host))
             if outage is not None:
                 outage.end_s = self.journal.now_s()

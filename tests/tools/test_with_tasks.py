@@ -13,12 +13,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import pytest
-from tests.e2e.labs import Swarm, run_dir, running
+from tests.e2e.labs import Swarm, run_dir
 from tests.tools.client import gateway
 from tests.tools.test_programs import play, run
 from tests.waiting import eventually
 
 from swarmnet.cli.lab import kernel
+from swarmnet.lab import running
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -52,7 +53,7 @@ def deployment(
 ) -> Iterator[Deployment]:
     """Yield a lab swarm that has an ingress network."""
     logs = tmp_path_factory.mktemp("logs")
-    with running(logs, "--managers", "1", "--workers", "2") as lab:
+    with running(managers=1, workers=2, logs=logs) as lab:
         swarm, is_encrypted = Swarm(lab), request.param == "encrypted"
         swarm.shorten_retire_grace()
         swarm.ask(f"network create --ingress --opt encrypted={str(is_encrypted).lower()} edge")

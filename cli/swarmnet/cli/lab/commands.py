@@ -10,13 +10,15 @@ from typing import Any, Final, TypeVar, cast, get_args
 
 import click
 
+from swarmnet.cli.lab import fault_commands, runner, uml
 from swarmnet.cli.lab import kernel as kernels
-from swarmnet.cli.lab import runner, uml
 from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.instance import Layout
 from swarmnet.cli.lab.profiles import PROFILES
+from swarmnet.cli.output.printing import print_error
 from swarmnet.cli.parsing.arguments import without_dashes
 from swarmnet.cli.parsing.groups import CommandGroup
+from swarmnet.core.errors import SwarmnetError
 
 _COMMAND_SETTINGS: Final = {"ignore_unknown_options": True, "allow_interspersed_args": False}
 _KERNEL_OPTION: Final = click.option(
@@ -61,6 +63,10 @@ def lab() -> None:
     """
 
 
+for _command in fault_commands.group.commands.values():
+    lab.add_command(_command)
+
+
 @lab.command(context_settings=_COMMAND_SETTINGS)
 @_lab_options
 @click.argument("command", nargs=-1, required=True)
@@ -70,6 +76,8 @@ def run(command: tuple[str, ...], **options: Any) -> None:
     COMMAND reaches the swarm through SWARMNET_HOST. It runs on the underlay bridge, at 10.133.0.1/24.
     Managers have addresses from .11, workers from .21 and other hosts from .31.
     With --layout ipv6, the addresses are fd00:133::1, ::11 and so on.
+
+    The exit status is 125 if the lab or COMMAND cannot start.
 
     \b
     Example:
@@ -114,36 +122,6 @@ def exec_(host: str, command: tuple[str, ...]) -> None:
     os.execvp(entered[0], entered)  # noqa: S606  no shell wanted
 
 
-@lab.command()
-@click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
-def disconnect(hosts: tuple[str, ...]) -> None:
-    """Disconnect hosts from the lab's network.
-
-    Their packets are dropped silently, as if the cable were unplugged.
-
-    \b
-    Example:
-      swarmnet lab disconnect m1 m2
-    """
-    here = Lab.load()
-    for host in [here.host(each) for each in hosts]:
-        here.disconnect(host.name)
-
-
-@lab.command()
-@click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
-def connect(hosts: tuple[str, ...]) -> None:
-    """Reconnect hosts to the lab's network.
-
-    \b
-    Example:
-      swarmnet lab connect m1 m2
-    """
-    here = Lab.load()
-    for host in [here.host(each) for each in hosts]:
-        here.connect(host.name)
-
-
 @lab.command(context_settings=_COMMAND_SETTINGS)
 @_KERNEL_OPTION
 @click.argument("command", nargs=-1, required=True)
@@ -154,7 +132,17 @@ def kernel(kernel: str, command: tuple[str, ...]) -> None:
     os.execvp(command[0], command)  # noqa: S606  no shell wanted
 
 
-def _run(
+def _run(command: tuple[str, ...], **options: Any) -> int:
+    try:
+        return _run_on_kernel(command, **options)
+    except SwarmnetError as error:
+        print_error(error)
+    except OSError as error:
+        print_error(SwarmnetError(f"cannot create the lab: {error}"))
+    return runner.SETUP_FAILED
+
+
+def _run_on_kernel(
     command: tuple[str, ...],
     *,
     managers: int,
@@ -177,6 +165,7 @@ def _run(
         config = runner.LabConfig(
             managers, workers, hosts, not no_join, both, folder, likes, layout, with_worker
         )
+        config.check()
         if chosen == "host":
             return runner.run(config, command, report)
         return uml.run([*config.command_line(), f"--logs={folder}", "--", *command])

@@ -55,12 +55,12 @@ class Lab(Instance):
         """Let a paused daemon continue."""
         Daemon.on(self, host, daemon).resume()
 
-    def partition(self, side: Sequence[str], other: Sequence[str] = (), *, one_way: bool = False) -> None:
-        """Drop the packets between two sets of hosts, or with `one_way` only those from `side` to `other`.
+    def partition(self, hosts: Sequence[str], others: Sequence[str] = (), *, one_way: bool = False) -> None:
+        """Drop the packets between two sides, or with `one_way` only those from `hosts` to `others`.
 
-        "managers" and "workers" name all such hosts. `other` defaults to all other hosts. Partitions add up.
+        "managers" and "workers" name all such hosts. `others` defaults to the rest. Partitions add up.
         """
-        faults.partition(self, side, other, one_way=one_way)
+        faults.partition(self, hosts, others, one_way=one_way)
 
     def impair(
         self, host: str, *, loss: float = 0.0, delay_s: float = 0.0, ports: Sequence[int] = ()

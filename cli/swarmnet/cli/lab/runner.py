@@ -23,13 +23,16 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
-from typing import NoReturn
+from typing import Final, NoReturn
 
 from swarmnet.cli.lab import cgroups, hosts, layouts, outside, profiles, scratch
 from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.instance import DaemonKind, Layout
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.host.system import libc
+
+SETUP_FAILED: Final = 125
+"""The exit status if the lab or its command cannot start, as for `docker run`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +93,6 @@ class LabConfig:
 
 def run(wanted: LabConfig, command: Sequence[str], report: Callable[[str], None]) -> int:
     """Start a lab, run `command` in it, and return its exit status."""
-    wanted.check()
     with scratch.folder("swarmnet-lab-") as folder, cgroups.lab_cgroups(folder.name):
         libc.unshare(libc.CLONE_NEWPID)
         pid = os.fork()
@@ -137,7 +139,7 @@ def _kill_on_signal(pid: int) -> Generator[None]:
 def _run_init(
     wanted: LabConfig, folder: Path, command: Sequence[str], report: Callable[[str], None]
 ) -> NoReturn:
-    status = 1
+    status = SETUP_FAILED
     try:
         libc.die_with_parent()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -190,7 +192,7 @@ def _in_child(action: Callable[[], int]) -> int:
         finally:
             sys.stdout.flush()
             sys.stderr.flush()
-            os._exit(1)
+            os._exit(SETUP_FAILED)
     while True:
         ended, status = os.wait()
         if ended == pid:

@@ -1,0 +1,166 @@
+"""The `swarmnet lab` commands that control daemons and inject network faults."""
+
+from __future__ import annotations
+
+from typing import Final, get_args
+
+import click
+from google.protobuf.duration_pb2 import Duration
+
+from swarmnet.cli.lab.control import Lab
+from swarmnet.cli.lab.instance import DaemonKind
+from swarmnet.cli.output.durations import duration_option
+from swarmnet.cli.parsing.groups import CommandGroup
+
+group: Final = CommandGroup()
+_DAEMON_OPTION: Final = click.option(
+    "--daemon", type=click.Choice(get_args(DaemonKind)), help="Daemon to act on (default: the host's own)."
+)
+
+
+@group.command()
+@_DAEMON_OPTION
+@click.argument("host")
+def kill(host: str, daemon: DaemonKind | None) -> None:
+    """Kill a host's daemon with SIGKILL, and wait until it has ended.
+
+    \b
+    Example:
+      swarmnet lab kill w1
+    """
+    Lab.load().kill(host, daemon=daemon)
+
+
+@group.command()
+@_DAEMON_OPTION
+@click.argument("host")
+def stop(host: str, daemon: DaemonKind | None) -> None:
+    """Stop a host's daemon with SIGTERM, and wait until it has ended.
+
+    \b
+    Example:
+      swarmnet lab stop --daemon worker m1
+    """
+    Lab.load().stop(host, daemon=daemon)
+
+
+@group.command()
+@_DAEMON_OPTION
+@click.argument("host")
+def pause(host: str, daemon: DaemonKind | None) -> None:
+    """Freeze a host's daemon with SIGSTOP.
+
+    \b
+    Example:
+      swarmnet lab pause m1
+    """
+    Lab.load().pause(host, daemon=daemon)
+
+
+@group.command()
+@_DAEMON_OPTION
+@click.argument("host")
+def resume(host: str, daemon: DaemonKind | None) -> None:
+    """Let a paused daemon continue.
+
+    \b
+    Example:
+      swarmnet lab resume m1
+    """
+    Lab.load().resume(host, daemon=daemon)
+
+
+@group.command()
+@_DAEMON_OPTION
+@click.option("--no-wait", is_flag=True, help="Return before the daemon answers.")
+@click.argument("host")
+@click.argument("options", nargs=-1, metavar="[-- OPTION...]")
+def start(host: str, options: tuple[str, ...], daemon: DaemonKind | None, no_wait: bool) -> None:
+    """Start a host's daemon, and wait until it answers on its socket.
+
+    \b
+    Example:
+      swarmnet lab start w1
+      swarmnet lab start w2 -- --network-only
+    """
+    Lab.load().start(host, daemon=daemon, options=options, wait=not no_wait)
+
+
+@group.command()
+@click.option("--one-way", is_flag=True, help="Drop only the packets from HOSTS to OTHERS.")
+@click.argument("hosts")
+@click.argument("others", required=False)
+def partition(hosts: str, others: str | None, one_way: bool) -> None:
+    """Drop the packets between two sets of hosts.
+
+    Each set is a comma-separated list, in which `managers` and `workers` name all such hosts. OTHERS defaults
+    to all other hosts. Partitions add up until `lab heal`, and do not affect the lab's own shell.
+
+    \b
+    Example:
+      swarmnet lab partition m1,w1
+      swarmnet lab partition --one-way w1 managers
+    """
+    Lab.load().partition(hosts.split(","), [] if others is None else others.split(","), one_way=one_way)
+
+
+@group.command()
+@click.option("--loss", type=float, default=0.0, metavar="FRACTION", help="Share of packets to drop: 0 to 1.")
+@click.option("--delay", callback=duration_option, metavar="TIME", help="Delay of each packet: 1ms to 2s.")
+@click.option("--port", "ports", type=int, multiple=True, metavar="PORT",
+              help="Impair only TCP and UDP packets from or to this port.")  # fmt: skip
+@click.argument("host")
+def impair(host: str, loss: float, delay: Duration | None, ports: tuple[int, ...]) -> None:
+    """Drop or delay the packets between a host and the other hosts.
+
+    The impairment applies in each direction, and lasts until the host's next one or `lab heal`.
+
+    \b
+    Example:
+      swarmnet lab impair w1 --loss 0.2 --delay 50ms --port 7946
+    """
+    delay_s = 0.0 if delay is None else delay.ToNanoseconds() / 1e9
+    Lab.load().impair(host, loss=loss, delay_s=delay_s, ports=ports)
+
+
+@group.command()
+@click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
+def disconnect(hosts: tuple[str, ...]) -> None:
+    """Disconnect hosts from the lab's network.
+
+    Their packets are dropped silently, as if the cable were unplugged.
+
+    \b
+    Example:
+      swarmnet lab disconnect m1 m2
+    """
+    here = Lab.load()
+    for host in [here.host(each) for each in hosts]:
+        here.disconnect(host.name)
+
+
+@group.command()
+@click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
+def connect(hosts: tuple[str, ...]) -> None:
+    """Reconnect hosts to the lab's network.
+
+    \b
+    Example:
+      swarmnet lab connect m1 m2
+    """
+    here = Lab.load()
+    for host in [here.host(each) for each in hosts]:
+        here.connect(host.name)
+
+
+@group.command()
+def heal() -> None:
+    """End all partitions, impairments and disconnections.
+
+    Daemons stay as they are.
+
+    \b
+    Example:
+      swarmnet lab heal
+    """
+    Lab.load().heal()
