@@ -135,7 +135,7 @@ def _own_kind(lab: Instance, host: Host) -> DaemonKind | None:
     if host.kind != "bare":
         return host.kind
     file = _kind_file(lab, host)
-    return cast("DaemonKind", file.read_text()) or None if file.exists() else None
+    return cast("DaemonKind | None", (file.exists() and file.read_text()) or None)
 
 
 def _kind_file(lab: Instance, host: Host) -> Path:
