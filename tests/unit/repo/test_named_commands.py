@@ -70,6 +70,8 @@ def find_unknown(command_line: str) -> str:
     path = "swarmnet"
     words = iter(_words(command_line))
     for word in words:
+        if word == "--":  # the rest is for another program
+            break
         if word.startswith("-") and word.strip("-"):
             if not _has_option(command, word):
                 return f"{path} has no {word}"
