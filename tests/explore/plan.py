@@ -47,12 +47,26 @@ class Plan:
         )
         if not header.startswith("lab"):
             raise ValueError(f"a plan begins with a line such as `{cls(Setup(), ())}`".replace("\n", ""))
-        setup = Setup(**{name: int(value) for name, value in (e.split("=") for e in header.split()[1:])})
+        try:
+            setup = Setup(**{name: int(value) for name, value in (e.split("=") for e in header.split()[1:])})
+        except (TypeError, ValueError):
+            raise ValueError(f"cannot read `{header}`; the defaults are `{cls(Setup(), ())}`") from None
         return cls(setup, tuple(lines if lines[-1:] == [CHECK] else [*lines, CHECK]))
 
     def __str__(self) -> str:
         header = " ".join(["lab", *(f"{name}={int(value)}" for name, value in asdict(self.setup).items())])
         return "".join(f"{each}\n" for each in (header, *self.lines))
+
+    def validate(self) -> None:
+        """Raise ValueError, which names the line, unless the model accepts all lines."""
+        model = Model(self.setup)
+        for line in self.lines:
+            try:
+                model = after(model, line)
+            except Inapplicable:
+                raise ValueError(f"the model refuses `{line}` at its place in the plan") from None
+            except (TypeError, KeyError):
+                raise ValueError(f"wrong arguments in `{line}`; see tests/explore/actions") from None
 
     def applicable(self) -> Self:
         """Return the plan without the lines that the model refuses, and without empty rounds."""

@@ -117,14 +117,20 @@ def _explore(name: str, plan: Plan, until: float, arguments: argparse.Namespace)
 
 def _plans(arguments: argparse.Namespace) -> Iterator[tuple[str, Plan]]:
     if arguments.replay:
-        plan = Plan.parse(arguments.replay.read_text(encoding="utf-8-sig"))
-        if refused := Counter(plan.lines) - Counter(plan.applicable().lines):
-            sys.exit(f"the model refuses `{next(iter(refused))}` at its place in {arguments.replay}")
-        yield "replay", plan
+        yield "replay", arguments.replay
         return
     for seed in arguments.seed or count(arguments.first):
         esp = {"all": True, "none": False, "some": seed % 5 == 0}[arguments.esp]
         yield str(seed), plans.draw(seed, setup_for(managers=1 if seed % 2 else 3, esp=esp), arguments.rounds)
+
+
+def _read_plan(file: str) -> Plan:
+    try:
+        plan = Plan.parse(Path(file).read_text(encoding="utf-8-sig"))
+        plan.validate()
+    except (OSError, ValueError) as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    return plan
 
 
 def _arguments() -> argparse.Namespace:
@@ -134,7 +140,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--minutes", type=float, default=10, help="how long to try new seeds")
     parser.add_argument("--first", type=int, default=int(time.time()) % 10**8, help="the first new seed")
     parser.add_argument("--seed", type=int, nargs="+", help="run only these seeds, to their end")
-    parser.add_argument("--replay", type=Path, metavar="FILE", help="run this plan")
+    parser.add_argument("--replay", type=_read_plan, metavar="FILE", help="run this plan")
     parser.add_argument("--rounds", type=int, default=12, help="the rounds of each seed")
     parser.add_argument("--esp", choices=("some", "all", "none"), default="some", help="the seeds with ESP")
     parser.add_argument("--labs", type=int, default=len(os.sched_getaffinity(0)), help="labs at once")

@@ -44,6 +44,20 @@ def test_seeds_use_every_action_and_their_plans_survive_as_text():
 
 
 @pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("lab manager=1", "cannot read"),
+        ("lab\nkil w1 worker", "unknown action in `kil w1 worker`"),
+        ("lab\nkill w1", "wrong arguments in `kill w1`"),
+        ("lab\nservice rm sa", "refuses `service rm sa`"),
+    ],
+)
+def test_mistake_in_a_plan_is_named(text, message):
+    with pytest.raises(ValueError, match=message):
+        Plan.parse(text).validate()
+
+
+@pytest.mark.parametrize(
     ("managers", "lines", "at_risk"),
     [
         (1, ["kill w1 worker", "wait 5", "start w1 worker"], set()),

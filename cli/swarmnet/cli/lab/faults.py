@@ -84,8 +84,8 @@ def _expand(lab: Instance, names: Sequence[str]) -> list[str]:
 
 
 def _check_impairment(loss: float, delay_s: float, ports: Sequence[int]) -> None:
-    if not 0 <= loss <= 1:
-        raise InvalidArgument(f"invalid loss {loss}", hint="Give a fraction from 0 to 1, such as 0.2.")
+    if loss and not 1 / _LOSS_STEPS <= loss <= 1:
+        raise InvalidArgument(f"invalid loss {loss}", hint="Give a fraction from 0.000001 to 1, such as 0.2.")
     if delay_s and not relay.MIN_DELAY_S <= delay_s <= relay.MAX_DELAY_S:
         raise InvalidArgument(
             f"invalid delay of {delay_s} s", hint=f"Give {relay.MIN_DELAY_S} to {relay.MAX_DELAY_S} s."

@@ -20,9 +20,9 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, Final, Literal, Self
+from typing import Any, Final, Literal, Self, get_args
 
-from swarmnet.core.errors import FailedPrecondition, NotFound
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound
 
 VARIABLE: Final = "SWARMNET_LAB"
 HOSTS: Final = Path("/run/lab")
@@ -90,6 +90,8 @@ class Instance:
         raise NotFound(f"no host {name} in this lab", hint=f"Hosts: {known}.")
 
     def of_kind(self, kind: Kind) -> tuple[Host, ...]:
+        if kind not in get_args(Kind):
+            raise InvalidArgument(f"no host is of the kind {kind!r}", hint="Use manager, worker or bare.")
         return tuple(each for each in self.hosts if each.kind == kind)
 
     def run_dir(self, host: str) -> Path:
@@ -115,6 +117,8 @@ class Instance:
         **options: Any,
     ) -> subprocess.Popen[Any]:  # fmt: skip
         """Start `argv` on the host, optionally in the network namespace at the host's path `namespace`."""
+        if isinstance(argv, str) or not argv:
+            raise InvalidArgument("a command is a list of words", hint='For example: ["ip", "route"].')
         environment = host_environment() | dict(env or {})
         return subprocess.Popen(self.entered(self.host(host), argv, namespace), env=environment, **options)
 

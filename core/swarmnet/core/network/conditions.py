@@ -75,11 +75,15 @@ def describe(
         case types.CONDITION_KIND_BLOCKED:
             effect = _EFFECTS.get(condition.transport, "encrypted networks are cut")
             fix = f"Allow {what} from {peer} to {host} in the hosts' firewalls and in the provider's."
-            same_path = (
-                e for e in others if (e.kind, e.peer_node_id) == (condition.kind, condition.peer_node_id)
-            )
-            if condition.transport in _ENCRYPTED and _ENCRYPTED.issubset(e.transport for e in same_path):
+            blocked = {
+                e.transport
+                for e in others
+                if (e.kind, e.peer_node_id) == (condition.kind, condition.peer_node_id)
+            }
+            if condition.transport in _ENCRYPTED and _ENCRYPTED.issubset(blocked):
                 fix += f" Either ESP or UDP port {ESP_IN_UDP_PORT} is enough."
+            if types.TRANSPORT_GOSSIP in blocked and len(blocked) > 1:
+                fix = f"Check that swarmnet-worker runs on {peer}: a stopped one looks the same. {fix}"
             if condition.transport in _ENCRYPTED and any(
                 (e.kind, e.peer_node_id) == (types.CONDITION_KIND_TUNNEL_FAILED, condition.peer_node_id)
                 for e in others

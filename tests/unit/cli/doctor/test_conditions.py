@@ -42,6 +42,15 @@ def test_no_firewall_is_blamed_while_either_node_is_down():
     assert not paths(worker(1), worker(2, BLOCKED, state="NODE_STATE_DOWN"))
 
 
+def test_a_peer_from_which_nothing_arrives_may_have_stopped():
+    gossip = BLOCKED | {"transport": "TRANSPORT_GOSSIP", "port": 7946}
+    stopped = "Check that swarmnet-worker runs on w1"
+    assert [each.fix.startswith(stopped) for each in paths(worker(1), worker(2, BLOCKED, gossip))] == [
+        True
+    ] * 2
+    assert not any(stopped in each.fix for each in paths(worker(1), worker(2, gossip)))
+
+
 def test_a_working_fallback_is_only_a_hint():
     (finding,) = paths(worker(1), worker(2, BLOCKED | {"kind": "CONDITION_KIND_ESP_IN_UDP"}))
     assert finding.label == "hint"
