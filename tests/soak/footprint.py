@@ -25,8 +25,9 @@ _LINKS: Final = (
 _MAX_COMMAND_LENGTH: Final = 150
 _MIB: Final = 1 << 20
 THREADS: Final = "threads"
-POOL: Final = 8
-"""The size of a daemon's thread pool, whose threads start on demand and never exit."""
+UDP_SOCKETS: Final = "UDP sockets"
+POOLS: Final = {THREADS: 8, UDP_SOCKETS: 32}
+"""The pools that fill on demand and never shrink: a daemon's threads, and a worker's sockets for DNS."""
 PROCESSES: Final = "processes"
 DESCRIPTORS: Final = "descriptors"
 SURPLUS: Final = "surplus connections to managers"
@@ -55,7 +56,9 @@ def measure(lab: Lab, servers: Mapping[str, int]) -> Footprint:
 def _of_host(lab: Lab, host: Host) -> Iterator[tuple[str, int]]:
     daemon = daemon_of(lab, host)
     peers = _api_peers(lab, host)
-    yield DESCRIPTORS, len(os.listdir(daemon / "fd")) - len(peers) - _own_connections(daemon)
+    descriptors = list((daemon / "fd").iterdir())
+    yield UDP_SOCKETS, (udp := sum(map(_is_udp_socket, descriptors)))
+    yield DESCRIPTORS, len(descriptors) - udp - len(peers) - _own_connections(daemon)
     outgoing = sum(peer.endswith(f":{MANAGER_PORT}") for peer in peers)
     yield SURPLUS, max(0, outgoing - 1)
     yield THREADS, len(os.listdir(daemon / "task"))
@@ -66,6 +69,13 @@ def _of_host(lab: Lab, host: Host) -> Iterator[tuple[str, int]]:
     yield "files and folders", len(files)
     if host.kind == "manager":
         yield STATE, sum(_size(each) for each in files) // _MIB
+
+
+def _is_udp_socket(descriptor: Path) -> bool:
+    try:
+        return os.getxattr(descriptor, "system.sockprotoname").startswith(b"UDP")
+    except OSError:
+        return False
 
 
 def daemon_of(lab: Lab, host: Host) -> Path:
@@ -153,5 +163,5 @@ def grown(before: Footprint, after: Footprint) -> Footprint:
     return {
         (host, resource): now
         for (host, resource), now in after.items()
-        if now > before.get((host, resource), 0) * (1 + TOLERANCE) + (POOL if resource == THREADS else 0)
+        if now > before.get((host, resource), 0) * (1 + TOLERANCE) + POOLS.get(resource, 0)
     }
