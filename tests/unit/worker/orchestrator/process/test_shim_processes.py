@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, namespace
+from tests.waiting import eventually
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.executors import owner_of
@@ -44,10 +45,15 @@ def _copy(folder: Path, to: Path) -> None:
     subprocess.run(["cp", "-a", folder, to], check=True)
 
 
+def _remove(folder: Path) -> None:
+    """Remove a directory in which a shim that has just started may still create its log."""
+    eventually(lambda: shutil.rmtree(folder) or True, ignoring=(OSError,))
+
+
 def _copy_in_place(folder: Path) -> None:
     """Replace a directory with a copy of itself, as when it is moved to a larger disk."""
     _copy(folder, folder.with_name("larger"))
-    shutil.rmtree(folder)
+    _remove(folder)
     folder.with_name("larger").rename(folder)
 
 
@@ -86,7 +92,7 @@ async def test_task_is_adopted_after_state_directory_is_moved(bench: Bench, tmp_
 
 async def test_task_missing_from_restored_state_is_killed(bench: Bench) -> None:
     pid = await _running(bench)
-    shutil.rmtree(bench.state_dir / "tasks")
+    _remove(bench.state_dir / "tasks")
     await _next_worker(bench)
     assert (await bench.reached(types.TASK_STATE_FAILED)).message
     await _until_over(bench, pid)
