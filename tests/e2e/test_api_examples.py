@@ -65,7 +65,7 @@ async def test_grpcurl_examples_work(manager: Manager) -> None:
 
 
 async def test_python_examples_work(manager: Manager, tmp_path: Path) -> None:
-    """Each example prints the nodes. The watch example also prints a network created while it runs."""
+    """Two examples print the nodes, and one also a new network. The third finds no node to wait for."""
     identity = await manager.operator()
     (tmp_path / "credentials").mkdir()
     for name, pem in {
@@ -75,7 +75,7 @@ async def test_python_examples_work(manager: Manager, tmp_path: Path) -> None:
     }.items():
         (tmp_path / "credentials" / name).write_bytes(pem)
     programs = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
-    assert len(programs) == 2
+    assert len(programs) == 3
     (node,) = await manager.nodes()
     for program in programs:
         code = ADDRESS.sub(manager.address, program)
@@ -83,6 +83,9 @@ async def test_python_examples_work(manager: Manager, tmp_path: Path) -> None:
             sys.executable, "-u", "-c", code, cwd=tmp_path, stdout=asyncio.subprocess.PIPE
         )
         assert running.stdout is not None
+        if "ConfirmApplied" in code:
+            assert (await running.stdout.read(), await running.wait()) == (b"", 0)
+            continue
         assert (await running.stdout.readline()).decode() == f"{node.node.hostname}\n"
         if ".watch(" in code:
             assert await running.stdout.readline() == b"watching\n"
