@@ -57,7 +57,7 @@ Maintain:
 
 Test:
   check-extended          Check the rotation model and the alert rules (part of test-extended)
-  test-wheel              Test the compiled wheel (part of test-extended)
+  test-wheel              Test the compiled wheel (part of test-nightly)
   test-bench              Run each benchmark at tiny sizes (part of test-nightly)
   test-host               Run tests on this kernel [ARGS="FILE -k NAME"]
   test-kernel             Run tests that need ESP [ARGS="FILE -k NAME"]
@@ -259,10 +259,14 @@ test: .venv/.lab-packages bytecode
 	@$(SUITE)
 
 test-extended: setup
-	@$(MAKE) --no-print-directory -j2 check-extended test-wheel ARGS=
+	@$(MAKE) --no-print-directory check-extended
 	$(SUITE)
 
-test-nightly test-bench: setup
+test-nightly: setup
+	@$(MAKE) --no-print-directory test-wheel ARGS=
+	$(SUITE)
+
+test-bench: setup
 	@$(SUITE)
 
 test-wheel: setup compiled

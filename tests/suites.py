@@ -41,7 +41,8 @@ _NIGHTLY_FAULTS: Final = "chaos/test_chaos.py drills soak/test_soak.py"  # explo
 _NIGHTLY_ESP: Final = " ".join(
     (
         "e2e/test_local_faults.py",  # kernel/test_repair.py, and the full disks of unit/worker
-        # The plain variants of these two, and tests/kernel
+        "e2e/test_cluster_store_keys.py",  # test_cluster_store.py and test_encrypted_swarm.py
+        # The plain variant of the first, and tests/kernel
         "e2e/test_entitlement.py::test_a_worker_holds_the_keys_of_its_tasks_and_no_others[encrypted]",
         "e2e/test_other_programs.py::test_encrypted_networks_coexist_with_other_programs",
         # The quick start with blocked ESP, and tests/kernel
@@ -52,7 +53,8 @@ _NIGHTLY_ESP: Final = " ".join(
 )
 _NIGHTLY_E2E: Final = " ".join(
     (
-        "e2e/test_cluster.py",  # test-wheel runs it on the compiled wheel
+        # tests/kernel/test_firewall.py
+        "e2e/test_other_programs.py::test_unencrypted_networks_coexist_with_other_programs",
         "e2e/test_cluster_store_zookeeper_consul.py",  # kv, and the same lab with etcd
         "e2e/test_policy_adoption.py",  # test_policy_guide.py
         "e2e/test_raft_full_disk.py",  # unit/manager/raft/test_raft_full_disk.py
@@ -68,8 +70,14 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_roles.py::test_demotion_resumes_after_any_daemon_is_killed",
     )
 )
-# The other rotation simulations, and the model of check-extended
-_NIGHTLY_SIM: Final = "sim/test_rotation_sim.py::test_rotation_survives_a_fault_at_any_step"
+_NIGHTLY_SIM: Final = " ".join(
+    (
+        # The other rotation simulations, and the model of check-extended
+        "sim/test_rotation_sim.py::test_rotation_survives_a_fault_at_any_step",
+        # It checks a shortcut of `make sim-years`, not the product.
+        "sim/test_gossip_years.py::test_skipping_finds_the_same_suspicions_refutations_and_deaths",
+    )
+)
 
 _BENCH: Final = (Part("bench", _SMOKES, "-kernel"), Part("bench-esp", _SMOKES, "kernel"))
 _BY_FILE: Final = "--dist loadfile --no-loadscope-reorder"
@@ -89,7 +97,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("e2e", f"e2e {without(_NIGHTLY_E2E)}", "-kernel", labs=2, options=_BY_FILE),
             Part("datapath", "attack hitless kernel kills", "-kernel"),
             Part("programs", f"engine kv tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
-            Part("extended", f"unit sim -{_NIGHTLY_SIM}", "extended", labs=0, niceness=4),
+            Part("extended", f"unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
             Part("fuzz", f"bench chaos fuzz soak -{_SMOKES} {without(_NIGHTLY_FAULTS)}", labs=0, niceness=4),
         ],
         # These two run alone: a lab that is short of CPU time drops packets.
