@@ -45,6 +45,8 @@ _NIGHTLY_ESP: Final = " ".join(
         # The plain variant of the first, and tests/kernel
         "e2e/test_entitlement.py::test_a_worker_holds_the_keys_of_its_tasks_and_no_others[encrypted]",
         "e2e/test_other_programs.py::test_encrypted_networks_coexist_with_other_programs",
+        # Its other variants
+        "kernel/test_repair.py::test_deleted_and_altered_objects_are_restored_and_reported[ipsec-stopped]",
         # The quick start with blocked ESP, and tests/kernel
         "e2e/test_underlays.py::test_public_address_is_enough_behind_nat",
         "e2e/test_underlays.py::test_all_tasks_get_the_mtu_of_the_narrowest_host",
@@ -56,7 +58,8 @@ _NIGHTLY_E2E: Final = " ".join(
         # tests/kernel/test_firewall.py
         "e2e/test_other_programs.py::test_unencrypted_networks_coexist_with_other_programs",
         "e2e/test_cluster_store_zookeeper_consul.py",  # kv, and the same lab with etcd
-        "e2e/test_policy_adoption.py",  # test_policy_guide.py
+        "e2e/test_policy_adoption.py",  # explore, and test_policy_confirmation.py
+        "e2e/test_policy_guide.py",  # the same
         "e2e/test_raft_full_disk.py",  # unit/manager/raft/test_raft_full_disk.py
         "e2e/test_recovered_lab.py",  # test_operate_managers.py
         "e2e/test_releases.py",  # unit/worker/orchestrator/images
@@ -66,6 +69,8 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_lab.py::test_lab_in_a_container_boots_user_mode_linux_and_names_the_missing_capability",
         # The other tests of these files, and unit/manager/cluster
         "e2e/test_certificates.py::test_root_rotation_resumes_after_any_daemon_is_killed",
+        "e2e/test_manager_moves.py::test_managers_that_move_one_by_one_are_found_by_all",
+        "e2e/test_roles.py::test_workers_become_managers_and_managers_workers[3+2]",
         "e2e/test_roles.py::test_promotion_resumes_after_any_daemon_is_killed",
         "e2e/test_roles.py::test_demotion_resumes_after_any_daemon_is_killed",
     )
