@@ -342,11 +342,12 @@ async def memory(endpoints: int) -> Answer:
     server = await join(node, [peer], rumors, table(managers, rumors, endpoints))
     loop_lag = LoopLag()
     node.publish(NETWORK, ())
+    await _until(lambda: bool(node.versions(NETWORK)))  # the only peer that exists is sending all rows
+    node.set_peers(NETWORK, frozenset(each.node_id for each in rumors))
     async with asyncio.timeout(_TIMEOUT_S):
         while len(node.endpoints(NETWORK)) < endpoints:
             changed.clear()
             await changed.wait()
-    node.set_peers(NETWORK, frozenset(each.node_id for each in rumors))
     neighbours = RemoteEndpoints()
     neighbours.update(NETWORK, node.endpoints(NETWORK), frozenset(), frozenset(), 0.0)
     await asyncio.sleep(1.0)
