@@ -343,13 +343,13 @@ async def memory(endpoints: int) -> Answer:
     loop_lag = LoopLag()
     node.publish(NETWORK, ())
     await _until(lambda: bool(node.versions(NETWORK)))  # the only peer that exists is sending all rows
-    node.set_peers(NETWORK, frozenset(each.node_id for each in rumors))
+    node.set_peers(NETWORK, owners := frozenset(each.node_id for each in rumors))
     async with asyncio.timeout(_TIMEOUT_S):
         while len(node.endpoints(NETWORK)) < endpoints:
             changed.clear()
             await changed.wait()
     neighbours = RemoteEndpoints()
-    neighbours.update(NETWORK, node.endpoints(NETWORK), frozenset(), frozenset(), 0.0)
+    believed = neighbours.update(NETWORK, node.endpoints(NETWORK), owners, owners, 0.0)
     await asyncio.sleep(1.0)
     held_up_s = loop_lag.stop()
     server.close()
@@ -357,7 +357,7 @@ async def memory(endpoints: int) -> Answer:
     return {
         "mib": resident_mib(),
         "held_up_ms": 1000 * held_up_s,
-        "believed": len(neighbours.all_endpoints()),
+        "believed": len(believed),
     }
 
 
