@@ -19,6 +19,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
+from swarmnet.core.network import policy
 from swarmnet.core.network.addresses import bare, fixed_addresses
 from swarmnet.core.network.assignment_deltas import Merger
 from swarmnet.core.network.endpoints import Endpoint, public_key, signed_names, verify
@@ -158,6 +159,17 @@ async def test_lease_resumes_only_on_a_node_that_can_encrypt(scene: Scene) -> No
         local.edit(scene.state, types.Node, W1, lambda node, esp=esp: setattr(node.capabilities, "esp", esp))
         scene.change_node(**READY)
         assert bool(entitled(scene.state, NET)) == esp
+
+
+async def test_lease_resumes_only_on_a_node_that_can_enforce_its_networks_policy(scene: Scene) -> None:
+    await scene.attach()
+    scene.change_node(**DOWN)
+    local.edit(scene.state, types.Network, NET, lambda net: net.options.update({policy.OPTION: "enforce"}))
+    scene.change_node(**READY)
+    assert (scene.assignment().tasks, entitled(scene.state, NET)) == ([], set())
+    local.edit(scene.state, types.Node, W1, lambda n: n.capabilities.features.append(policy.NODE_FEATURE))
+    scene.settle()
+    assert (len(scene.assignment().tasks), entitled(scene.state, NET)) == (1, {W1})
 
 
 async def test_lease_resumed_during_a_node_removal_makes_it_retry(scene: Scene) -> None:

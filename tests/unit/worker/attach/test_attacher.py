@@ -19,6 +19,7 @@ from swarmnet.core.errors import (
     AlreadyExists,
     FailedPrecondition,
     InvalidArgument,
+    NotFound,
     ResourceExhausted,
     Unavailable,
 )
@@ -42,6 +43,9 @@ class Node:
     def __init__(self, root: Path) -> None:
         self.root, self.folder = root, root / "containers"
         self.version, self.is_online, self.lost_replies = Feature.LEASES.since, True, 0
+        self.networks = {"front": "id-1", "back": "id-2"}
+        self.refused: list[str] = []
+        """The unknown networks that were requested."""
         self.granted: dict[str, types.Task] = {}
         self.requests: dict[str, str] = {}
         self.suspended, self.taken = set[str](), set[str]()
@@ -89,6 +93,12 @@ class Node:
 
     async def Attach(self, request: dispatcher.AttachTaskRequest, **_: Any) -> dispatcher.AttachTaskResponse:
         if request.request_id not in self.requests:
+            if (
+                network_id := self.networks.get(request.network, request.network)
+            ) not in self.networks.values():
+                self.refused.append(request.network)
+                self.wake.set()
+                raise NotFound("no such network")
             address = (request.address or f"10.0.0.{len(self.requests) + 2}") + "/24"
             if address in self.taken | {each.attachments[0].address for each in self.granted.values()}:
                 raise AlreadyExists("the address is in use")
@@ -96,7 +106,7 @@ class Node:
             task = self.granted[id_] = types.Task(meta=types.Meta(id=id_))
             task.spec.image, task.desired_state = "@external", types.TASK_STATE_RUNNING
             task.attachments.add(
-                network_id=request.network, address=address, signature=b"s", names=request.external_names
+                network_id=network_id, address=address, signature=b"s", names=request.external_names
             )
             self.wake.set()
         if self.lost_replies:
@@ -210,6 +220,21 @@ async def test_lost_address_is_changed_only_if_it_is_not_fixed(node: Node) -> No
     assert node.plugged() == ["10.0.0.4/24"]
     node.taken.clear()
     await node.until(lambda: "10.0.0.99/24" in node.plugged())
+
+
+async def test_lost_lease_is_not_replaced_on_another_network_of_the_same_name(node: Node) -> None:
+    await node.attach()
+    removed, node.networks["front"] = node.networks["front"], "id-3"
+    node.granted.clear()
+    await node.until(lambda: node.refused or node.granted)
+    assert (set(node.refused), node.granted, node.plugged()) == ({removed}, {}, [])
+
+
+@pytest.mark.parametrize("network", ["front", "id-1"])
+async def test_retained_lease_is_found_by_its_networks_name_or_id(node: Node, network: str) -> None:
+    lease = await node.attach()
+    await node.attacher.detach(lease.key)
+    assert (await node.attach(network=network)).id == lease.id
 
 
 @pytest.mark.parametrize("retain", [True, False])

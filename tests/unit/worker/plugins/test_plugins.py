@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import socket
+import stat
 import subprocess
 import sys
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from tests.e2e.cli import run_cli
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.worker.plugins import client, cni, netavark
+from swarmnet.worker.plugins.server import serving_plugins
 
 Run = Callable[..., dict[str, Any]]
 
@@ -144,6 +146,14 @@ def test_add_outlasts_a_worker_that_starts_late_and_then_crashes(
         assert "ips" in run(cni.main, {"cniVersion": "1.0.0", "name": "net", "runDir": "."}, **ADD)
     (undo,) = (tmp_path / "detached").iterdir()
     assert json.loads(undo.read_text()) == ["cni/net", "c", "eth0"]
+
+
+async def test_only_the_workers_user_may_open_the_plugins_socket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)  # a socket's path must be short
+    async with serving_plugins(Path(), lambda: None):
+        assert stat.S_IMODE((tmp_path / client.SOCKET_NAME).stat().st_mode) == 0o600
 
 
 def test_configure_upgrades_the_file_of_0_3_0(tmp_path: Path) -> None:

@@ -81,13 +81,13 @@ async def test_missing_task_is_unanswered_and_other_ip_versions_are_skipped() ->
 
 
 async def test_only_pairs_that_the_policy_allows_are_pinged() -> None:
-    plain = desired("net", "web", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"), ("w3", "127.0.0.3"))
+    plain = desired("net", "id-web", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"), ("w3", "127.0.0.3"))
     services = tuple(
-        NetworkService(id=name, name=name, allow_from=parse_rules([rule])).SerializeToString()
+        NetworkService(id=f"id-{name}", name=name, allow_from=parse_rules([rule])).SerializeToString()
         for name, rule in (("web", "web:80"), ("db", "*:icmp"))
     )
     owners = zip(plain.networks[0].endpoints, ("web", "db", "web"), strict=True)
-    endpoints = tuple(replace(each, id=owner) for each, owner in owners)
+    endpoints = tuple(replace(each, id=f"id-{owner}") for each, owner in owners)
     network = replace(
         plain.networks[0], endpoints=endpoints, policy=NetworkPolicy(Mode.ENFORCE, "", services, {})
     )

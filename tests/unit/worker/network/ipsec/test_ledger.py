@@ -188,11 +188,15 @@ def test_number_grows_with_each_saved_change(node: Node) -> None:
     assert node.ledger().number == before + 1
 
 
-def test_key_is_lost_beyond_32_bit_sequence_numbers(node: Node) -> None:
-    node.begins(OUTBOUND[0])
-    node.ledger().end({OUTBOUND[0].fingerprint: Count(sent=1 << 32)})
-    node.begins(OUTBOUND[0])
-    assert node.ledger().lost(OUTBOUND[0])
+@pytest.mark.parametrize("begin", [(1 << 32) - 1, 1 << 32, (1 << 33) + 5])
+@pytest.mark.parametrize("sa", [OUTBOUND[0], INBOUND[0]], ids=["outbound", "inbound"])
+def test_key_counts_on_but_is_lost_beyond_32_bit_sequence_numbers(node: Node, sa: Sa, begin: int) -> None:
+    """No number is used twice. Nonces need no jump, because each SA has its own IV salt."""
+    node.begins(sa)
+    count = Count(sent=begin - (1 << 20)) if sa.outbound else Count(received=begin)
+    node.ledger().end({sa.fingerprint: count})
+    assert node.begins(sa) == [begin]
+    assert node.ledger().lost(sa) == (begin >= 1 << 32)
 
 
 def test_old_epochs_are_dropped_but_absent_networks_are_kept(node: Node) -> None:

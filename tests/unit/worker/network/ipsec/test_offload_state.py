@@ -69,3 +69,22 @@ def test_batches_are_split_if_the_loaded_modules_cannot_be_listed(monkeypatch, t
 def test_the_known_faults_of_kernels_are_recognised(sent, nonce, verdict):
     packets = [(n % WRAP, nonce(n) ^ 0x1234_5678_9ABC) for n in range(WRAP - 3, WRAP + 2)]
     assert offload.classify(xfrm.SaUse(5, 0, 0, 0, 0, count=Count(sent)), packets).name == verdict
+
+
+@pytest.mark.parametrize(
+    ("counted", "captured", "verdict"),
+    [
+        pytest.param(10, range(WRAP - 3, WRAP + 2), "NONE", id="each packet counted twice"),
+        pytest.param(6, range(WRAP - 3, WRAP + 2), "CORRECT", id="sent as one batch"),
+        pytest.param(10, (), "FAULTY", id="nothing captured"),
+        pytest.param(10, (WRAP - 1,), "FAULTY", id="only the exception captured"),
+    ],
+)
+def test_batches_are_recognised_by_the_count_and_trusted_only_if_captured(counted, captured, verdict):
+    packets = [(n % WRAP, n ^ 0x1234_5678_9ABC) for n in captured]
+    assert offload.classify(xfrm.SaUse(counted, 0, 0, 0, 0, count=Count(WRAP + 1)), packets).name == verdict
+
+
+def test_the_packet_at_the_wrap_may_only_carry_early():
+    packets = [(n % WRAP, n + (n == WRAP - 1)) for n in range(WRAP - 3, WRAP + 2)]
+    assert offload.classify(xfrm.SaUse(6, 0, 0, 0, 0, count=Count(WRAP + 1)), packets) is Batches.FAULTY

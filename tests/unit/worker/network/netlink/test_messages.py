@@ -130,6 +130,17 @@ def test_policy_that_allows_plaintext_equals_no_desired_policy() -> None:
         assert xfrm.read_policy(memoryview(passing)) not in (None, policy)
 
 
+@pytest.mark.parametrize(
+    ("offset", "value"), [(20, 51), (48, 1), (50, 1)], ids=["AH", "tunnel mode", "level use"]
+)
+def test_policy_with_an_altered_template_equals_no_desired_policy(offset: int, value: int) -> None:
+    """The offsets are those of proto, mode and optional in xfrm_user_tmpl, which ends the message."""
+    for policy in (POLICY, guards(desired(), network())[1]):
+        body = bytearray(xfrm.put_policy(policy).body)
+        body[offset - 64] = value
+        assert xfrm.read_policy(memoryview(bytes(body))) not in (None, policy)
+
+
 def test_a_blocking_guard_has_no_template() -> None:
     out, _ = guards(desired(), network())
     body = xfrm.put_policy(out).body
