@@ -31,6 +31,7 @@ from swarmnet.core.docker.networks import (
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InUse, NotAManager, NotFound, Unavailable
 from swarmnet.core.limits import NETWORK_REMOVAL_S
+from swarmnet.core.network.rule_warnings import network_warnings
 from swarmnet.core.orchestrator.placement import is_on_node
 
 ROUTES: Final = web.RouteTableDef()
@@ -127,8 +128,9 @@ async def create_network(request: web.Request) -> web.Response:
     gateway, body = gateway_of(request), await body_of(request)
     if is_local(body):
         return await gateway.engine.relay(request)
-    created = await gateway.swarm.CreateNetwork(network_request(body))
-    return json_response({"Id": created.id, "Warning": ""}, 201)
+    wanted = network_request(body)
+    created = await gateway.swarm.CreateNetwork(wanted)
+    return json_response({"Id": created.id, "Warning": "\n".join(network_warnings(wanted))}, 201)
 
 
 @ROUTES.delete("/networks/{ref}")

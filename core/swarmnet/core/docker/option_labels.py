@@ -15,13 +15,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from difflib import get_close_matches
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.docker.source_label import explained_label, source_warnings
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import egress_policy, policy
-from swarmnet.core.network.port_sources import parse_sources
+from swarmnet.core.network.port_sources import parse_sources, refuse_url
 
 LOCALITY: Final = "swarmnet.endpoint-locality"
 HOST_IP: Final = "swarmnet.host-ip"
@@ -31,10 +33,13 @@ _PREFER_NODE: Final = "prefer-node"
 
 
 def read_option_labels(spec: types.ServiceSpec) -> list[str]:
-    """Move the `swarmnet.*` labels of `spec` into its fields. Return warnings for unknown ones, which stay.
+    """Move the `swarmnet.*` labels of `spec` into its fields. Unknown ones stay.
 
+    Return warnings about these, and about slips that the fields do not show.
     Raise InvalidArgument, naming the label, for an invalid value or an option set as a container label.
     """
+    sources = _entries(spec.labels.get(PUBLISH_FROM, ""))
+    has_rules = not {policy.LABEL, egress_policy.LABEL, PUBLISH_FROM}.isdisjoint(spec.labels)
     for label, read in OPTION_LABELS.items():
         if label in spec.labels:
             try:
@@ -47,11 +52,27 @@ def read_option_labels(spec: types.ServiceSpec) -> list[str]:
                 f"{label} has no effect as a container label",
                 hint="Make it a service label: deploy.labels in a stack file, or --label.",
             )
-    return [
-        f"label {label} has no effect: swarmnet reads only {', '.join(OPTION_LABELS)}"
-        for label in sorted(spec.labels)
-        if label.lower().startswith("swarmnet.")
-    ]
+    warnings = [_unknown_label(each) for each in sorted(spec.labels) if each.lower().startswith("swarmnet.")]
+    if has_rules:
+        warnings += [
+            f"label {label} looks like a rule, but has no effect: in YAML's {{...}}, a comma ends the value. "
+            "Put the whole list of rules in quotes."
+            for label in sorted(spec.labels)
+            if not spec.labels[label] and re.fullmatch(r"[\w.*=/-]+(?::\d+(?:/udp|/tcp)?|\.\d+/\d+)", label)
+        ]
+    if sources:
+        ports = list(_ports_by_name(spec))
+        warnings += [f"label {PUBLISH_FROM} {each}" for each in source_warnings(sources, ports)]
+    return warnings
+
+
+def _unknown_label(label: str) -> str:
+    """Return the warning for a label. A value that was typed into its name may be secret, and is omitted."""
+    name = re.split(r"[:\s]", label, maxsplit=1)[0]
+    meant = get_close_matches(name.lower()[:64], OPTION_LABELS, 1, 0.85)
+    advice = f". Write {meant[0]}=VALUE." if meant else ""
+    shown = name if name == label else f"{name}..."
+    return f"label {shown} has no effect: swarmnet reads only {', '.join(OPTION_LABELS)}{advice}"
 
 
 def labels_with_options(spec: types.ServiceSpec) -> dict[str, str]:
@@ -119,13 +140,17 @@ def _read_kept_addresses(spec: types.ServiceSpec, text: str) -> None:
 
 
 def _read_sources(spec: types.ServiceSpec, text: str) -> None:
+    refuse_url(text)
     by_name = _ports_by_name(spec)
     # An unset variable in a stack file must not open the port, so an empty label is an invalid source.
     entries = [each.rpartition("=") for each in _entries(text) or [""]]
-    parse_sources(source for _, _, source in entries)
-    for name, equals, source in entries:
-        for port in _find_ports(by_name, name) if equals else spec.endpoint.ports:
-            port.allow_from.extend(parse_sources([source]))
+    try:
+        parse_sources(source for _, _, source in entries)
+        for name, equals, source in entries:
+            for port in _find_ports(by_name, name) if equals else spec.endpoint.ports:
+                port.allow_from.extend(parse_sources([source]))
+    except InvalidArgument as error:
+        raise explained_label(error, text) from None
 
 
 def _entries(text: str) -> list[str]:
@@ -141,9 +166,14 @@ def _ports_by_name(spec: types.ServiceSpec) -> dict[str, list[types.PublishedPor
 
 def _find_ports(by_name: Mapping[str, list[types.PublishedPort]], name: str) -> list[types.PublishedPort]:
     if (ports := by_name.get(name.lower().removesuffix("/tcp"))) is None:
+        number = name.partition("/")[0].rpartition(":")[2]
+        meant = [
+            key for key, each in by_name.items() if number in (str(each[0].target), str(each[0].published))
+        ]
+        advice = f"Write {meant[0]} instead of {name}" if meant else "Change or remove the label"
         raise InvalidArgument(
             f"the service does not publish port {name!r}",
-            hint=f"Change or remove the label. Published ports: {', '.join(by_name) or 'none'}.",
+            hint=f"{advice}. Published ports: {', '.join(by_name) or 'none'}.",
         )
     return ports
 

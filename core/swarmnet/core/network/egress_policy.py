@@ -12,7 +12,7 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network import policy
+from swarmnet.core.network import policy, rule_repairs, rule_urls
 from swarmnet.core.network.policy import Mode
 
 LABEL: Final = "swarmnet.allow-to"
@@ -35,7 +35,7 @@ def parse_mode(text: str) -> Mode:
         return Mode(text)
     except ValueError:
         raise InvalidArgument(
-            f"the egress policy cannot be {text!r}", hint=f"Use one of: {', '.join(Mode)}."
+            f"the egress policy cannot be {rule_urls.quoted(text)}", hint=policy.mode_hint(text)
         ) from None
 
 
@@ -81,10 +81,11 @@ def check_rule(rule: types.EgressRule) -> None:
     text = rule.destination
     if (network := network_of(text)) is None:
         if not is_name(text.removeprefix(_WILDCARD)):
-            raise InvalidArgument(f"{text!r} is not an IP address, a CIDR or a DNS name", hint=_SYNTAX)
+            raise _destination_error(text)
     elif (address := ip_network(text.partition("/")[0])[0]) != network[0]:
+        subnet, host = (_with_destination(rule, str(each)) for each in (network, address))
         raise InvalidArgument(
-            f"{text} has host bits set", hint=f"Write {network} for the subnet, or {address} for one host."
+            f"{text} has host bits set", hint=f"Write {subnet} for the subnet, or {host} for one host."
         )
     elif isinstance(network, IPv6Network) and (mapped := network[0].ipv4_mapped):
         raise InvalidArgument(f"{text} is an IPv4-mapped address", hint=f"Write it as IPv4: {mapped}.")
@@ -96,11 +97,72 @@ def normalize_rules(rules: Sequence[types.EgressRule]) -> None:
     _check_count(len(rules))
     for position, rule in enumerate(rules, 1):
         with policy.at_position(position, "egress"):
-            _normalize_rule(rule)
+            try:
+                _normalize_rule(rule)
+            except InvalidArgument as error:
+                is_address = network_of(rule.destination) is not None
+                raise error if is_address else _explained(error, rule.destination) from None
 
 
 def parse_rule(text: str) -> types.EgressRule:
     """Parse DESTINATION[:PORTS] into a rule in canonical form, or raise InvalidArgument."""
+    try:
+        return _parse_rule(text)
+    except InvalidArgument as error:
+        raise _explained(error, text) from None
+
+
+def _explained(error: InvalidArgument, text: str) -> InvalidArgument:
+    """Return the error for an invalid rule, with its corrected form and without any password."""
+    if rule_urls.is_url(text):
+        return _url_error(text)
+    address, _, port = text.rpartition(":")
+    if ":" in address and re.fullmatch(r"[1-9]\d{0,4}(?:/udp|/tcp)?", port) and network_of(address):
+        whole = f", or '[{text}]' if it has no port" if network_of(text) else ""
+        return InvalidArgument(
+            f"cannot parse {text!r}: an IPv6 address needs brackets",
+            hint=f"Write '[{address}]:{port}'{whole}.",
+        )
+    return rule_repairs.explained(error, text, rule_repairs.DESTINATIONS, _parse_rule)
+
+
+def _url_error(text: str) -> InvalidArgument:
+    def correct(target: str) -> str:
+        host, colon, port = target.partition(":")
+        return rule_repairs.listed([format_rule(_parse_rule(rule_repairs.ascii_name(host) + colon + port))])
+
+    return rule_urls.url_error(text, "HOST:PORT, without a user name or @NETWORK", correct)
+
+
+def _destination_error(text: str) -> InvalidArgument:
+    if rule_urls.is_url(text):
+        return _url_error(text)
+    reason, hint = "", _SYNTAX
+    if text.startswith("!"):
+        reason, hint = ": rules only allow", policy.ONLY_ALLOW_HINT
+    elif text.isdecimal():
+        reason, hint = ": a port needs a destination", f"Write HOST:{text}, or 0.0.0.0/0:{text} for any host."
+    elif re.fullmatch(r"[\d.]+(?:/\d+)?", text):
+        reason = ": IPv4 has four numbers up to 255, and a prefix length up to 32"
+    elif "*" in text.removeprefix(_WILDCARD):
+        reason = ": a wildcard can only be the whole first label"
+    elif "%" in text and ":" in text:
+        reason = ": an address cannot have a zone"
+    elif ".." in text:
+        reason = ": it has two dots in a row"
+    elif "$" in text:
+        reason = ": it has a variable that was not substituted"
+    return InvalidArgument(f"{text!r} is not an IP address, a CIDR or a DNS name{reason}", hint=hint)
+
+
+def _with_destination(rule: types.EgressRule, destination: str) -> str:
+    changed = types.EgressRule()
+    changed.CopyFrom(rule)
+    changed.destination = destination
+    return rule_repairs.listed([format_rule(changed)])
+
+
+def _parse_rule(text: str) -> types.EgressRule:
     if "/" in text and network_of(text):  # a bare IPv6 address is ambiguous: fd00::1:443
         rule = types.EgressRule(destination=text)
     elif match := re.fullmatch(_RULE, text):
@@ -131,7 +193,18 @@ def format_rule(rule: types.EgressRule) -> str:
 
 def from_label(text: str) -> list[types.EgressRule]:
     """Parse the value of LABEL: rules separated by commas or white space."""
-    return parse_rules(text.replace(",", " ").split())
+    if rule_urls.is_url(text):
+        with policy.at_position(rule_urls.url_position(text), "egress"):
+            raise _url_error(text)
+    texts, rules = rule_repairs.entries(text), []
+    _check_count(len(texts))
+    for position, entry in enumerate(texts, 1):
+        with policy.at_position(position, "egress"):
+            try:
+                rules.append(_parse_rule(entry))
+            except InvalidArgument as error:
+                raise _explained(error, rule_repairs.phrase_at(text, position)) from None
+    return rules
 
 
 def to_label(rules: Iterable[types.EgressRule]) -> str:

@@ -7,7 +7,7 @@ and removed with it. Rules only allow, so their order does not matter.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
 from typing import Final
@@ -15,6 +15,7 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import STACK_LABEL, check_name
+from swarmnet.core.network import rule_repairs, rule_urls
 
 OPTION: Final = "policy"
 """The network option that holds the mode."""
@@ -51,11 +52,19 @@ PORTS_PATTERN: Final = (
 """The optional `:PORTS` of a rule. See `read_ports`."""
 _RULE: Final = rf"(?ai)(?P<source>@?[^:@]+){PORTS_PATTERN}(?:@(?P<network>.+))?"
 CONTAINER_HINT: Final = f"In a policy, all attached containers share the name {ATTACHED}."
+ONLY_ALLOW_HINT: Final = "List what is allowed. Everything else is denied."
 ADDRESS_HINT: Final = "To admit clients by address, use `--publish published=PORT,target=PORT,from=CIDR`."
 _SYNTAX: Final = (
     "Write SOURCE[:PORTS][@NETWORK], e.g. api:5432, api:8000-8099/udp, api:icmp or '*:80@front'. "
     f"The source is a service, STACK{_STACK_SUFFIX}, {ANY_SERVICE} or {ATTACHED}."
 )
+_PORTS_LIKE: Final = r"(?ai)(?:[\d*.-]*(?:/[a-z]{3,4})?|tcp|udp|icmp|https?|any|all)"
+_MODE_WORDS: Final = {
+    "off": ("false", "no", "none", "disable", "disabled", "allow", "allow-all", "open", "0"),
+    "learn": ("audit", "log", "monitor", "warn", "permissive", "dry-run", "report", "observe"),
+    "enforce": ("true", "yes", "on", "enable", "enabled", "deny", "deny-all", "block", "drop", "strict", "1"),
+}
+"""What other tools call each mode."""
 
 
 class Mode(StrEnum):
@@ -72,8 +81,15 @@ def mode_of(options: Mapping[str, str]) -> Mode:
         return Mode(options.get(OPTION, Mode.OFF))
     except ValueError:
         raise InvalidArgument(
-            f"option {OPTION} cannot be {options[OPTION]!r}", hint=f"Use one of: {', '.join(Mode)}."
+            f"option {OPTION} cannot be {rule_urls.quoted(options[OPTION])}", hint=mode_hint(options[OPTION])
         ) from None
+
+
+def mode_hint(text: str) -> str:
+    """Return the hint for an unknown mode, with the mode that was probably meant."""
+    word = text.lower().strip("\"'\u2018\u2019\u201c\u201d \t\n")
+    meant = [mode for mode, words in _MODE_WORDS.items() if word in words or word.startswith(mode[:5])]
+    return f"Use one of: {', '.join(Mode)}." + (f" You probably mean {meant[0]}." if meant else "")
 
 
 def rules_on(rules: Iterable[types.AllowRule], network_name: str) -> list[types.AllowRule]:
@@ -104,6 +120,12 @@ def syntax_error(text: str, hint: str) -> InvalidArgument:
     """Return the error for a rule that cannot be parsed, naming its port if that is out of range."""
     port = re.fullmatch(r"(?:\[.*\]|[^:]+):(?:\d+-)?(0+|[1-9]\d{5,})(?:[-/@].*)?", text)
     reason = f": port {port[1]} is not between 1 and {_MAX_PORT}" if port else ""
+    if bare := re.fullmatch(r"(\[.*\]|[^:]+):", text):  # often an unset variable
+        reason, hint = ": the port is missing", f"Write {text}PORT, or {bare[1]} for all ports."
+    elif re.search(r"[:/]sctp\b", text):
+        reason = ": the protocol must be tcp, udp or icmp"
+    elif re.fullmatch(r":[\d-]+(?:/\w+)?", text):
+        reason = ": the name before the port is missing"
     return InvalidArgument(f"cannot parse {text!r}{reason}", hint=hint)
 
 
@@ -134,8 +156,18 @@ def allowing_rule(
     return next((e for e in rules if selects(e, source, stack) and covers(e, protocol, port)), None)
 
 
+def refuse_url(name: str) -> None:
+    """Raise InvalidArgument, without repeating a password, if a URL was given as a name."""
+    if rule_urls.is_url(name.removeprefix("@")):
+        raise _url_error(name)
+
+
 def check_rule(rule: types.AllowRule) -> None:
     """Raise InvalidArgument if the rule's names, protocol or ports are invalid."""
+    refuse_url(rule.source)
+    refuse_url(rule.network)
+    if rule.source.startswith("!"):
+        raise InvalidArgument(f"cannot exclude {rule.source[1:]!r}: rules only allow", hint=ONLY_ALLOW_HINT)
     if rule.source == OWN_STACK:
         raise InvalidArgument(
             f"the source {OWN_STACK} works only in a stack file", hint="Name the stack, e.g. 'shop_*'."
@@ -153,6 +185,22 @@ def check_rule(rule: types.AllowRule) -> None:
     if rule.network:
         check_name(rule.network, "network")
     check_ports(rule, format_rule(rule))
+
+
+def check_network(rule: types.AllowRule, spec: types.ServiceSpec, networks: Collection[str]) -> None:
+    """Raise InvalidArgument if a service's rule names a network other than its `networks`."""
+    if not rule.network or rule.network in networks:
+        return
+    hint = (
+        "Remove the rule, or attach the service to that network. "
+        "The position counts the service's existing rules too."
+    )
+    if (outside := rule.network.removeprefix(f"{spec.labels.get(STACK_LABEL, '')}_")) in networks:
+        hint = f"Write @/{outside} for a network whose name does not start with the stack's."
+    raise InvalidArgument(
+        f"service {spec.name} is not on network {rule.network}, which its rule {format_rule(rule)} names",
+        hint=hint,
+    )
 
 
 def check_ports(rule: types.AllowRule | types.EgressRule, text: str) -> None:
@@ -181,6 +229,48 @@ def check_count(count: int) -> None:
 
 def parse_rule(text: str, qualify: Callable[[str], str] = str) -> types.AllowRule:
     """Parse SOURCE[:PORTS][@NETWORK], or raise InvalidArgument. `qualify` maps service and network names."""
+    try:
+        return _parse_rule(text, qualify)
+    except InvalidArgument as error:
+        raise _explained(error, text, text, qualify) from None
+
+
+def _explained(
+    error: InvalidArgument, text: str, phrase: str, qualify: Callable[[str], str]
+) -> InvalidArgument:
+    """Return the error for `phrase`, an invalid part of `text`, with its corrected form and no password."""
+    if "://" in text:
+        return _url_error(text)
+    if swapped := re.fullmatch(r"@?[^:@]+@([\w/-]+):(\d{1,5}(?:-\d{1,5})?(?:/\w{3})?)", phrase):
+        return InvalidArgument(  # the source is omitted, because USER@HOST:PORT has the same form
+            "the ports come before the network", hint=f"Write SOURCE:{swapped[2]}@{swapped[1]}."
+        )
+    if _may_have_password(text):
+        return InvalidArgument(
+            "the text around an @ is not :PORTS@NETWORK (not shown, as it may contain a password)",
+            hint=_SYNTAX,
+        )
+    return rule_repairs.explained(error, phrase, rule_repairs.SOURCES, lambda e: _parse_rule(e, qualify))
+
+
+def _may_have_password(text: str) -> bool:
+    """Report whether rules contain something that fits USER:PASSWORD@HOST better than their own syntax."""
+    before, _, host = re.sub(rf"(?<![^,\s])(?:{ATTACHED}|{OWN_STACK})\b", "-", text).rpartition("@")
+    if ":" not in before:
+        return bool(before and re.match(r"[\w-]*[.:]", host))
+    ports = (each.partition(":")[2].partition("@")[0] for each in rule_repairs.entries(before))
+    return (
+        any(not re.fullmatch(_PORTS_LIKE, each) for each in ports)
+        or any(each.count("@") > 1 for each in rule_repairs.entries(f"{before}@"))
+        or re.match(r"[\w.-]+[:/]", host) is not None
+    )
+
+
+def _url_error(text: str) -> InvalidArgument:
+    return rule_urls.url_error(text, "SERVICE:PORT", lambda target: format_rule(_parse_rule(target, str)))
+
+
+def _parse_rule(text: str, qualify: Callable[[str], str]) -> types.AllowRule:
     if (match := re.fullmatch(_RULE, text)) is None:
         raise syntax_error(text, ADDRESS_HINT if text.startswith("[") else _SYNTAX)
     rule = types.AllowRule(
@@ -244,7 +334,18 @@ def from_label(text: str, stack: str) -> list[types.AllowRule]:
             return name
         return stack_source(stack) if name == OWN_STACK else f"{stack}_{name}"
 
-    return parse_rules(text.replace(",", " ").split(), qualify)
+    if "://" in text:
+        with at_position(rule_urls.url_position(text)):
+            raise _url_error(text)
+    texts, rules = rule_repairs.entries(text), []
+    check_count(len(texts))
+    for position, entry in enumerate(texts, 1):
+        with at_position(position):
+            try:
+                rules.append(_parse_rule(entry, qualify))
+            except InvalidArgument as error:
+                raise _explained(error, text, rule_repairs.phrase_at(text, position), qualify) from None
+    return rules
 
 
 def to_label(rules: Iterable[types.AllowRule], stack: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network import policy
 from swarmnet.core.network.enforcement import egress
 from swarmnet.core.network.index import EndpointIndex
@@ -92,11 +92,6 @@ def check_rules(transaction: Transaction, spec: types.ServiceSpec) -> None:
     for position, rule in enumerate(spec.allow_from, 1):
         with policy.at_position(position):
             policy.check_rule(rule)
-            names = (lookup.network(transaction, each).name for each in spec.networks)
-            if rule.network and rule.network not in names:
-                raise InvalidArgument(
-                    f"service {spec.name} is not on network {rule.network}, "
-                    f"which its rule {policy.format_rule(rule)} names",
-                    hint="Remove the rule, or attach the service to that network. "
-                    "The position counts the service's existing rules too.",
-                )
+            if rule.network:
+                names = [lookup.network(transaction, each).name for each in spec.networks]
+                policy.check_network(rule, spec, names)

@@ -39,6 +39,7 @@ from swarmnet.core.limits import MAX_TASK_MTU, MIN_TASK_MTU, NETWORK_REMOVAL_S
 from swarmnet.core.network.host_routes import reported_routes
 from swarmnet.core.network.ipam import check_families, check_scope, match_options
 from swarmnet.core.network.policy import Mode, attached_rules, mode_of, parse_rule, to_label
+from swarmnet.core.network.rule_warnings import network_warnings
 from swarmnet.core.text.hostport import host_of
 
 NETWORKS: Final = Listing(
@@ -151,6 +152,7 @@ def create(
     )
     network_id = session.manager.CreateNetwork(request).id
     echo(network_id)
+    _warn_about_rules(request)
     if mode_of(request.options) is Mode.ENFORCE:
         with suppress(SwarmnetError):  # the network was created anyway
             _warn_about_plain_policy(session.manager.GetNetwork(control_pb2.GetRequest(ref=network_id)))
@@ -224,6 +226,8 @@ def update(
     elif mtu:
         with suppress(SwarmnetError):  # the network was updated anyway
             _warn_about_interfaces(session, updated)
+    if added:
+        _warn_about_rules(updated)
     _warn_about_plain_policy(updated)
     if policy or added or removed:
         confirm_policy(session.manager, networks=[updated.meta.id])
@@ -260,6 +264,11 @@ def _changed_rules(network: types.Network, added: Iterable[str], removed: Iterab
         if rule not in rules:
             rules.append(rule)
     return to_label(rules, network.labels.get(STACK_LABEL, ""))
+
+
+def _warn_about_rules(network: types.Network | control_pb2.CreateNetworkRequest) -> None:
+    for warning in network_warnings(network):
+        echo(f"Warning: {warning}", err=True)
 
 
 def _warn_about_plain_policy(network: types.Network) -> None:

@@ -10,6 +10,8 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.parsing.values import parse_port, port_text
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.network.egress_policy import network_of
+from swarmnet.core.network.port_sources import parse_sources, refuse_url
 
 _RANGE: Final = re.compile(r"(?<!\d)(\d{1,5})-(\d{1,5})(?!\d)")
 
@@ -20,6 +22,7 @@ def parse_ports(text: str, existing: Sequence[types.PublishedPort] = ()) -> list
     Each number may be a range, as in `9000-9001:80-81`. A published range may map to a single target port.
     A port that replaces one of `existing` keeps the options that the text omits.
     """
+    _check_sources(text)
     text = text.removeprefix(":")  # docker's syntax for an empty host address
     lengths = {int(last) + 1 - int(first) for first, last in _RANGE.findall(text)} or {1}
     if len(lengths) > 1 or min(lengths) < 1:
@@ -101,3 +104,25 @@ def _published_key(port: types.PublishedPort) -> tuple[int, int]:
 
 def _target_key(port: types.PublishedPort) -> tuple[int, int, int]:
     return port.target, port.protocol, port.mode
+
+
+def _check_sources(text: str) -> None:
+    """Raise InvalidArgument for a slip in the `from` fields, before another error repeats or misreads it."""
+    try:
+        refuse_url(text)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"invalid --publish: {error.message}", hint=error.hint) from None
+    fields = [each.strip() for each in text.split(",")]
+    sources = [each.partition("=")[2].strip() for each in fields if each.lower().startswith("from=")]
+    if not sources or '"' in text:
+        return
+    meant = [f"from={each}" if network_of(each) else each for each in fields]
+    cause = "each source needs its own from="
+    if short := re.fullmatch(r"(?:([\d-]+):)?([\d-]+)(?:/(tcp|udp))?", fields[0]):
+        names = ("published", "target", "protocol")
+        meant[:1] = [f"{name}={value}" for name, value in zip(names, short.groups(), strict=True) if value]
+        cause = "from= needs the long syntax"
+    if meant != fields:
+        raise InvalidArgument(f"invalid --publish {text!r}: {cause}", hint=f"Write {','.join(meant)}.")
+    if any("-" in each for each in sources):  # a range of addresses would be taken for one of ports
+        parse_sources(sources)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -21,6 +21,9 @@ from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.docker.compose.specs import NAMESPACE
 from swarmnet.core.errors import NotFound
 from swarmnet.core.ids import check_name
+
+if TYPE_CHECKING:
+    from swarmnet.core.docker.compose.stack import Stack
 
 _FILES: Final = click.option(
     "-c", "--compose-file", "files", multiple=True, required=True, metavar="FILE", type=FILE,
@@ -55,14 +58,11 @@ def deploy(session: Session, *, files: tuple[str, ...], prune: bool, with_regist
     """
     from swarmnet.cli.commands.service.registry_auth import config_file, registry_auth
     from swarmnet.cli.commands.stack.deploy import Deployment, DeployOptions
-    from swarmnet.cli.commands.stack.files import folder_of, load_stack, read
+    from swarmnet.cli.commands.stack.files import folder_of, read
     from swarmnet.core.docker.compose.plan import Plan
-    from swarmnet.core.docker.compose.stack import ignored_key_warnings
 
     check_name(name, "stack")
-    stack_ = load_stack(files, os.environ)
-    for line in ignored_key_warnings(stack_):
-        echo(f"{line}\n", err=True)
+    stack_ = _load(files)
     options = DeployOptions(
         read=lambda file: read(folder_of(files), file),
         auth=lambda spec: registry_auth(spec.image, config_file()) if with_registry_auth else None,
@@ -80,19 +80,34 @@ def deploy(session: Session, *, files: tuple[str, ...], prune: bool, with_regist
             echo(f"verify: Stack {name} converged")
 
 
+def _load(files: tuple[str, ...]) -> Stack:
+    from swarmnet.cli.commands.stack.files import load_stack
+    from swarmnet.core.docker.compose.stack import ignored_key_warnings
+
+    stack_ = load_stack(files, os.environ)
+    for line in ignored_key_warnings(stack_):
+        echo(f"{line}\n", err=True)
+    return stack_
+
+
 @stack.command()
 @_FILES
 def config(files: tuple[str, ...]) -> None:
     """Print the final configuration, after merging files and interpolating variables.
 
+    The files get the checks and warnings of a deploy that need no manager.
+
     \b
     Example:
       swarmnet stack config -c base.yml -c production.yml
     """
-    from swarmnet.cli.commands.stack.files import load_stack
     from swarmnet.cli.commands.stack.yaml_text import format_yaml
+    from swarmnet.core.docker.compose.checks import check_stack
 
-    print_line(format_yaml(load_stack(files, os.environ).document()).rstrip())
+    stack_ = _load(files)
+    for warning in check_stack(stack_):
+        echo(f"Warning: {warning}", err=True)
+    print_line(format_yaml(stack_.document()).rstrip())
 
 
 @stack.command()

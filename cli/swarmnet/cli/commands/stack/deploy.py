@@ -13,19 +13,18 @@ from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo
 from swarmnet.core.docker.blobs import BlobRequest, config_update, secret_update
+from swarmnet.core.docker.compose.checks import network_requests, service_requests, stack_warnings
 from swarmnet.core.docker.compose.context import MAX_BLOB_TOTAL_BYTES, SPLIT_HINT
 from swarmnet.core.docker.compose.existing_networks import compare_network
 from swarmnet.core.docker.compose.plan import Plan
 from swarmnet.core.docker.compose.specs import NAMESPACE
-from swarmnet.core.docker.networks import BUILT_IN, local_network_error, network_request
-from swarmnet.core.docker.service_request import ServiceRequest, service_request
+from swarmnet.core.docker.networks import BUILT_IN, local_network_error
+from swarmnet.core.docker.service_request import ServiceRequest
 from swarmnet.core.errors import InvalidArgument, NotAManager, NotFound, NotSupportedHere
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.limits import NETWORK_REMOVAL_S, PIPELINE_CALL_BYTES
 from swarmnet.core.network import policy
-from swarmnet.core.network.networks import check_request
 from swarmnet.core.orchestrator.access_changes import describe_network_changes
-from swarmnet.core.orchestrator.mounts import check_options
 
 _LIST_ALL: Final = control.ListRequest()
 _CHECK_TIMEOUT_S: Final = 300.0
@@ -60,7 +59,7 @@ class Deployment:
         self._manager = manager
         self._plan = plan
         self._options = options
-        self._warnings = list(plan.warnings())
+        self._warnings: list[str] = []
         self._obsolete_warnings: Sequence[str] = ()
         self._blob_bytes = 0
         self._changed_services: list[str] = []
@@ -68,19 +67,20 @@ class Deployment:
 
     def run(self) -> dict[str, Convergence]:
         """Check all changes, then make them. Return the progress of each service, by name."""
-        requests = list(self._service_requests({}))
+        requests = list(service_requests(self._plan, {}))
         known = {each.spec.name: each for each in services_of(self._manager, self._plan.name)}
         steps = [*self._prune(known, requests), *self._networks(), *self._secrets(), *self._configs()]
         # A policy is enforced only once the services have their rules.
         first, last = ([each for each in steps if _enforces(each) is late] for late in (False, True))
         self._check([*first, *self._services(known, requests), *last])
-        for warning in (*self._warnings, *(each for request in requests for each in request.warnings)):
+        self._warnings += stack_warnings(self._plan, requests, known)
+        for warning in self._warnings:
             echo(f"Warning: {warning}", err=True)
         for step in first:
             self._apply(step)
         progress = {
             step.request.spec.name: _convergence(self._apply(step))
-            for step in self._services(known, list(self._service_requests(self._blob_ids())))
+            for step in self._services(known, list(service_requests(self._plan, self._blob_ids())))
         }
         for step in last:
             self._apply(step)
@@ -117,7 +117,7 @@ class Deployment:
             echo(step.line)
         response = getattr(self._manager, step.kind.title().replace("_", ""))(step.request)
         for warning in getattr(response, "warnings", ()):
-            if warning not in self._obsolete_warnings:
+            if warning not in self._obsolete_warnings and warning not in self._warnings:
                 echo(f"Warning: {warning}", err=True)
         if step.kind == "update_network":
             self._changed_networks.append(step.request.ref)
@@ -142,8 +142,7 @@ class Deployment:
             if name in BUILT_IN and name not in known:
                 raise local_network_error(name)
         self._check_external("networks", known)
-        for request in map(network_request, self._plan.networks()):
-            check_request(request)
+        for request in network_requests(self._plan):
             if (network := known.get(request.name)) is None:
                 yield _Step("create_network", request, f"Creating network {request.name}")
                 continue
@@ -218,18 +217,6 @@ class Deployment:
         return {f"secrets/{each.name}": each.meta.id for each in secrets} | {
             f"configs/{each.name}": each.meta.id for each in configs
         }
-
-    def _service_requests(self, ids: Mapping[str, str]) -> Iterator[ServiceRequest]:
-        for document in self._plan.services(ids):
-            try:
-                request = service_request(document)
-                for mount in request.spec.mounts:
-                    check_options(mount)
-            except InvalidArgument as error:
-                raise InvalidArgument(
-                    f"service {document['Name']}: {error.message}", hint=error.hint
-                ) from None
-            yield request
 
     def _services(
         self, known: Mapping[str, types.Service], requests: Sequence[ServiceRequest]

@@ -20,6 +20,7 @@ from swarmnet.core.docker.compose.values import (
     duration,
     flag,
     labels,
+    labels_with_lists,
     list_of,
     map_of,
     mapping,
@@ -37,7 +38,9 @@ from swarmnet.core.docker.compose.values import (
 )
 from swarmnet.core.docker.env_files import parse_env_file
 from swarmnet.core.docker.objects import Document
+from swarmnet.core.docker.option_labels import OPTION_LABELS
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.network.policy import RULES_OPTION
 
 IGNORED: Final = (
     "build",
@@ -192,6 +195,7 @@ def _external(value: Any, at: Location) -> Any:
     return record({"name": object_name})(value, at) if isinstance(value, dict) else flag(value, at)
 
 
+_SERVICE_LABELS: Final = labels_with_lists(OPTION_LABELS)
 _ATTACHMENT: Final = record(
     {"aliases": texts, "ipv4_address": without_effect, "ipv6_address": without_effect}
 )
@@ -254,7 +258,7 @@ _DEPLOY: Final = record(
     {
         **dict.fromkeys(("mode", "endpoint_mode"), text),
         "replicas": number,
-        "labels": labels,
+        "labels": _SERVICE_LABELS,
         **dict.fromkeys(("update_config", "rollback_config"), _UPDATE),
         "resources": record({"limits": _RESOURCES, "reservations": _RESOURCES}),
         "restart_policy": record(
@@ -270,7 +274,8 @@ _SERVICE: Final = record(
         **dict.fromkeys(("init", "read_only", "tty", "stdin_open"), flag),
         **dict.fromkeys(("cap_add", "cap_drop", "dns", "dns_search", "env_file"), texts),
         **dict.fromkeys(("command", "entrypoint"), _command),
-        **dict.fromkeys(("labels", "sysctls"), labels),
+        "labels": _SERVICE_LABELS,
+        "sysctls": labels,
         **dict.fromkeys(("secrets", "configs"), list_of(_file_reference)),
         "depends_on": without_effect,
         "deploy": _DEPLOY,
@@ -294,6 +299,7 @@ _NETWORK: Final = record(
     {
         **_OBJECT,
         **_DRIVER,
+        "driver_opts": labels_with_lists((RULES_OPTION,)),
         **dict.fromkeys(("attachable", "internal", "enable_ipv6"), flag),
         "ipam": record({"driver": text, "config": list_of(_SUBNET)}),
     }

@@ -6,7 +6,7 @@ Each returns one canonical form, or raises InvalidArgument with the path of a ba
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, TypeAlias
 
 from swarmnet.core.docker.compose.context import MAX_KEY_CHARACTERS, Location
@@ -152,6 +152,33 @@ def pairs(value: Any, at: Location) -> dict[str, str | None]:
 
 def labels(value: Any, at: Location) -> dict[str, str]:
     return {name: each or "" for name, each in pairs(value, at).items()}
+
+
+def labels_with_lists(names: Collection[str]) -> Parser:
+    """Return a parser for labels, of which those with these names may be lists. Commas join the items."""
+
+    def parse(value: Any, at: Location) -> dict[str, str]:
+        if isinstance(value, dict):
+            value = {
+                name: _joined(each, at / name) if name in names and isinstance(each, list | dict) else each
+                for name, each in value.items()
+            }
+        elif isinstance(value, list):
+            for index, each in enumerate(value):
+                if isinstance(each, dict) and (name := next((key for key in each if key in names), None)):
+                    raise (at / index).must_be("KEY=VALUE", f"Write `- {name}=VALUE`, or remove the dash.")
+        return labels(value, at)
+
+    return parse
+
+
+def _joined(value: Any, at: Location) -> str:
+    """Flatten a list. A map is what YAML makes of `db: 5432`; the rule's parser prints the right form."""
+    if isinstance(value, list):
+        return ", ".join(_joined(each, at / index) for index, each in enumerate(value))
+    if isinstance(value, dict):
+        return ", ".join(f"{key}: {_joined(each, at)}" for key, each in value.items())
+    return text(value, at)
 
 
 def size(value: Any, at: Location) -> str:

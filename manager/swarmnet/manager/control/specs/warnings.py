@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network import policy
 from swarmnet.core.network.networks import ENCRYPTED
-from swarmnet.core.orchestrator import service_egress
+from swarmnet.core.network.rule_warnings import service_warnings
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.store.state import Transaction
@@ -35,22 +35,13 @@ def _engine_warnings(transaction: Transaction, spec: types.ServiceSpec) -> Itera
 def _rule_warnings(
     transaction: Transaction, spec: types.ServiceSpec, networks: Sequence[types.Network]
 ) -> Iterator[str]:
-    """Yield warnings about policy rules that have no effect yet."""
+    """Yield warnings about policy rules that have no effect yet, or are probably slips."""
     if spec.allow_from and all(policy.mode_of(each.options) is policy.Mode.OFF for each in networks):
         yield (
             f"the rules of service {spec.name} restrict nothing until one of its networks has a policy: "
             "`swarmnet network update --policy enforce NETWORK`"
         )
-    if spec.allow_to and service_egress.mode_of(spec) is policy.Mode.OFF:
-        yield f"the allow-to rules of service {spec.name} restrict nothing, because its egress policy is off"
-    for source in sorted(
-        {rule.source for rule in spec.allow_from} - {policy.ANY_SERVICE, policy.ATTACHED, spec.name}
-    ):
-        if not policy.source_stack(source) and not any(
-            services_using(transaction, "name", name_entry(source))
-        ):
-            hint = f". {policy.ADDRESS_HINT}" if egress_policy.network_of(source) else ""
-            yield f"a rule of service {spec.name} names service {source}, which does not exist yet{hint}"
+    yield from service_warnings(spec, lambda name: any(services_using(transaction, "name", name_entry(name))))
 
 
 def _esp_warnings(
