@@ -31,8 +31,8 @@ from swarmnet.core.docker.networks import (
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InUse, NotAManager, NotFound, Unavailable
 from swarmnet.core.limits import NETWORK_REMOVAL_S
-from swarmnet.core.network.rule_warnings import network_warnings
 from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.rule_warnings import network_warnings
 
 ROUTES: Final = web.RouteTableDef()
 

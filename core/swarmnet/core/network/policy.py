@@ -187,7 +187,7 @@ def check_rule(rule: types.AllowRule) -> None:
     check_ports(rule, format_rule(rule))
 
 
-def check_network(rule: types.AllowRule, spec: types.ServiceSpec, networks: Collection[str]) -> None:
+def check_network(rule: types.AllowRule, service: str, stack: str, networks: Collection[str]) -> None:
     """Raise InvalidArgument if a service's rule names a network other than its `networks`."""
     if not rule.network or rule.network in networks:
         return
@@ -195,10 +195,10 @@ def check_network(rule: types.AllowRule, spec: types.ServiceSpec, networks: Coll
         "Remove the rule, or attach the service to that network. "
         "The position counts the service's existing rules too."
     )
-    if (outside := rule.network.removeprefix(f"{spec.labels.get(STACK_LABEL, '')}_")) in networks:
+    if (outside := rule.network.removeprefix(f"{stack}_")) in networks:
         hint = f"Write @/{outside} for a network whose name does not start with the stack's."
     raise InvalidArgument(
-        f"service {spec.name} is not on network {rule.network}, which its rule {format_rule(rule)} names",
+        f"service {service} is not on network {rule.network}, which its rule {format_rule(rule)} names",
         hint=hint,
     )
 

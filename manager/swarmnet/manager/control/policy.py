@@ -6,6 +6,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import policy
 from swarmnet.core.network.enforcement import egress
 from swarmnet.core.network.index import EndpointIndex
@@ -94,4 +95,4 @@ def check_rules(transaction: Transaction, spec: types.ServiceSpec) -> None:
             policy.check_rule(rule)
             if rule.network:
                 names = [lookup.network(transaction, each).name for each in spec.networks]
-                policy.check_network(rule, spec, names)
+                policy.check_network(rule, spec.name, spec.labels.get(STACK_LABEL, ""), names)

@@ -57,7 +57,7 @@ def config_and_deploy(host, label="", option=""):
         ("swarmnet.allow-to: 10.8.0.1/16:5432", "", "Write 10.8.0.0/16:5432"),
         ("swarmnet.allow-to: [postgres://me:Qz,Qz@db.example]", "", "Write db.example:5432."),
         ("swarmnet.allow-to:\n          - a.org: 443", "", "Write a.org:443."),
-        ("- swarmnet.allow-to: a.org", "", "Write `- swarmnet.allow-to=VALUE`"),
+        ("- swarmnet.allow-to: a.org", "", "Write swarmnet.allow-to=VALUE"),
         ("swarmnet.egress-policy: deny", "", "mean enforce."),
         ("swarmnet.publish-from: 9090=10.0.0.0/8", "", "does not publish port '9090'"),
         ("swarmnet.publish-from: []", "", "invalid source 1"),

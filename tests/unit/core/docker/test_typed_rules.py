@@ -7,7 +7,7 @@ from swarmnet.core.docker.option_labels import labels_with_options, read_option_
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.port_sources import parse_sources
-from swarmnet.core.network.rule_warnings import service_warnings
+from swarmnet.core.orchestrator.rule_warnings import service_warnings
 
 
 def read(label, text):

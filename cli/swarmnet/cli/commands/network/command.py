@@ -39,7 +39,7 @@ from swarmnet.core.limits import MAX_TASK_MTU, MIN_TASK_MTU, NETWORK_REMOVAL_S
 from swarmnet.core.network.host_routes import reported_routes
 from swarmnet.core.network.ipam import check_families, check_scope, match_options
 from swarmnet.core.network.policy import Mode, attached_rules, mode_of, parse_rule, to_label
-from swarmnet.core.network.rule_warnings import network_warnings
+from swarmnet.core.orchestrator.rule_warnings import network_warnings
 from swarmnet.core.text.hostport import host_of
 
 NETWORKS: Final = Listing(

@@ -15,8 +15,8 @@ from swarmnet.core.docker.service_request import ServiceRequest, service_request
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network import policy
 from swarmnet.core.network.networks import check_policy_applies, check_request
-from swarmnet.core.network.rule_warnings import network_warnings, service_warnings
 from swarmnet.core.orchestrator.mounts import check_options
+from swarmnet.core.orchestrator.rule_warnings import network_warnings, service_warnings
 
 _UNNAMED: Final = "STACK"
 """The name of a stack that is checked without being deployed."""
@@ -76,7 +76,7 @@ def check_stack(stack: Stack) -> list[str]:
         for position, rule in enumerate(spec.allow_from, 1):
             if not any(_may_be_same(rule.network, each) for each in spec.networks):
                 with policy.at_position(position):
-                    policy.check_network(rule, spec, spec.networks)
+                    policy.check_network(rule, spec.name, plan.name, spec.networks)
     return stack_warnings(plan, requests, ())
 
 

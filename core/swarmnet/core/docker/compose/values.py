@@ -166,7 +166,7 @@ def labels_with_lists(names: Collection[str]) -> Parser:
         elif isinstance(value, list):
             for index, each in enumerate(value):
                 if isinstance(each, dict) and (name := next((key for key in each if key in names), None)):
-                    raise (at / index).must_be("KEY=VALUE", f"Write `- {name}=VALUE`, or remove the dash.")
+                    raise (at / index).must_be("KEY=VALUE", f"Write {name}=VALUE, or remove the dash.")
         return labels(value, at)
 
     return parse

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network import policy
 from swarmnet.core.network.networks import ENCRYPTED
-from swarmnet.core.network.rule_warnings import service_warnings
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.orchestrator.references import name_entry, services_using
+from swarmnet.core.orchestrator.rule_warnings import service_warnings
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.specs.ports import INGRESS
