@@ -65,6 +65,7 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_releases.py",  # unit/worker/orchestrator/images
         "e2e/test_short_lived_certificates.py",  # test_expired_certificates.py
         "tools/test_stack_differential.py",  # test_stacks.py
+        "engine/test_cluster_store.py",  # e2e/test_cluster_store.py and engine/test_networks.py
         # The demo in a fresh root
         "e2e/test_lab.py::test_lab_in_a_container_boots_user_mode_linux_and_names_the_missing_capability",
         # The other tests of these files, and unit/manager/cluster
@@ -73,17 +74,27 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_roles.py::test_workers_become_managers_and_managers_workers[3+2]",
         "e2e/test_roles.py::test_promotion_resumes_after_any_daemon_is_killed",
         "e2e/test_roles.py::test_demotion_resumes_after_any_daemon_is_killed",
+        # The other tests of these files
+        "e2e/test_dashboard.py::test_a_rotation_and_a_lost_node_are_seen_live_and_no_secret_is_sent",
+        "e2e/test_docker_client.py::test_gateways_on_two_hosts_agree_even_after_restart",
+        "engine/test_networks.py::test_container_that_crashes_without_the_worker_returns_with_it",
+        "kernel/test_repair.py::test_deleted_and_altered_objects_are_restored_and_reported[links-stopped]",
+        "tools/test_programs.py::test_playbook_is_idempotent",
     )
 )
 _NIGHTLY_SIM: Final = " ".join(
     (
         # The other rotation simulations, and the model of check-extended
         "sim/test_rotation_sim.py::test_rotation_survives_a_fault_at_any_step",
+        # These check a checker and a generator, not the product.
+        "chaos/test_linearizability.py::test_a_lost_write_is_found_in_a_long_history",
+        "unit/core/network/test_vectors.py::test_generator_script_reproduces_the_vector_file",
         # It checks a shortcut of `make sim-years`, not the product.
         "sim/test_gossip_years.py::test_skipping_finds_the_same_suspicions_refutations_and_deaths",
     )
 )
 
+_WITHOUT_SLOW_CHECKS: Final = without(f"{_NIGHTLY_FAULTS} {_NIGHTLY_SIM}")
 _BENCH: Final = (Part("bench", _SMOKES, "-kernel"), Part("bench-esp", _SMOKES, "kernel"))
 _BY_FILE: Final = "--dist loadfile --no-loadscope-reorder"
 
@@ -100,10 +111,10 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
         [
             Part("kernel", f"attack e2e kernel kills -{_ROTATION} {without(_NIGHTLY_ESP)}", "kernel -tools"),
             Part("e2e", f"e2e {without(_NIGHTLY_E2E)}", "-kernel", labs=2, options=_BY_FILE),
-            Part("datapath", "attack hitless kernel kills", "-kernel"),
+            Part("datapath", f"attack hitless kernel kills {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("programs", f"engine kv tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("extended", f"unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
-            Part("fuzz", f"bench chaos fuzz soak -{_SMOKES} {without(_NIGHTLY_FAULTS)}", labs=0, niceness=4),
+            Part("fuzz", f"bench chaos fuzz soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}", labs=0, niceness=4),
         ],
         # These two run alone: a lab that is short of CPU time drops packets.
         [Part("hitless", "hitless", "kernel")],
