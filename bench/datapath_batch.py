@@ -37,6 +37,7 @@ from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
 from swarmnet.worker.network.datapath.kernel import Kernel
+from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
 from swarmnet.worker.network.ipsec.ledger import Ledger
@@ -95,7 +96,10 @@ class Installers:
         self._desired = desired_layout(peer_count)
         self._netlink = Netlink(NETLINK_XFRM)
         namespaces = Namespaces(folder / "netns")
-        self._links, self._balancers = Links(namespaces, Netlink(NETLINK_ROUTE)), Balancers(namespaces)
+        self._links, self._balancers = (
+            Links(namespaces, Netlink(NETLINK_ROUTE)),
+            Balancers(namespaces, NamespaceTables(namespaces)),
+        )
         self._batch = folder / "batch"
         lines = [
             *map(sa_line, self._desired.sas.values()),

@@ -18,7 +18,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 CORE: Final = (
     "audit",
-    *(f"network/{each}" for each in ("endpoints", "gossip/*")),
+    *(f"network/{each}" for each in ("endpoints", "enforcement/resolved_names", "gossip/*")),
     *(f"network/{each}" for each in ("dns_messages", "dns_names", "keys/replay", "keys/vouchers")),
     *(f"store/{each}" for each in ("calls", "conflicts", "events", "history", "requests", "state")),
 )

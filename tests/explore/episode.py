@@ -24,8 +24,8 @@ from tests.explore.driver.observer import Observer
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.traffic import Traffic
 from tests.explore.driver.wire import Wire
-from tests.explore.invariants import bystanders, files, kernel, orchestration, packets, reports
-from tests.explore.invariants.evidence import Evidence, Known, Mismatch
+from tests.explore.invariants import bystanders, egress, files, kernel, orchestration, packets, reports
+from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.history import Round, Step
 from tests.explore.model.state import Model
 
@@ -41,6 +41,7 @@ INVARIANTS: Final = (
     bystanders.bystanders_keep_resolving,
     bystanders.ended_endpoints_stay_gone,
     packets.open_connections_follow_rules,
+    egress.rotating_answers_are_allowed,
     packets.wire_is_encrypted,
     orchestration.nodes_stay_up,
     orchestration.tasks_do_not_fail,
@@ -67,7 +68,7 @@ class Episode:
 
     @property
     def has_failed(self) -> bool:
-        return any(not each.known for each in self.failures)
+        return bool(self.failures)
 
     def follow(self, lines: Iterable[str], until: float = float("inf")) -> None:
         """Perform lines up to the first failure, or to the first check after the wall-clock time `until`."""
@@ -154,21 +155,18 @@ class Episode:
         self._verify(kernel.nothing_is_left)
         self._verify(reports.logs_have_no_errors)
 
-    def _verify(self, invariant: Callable[[Evidence], Iterable[Mismatch]]) -> None:
+    def _verify(self, invariant: Callable[[Evidence], Iterable[str]]) -> None:
         began = time.monotonic()
-        found = (each if isinstance(each, Known) else (each,) for each in invariant(self.evidence))
-        self._record([Failure(invariant.__name__, *each) for each in found])
+        self._record([Failure(invariant.__name__, each) for each in invariant(self.evidence)])
         if (took_s := time.monotonic() - began) > 1:
             _say(f"    {invariant.__name__} took {took_s:.1f} s")
 
     def _record(self, failures: list[Failure]) -> None:
-        unknown = [each for each in failures if not each.known]
-        examples = {each.known: each for each in failures if each.known}.values()
-        for each in (*unknown[:_SHOWN], *examples):
-            _say(f"{'KNOWN' if each.known else 'FAIL'} {each.invariant}: {each.text}")
+        for each in failures[:_SHOWN]:
+            _say(f"FAIL {each.invariant}: {each.text}")
             self.failures.append(each)
-        if len(unknown) > _SHOWN:
-            _say(f"    and {len(unknown) - _SHOWN} more")
+        if len(failures) > _SHOWN:
+            _say(f"    and {len(failures) - _SHOWN} more")
 
     def result(self) -> dict[str, object]:
         totals = {"probes": self.evidence.prober.sent, "ESP packets": self.evidence.wire.encrypted_packets}

@@ -23,6 +23,7 @@ from tests.explore.actions import (  # noqa: F401  they register
     faults,
     files,
     hosts,
+    lookups,
     networks,
     nodes,
     services,

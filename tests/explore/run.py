@@ -46,10 +46,6 @@ class Outcome:
     failures: list[Failure]
     counts: Counter[str]
 
-    @property
-    def faults(self) -> list[Failure]:
-        return [each for each in self.failures if not each.known]
-
 
 def setup_for(*, managers: int, esp: bool, emulated: bool = False) -> Setup:
     emulated = emulated or bool(kernel.missing_privilege()) or (esp and not kernel.has_esp())
@@ -89,12 +85,12 @@ def play(plan: Plan, folder: Path, until: float = float("inf")) -> Outcome:
 
 def shorten(outcome: Outcome, folder: Path, seconds: float) -> Plan:
     """Return the shortest plan found in that time which breaks the same invariant."""
-    invariant, deadline = outcome.faults[0].invariant, time.monotonic() + seconds
-    evidence = " ".join(each.text for each in outcome.faults if each.invariant == invariant)
+    invariant, deadline = outcome.failures[0].invariant, time.monotonic() + seconds
+    evidence = " ".join(each.text for each in outcome.failures if each.invariant == invariant)
 
     def replay(plan: Plan) -> Plan | None:
         again = play(plan, folder / "replay")
-        return again.performed if any(each.invariant == invariant for each in again.faults) else None
+        return again.performed if any(each.invariant == invariant for each in again.failures) else None
 
     return shrink(outcome.performed, evidence, replay, lambda: time.monotonic() < deadline)
 
@@ -104,9 +100,10 @@ def _explore(name: str, plan: Plan, until: float, arguments: argparse.Namespace)
     outcome = play(plan, folder, until)
     counts, header = outcome.counts, str(plan).partition("\n")[0]
     lines = [f"{name}: {header}: {counts['steps']} steps in {counts['seconds']} s"]
-    lines += [f"  known: {each}" for each in sorted({each.known for each in outcome.failures} - {""})]
-    print(*lines, *(f"  FAIL {each.invariant}: {each.text}" for each in outcome.faults), sep="\n", flush=True)
-    if outcome.faults:
+    print(
+        *lines, *(f"  FAIL {each.invariant}: {each.text}" for each in outcome.failures), sep="\n", flush=True
+    )
+    if outcome.failures:
         shortest = shorten(outcome, folder, 0 if arguments.replay else arguments.shrink_minutes * 60)
         (file := folder / "shortest.txt").write_text(str(shortest))
         print(
@@ -164,7 +161,7 @@ def main() -> int:
     with ThreadPoolExecutor(arguments.labs) as pool:
         list(pool.map(work, range(arguments.labs)))
     totals = sum((each.counts for each in outcomes), Counter())
-    failed = sum(bool(each.faults) for each in outcomes)
+    failed = sum(bool(each.failures) for each in outcomes)
     rate = round(60 * totals["steps"] / max(totals["seconds"], 1), 1)
     print(
         json.dumps({"episodes": len(outcomes), "failed": failed, **totals, "steps per minute and lab": rate})

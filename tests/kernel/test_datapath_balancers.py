@@ -22,6 +22,7 @@ from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.network.firewall import libnftables
+from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
 from swarmnet.worker.network.nat import balancers
 from swarmnet.worker.network.nat.balancers import Balancers
 from swarmnet.worker.network.netlink import rtnetlink as rt
@@ -51,7 +52,9 @@ class Task:
         self.balancers = self.new_balancers()
 
     def new_balancers(self) -> Balancers:
-        made = Balancers(self.namespaces)
+        self.repairs: list[str] = []
+        self.tables = NamespaceTables(self.namespaces, lambda _, what: self.repairs.append(what))
+        made = Balancers(self.namespaces, self.tables)
         made._kinds = made._kinds[-self.kinds :]
         self.made.append(made)
         return made
@@ -184,11 +187,11 @@ def test_rules_of_a_previous_release_are_replaced(task: Task, server: socket.soc
     ],
 )
 def test_removed_rules_are_detected_and_reinstalled(task: Task, server: socket.socket, damage: str) -> None:
-    task.put(VirtualIp(WEB, TASKS))
-    assert task.balancers.read(["t-1"]) != {}
-    task.inside(lambda: libnftables.run(damage))
-    assert task.balancers.read(["t-1"]) == {}
     task.put(VirtualIp(WEB, TASKS[2:]))
+    task.inside(lambda: libnftables.run(damage))
+    for _ in range(2):
+        task.tables.repair()
+    assert task.repairs == ["load balancer of a container reinstalled"]
     assert {answered_by(task, server) for _ in range(20)} == {TASKS[2]}
 
 
@@ -202,7 +205,8 @@ def test_integrity_check_is_correct_after_updates(task: Task, command: str, inta
     task.inside(lambda: libnftables.run(command))
     task.put(web, VirtualIp("10.8.0.1", many))
     task.put(web, VirtualIp("10.8.0.1", many[5:]), VirtualIp("10.8.0.2", ()))
-    assert bool(task.balancers.read(["t-1"])) == intact
+    task.tables.repair()
+    assert (not task.repairs) == intact
 
 
 def test_unanswered_connection_moves_to_another_backend(task: Task, server: socket.socket) -> None:

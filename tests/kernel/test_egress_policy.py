@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from ipaddress import ip_address
 from itertools import product
 from typing import TypeVar
 
@@ -20,7 +21,7 @@ from tests.kernel.test_published_ports import add_ipv6, publishing, reached_from
 from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.network.dns.test_resolver import respond
 
-from swarmnet.api.v1.flows_pb2 import VERDICT_ALLOWED, VERDICT_DENIED, VERDICT_WOULD_DENY
+from swarmnet.api.v1.flows_pb2 import VERDICT_ALLOWED, VERDICT_DENIED, VERDICT_WOULD_DENY, FlowsQuestion
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.dns_names import View
@@ -29,8 +30,8 @@ from swarmnet.core.network.enforcement.egress import TABLE_NAME, EgressPolicy
 from swarmnet.core.network.policy import PROTOCOLS, Mode
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.resolver import Resolvers
+from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.netlink.netlink import family_of
-from swarmnet.worker.network.policy import egress
 
 T = TypeVar("T")
 NODE, FAR, NODE_V6, FAR_V6 = "10.133.0.1", "10.133.0.2", "fd00:133::1", "fd00:133::2"
@@ -47,15 +48,16 @@ class Scene:
             add_ipv6(each)
 
     def apply(self, *rules: str, mode: Mode = Mode.ENFORCE, hosts: tuple[str, ...] = ()) -> dict[str, str]:
-        policy = None if mode is Mode.OFF else EgressPolicy("api", mode, rules, hosts)
+        policy = None if mode is Mode.OFF else EgressPolicy("api", mode, rules, hosts, "id-of-api")
         task = replace(self.wanted.sandboxes[0], egress_policy=policy)
         return dict(self.worker.apply(replace(self.wanted, sandboxes=(task,))).sandboxes)
 
     def inside(self, work: Callable[[], T]) -> T:
         return self.worker.run(self.worker.datapath.run_in_sandbox(self.id, work))
 
-    def resolve(self, name: str, address: str) -> None:
-        if admitted := self.worker.datapath.admit_resolved(self.id, [(name, address)]):
+    def resolve(self, name: str, *addresses: str) -> None:
+        packed = [ip_address(each).packed for each in addresses]
+        if admitted := self.worker.datapath.admit_resolved(self.id, name, packed):
             admitted.result(TIMEOUT_S)
 
     def passes(self, address: str, protocol: str = "udp", port: int = 80) -> bool:
@@ -95,7 +97,7 @@ class Scene:
         return self.tap
 
     def flows(self) -> set[tuple[str, int, int, int]]:
-        found = self.worker.run(self.worker.datapath.flows("", ["api"])).flows
+        found = self.worker.run(self.worker.datapath.flows(FlowsQuestion(egress_of=["api"]))).flows
         return {(each.destination, each.port, each.verdict, each.packets) for each in found}
 
     def repairs(self) -> str:
@@ -213,26 +215,18 @@ def test_damage_is_repaired(scene: Scene) -> None:
         assert (scene.passes(FAR), scene.passes(NODE), scene.repairs()) == (True, False, "")
 
 
-def test_other_names_do_not_displace_allowed_ones(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(egress, "MAX_RESOLVED", 8)
-    scene.apply("*.a.test")
-    scene.resolve("first.a.test", FAR)
-    for domain, kept in (("b.test", True), ("a.test", False)):
-        for number in range(10):
-            scene.resolve(f"n{number}.{domain}", NODE)
-        assert scene.passes(FAR) == kept
-
-
-def test_a_refused_change_is_reported_and_retried(scene: Scene) -> None:
+def test_a_task_is_cut_off_while_its_policy_is_refused(scene: Scene) -> None:
     def refuse(_: object) -> None:
         raise OSError("refused")
 
+    scene.apply(mode=Mode.OFF)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(egress, "_run", refuse)
+        patch.setattr(libnftables, "run", refuse)
         assert "egress policy: refused" in scene.apply(FAR)[scene.id]
-    assert not scene.passes(FAR)
+        assert list(map(scene.passes, (NODE, NODE_V6))) == [False, False]
+    scene.worker.restart()
     assert scene.apply(FAR) == {}
-    assert scene.passes(FAR)
+    assert (scene.passes(FAR), scene.passes(NODE)) == (True, False)
 
 
 @pytest.mark.parametrize("address", [NODE, NODE_V6])

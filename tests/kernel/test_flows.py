@@ -10,6 +10,8 @@ from tests.kernel.hosts import NETWORK, Host, Lab, desired
 from tests.kernel.policies import Task, deploy
 from tests.kernel.test_policy import ACK, RULES, Packet, Tiers, Wire, flows, nft, tiers, wire
 
+from swarmnet.api.v1.flows_pb2 import FlowsQuestion
+
 __all__ = ["tiers", "wire"]
 
 
@@ -28,7 +30,7 @@ def test_flows_outlast_the_namespace_and_the_worker(lab: Lab, tiers: Tiers, wire
         leave(host)
         host.restart()
         assert flows(lab) == [f"web db 80/tcp WOULD_DENY {serial}"]
-    assert not host.run(host.datapath.flows(NETWORK)).HasField("lost_at")
+    assert not host.run(host.datapath.flows(FlowsQuestion(network_id=NETWORK))).HasField("lost_at")
     deploy(tiers, RULES, "off")
     assert flows(lab) == []
 
@@ -43,7 +45,7 @@ def test_flows_outlast_a_job_and_a_deleted_table(lab: Lab, tiers: Tiers, wire: W
     nft(api, "flush ruleset")
     host.run(host.datapath.reconcile())
     assert flows(lab) == ["job api 80/tcp DENIED 1"]
-    assert host.run(host.datapath.flows(NETWORK)).HasField("lost_at")
+    assert host.run(host.datapath.flows(FlowsQuestion(network_id=NETWORK))).HasField("lost_at")
 
 
 def test_drops_without_a_known_server_port_are_recorded(lab: Lab, tiers: Tiers, wire: Wire) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import subprocess
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
@@ -16,6 +17,7 @@ from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import DesiredSandbox, ForeignNamespace, LocalEndpoint
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.network.datapath.report import Report
+from swarmnet.worker.network.firewall import libnftables, xtables
 from swarmnet.worker.network.overlay.foreign import create_spare
 
 SUBNETS: Final = {"front": ("10.0.1.0/24",), "back": ("10.0.2.0/24", "fd00:2::/64")}
@@ -37,6 +39,7 @@ class Box:
         self.lab, self.host = lab, lab.host("w1")
         self.networks, self.mtu = list(SUBNETS), 0
         self.task_ports: tuple[HostPort, ...] = ()
+        self.has_resolver_aliases = False
         self.start("box")
 
     def start(self, name: str) -> None:
@@ -53,7 +56,13 @@ class Box:
         )
         own = tuple(endpoint(each, 9) for each in self.networks)
         task = DesiredSandbox("task", own, bool(self.task_ports), host_ports=self.task_ports)
-        box = DesiredSandbox("box", endpoints, egress, foreign=ForeignNamespace(str(self.path)), **options)
+        box = DesiredSandbox(
+            "box",
+            endpoints,
+            egress,
+            foreign=ForeignNamespace(str(self.path), has_resolver_aliases=self.has_resolver_aliases),
+            **options,
+        )
         sandboxes = (task, box) if endpoints else (task,)
         report = self.host.apply(replace(base, networks=networks, sandboxes=sandboxes))
         assert report.sandboxes == {}
@@ -223,7 +232,8 @@ def test_sandbox_follows_its_container_to_a_new_namespace(box: Box) -> None:
     assert box.sh("ip link show type veth", "box") == ""
 
 
-def test_dockers_gateway_bridge_is_restricted(box: Box) -> None:
+def add_gateway_bridge(box: Box) -> LocalEndpoint:
+    """Connect the container as Docker does, and return an endpoint whose interface Docker would move."""
     box.sh(
         f"""ip link add docker_gwbridge type veth peer name gw netns {box.path}
         ip addr add 192.168.78.1/24 dev docker_gwbridge
@@ -234,22 +244,72 @@ def test_dockers_gateway_bridge_is_restricted(box: Box) -> None:
     own = endpoint("front", 5)
     with box.lab.namespaces.entered("w1"):
         create_spare(own.id, own.mac)
+    return own
 
-    def connects(port: int) -> bool:
-        with box.lab.namespaces.entered("w1"):
-            server = socket.create_server(("192.168.78.1", port))
-        with server, box.lab.namespaces.entered("box"), socket.socket() as client:
-            client.settimeout(TIMEOUT_S)
-            return client.connect_ex(server.getsockname()) == 0
 
-    box.apply(own, egress=False)
-    assert (connects(2377), connects(8080)) == (False, True)
-    assert "ip daddr 169.254.0.0/16 reject" in box.sh("nft list table inet swarmnet-restricted")
-    box.apply(own, egress=False, open_egress=True)
-    assert connects(2377)
-    box.apply(own, egress=False)
+def open_ports(box: Box) -> set[int]:
+    """Return which of a closed and an ordinary port of the host the container can send to."""
+    ports = set()
+    for port in (7946, 8080):
+        with (
+            box.lab.namespaces.entered("box"),
+            socket.socket(type=socket.SOCK_DGRAM) as client,
+            suppress(PermissionError),
+        ):
+            client.sendto(b"", ("192.168.78.1", port))
+            ports.add(port)
+    return ports
+
+
+def refuse(*_: object) -> None:
+    raise OSError("refused")
+
+
+@pytest.mark.parametrize("firewall", ["nftables", pytest.param("iptables", marks=pytest.mark.kernel)])
+def test_dockers_gateway_bridge_is_restricted_and_repaired(
+    box: Box, monkeypatch: pytest.MonkeyPatch, firewall: str
+) -> None:
+    own, damage = add_gateway_bridge(box), "nft delete table inet swarmnet-restricted"
     box.apply()
-    assert connects(2377)
+    if firewall == "iptables":
+        damage = "iptables-legacy -w -t mangle -F"
+        monkeypatch.setattr(libnftables, "run", refuse)
+    box.apply(own, egress=False)
+    assert open_ports(box) == {8080}
+    box.sh(damage)
+    assert open_ports(box) == {7946, 8080}
+    for repairs in ({"": "egress restrictions reinstalled: 1"}, {}):
+        assert box.host.run(box.host.datapath.reconcile()).repairs == repairs
+    assert open_ports(box) == {8080}
+    box.host.restart()
+    box.apply(own, egress=False, open_egress=True)
+    assert open_ports(box) == {7946, 8080}
+    box.apply(own, egress=False)
+    assert open_ports(box) == {8080}
+    box.apply()
+    assert open_ports(box) == {7946, 8080}
+
+
+def test_a_container_is_refused_and_cut_off_without_its_restrictions(box: Box) -> None:
+    own = add_gateway_bridge(box)
+    box.apply()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(libnftables, "run", refuse)
+        patch.setattr(xtables, "replace", refuse)
+        with pytest.raises(AssertionError, match="egress restrictions: refused"):
+            box.apply(own, egress=False)
+        assert open_ports(box) == set()
+    box.apply(own, egress=False)
+    assert open_ports(box) == {8080}
+
+
+def test_resolver_aliases_are_repaired(box: Box) -> None:
+    box.has_resolver_aliases = True
+    box.apply(FRONT)
+    before = box.sh("nft list table inet swarmnet-resolver")
+    box.sh("nft flush table inet swarmnet-resolver")
+    assert box.host.run(box.host.datapath.reconcile()).repairs == {"": "resolver alias reinstalled: 1"}
+    assert "127.11.0.0/16" in box.sh("nft list table inet swarmnet-resolver") == before
 
 
 def test_egress_leaves_a_subnet_that_was_taken_while_it_was_unused(box: Box) -> None:

@@ -19,7 +19,6 @@ from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.datapath.desired import Desired, network_name
 from swarmnet.core.network.datapath.ingress import MAX_MESH_TASKS
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
-from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import balancers
 from swarmnet.worker.network.nat.nftables_nat import NftablesNat
@@ -319,7 +318,9 @@ def test_kept_connection_survives_an_upgrade_to_zones(swarm: Swarm) -> None:
     state = keeping_addresses(wanted(swarm, one), egress=True)
     with pytest.MonkeyPatch.context() as release:
         release.setattr(XtablesNat, "_install_zones", lambda *_: None)
-        release.setattr(NftablesNat, "_run_with_zones", lambda _, text, *__, **___: libnftables.run(text))
+        release.setattr(
+            NftablesNat, "_run_with_zones", lambda _, ruleset, text, *__, **___: ruleset.run(text)
+        )
         one.apply(state)
     with (
         bound(one, SHOP, "0.0.0.0", TASK_PORT, socket.SOCK_STREAM) as server,

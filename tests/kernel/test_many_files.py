@@ -8,10 +8,10 @@ from typing import Final
 
 _MANY_FILES_SCRIPT: Final = """
 import os, resource, socket, threading
-from contextlib import nullcontext
 from swarmnet.host.system.libc import check
 from swarmnet.host.system.libc import libc
 from swarmnet.worker.network.firewall.libnftables import run
+from swarmnet.worker.network.firewall.namespace_tables import Ruleset
 from swarmnet.worker.network.nat.nftables_nat import NftablesNat
 
 _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -23,12 +23,12 @@ def work():
     check(libc.unshare(0x40000000), "unshare")
     for mark in ("one", "two"):
         run(f"add table inet some; add chain inet some {mark}")
-        print(*NftablesNat(nullcontext).names())
+        print(*NftablesNat(Ruleset(), print).names())
 
 thread = threading.Thread(target=work)
 thread.start()
 thread.join()
-print(*NftablesNat(nullcontext).names(), "of the host")
+print(*NftablesNat(Ruleset(), print).names(), "of the host")
 assert all(os.fstat(each) for each in files)
 """
 

@@ -18,10 +18,10 @@ from typing import Final, NamedTuple
 import pytest
 from structlog.testing import capture_logs
 from tests.attack import packets
-from tests.kernel.hosts import NETWORK, Lab
+from tests.kernel.hosts import NETWORK, Lab, silent
 from tests.kernel.policies import NETWORK_NAME, Rules, Task, deploy, make_policy, stack_of, state_of
 
-from swarmnet.api.v1.flows_pb2 import Verdict
+from swarmnet.api.v1.flows_pb2 import FlowsQuestion, Verdict
 from swarmnet.core.network import policy
 from swarmnet.core.network.datapath.balancing import VirtualIp
 from swarmnet.core.network.datapath.desired import network_name
@@ -120,7 +120,7 @@ def flows(lab: Lab) -> list[str]:
         f"{each.source} {each.destination} {policy.format_ports(each.protocol, each.port)} "
         f"{Verdict.Name(each.verdict).removeprefix('VERDICT_')} {each.packets}"
         for host in lab.hosts
-        for each in host.run(host.datapath.flows(NETWORK)).flows
+        for each in host.run(host.datapath.flows(FlowsQuestion(network_id=NETWORK))).flows
     )
 
 
@@ -307,6 +307,28 @@ def test_no_task_is_connected_while_the_table_cannot_be_loaded(
     deploy(tasks, RULES)
 
 
+def test_a_network_is_cut_off_while_its_table_cannot_be_restored(lab: Lab) -> None:
+    def refuse(_: str) -> None:
+        raise OSError("refused")
+
+    tasks = web, api = Task("web", host := lab.host("w1"), 11), Task("api", host, 12)
+    deploy(tasks, rules := {"web": [], "api": ["web:53/udp"]})
+    with (
+        api.open(socket.AF_INET, socket.SOCK_DGRAM) as server,
+        web.open(socket.AF_INET, socket.SOCK_DGRAM) as client,
+    ):
+        server.bind(("", 53))
+        nft(web, "flush ruleset")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(libnftables, "run", refuse)
+            assert "policy: refused" in host.run(host.datapath.reconcile()).networks[NETWORK].error
+            client.sendto(b"unchecked", (api.ip(), 53))
+            assert silent(server, 0.2)
+        deploy(tasks, rules)
+        client.sendto(b"allowed", (api.ip(), 53))
+        assert server.recv(99) == b"allowed"
+
+
 def test_learn_mode_passes_everything_and_records_requests_only(lab: Lab, tiers: Tiers, wire: Wire) -> None:
     web, api, db = tiers
     deploy(tiers, RULES, "learn")
@@ -322,7 +344,7 @@ def test_learn_mode_passes_everything_and_records_requests_only(lab: Lab, tiers:
         "api db icmp WOULD_DENY 4",
         "web api 80/tcp WOULD_DENY 1",
     ]
-    (flow,) = web.host.run(web.host.datapath.flows(NETWORK)).flows
+    (flow,) = web.host.run(web.host.datapath.flows(FlowsQuestion(network_id=NETWORK))).flows
     assert flow.last_seen.seconds == pytest.approx(time.time(), abs=60)
 
 
@@ -331,7 +353,7 @@ def test_a_port_scan_is_bounded_and_does_not_evict_other_flows(lab: Lab, tiers: 
     host = web.host
     assert not wire.passes(api, web)
     assert not any(wire.delivered(web, api, [Packet(port=1 + each) for each in range(MAX_FLOWS + 500)]))
-    answer = host.run(host.datapath.flows(NETWORK))
+    answer = host.run(host.datapath.flows(FlowsQuestion(network_id=NETWORK)))
     assert (len(answer.flows), answer.skipped_packets) == (MAX_FLOWS, 501)
     assert host.run(host.datapath.policy_counters())[NETWORK]["denied"] == MAX_FLOWS + 501
     for _ in range(2):

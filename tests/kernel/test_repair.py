@@ -327,7 +327,7 @@ def test_idle_check_does_not_read_balancer_or_policy_tables(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scene = Scene(lab)
-    monkeypatch.delattr(tables, "expected")
+    monkeypatch.delattr(tables, "differences")
     mesh, *others = scene.state.sandboxes
     scene.state = replace(scene.state, sandboxes=(replace(mesh, ports=mesh.ports[:1]), *others))
     assert scene.check() == {}

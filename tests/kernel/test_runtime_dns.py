@@ -6,7 +6,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from ipaddress import ip_address
 from socketserver import BaseRequestHandler, TCPServer, UDPServer
@@ -32,6 +32,7 @@ from swarmnet.worker.network.dns import runtime_dns
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.firewall import libnftables
+from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
 from swarmnet.worker.network.nat import dns_redirect
 from swarmnet.worker.network.netlink.netlink import family_of
 
@@ -49,7 +50,13 @@ class Scene:
         self.namespaces.create("container")
         self.shell("container", "ip link set lo up")
         self.serve("w1", ("127.0.0.1", 53), {"public.test.": PUBLIC})
-        self.resolvers = Resolvers(self._inside, HostFiles(lab.directory / "none"), lab.directory / "names")
+        tables = stack.enter_context(closing(NamespaceTables(self.namespaces)))
+        self.resolvers = Resolvers(
+            self._inside,
+            HostFiles(lab.directory / "none"),
+            lab.directory / "names",
+            capture=lambda name, is_wanted: runtime_dns.set_capture(tables.of(name), is_wanted),
+        )
         stack.callback(lambda: self.host.run(self.resolvers.close()))
 
     async def _inside(self, name: str, work: Callable[[], T]) -> T:

@@ -133,8 +133,7 @@ class Experiment:
 
     def _report(self) -> None:
         episode = self._episode
-        found = (*episode.failures, *self._failures, *(e for actor in self._actors for e in actor.failures))
-        failures = [each for each in found if not each.known]
+        failures = [*episode.failures, *self._failures, *(e for each in self._actors for e in each.failures)]
         texts = [f"{each.invariant}: {each.text}" for each in failures]
         (self._folder / REPORTS).write_text("".join(f"{each}\n" for each in texts))
         for text in texts:

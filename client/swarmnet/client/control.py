@@ -148,6 +148,7 @@ class Control:
     GetNetwork = Rpc(control.GetRequest, types.Network)
     UpdateNetwork = Rpc(control.UpdateNetworkRequest, types.Network)
     ListServiceFlows = Rpc(control.GetRequest, control.ListFlowsResponse)
+    ClearFlows = Rpc(control.ClearFlowsRequest, control.ClearFlowsResponse)
     ListFlows = Rpc(control.GetRequest, control.ListFlowsResponse)
     CheckPolicy = Rpc(control.CheckPolicyRequest, control.CheckPolicyResponse)
     ConfirmPolicy = Rpc(control.ConfirmPolicyRequest, control.ConfirmPolicyResponse)

@@ -44,7 +44,7 @@ class GiveFiles(Action):
 
 
 class RemoveFiles(Action):
-    verb, weight, feature = "files rm", 0.7, "files"
+    verb, weight, feature = "files rm", 2, "files"
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         yield f"{self.verb} {dice.pick(model.files)}"

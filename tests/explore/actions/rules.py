@@ -6,7 +6,15 @@ import re
 from collections.abc import Iterable
 
 from tests.explore.actions.action import Dice
-from tests.explore.model.state import ATTACHED, OUTSIDE_ADDRESS, OUTSIDE_NAME, SERVICES, STACK, require
+from tests.explore.model.state import (
+    ATTACHED,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_NAME,
+    ROTATING_NAME,
+    SERVICES,
+    STACK,
+    require,
+)
 
 
 def draw_source(dice: Dice, networks: Iterable[str] = ()) -> str:
@@ -17,7 +25,8 @@ def draw_source(dice: Dice, networks: Iterable[str] = ()) -> str:
 
 def draw_destination(dice: Dice) -> str:
     outside = [f"{OUTSIDE_ADDRESS}:80", f"{OUTSIDE_ADDRESS}:81/udp", f"{OUTSIDE_NAME}:81"]
-    return dice.pick([*outside, "10.133.0.0/24", "10.133.0.16/29:8080-8081"])
+    rotating = [f"{ROTATING_NAME}:80", f"*.{ROTATING_NAME.partition('.')[2]}:tcp"]
+    return dice.pick([*outside, *rotating, "10.133.0.0/24", "10.133.0.16/29:8080-8081"])
 
 
 def draw_edit(dice: Dice, option: str, rules: set[str], new: str) -> str:

@@ -9,8 +9,6 @@ from dataclasses import dataclass
 class Failure:
     invariant: str
     text: str
-    known: str = ""
-    """The known fault that explains the failure, which then does not end the episode."""
 
 
 class Stuck(Exception):

@@ -6,12 +6,22 @@ import socket
 import threading
 from collections.abc import Sequence
 from functools import lru_cache
+from ipaddress import ip_network
+from itertools import cycle, islice
 
 import dns.message
+import dns.name
 import dns.rcode
 import dns.rrset
 from tests.explore.driver.prober import inside
-from tests.explore.model.state import OUTSIDE, OUTSIDE_ADDRESS, OUTSIDE_NAME, SWARM_PORT
+from tests.explore.model.state import (
+    OUTSIDE,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_NAME,
+    ROTATING_NAME,
+    ROTATING_POOL,
+    SWARM_PORT,
+)
 
 from swarmnet.lab import Lab
 
@@ -21,6 +31,7 @@ def start(lab: Lab, server: Sequence[str], workers: Sequence[str]) -> None:
     with inside(lab.network_namespace(lab.host(OUTSIDE))):
         sock = socket.socket(type=socket.SOCK_DGRAM)
     sock.bind((OUTSIDE_ADDRESS, 53))
+    lab.run(OUTSIDE, ["ip", "route", "add", "local", ROTATING_POOL, "dev", "lo"]).check_returncode()
     threading.Thread(target=_serve_dns, args=[sock], daemon=True).start()
     (settings := lab.folder / "resolv.conf").write_text(f"nameserver {OUTSIDE_ADDRESS}\n")
     for host in workers:
@@ -28,9 +39,18 @@ def start(lab: Lab, server: Sequence[str], workers: Sequence[str]) -> None:
 
 
 def _serve_dns(sock: socket.socket) -> None:
+    pool, rotating = (
+        cycle(islice(ip_network(ROTATING_POOL).hosts(), 1, None)),
+        dns.name.from_text(ROTATING_NAME),
+    )
     while True:
         query, client = sock.recvfrom(4096)
-        sock.sendto(query[:2] + _response(query[2:]), client)
+        if rotating.to_wire() in query:
+            response = dns.message.make_response(dns.message.from_wire(query), recursion_available=True)
+            response.answer.append(dns.rrset.from_text(rotating, 5, "IN", "A", *map(str, islice(pool, 8))))
+            sock.sendto(response.to_wire(), client)
+        else:
+            sock.sendto(query[:2] + _response(query[2:]), client)
 
 
 @lru_cache(maxsize=4096)

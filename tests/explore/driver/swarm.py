@@ -13,7 +13,8 @@ from typing import Final
 from tests.e2e.cli import Result, run_cli
 from tests.explore.driver.containers import Containers
 from tests.explore.driver.failure import Stuck
-from tests.explore.driver.prober import inside
+from tests.explore.driver.prober import Probe, Prober, inside
+from tests.explore.model.names import Lookup
 from tests.explore.model.state import (
     OUTSIDE,
     OUTSIDE_ADDRESS,
@@ -95,6 +96,16 @@ class Swarm:
         with suppress(OSError), inside(task.namespace), socket.socket(type=socket.SOCK_DGRAM) as sock:
             sock.sendto(b"crash", ("127.0.0.1", TARGET_PORTS[0]))  # fails if the task has ended already
             self._crashed.add(task.id)
+
+    def repeat_lookups(self, lookups: list[Lookup], count: int) -> int:
+        """Make each lookup `count` times, and return the number of answers."""
+        prober, answers = Prober(), 0
+        for _ in range(count // 20):
+            probes = prober.exchange(Probe(each, self.limit_s(1)) for each in lookups * 20)
+            if not (answered := sum(bool(each.reply) for each in probes)):
+                break  # the tasks have ended, or their workers are away
+            answers += answered
+        return answers
 
     def settle(self) -> Placement:
         """Wait until each service runs the tasks that the model expects, and return their placement."""

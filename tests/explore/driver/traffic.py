@@ -24,7 +24,7 @@ _SILENCE_S: Final = 1.0
 
 @dataclass(eq=False)
 class Connection:
-    """A TCP connection that stays open from one check to the next."""
+    """A TCP connection or UDP flow that stays open from one check to the next."""
 
     route: Route
     server: Endpoint

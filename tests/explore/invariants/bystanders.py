@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from tests.explore.driver.prober import Probe
-from tests.explore.invariants import known
-from tests.explore.invariants.evidence import Evidence, Mismatch
+from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.access import Verdict
 from tests.explore.model.history import Round
 from tests.explore.model.names import Answer, Lookup
@@ -19,23 +18,21 @@ _NEWS_S: Final = 4.0
 """The time in which a sound node learns that an endpoint has ended. The manual says usually one second."""
 
 
-def bystanders_keep_running(evidence: Evidence) -> Iterator[Mismatch]:
+def bystanders_keep_running(evidence: Evidence) -> Iterator[str]:
     for task in evidence.round.lost_without_cause():
         yield f"{task} ({task.id}) was replaced"
 
 
-def bystanders_keep_connecting(evidence: Evidence) -> Iterator[Mismatch]:
+def bystanders_keep_connecting(evidence: Evidence) -> Iterator[str]:
     """No allowed connection or datagram is lost, and no denied one passes."""
     for probe in evidence.traffic.finish():
         route, round_ = probe.target, evidence.round
-        if not isinstance(route, Route) or known.of_probe(round_.models[0], route, probe.reply):
-            continue
-        if _is_wrong(round_, route, bool(probe.reply)):
+        if isinstance(route, Route) and _is_wrong(round_, route, bool(probe.reply)):
             yield f"{_when(probe)} {route}: {probe.reply or probe.error}"
 
 
 def _is_wrong(round_: Round, route: Route, was_answered: bool) -> bool:
-    verdicts = {route.verdict(each) for each in round_.models}
+    verdicts = route.outcomes(round_.models)
     if len(verdicts) > 1 or not round_.survived(route.source, *route.servers):
         return False
     if was_answered:
@@ -43,12 +40,12 @@ def _is_wrong(round_: Round, route: Route, was_answered: bool) -> bool:
     return route.service not in round_.churned and not round_.breaks_path(route.hosts())
 
 
-def bystanders_keep_resolving(evidence: Evidence) -> Iterator[Mismatch]:
+def bystanders_keep_resolving(evidence: Evidence) -> Iterator[str]:
     """A name keeps its addresses. During a fault it may lack those of a silent worker, but not all."""
     round_ = evidence.round
     for probe in evidence.traffic.finish():
         lookup, model = probe.target, round_.models[0]
-        if not isinstance(lookup, Lookup) or known.of_probe(model, lookup, probe.reply):
+        if not isinstance(lookup, Lookup):
             continue
         if _is_steady(round_, lookup) and not _is_excused(round_, lookup, probe.reply):
             yield f"{_when(probe)} {lookup}: {lookup.mistake(model, probe.reply)}"
@@ -76,7 +73,7 @@ def _is_excused(round_: Round, lookup: Lookup, reply: Answer | None) -> bool:
     )
 
 
-def ended_endpoints_stay_gone(evidence: Evidence) -> Iterator[Mismatch]:
+def ended_endpoints_stay_gone(evidence: Evidence) -> Iterator[str]:
     """No answer has an address that has been free for a while, unless a fault delays that news."""
     round_, news_s = evidence.round, evidence.swarm.limit_s(_NEWS_S)
     for probe in evidence.traffic.finish():

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from tests.explore.driver.observer import Observer
 from tests.explore.driver.prober import Prober
@@ -17,20 +17,6 @@ from tests.explore.driver.wire import Wire
 from tests.explore.model.history import Round, Step
 
 T = TypeVar("T")
-
-
-class Known(NamedTuple):
-    """A mismatch that a known fault explains. Any other is a plain string."""
-
-    text: str
-    fault: str
-
-
-Mismatch = str | Known
-
-
-def mismatch(text: str, known_fault: str) -> Mismatch:
-    return Known(text, known_fault) if known_fault else text
 
 
 @dataclass

@@ -8,10 +8,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.explore.actions.files import TARGETS, content
-from tests.explore.invariants.evidence import Evidence, Mismatch
+from tests.explore.invariants.evidence import Evidence
 
 
-def tasks_have_their_files(evidence: Evidence) -> Iterator[Mismatch]:
+def tasks_have_their_files(evidence: Evidence) -> Iterator[str]:
     """Each task has its service's secret and config, and none from another version."""
     model, processes = evidence.round.model, _servers()
     for task in (each for each in evidence.round.after.endpoints if each.owner in model.services):

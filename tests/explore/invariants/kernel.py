@@ -10,7 +10,7 @@ from typing import Final
 
 from tests.explore.driver.prober import inside
 from tests.explore.driver.swarm import Swarm
-from tests.explore.invariants.evidence import Evidence, Mismatch
+from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.access import within
 from tests.explore.model.history import mtu_range
 from tests.explore.model.state import Endpoint
@@ -31,7 +31,7 @@ _EXPIRING: Final = re.compile(r"ct count over|limit rate .* timeout")
 _CLEAN_UP_S: Final = 20
 
 
-def interfaces_match_networks(evidence: Evidence) -> Iterator[Mismatch]:
+def interfaces_match_networks(evidence: Evidence) -> Iterator[str]:
     """Each endpoint has its addresses, from the network's range, and the network's MTU."""
     endpoints = evidence.round.after.endpoints
     yield from evidence.lasting(lambda: [text for each in endpoints for text in _flaws(evidence, each)], 10)
@@ -62,7 +62,7 @@ def dump(swarm: Swarm, host: str) -> str:
     return swarm.shell(host, _KERNEL_STATE)
 
 
-def nothing_is_left(evidence: Evidence) -> Iterator[Mismatch]:
+def nothing_is_left(evidence: Evidence) -> Iterator[str]:
     """After the removal of all services, containers and networks, the hosts' kernels have none of them."""
     swarm = evidence.swarm
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from tests.explore.driver.waits import epochs, keys
-from tests.explore.invariants.evidence import Evidence, Mismatch
+from tests.explore.invariants.evidence import Evidence
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -17,7 +17,7 @@ _ROTATION_S: Final = 90
 """Much less than a rotation's deadline, and more than the delay of those that workers cause."""
 
 
-def nodes_stay_up(evidence: Evidence) -> Iterator[Mismatch]:
+def nodes_stay_up(evidence: Evidence) -> Iterator[str]:
     """Only a worker that has missed three heartbeats, or has left, is marked down (docs/cluster.md)."""
     excused = evidence.round.at_risk | evidence.round.model.changes.evicted
     request = control.EventsRequest(types=[types.EVENT_TYPE_NODE], after=evidence.last_event)
@@ -27,7 +27,7 @@ def nodes_stay_up(evidence: Evidence) -> Iterator[Mismatch]:
             yield from (f"{each.name} was marked down" for each in event.subjects if each.name not in excused)
 
 
-def tasks_do_not_fail(evidence: Evidence) -> Iterator[Mismatch]:
+def tasks_do_not_fail(evidence: Evidence) -> Iterator[str]:
     """No task fails on a sound worker unless it was made to, even one that lives only between two checks."""
     round_, api = evidence.round, evidence.swarm.api
     hosts = {
@@ -42,7 +42,7 @@ def tasks_do_not_fail(evidence: Evidence) -> Iterator[Mismatch]:
             yield f"{task.spec.name}.{task.slot} failed on {hosts[task.node_id]}: {task.message}"
 
 
-def rotations_finish(evidence: Evidence) -> Iterator[Mismatch]:
+def rotations_finish(evidence: Evidence) -> Iterator[str]:
     """Each rotation that was requested happens, and all end (docs/encryption.md).
 
     A rotation's last step may last until the next check, so that no check waits for the grace period.

@@ -8,12 +8,11 @@ from typing import Final
 
 from tests.explore.driver.prober import Probe
 from tests.explore.driver.traffic import Connection
-from tests.explore.invariants import known
-from tests.explore.invariants.evidence import Evidence, Mismatch, mismatch
+from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.access import Verdict
 from tests.explore.model.history import Round
 from tests.explore.model.names import Lookup, all_lookups
-from tests.explore.model.routes import Route, all_routes
+from tests.explore.model.routes import Flow, Route, all_routes
 from tests.explore.model.state import OUTSIDE_NAME, Kind, Model
 
 _REPLY_S: Final = 0.8
@@ -28,14 +27,14 @@ def _patience_s(round_: Round) -> float:
     return 40 if round_.hosts_with(Kind.FLUSHED) else 10
 
 
-def names_resolve(evidence: Evidence) -> Iterator[Mismatch]:
+def names_resolve(evidence: Evidence) -> Iterator[str]:
     """Each name has exactly the right addresses. Egress rules with a name need these lookups too."""
     lookups = list(all_lookups(evidence.round.model, evidence.round.after))
     forwarded = [each for each in lookups if each.label == OUTSIDE_NAME]
     return _probe(evidence, [*dict.fromkeys([*forwarded, *_affordable(evidence, lookups)])])
 
 
-def new_connections_follow_rules(evidence: Evidence) -> Iterator[Mismatch]:
+def new_connections_follow_rules(evidence: Evidence) -> Iterator[str]:
     """Allowed connections reach the right server, and denied ones reach none."""
     return _probe(
         evidence, _affordable(evidence, list(all_routes(evidence.round.model, evidence.round.after)))
@@ -46,25 +45,22 @@ def _affordable(evidence: Evidence, targets: Sequence[Route | Lookup]) -> Sequen
     return evidence.sample(targets, _EMULATED_PROBES) if evidence.round.model.setup.emulated else targets
 
 
-def _probe(evidence: Evidence, targets: Sequence[Route | Lookup]) -> Iterator[Mismatch]:
+def _probe(evidence: Evidence, targets: Sequence[Route | Lookup]) -> Iterator[str]:
     """Probe each target, and those with a wrong result again, until they are right or the time is over."""
     model, began = evidence.round.model, time.monotonic()
-    excused: list[Probe] = []
 
     def wrong_results() -> list[Probe]:
         nonlocal targets
         timeout_s = evidence.swarm.limit_s(_REPLY_S)
         probes = evidence.prober.exchange(Probe(each, timeout_s) for each in targets)
         wrong = [each for each in probes if each.target.mistake(model, each.reply)]
-        excused.extend(each for each in wrong if known.of_probe(model, each.target, each.reply))
-        wrong = [each for each in wrong if each not in excused]
         targets = [each.target for each in wrong]
         if wrong and (late_s := time.monotonic() - began) > 3 * timeout_s:
             print(f"    still wrong after {late_s:.0f} s: {len(wrong)}, such as {_describe(model, wrong[0])}")
         return wrong
 
-    for probe in evidence.lasting(wrong_results, _patience_s(evidence.round)) + excused:
-        yield mismatch(_describe(model, probe), known.of_probe(model, probe.target, probe.reply))
+    for probe in evidence.lasting(wrong_results, _patience_s(evidence.round)):
+        yield _describe(model, probe)
 
 
 def _describe(model: Model, probe: Probe) -> str:
@@ -72,8 +68,8 @@ def _describe(model: Model, probe: Probe) -> str:
     return f"{probe.target}: {probe.target.mistake(model, probe.reply)}{error}"
 
 
-def open_connections_follow_rules(evidence: Evidence) -> Iterator[Mismatch]:
-    """An open connection lasts while it is allowed and its ends run, and stops when it is denied."""
+def open_connections_follow_rules(evidence: Evidence) -> Iterator[str]:
+    """An open TCP or UDP flow lasts while it is allowed and its ends run, and stops when it is denied."""
     round_ = evidence.round
     evidence.traffic.finish()
     alive = [each for each in evidence.connections if round_.survived(each.route.source, each.server)]
@@ -89,8 +85,7 @@ def open_connections_follow_rules(evidence: Evidence) -> Iterator[Mismatch]:
             yield f"{each.route}, open to {each.server}: {when}"
     for each in denied:
         if probes[each].reply:
-            text = f"{each.route}, open to {each.server}: denied, but still works"
-            yield mismatch(text, known.of_open_connection(round_.model, each))
+            yield f"{each.route}, open to {each.server}: denied, but still works"
     _reopen(evidence)
 
 
@@ -98,14 +93,14 @@ def _must_last(round_: Round, connection: Connection) -> bool:
     route = connection.route
     hosts = {route.source.host, route.via, connection.server.host} - {""}
     is_hit = round_.breaks_path(hosts) if connection.is_busy else round_.loses_state(hosts)
-    return len({route.verdict(each) for each in round_.models}) == 1 and not is_hit
+    return len(route.outcomes(round_.models)) == 1 and not is_hit
 
 
 def _reopen(evidence: Evidence) -> None:
     for each in evidence.connections:
         each.sock.close()
     model, placement = evidence.round.model, evidence.round.after
-    routes = [e for e in all_routes(model, placement) if e.protocol == "tcp" and e.verdict(model).passes]
+    routes = [e for e in all_routes(model, placement) if e.flow is Flow.NEW and e.verdict(model).passes]
     chosen = evidence.sample([e for e in routes if e.servers], int(_CONNECTIONS / model.setup.slowness))
     evidence.connections = []
     for probe in evidence.prober.exchange(
@@ -121,7 +116,7 @@ def _reopen(evidence: Evidence) -> None:
             probe.close()
 
 
-def wire_is_encrypted(evidence: Evidence) -> Iterator[Mismatch]:
+def wire_is_encrypted(evidence: Evidence) -> Iterator[str]:
     """The underlay carries no plaintext of an encrypted network, and no IV twice."""
     problems, evidence.wire.problems = evidence.wire.problems, []
     yield from problems

@@ -9,9 +9,19 @@ from typing import Final
 
 from tests.explore.driver.failure import Stuck
 from tests.explore.driver.swarm import Swarm
-from tests.explore.invariants.evidence import Evidence, Mismatch
-from tests.explore.model.access import Verdict, admits, may_enter, may_leave
-from tests.explore.model.state import ATTACHED, OUTSIDE_ADDRESS, PROTOCOLS, TARGET_PORTS, Model, Placement
+from tests.explore.invariants.evidence import Evidence
+from tests.explore.model.access import admits, may_enter, may_leave
+from tests.explore.model.routes import ToPort, all_routes
+from tests.explore.model.state import (
+    ATTACHED,
+    OUTSIDE_ADDRESS,
+    PROTOCOLS,
+    ROTATING_NAME,
+    ROTATING_POOL,
+    TARGET_PORTS,
+    Model,
+    Placement,
+)
 
 _RECOVERY_S: Final = 75
 _QUESTIONS: Final = 12
@@ -26,7 +36,7 @@ def await_green(swarm: Swarm) -> None:
             raise Stuck("status_turns_green", f"swarmnet {command}: {result.out}{result.err}")
 
 
-def policy_check_is_true(evidence: Evidence) -> Iterator[Mismatch]:
+def policy_check_is_true(evidence: Evidence) -> Iterator[str]:
     """`policy check` gives the model's verdict, which the packets have confirmed."""
     round_ = evidence.round
     questions = sorted(set(_questions(round_.model, round_.after)))
@@ -42,20 +52,31 @@ def policy_check_is_true(evidence: Evidence) -> Iterator[Mismatch]:
 def _questions(model: Model, placement: Placement) -> Iterator[tuple[str, str, bool]]:
     for source, port, protocol in product(placement.endpoints, TARGET_PORTS, PROTOCOLS):
         if source.owner != ATTACHED:
-            allowed = may_leave(model, source, OUTSIDE_ADDRESS, port, protocol)
-            if allowed is not Verdict.ALLOWED_BY_NAME:  # the command does not resolve names
-                yield source.owner, f"{OUTSIDE_ADDRESS}:{port}/{protocol}", allowed.passes
+            allowed = may_leave(
+                model, source, OUTSIDE_ADDRESS, port, protocol
+            )  # the command resolves no name
+            yield source.owner, f"{OUTSIDE_ADDRESS}:{port}/{protocol}", allowed.passes
+            allowed = may_leave(model, source, ROTATING_POOL.partition("/")[0], port, protocol, ROTATING_NAME)
+            yield source.owner, f"{ROTATING_NAME}:{port}/{protocol}", allowed.passes
         for server in placement.endpoints:
             for network in source.addresses.keys() & server.addresses.keys() if server is not source else ():
                 allowed = admits(model, source.owner, server.owner, network, port, protocol)
                 yield source.owner, f"{server.owner}:{port}/{protocol}@{network}", allowed
     for (name, service), client in product(model.services.items(), placement.hosts[:2]):
         for key, port in service.ports.items():
-            allowed = any(may_enter(port, client, each) for each in model.setup.workers)
+            allowed = any(may_enter(model, name, port, client, each) for each in model.setup.workers)
             yield client.addresses[""][0], f"{name}:{key.number}/{key.protocol}", allowed
+    at_nodes: dict[tuple[str, str], bool] = {}
+    for route in all_routes(model, placement):
+        if isinstance(route, ToPort) and {route.source.owner, route.publisher} <= set(model.services):
+            question = route.source.owner, f"{route.address}:{route.port}/{route.protocol}"
+            if route.options.host_ip in ("any", route.address) and placement.of(route.publisher):
+                is_served = bool(route.servers) or not route.options.host_mode
+                at_nodes[question] = at_nodes.get(question) or (is_served and route.verdict(model).passes)
+    yield from ((*question, allowed) for question, allowed in at_nodes.items())
 
 
-def logs_have_no_errors(evidence: Evidence) -> Iterator[Mismatch]:
+def logs_have_no_errors(evidence: Evidence) -> Iterator[str]:
     for log in sorted(evidence.swarm.lab.logs.glob("[mw][0-9]*.log")):
         with log.open("rb") as file:
             file.seek(evidence.log_offsets[log.name])

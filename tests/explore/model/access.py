@@ -8,8 +8,6 @@ from ipaddress import ip_address, ip_network
 
 from tests.explore.model.state import (
     ATTACHED,
-    OUTSIDE_ADDRESS,
-    OUTSIDE_NAME,
     SWARM_PORT,
     Endpoint,
     Model,
@@ -64,8 +62,10 @@ def admits(model: Model, source: str, target: str, network: str, port: int, prot
     return False
 
 
-def may_leave(model: Model, source: Endpoint, address: str, port: int, protocol: str) -> Verdict:
-    """Return the verdict for a connection to an address outside the overlay networks."""
+def may_leave(
+    model: Model, source: Endpoint, address: str, port: int, protocol: str, name: str = ""
+) -> Verdict:
+    """Return the verdict for a connection to an outside address, which the source has got for `name`."""
     if not source.owner:
         return Verdict.ALLOWED
     if (networks := networks_of(model, source)) is None:
@@ -77,14 +77,16 @@ def may_leave(model: Model, source: Endpoint, address: str, port: int, protocol:
         return Verdict.ALLOWED
     rules = (each.partition(":") for each in model.services[source.owner].allow_to)
     places = {place for place, _, ports in rules if _covers(ports, port, protocol)}
-    if any(within(address, each) for each in places - {OUTSIDE_NAME}):
+    if any(within(address, each) for each in places if each[0].isdigit()):
         return Verdict.ALLOWED
-    by_name = OUTSIDE_NAME in places and address == OUTSIDE_ADDRESS
+    by_name = name and {name, f"*.{name.partition('.')[2]}"} & places
     return Verdict.ALLOWED_BY_NAME if by_name else Verdict.DENIED
 
 
-def may_enter(port: Port, client: Endpoint, host: str) -> bool:
-    """Report whether a published port answers the client at the host's address."""
+def may_enter(model: Model, publisher: str, port: Port, client: Endpoint, host: str) -> bool:
+    """Report whether a service's or container's published port answers the client at the host's address."""
+    if port.host_mode and is_internal(model, list((model.services | model.containers)[publisher].networks)):
+        return False
     if port.host_ip not in ("any", host_address(host)):
         return False
     if port.source == "any":

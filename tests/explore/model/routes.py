@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import product
@@ -11,6 +11,7 @@ from typing import Final
 from tests.explore.model.access import Verdict, admits, may_enter, may_leave, networks_of, verdict
 from tests.explore.model.state import (
     OUTSIDE_ADDRESS,
+    OUTSIDE_NAME,
     PORT_KEYS,
     PROTOCOLS,
     SWARM_PORT,
@@ -53,6 +54,10 @@ class Route:
     def verdict(self, model: Model) -> Verdict:
         """Return the verdict in any later state too, as long as the source and the server run."""
         raise NotImplementedError
+
+    def outcomes(self, models: Sequence[Model]) -> set[Verdict]:
+        """Return the verdicts in these states. A name that was resolved in any mode stays resolved."""
+        return {Verdict.ALLOWED if (each := self.verdict(model)).passes else each for model in models}
 
     def target_port(self) -> int:
         return self.port
@@ -114,9 +119,13 @@ class ToVirtualIp(Route):
         return Verdict.UNDEFINED if self.source.owner == self.service else Verdict.DENIED  # it reaches itself
 
 
+@dataclass(frozen=True, eq=False, kw_only=True)
 class ToOutside(Route):
+    name: str = ""
+    """The name that the source has resolved to the address, if any."""
+
     def verdict(self, model: Model) -> Verdict:
-        return may_leave(model, self.source, self.address, self.port, self.protocol)
+        return may_leave(model, self.source, self.address, self.port, self.protocol, self.name)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -130,7 +139,7 @@ class ToPort(Route):
             return Verdict.DENIED if now == self.options else Verdict.UNDEFINED
         if publisher != self.publisher or replace(now, source=self.options.source) != self.options:
             return Verdict.UNDEFINED
-        if not may_enter(now, self.source, self.via):
+        if not may_enter(model, publisher, now, self.source, self.via):
             return Verdict.DENIED
         return may_leave(model, self.source, self.address, self.port, self.protocol)
 
@@ -179,7 +188,12 @@ def _to_virtual_ips(model: Model, placement: Placement) -> Iterator[Route]:
 def _to_outside(_model: Model, placement: Placement) -> Iterator[Route]:
     for source, (port, protocol) in product(placement.endpoints, (*_TARGETS, (SWARM_PORT, "tcp"))):
         yield ToOutside(
-            source=source, address=OUTSIDE_ADDRESS, port=port, protocol=protocol, servers=placement.hosts[:1]
+            source=source,
+            address=OUTSIDE_ADDRESS,
+            port=port,
+            protocol=protocol,
+            servers=placement.hosts[:1],
+            name=OUTSIDE_NAME,
         )
 
 

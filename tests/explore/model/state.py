@@ -13,6 +13,9 @@ OUTSIDE: Final = "outside"
 """A host without daemons. It is a client of published ports, the tasks' destination, and the DNS server."""
 OUTSIDE_ADDRESS: Final = "10.133.0.31"
 OUTSIDE_NAME: Final = "out.test"
+ROTATING_NAME: Final = "store.pool.test"
+ROTATING_POOL: Final = "198.18.0.0/15"
+"""Further addresses of OUTSIDE. Each answer for the name has eight new ones, and never the first."""
 SERVICES: Final = ("sa", "sb", "sc", "sd")
 NETWORKS: Final = ("n1", "n2", "n3")
 CONTAINERS: Final = ("b1", "b2", "b3")

@@ -71,7 +71,12 @@ class QuietKernel(Kernel):
     offload = ""
     ledger_number = 0
 
-    def admit_resolved(self, sandbox_id: str, pairs: object) -> None:
+    egress_evictions = 0
+
+    def capture_dns(self, sandbox_id: str, is_wanted: bool) -> None:
+        pass
+
+    def admit_resolved(self, sandbox_id: str, name: str, addresses: object) -> None:
         return None
 
     async def can_enforce_egress(self) -> bool:

@@ -196,7 +196,7 @@ def _task(
         name=task_name(assigned.service_name, task.slot, task.node_id),
         host_ports=tuple(_port(each) for each in spec.endpoint.ports if each.mode == types.PUBLISH_MODE_HOST),
         is_mesh=spec.mesh,
-        egress_policy=_egress_policy_of(assigned.service_name, spec),
+        egress_policy=_egress_policy_of(assigned.service_name, task.service_id, spec),
         ingress_ports=frozenset((each.protocol, each.target) for each in published),
         client_ports=frozenset((e.protocol, e.target) for e in published if e.keep_client_address),
     )
@@ -214,9 +214,9 @@ def _port(port: types.PublishedPort) -> HostPort:
     )
 
 
-def _egress_policy_of(service: str, spec: types.ServiceSpec) -> EgressPolicy | None:
+def _egress_policy_of(service: str, service_id: str, spec: types.ServiceSpec) -> EgressPolicy | None:
     """Return the egress policy of a service's tasks, or None if it is off."""
     if (mode := service_egress.mode_of(spec)) is Mode.OFF:
         return None
     rules = tuple(map(egress_policy.format_rule, spec.allow_to))
-    return EgressPolicy(service, mode, rules, tuple(spec.dns.hosts))
+    return EgressPolicy(service, mode, rules, tuple(spec.dns.hosts), service_id)

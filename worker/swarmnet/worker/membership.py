@@ -374,6 +374,7 @@ class Membership:
             tunnels=await self._datapath.tunnels(),
             certificate_end_s=self._renewal.identity.expires_at().timestamp(),
             policy=await self._datapath.policy_counters(),
+            egress_evictions=self._datapath.egress_evictions,
             dns_limits=dict(self._runtime.resolvers.limit_hits),
             quota_drops=dict(self._runtime.quotas.totals),
             port_denials=self._runtime.quotas.port_denials,

@@ -41,6 +41,7 @@ class MemberReading:
     dns_limits: Mapping[str, int] = field(default_factory=dict)
     quota_drops: Mapping[str, int] = field(default_factory=dict)
     port_denials: int = 0
+    egress_evictions: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +105,8 @@ def _member_metrics(member: MemberReading) -> Iterator[Metric]:
     yield labelled(CounterMetricFamily, "swarmnet_quota_dropped_packets", help_, ("quota",), drops)
     help_ = "Packets dropped because their client is not among a published port's sources."
     yield CounterMetricFamily("swarmnet_port_denied_packets", help_, member.port_denials)
+    help_ = "Addresses that an egress rule allowed by name, and that were evicted at a limit."
+    yield CounterMetricFamily("swarmnet_egress_evicted_addresses", help_, member.egress_evictions)
     yield from _tunnel_metrics(member.tunnels)
     yield from _policy_metrics(member.policy)
 

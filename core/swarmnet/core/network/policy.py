@@ -330,7 +330,9 @@ def from_label(text: str, stack: str) -> list[types.AllowRule]:
     def qualify(name: str) -> str:
         if name[0] == "/":
             return name[1:] or name
-        if not stack or source_stack(name):
+        if (
+            not stack or source_stack(name) or re.fullmatch(r"[\d.]+/\d+", name)
+        ):  # a subnet gets its own error
             return name
         return stack_source(stack) if name == OWN_STACK else f"{stack}_{name}"
 

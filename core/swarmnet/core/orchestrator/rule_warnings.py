@@ -67,6 +67,8 @@ def _egress_slip(rule: types.EgressRule, before: types.EgressRule | None) -> str
             subnet = f"{name}/{8 if name.endswith('.0.0.0') else 16}{ports}"
             return f"allows only that one address. For a subnet, add its prefix length, e.g. {subnet}."
         return ""
+    if name == "localhost":
+        return "has no effect: localhost is the task itself. For its host, use --host-add NAME:host-gateway."
     if name in _EVERYTHING:
         advice = f"For any address, write {listed([f'0.0.0.0/0{ports}', f'[::/0]{ports}'])}."
     elif name in _NOTHING:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network import egress_policy
+from swarmnet.core.network.access import Access, access_of
 from swarmnet.core.network.policy import Mode
 
 
@@ -12,6 +15,11 @@ def mode_of(spec: types.ServiceSpec) -> Mode:
     if spec.egress_policy:
         return egress_policy.parse_mode(spec.egress_policy)
     return Mode.ENFORCE if spec.allow_to else Mode.OFF
+
+
+def access_of_service(spec: types.ServiceSpec, networks: Iterable[types.Network]) -> Access:
+    """Return what the tasks of a service on these networks may send and receive."""
+    return access_of(networks, mode_of(spec), spec.allow_to)
 
 
 def normalize(spec: types.ServiceSpec) -> None:

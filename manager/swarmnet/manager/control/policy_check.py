@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import types_pb2 as types
@@ -11,6 +13,7 @@ from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.orchestrator import policy_paths
 from swarmnet.core.orchestrator.attached import attached_spec
+from swarmnet.core.orchestrator.service_egress import access_of_service
 from swarmnet.core.store.state import State
 from swarmnet.core.text.hostport import host_of
 from swarmnet.manager.control import lookup
@@ -18,6 +21,8 @@ from swarmnet.manager.control import lookup
 
 def check_connection(state: State, request: control.CheckPolicyRequest) -> control.CheckPolicyResponse:
     """Judge a connection. Raise NotFound for an unknown service, or InvalidArgument."""
+    policy.refuse_url(request.source)
+    policy.refuse_url(request.destination)
     ports = range(1) if request.protocol == types.RULE_PROTOCOL_ICMP else range(1, 1 << 16)
     if request.protocol not in policy.PROTOCOLS.values() or request.port not in ports:
         raise InvalidArgument("cannot check this connection", hint="Give one TCP or UDP port, or ICMP.")
@@ -27,15 +32,18 @@ def check_connection(state: State, request: control.CheckPolicyRequest) -> contr
         )
     name = request.destination
     is_domain = "." in name and egress_policy.is_name(name.removesuffix("."))
-    destination = _spec_of(state, name, may_be_outside=is_domain or _is_address(name))
     source = _spec_of(state, request.source, may_be_outside=_is_address(request.source))
+    has_rule = source is not None and any(egress_policy.selects(each, name) for each in source.allow_to)
+    destination = _spec_of(state, name, may_be_outside=is_domain or has_rule or _is_address(name))
     if source and destination:
         return _between_services(state, source, destination, request)
     if source:
         return control.CheckPolicyResponse(other_paths=_to_outside(state, source, request))
     if destination:
         _refuse_overlay_address(state, destination, request.source)
-        paths = policy_paths.from_outside(request.source, destination, request.protocol, request.port)
+        paths = policy_paths.from_outside(
+            request.source, _end(state, destination), request.protocol, request.port
+        )
         return control.CheckPolicyResponse(other_paths=paths)
     raise InvalidArgument(
         f"neither {request.source} nor {name} is a service", hint="Run `swarmnet service ls` to list them."
@@ -60,15 +68,45 @@ def _between_services(
         response.other_paths.append(policy_paths.to_itself(source))
     response.other_paths.extend(
         policy_paths.through_hosts(
-            source, _networks(state, source), destination, request.protocol, request.port, hosts=_hosts(state)
+            _end(state, source),
+            _end(state, destination),
+            request.protocol,
+            request.port,
+            hosts=_hosts(state),
+            vxlan_port=_vxlan_port(state),
         )
     )
     return response
 
 
+def _end(state: State, spec: types.ServiceSpec) -> policy_paths.End:
+    access = access_of_service(spec, _networks(state, spec))
+    # An attached container can have its runtime's own route to the outside.
+    return policy_paths.End(
+        spec, replace(access, has_egress=True) if spec.name == policy.ATTACHED else access
+    )
+
+
 def _hosts(state: State) -> list[str]:
-    workers = (each for each in state.all(types.Node) if each.role == types.ROLE_WORKER and each.address)
-    return [e for node in workers for e in (host_of(node.address), node.data_path_address) if _is_address(e)]
+    return [e for node in state.all(types.Node) if node.role == types.ROLE_WORKER for e in _addresses(node)]
+
+
+def _addresses(node: types.Node) -> list[str]:
+    return (
+        [e for e in (host_of(node.address), node.data_path_address) if _is_address(e)] if node.address else []
+    )
+
+
+def _hosts_of(state: State, service: str) -> list[list[str]]:
+    """Return the addresses of each worker that should run a task of the named service."""
+    ids = {each.meta.id for each in state.all(types.Service) if each.spec.name == service}
+    tasks = (each for each in state.all(types.Task) if each.service_id in ids)
+    nodes = {each.node_id for each in tasks if each.desired_state <= types.TASK_STATE_RUNNING}
+    return [_addresses(each) for each in state.all(types.Node) if each.meta.id in nodes]
+
+
+def _vxlan_port(state: State) -> int:
+    return next((each.data_path_port for each in state.all(types.Cluster)), 0) or PLAIN_VXLAN_PORT
 
 
 def _to_outside(
@@ -78,10 +116,15 @@ def _to_outside(
     wanted = types.EgressRule(
         destination=request.destination, protocol=request.protocol, first_port=request.port
     )
-    vxlan_port = next((each.data_path_port for each in state.all(types.Cluster)), 0) or PLAIN_VXLAN_PORT
-    leaving = policy_paths.to_outside(source, _networks(state, source), wanted, vxlan_port)
+    end = _end(state, source)._replace(hosts=_hosts_of(state, source.name))
+    leaving = policy_paths.to_outside(end, wanted, _vxlan_port(state))
     specs = (each.spec for each in state.all(types.Service))
-    return list(policy_paths.at_host(leaving, wanted, specs, _hosts(state))) or [leaving]
+    publishers = (
+        _end(state, each)._replace(hosts=_hosts_of(state, each.name))
+        for each in specs
+        if any(port.published == request.port for port in each.endpoint.ports)
+    )
+    return list(policy_paths.at_host(end, leaving, wanted, publishers, _hosts(state))) or [leaving]
 
 
 def _refuse_overlay_address(state: State, spec: types.ServiceSpec, peer: str) -> None:

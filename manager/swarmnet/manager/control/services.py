@@ -34,7 +34,7 @@ from swarmnet.manager.control.specs.service_spec import (
 )
 from swarmnet.manager.control.specs.task_spec import resolve_files
 from swarmnet.manager.control.specs.templates import check_templates
-from swarmnet.manager.control.specs.warnings import warnings_of
+from swarmnet.manager.control.specs.warnings import access_warnings, warnings_of
 from swarmnet.manager.orchestrator import jobs, updates
 from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 
@@ -176,6 +176,7 @@ class ServiceHandlers(HandlerGroup):
             updates.roll_back(service, now, "manually requested rollback")
             service.previous_spec.CopyFrom(left)
             changes[:] = describe_service_changes(left, service.spec, rollback=True)
+            changes.extend(access_warnings(transaction, service.spec))
             transaction.put(service)
             return service
 

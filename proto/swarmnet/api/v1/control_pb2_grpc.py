@@ -158,6 +158,11 @@ class ControlStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ListFlowsResponse.FromString,
                 _registered_method=True)
+        self.ClearFlows = channel.unary_unary(
+                '/swarmnet.api.v1.Control/ClearFlows',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ClearFlowsRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ClearFlowsResponse.FromString,
+                _registered_method=True)
         self.ListFlows = channel.unary_unary(
                 '/swarmnet.api.v1.Control/ListFlows',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
@@ -612,6 +617,14 @@ class ControlServicer:
     def ListServiceFlows(self, request, context):
         """Queries the workers for a service's egress flows, with warnings as in ListFlows. Fails with FAILED_PRECONDITION
         if its egress policy is off.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ClearFlows(self, request, context):
+        """Erases on the workers the flows that ListFlows or ListServiceFlows would return. Recording continues. Each warning
+        names a node that may still have some. Fails like those calls, or with INVALID_ARGUMENT unless one field is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1150,6 +1163,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ListServiceFlows,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ListFlowsResponse.SerializeToString,
+            ),
+            'ClearFlows': grpc.unary_unary_rpc_method_handler(
+                    servicer.ClearFlows,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ClearFlowsRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ClearFlowsResponse.SerializeToString,
             ),
             'ListFlows': grpc.unary_unary_rpc_method_handler(
                     servicer.ListFlows,
@@ -1995,6 +2013,33 @@ class Control:
             '/swarmnet.api.v1.Control/ListServiceFlows',
             swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_control__pb2.ListFlowsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ClearFlows(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/ClearFlows',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ClearFlowsRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ClearFlowsResponse.FromString,
             options,
             channel_credentials,
             insecure,

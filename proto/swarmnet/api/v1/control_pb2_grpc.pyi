@@ -137,6 +137,10 @@ class ControlStub:
     """Queries the workers for a service's egress flows, with warnings as in ListFlows. Fails with FAILED_PRECONDITION
     if its egress policy is off.
     """
+    ClearFlows: _grpc.UnaryUnaryMultiCallable[_control_pb2.ClearFlowsRequest, _control_pb2.ClearFlowsResponse]
+    """Erases on the workers the flows that ListFlows or ListServiceFlows would return. Recording continues. Each warning
+    names a node that may still have some. Fails like those calls, or with INVALID_ARGUMENT unless one field is set.
+    """
     ListFlows: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ListFlowsResponse]
     """Queries the workers for a network's flows and the egress flows of its services. Each warning is a reason why
     flows may be missing. Fails with FAILED_PRECONDITION if neither the network nor such a service has a policy.
@@ -438,6 +442,10 @@ class ControlAsyncStub(ControlStub):
     ListServiceFlows: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ListFlowsResponse]  # type: ignore[assignment]
     """Queries the workers for a service's egress flows, with warnings as in ListFlows. Fails with FAILED_PRECONDITION
     if its egress policy is off.
+    """
+    ClearFlows: _aio.UnaryUnaryMultiCallable[_control_pb2.ClearFlowsRequest, _control_pb2.ClearFlowsResponse]  # type: ignore[assignment]
+    """Erases on the workers the flows that ListFlows or ListServiceFlows would return. Recording continues. Each warning
+    names a node that may still have some. Fails like those calls, or with INVALID_ARGUMENT unless one field is set.
     """
     ListFlows: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ListFlowsResponse]  # type: ignore[assignment]
     """Queries the workers for a network's flows and the egress flows of its services. Each warning is a reason why
@@ -863,6 +871,16 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_control_pb2.ListFlowsResponse, _abc.Awaitable[_control_pb2.ListFlowsResponse]]:
         """Queries the workers for a service's egress flows, with warnings as in ListFlows. Fails with FAILED_PRECONDITION
         if its egress policy is off.
+        """
+
+    @_abc_1.abstractmethod
+    def ClearFlows(
+        self,
+        request: _control_pb2.ClearFlowsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ClearFlowsResponse, _abc.Awaitable[_control_pb2.ClearFlowsResponse]]:
+        """Erases on the workers the flows that ListFlows or ListServiceFlows would return. Recording continues. Each warning
+        names a node that may still have some. Fails like those calls, or with INVALID_ARGUMENT unless one field is set.
         """
 
     @_abc_1.abstractmethod

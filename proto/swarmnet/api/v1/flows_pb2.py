@@ -26,19 +26,23 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from swarmnet.api.v1 import types_pb2 as swarmnet_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bswarmnet/api/v1/flows.proto\x12\x0fswarmnet.api.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1bswarmnet/api/v1/types.proto\"6\n\rFlowsQuestion\x12\x12\n\nnetwork_id\x18\x01 \x01(\t\x12\x11\n\tegress_of\x18\x02 \x03(\t\"\x9a\x01\n\tNodeFlows\x12$\n\x05\x66lows\x18\x01 \x03(\x0b\x32\x15.swarmnet.api.v1.Flow\x12\x17\n\x0fskipped_packets\x18\x02 \x01(\x04\x12\x10\n\x08\x61rchived\x18\x03 \x01(\x08\x12\x0f\n\x07unsaved\x18\x04 \x01(\x08\x12+\n\x07lost_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\xe5\x01\n\x04\x46low\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x02 \x01(\t\x12/\n\x08protocol\x18\x03 \x01(\x0e\x32\x1d.swarmnet.api.v1.RuleProtocol\x12\x0c\n\x04port\x18\x04 \x01(\r\x12)\n\x07verdict\x18\x05 \x01(\x0e\x32\x18.swarmnet.api.v1.Verdict\x12\x0f\n\x07packets\x18\x06 \x01(\x04\x12-\n\tlast_seen\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06\x65gress\x18\x08 \x01(\x08*c\n\x07Verdict\x12\x17\n\x13VERDICT_UNSPECIFIED\x10\x00\x12\x13\n\x0fVERDICT_ALLOWED\x10\x01\x12\x12\n\x0eVERDICT_DENIED\x10\x02\x12\x16\n\x12VERDICT_WOULD_DENY\x10\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bswarmnet/api/v1/flows.proto\x12\x0fswarmnet.api.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1bswarmnet/api/v1/types.proto\"\xbd\x01\n\rFlowsQuestion\x12\x12\n\nnetwork_id\x18\x01 \x01(\t\x12\x11\n\tegress_of\x18\x02 \x03(\t\x12\x43\n\x0bservice_ids\x18\x03 \x03(\x0b\x32..swarmnet.api.v1.FlowsQuestion.ServiceIdsEntry\x12\r\n\x05\x63lear\x18\x04 \x01(\x08\x1a\x31\n\x0fServiceIdsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xab\x01\n\tNodeFlows\x12$\n\x05\x66lows\x18\x01 \x03(\x0b\x32\x15.swarmnet.api.v1.Flow\x12\x17\n\x0fskipped_packets\x18\x02 \x01(\x04\x12\x10\n\x08\x61rchived\x18\x03 \x01(\x08\x12\x0f\n\x07unsaved\x18\x04 \x01(\x08\x12+\n\x07lost_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07\x63leared\x18\x06 \x01(\x08\"\xe5\x01\n\x04\x46low\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65stination\x18\x02 \x01(\t\x12/\n\x08protocol\x18\x03 \x01(\x0e\x32\x1d.swarmnet.api.v1.RuleProtocol\x12\x0c\n\x04port\x18\x04 \x01(\r\x12)\n\x07verdict\x18\x05 \x01(\x0e\x32\x18.swarmnet.api.v1.Verdict\x12\x0f\n\x07packets\x18\x06 \x01(\x04\x12-\n\tlast_seen\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06\x65gress\x18\x08 \x01(\x08*c\n\x07Verdict\x12\x17\n\x13VERDICT_UNSPECIFIED\x10\x00\x12\x13\n\x0fVERDICT_ALLOWED\x10\x01\x12\x12\n\x0eVERDICT_DENIED\x10\x02\x12\x16\n\x12VERDICT_WOULD_DENY\x10\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'swarmnet.api.v1.flows_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_VERDICT']._serialized_start=555
-  _globals['_VERDICT']._serialized_end=654
-  _globals['_FLOWSQUESTION']._serialized_start=110
-  _globals['_FLOWSQUESTION']._serialized_end=164
-  _globals['_NODEFLOWS']._serialized_start=167
-  _globals['_NODEFLOWS']._serialized_end=321
-  _globals['_FLOW']._serialized_start=324
-  _globals['_FLOW']._serialized_end=553
+  _globals['_FLOWSQUESTION_SERVICEIDSENTRY']._loaded_options = None
+  _globals['_FLOWSQUESTION_SERVICEIDSENTRY']._serialized_options = b'8\001'
+  _globals['_VERDICT']._serialized_start=708
+  _globals['_VERDICT']._serialized_end=807
+  _globals['_FLOWSQUESTION']._serialized_start=111
+  _globals['_FLOWSQUESTION']._serialized_end=300
+  _globals['_FLOWSQUESTION_SERVICEIDSENTRY']._serialized_start=251
+  _globals['_FLOWSQUESTION_SERVICEIDSENTRY']._serialized_end=300
+  _globals['_NODEFLOWS']._serialized_start=303
+  _globals['_NODEFLOWS']._serialized_end=474
+  _globals['_FLOW']._serialized_start=477
+  _globals['_FLOW']._serialized_end=706
 # @@protoc_insertion_point(module_scope)

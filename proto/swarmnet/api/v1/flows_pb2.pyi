@@ -48,23 +48,53 @@ class FlowsQuestion(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ServiceIdsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NETWORK_ID_FIELD_NUMBER: _builtins.int
     EGRESS_OF_FIELD_NUMBER: _builtins.int
+    SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    CLEAR_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     """empty = only egress flows"""
+    clear: _builtins.bool
+    """erase the flows first"""
     @_builtins.property
     def egress_of(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the names of services whose egress flows are wanted too"""
+
+    @_builtins.property
+    def service_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """their IDs by name; the flows of a former service of such a name are erased"""
 
     def __init__(
         self,
         *,
         network_id: _builtins.str = ...,
         egress_of: _abc.Iterable[_builtins.str] | None = ...,
+        service_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        clear: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["egress_of", b"egress_of", "network_id", b"network_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clear", b"clear", "egress_of", b"egress_of", "network_id", b"network_id", "service_ids", b"service_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -79,12 +109,15 @@ class NodeFlows(_message.Message):
     ARCHIVED_FIELD_NUMBER: _builtins.int
     UNSAVED_FIELD_NUMBER: _builtins.int
     LOST_AT_FIELD_NUMBER: _builtins.int
+    CLEARED_FIELD_NUMBER: _builtins.int
     skipped_packets: _builtins.int
     """not counted in any flow, because a limit was reached"""
     archived: _builtins.bool
     """the node keeps flows after their tasks have ended; false before 0.4.0"""
     unsaved: _builtins.bool
     """it cannot write them to its disk"""
+    cleared: _builtins.bool
+    """it has erased the flows as asked; false before 0.5.0"""
     @_builtins.property
     def flows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Flow]: ...
     @_builtins.property
@@ -99,10 +132,11 @@ class NodeFlows(_message.Message):
         archived: _builtins.bool = ...,
         unsaved: _builtins.bool = ...,
         lost_at: _timestamp_pb2.Timestamp | None = ...,
+        cleared: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lost_at", b"lost_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "flows", b"flows", "lost_at", b"lost_at", "skipped_packets", b"skipped_packets", "unsaved", b"unsaved"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "cleared", b"cleared", "flows", b"flows", "lost_at", b"lost_at", "skipped_packets", b"skipped_packets", "unsaved", b"unsaved"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -110,7 +144,9 @@ Global___NodeFlows: _TypeAlias = NodeFlows  # noqa: Y015
 
 @_typing.final
 class Flow(_message.Message):
-    """The packets from one service to a port of another that had the same verdict. Replies are not counted."""
+    """The packets from one service to a port of another that had the same verdict. Replies are not counted, unless
+    an egress policy drops them.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -12,6 +12,7 @@ from swarmnet.core.network.datapath.desired import ForeignNamespace, LocalEndpoi
 from swarmnet.worker.attach.mounts import Mount
 from swarmnet.worker.attach.records import Key, Lease
 from swarmnet.worker.attach.source import Grants
+from swarmnet.worker.network.dns.resolver_alias import needs_alias
 from swarmnet.worker.network.interface import Sandbox, SandboxStatus
 
 _PROTOCOLS: Final = {"tcp": types.PORT_PROTOCOL_TCP, "udp": types.PORT_PROTOCOL_UDP}
@@ -35,7 +36,9 @@ def build(leases: Iterable[Lease], grants: Grants, connecting: Container[Key]) -
             host_ports=tuple(dict.fromkeys(port for each in own for port in each.ports)),
             in_use=any(each.key not in connecting for each in own),
             serving=True,
-            foreign=ForeignNamespace(mount.path, mount.needs_egress),
+            foreign=ForeignNamespace(
+                mount.path, mount.needs_egress, any(needs_alias(e.key.owner, e.interface) for e in own)
+            ),
         )
         for mount, own in by_mount.items()
     ]

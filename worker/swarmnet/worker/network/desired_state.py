@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from swarmnet.core.ids import service_mark
+from swarmnet.core.network.access import Access, access_of
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox, LocalEndpoint
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.keys.epochs import Epochs
-from swarmnet.core.network.networks import has_open_egress
 from swarmnet.worker.network.groups import NetworkGroups
-from swarmnet.worker.network.interface import NetworkAssignment, Sandbox
+from swarmnet.worker.network.interface import AssignedNetwork, NetworkAssignment, Sandbox
 
 
 def desired_networks(
@@ -53,26 +53,18 @@ def desired_sandboxes(
     assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], mesh_ports: tuple[MeshPort, ...]
 ) -> tuple[DesiredSandbox, ...]:
     """Return the desired state of each sandbox: its interfaces, egress and forwarded ports."""
-    networks = {id_: each.network for id_, each in assignment.networks.items()}
-    internal = {id_ for id_, each in networks.items() if each.internal}
-    ingress = {id_ for id_, each in networks.items() if each.ingress}
-    open_egress = {id_ for id_, each in networks.items() if has_open_egress(each.options)}
     desired = []
     for sandbox in sandboxes:
-        joined = {each.network_id for each in sandbox.endpoints}
-        # As in docker, only a sandbox whose networks are all internal has no egress. Ingress does not count.
-        ordinary = joined - ingress
-        egress = not ordinary or not ordinary <= internal
-        if sandbox.foreign:
-            egress = sandbox.foreign.needs_egress and bool((ordinary & networks.keys()) - internal)
+        access = access_of_sandbox(sandbox, assignment.networks)
+        is_left_to_runtime = sandbox.foreign is not None and not sandbox.foreign.needs_egress
         unplugged = tuple(each for each in sandbox.endpoints if is_revoked(assignment, sandbox, each))
         forwarded = tuple(_ports_to_mesh(assignment)) if sandbox.is_mesh else ()
         desired.append(
             DesiredSandbox(
                 sandbox.id,
                 tuple(each for each in sandbox.endpoints if each not in unplugged),
-                egress=egress,
-                open_egress=not joined.isdisjoint(open_egress),
+                egress=access.has_egress and not is_left_to_runtime,
+                open_egress=access.is_open,
                 ports=mesh_ports if sandbox.is_mesh else (),
                 host_ports=forwarded + sandbox.host_ports,
                 is_mesh=sandbox.is_mesh,
@@ -85,6 +77,12 @@ def desired_sandboxes(
             )
         )
     return tuple(desired)
+
+
+def access_of_sandbox(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork]) -> Access:
+    """Return what a sandbox's networks let it do. `networks` are the node's, by id."""
+    assigned = (networks.get(each.network_id) for each in sandbox.endpoints)
+    return access_of(each.network if each else None for each in assigned)
 
 
 def is_revoked(assignment: NetworkAssignment, sandbox: Sandbox, endpoint: LocalEndpoint) -> bool:

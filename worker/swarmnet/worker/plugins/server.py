@@ -15,16 +15,16 @@ from typing import Final
 import structlog
 
 from swarmnet.core.errors import FailedPrecondition, Internal, InvalidArgument, SwarmnetError
-from swarmnet.core.limits import MAX_ATTACHMENTS, RESOLVER_ADDRESS
+from swarmnet.core.limits import MAX_ATTACHMENTS
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import network_name
 from swarmnet.core.network.datapath.ports import reserved_port_use
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.attach.records import Key, Namespace, Request
+from swarmnet.worker.network.dns.resolver_alias import resolver_of
 from swarmnet.worker.plugins import interfaces
 from swarmnet.worker.plugins.client import ATTACH_TIMEOUT_S, MAX_MESSAGE_BYTES, SOCKET_NAME, Document
-from swarmnet.worker.plugins.resolver_alias import add_alias
 
 log = structlog.get_logger()
 
@@ -149,9 +149,7 @@ async def _attach(attacher: Attacher, request: Document, descriptor: int, run_di
             container=key.container_id,
             network=request["network"],
         )
-    resolver = RESOLVER_ADDRESS
-    if key.owner.startswith("netavark/"):
-        resolver = await asyncio.to_thread(add_alias, inside, interface, key.container_id)
+    resolver = await asyncio.to_thread(resolver_of, key.owner, interface)
     return found | {"mac": endpoint.mac, "addresses": endpoint.addresses, "resolver": resolver}
 
 

@@ -19,7 +19,7 @@ from swarmnet.api.v1 import images_pb2 as images
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1 import usage_pb2 as usage
 from swarmnet.api.v1 import volumes_pb2 as volumes
-from swarmnet.api.v1.flows_pb2 import NodeFlows
+from swarmnet.api.v1.flows_pb2 import FlowsQuestion, NodeFlows
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.limits import NODE_QUERY_TIMEOUT_S
 from swarmnet.core.network.keys.epochs import Role
@@ -45,7 +45,7 @@ class Kernel(Protocol):
     async def counters(self) -> dict[str, int]: ...
     async def tunnels(self) -> tuple[NetworkTunnels, ...]: ...
     async def probe(self, network_id: str) -> list[PeerProbes]: ...
-    async def flows(self, network_id: str, egress_of: Sequence[str]) -> NodeFlows: ...
+    async def flows(self, question: FlowsQuestion) -> NodeFlows: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +108,7 @@ async def _dispatch(
         probed = await kernel.probe(question.probe.network_id)
         reply.probes.CopyFrom(encryption.NodeProbes(peers=[_probes(each) for each in probed]))
     elif question.HasField("flows"):
-        reply.flows.CopyFrom(await kernel.flows(question.flows.network_id, question.flows.egress_of))
+        reply.flows.CopyFrom(await kernel.flows(question.flows))
     elif question.HasField("exec"):
         await handlers.begin_exec(question.exec)
     elif question.HasField("health"):

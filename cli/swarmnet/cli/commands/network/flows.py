@@ -51,10 +51,18 @@ service_option: Final = click.option(
 @service_option
 @click.option("--denied", is_flag=True, help="Only list flows that no rule allowed.")
 @click.option("-f", "--follow", is_flag=True, help="Print a flow again whenever it has new packets.")
+@click.option("--clear", is_flag=True, help="Erase the recorded flows instead of listing them.")
 @table_format_option
 @click.pass_obj
 def flows(
-    session: Session, network: str | None, *, service: str | None, denied: bool, follow: bool, format_: str
+    session: Session,
+    network: str | None,
+    *,
+    service: str | None,
+    denied: bool,
+    follow: bool,
+    clear: bool,
+    format_: str,
 ) -> None:
     """List the flows between the services of a network, allowed or denied.
 
@@ -65,6 +73,13 @@ def flows(
     Example:
       swarmnet network flows --denied --follow back
     """
+    if clear:
+        if denied or follow or format_:
+            raise click.UsageError(
+                "--clear erases all flows, and lists none. Omit --denied, --follow and --format."
+            )
+        _clear(session, network, service)
+        return
     previous = control_pb2.ListFlowsResponse()
     while True:
         current = fetch_flows(session, network, service)
@@ -87,9 +102,22 @@ def flows(
         time.sleep(_PERIOD_S)
 
 
-def fetch_flows(session: Session, network: str | None, service: str | None) -> control_pb2.ListFlowsResponse:
+def _clear(session: Session, network: str | None, service: str | None) -> None:
+    _require_one(network, service)
+    for warning in session.manager.ClearFlows(
+        control_pb2.ClearFlowsRequest(network=network or "", service=service or "")
+    ).warnings:
+        echo(f"Warning: {warning}", err=True)
+    echo(network or service or "")
+
+
+def _require_one(network: str | None, service: str | None) -> None:
     if (network is None) == (service is None):
         raise click.UsageError("Give either NETWORK or --service.", click.get_current_context())
+
+
+def fetch_flows(session: Session, network: str | None, service: str | None) -> control_pb2.ListFlowsResponse:
+    _require_one(network, service)
     if service is None:
         return session.manager.ListFlows(control_pb2.GetRequest(ref=network or ""))
     return session.manager.ListServiceFlows(control_pb2.GetRequest(ref=service))

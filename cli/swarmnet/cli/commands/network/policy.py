@@ -17,7 +17,7 @@ from swarmnet.cli.output.printing import Listing, echo, table_format_option
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network import egress_policy
+from swarmnet.core.network import egress_policy, rule_urls
 from swarmnet.core.network import policy as model
 from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.attached import attached_spec
@@ -113,6 +113,7 @@ def check(session: Session, source: str, target: str) -> None:
       swarmnet policy check api example.com:443
       swarmnet policy check 203.0.113.5 web:8080
     """
+    model.refuse_url(source)
     wanted = _parse_target(target)
     destination = wanted.source
     request = control_pb2.CheckPolicyRequest(
@@ -122,6 +123,7 @@ def check(session: Session, source: str, target: str) -> None:
     verdicts = [each for each in response.verdicts if wanted.network in ("", each.network)]
     others = list(response.other_paths)
     is_egress = any(each.kind == each.KIND_EGRESS for each in others)
+    is_egress |= bool(others) and not response.verdicts and egress_policy.network_of(destination) is not None
     is_client = not response.verdicts and egress_policy.network_of(source) is not None
     if wanted.network:
         others = [each for each in others if verdicts and each.kind == each.KIND_SELF]
@@ -143,7 +145,7 @@ def check(session: Session, source: str, target: str) -> None:
         echo(f"unreachable: {destination} does not publish {port}")
     elif not outcomes:
         echo(f"unreachable: {source} and {destination} share no network {wanted.network}".rstrip())
-    ends = {source} if is_egress else {destination} if is_client else {source, destination}
+    ends = {destination} if is_client else {source} if is_egress else {source, destination}
     networks = [each.network for each in verdicts if model.ATTACHED in ends]
     confirm_policy(session.manager, services=sorted(ends - {model.ATTACHED}), networks=networks)
     if outcomes <= {flows_pb2.VERDICT_DENIED}:
@@ -177,6 +179,8 @@ def _parse_target(text: str) -> types.AllowRule:
     try:
         target = _parse_destination(text)
     except InvalidArgument:
+        if rule_urls.is_url(text):
+            model.parse_rule(text)  # raises without the password
         raise error from None
     if target.last_port or not (target.first_port or target.protocol == types.RULE_PROTOCOL_ICMP):
         raise error

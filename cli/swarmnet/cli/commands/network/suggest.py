@@ -18,6 +18,7 @@ from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import egress_policy
 from swarmnet.core.network import policy as model
+from swarmnet.core.network.wildcards import with_wildcards
 from swarmnet.core.orchestrator.attached import attached_spec
 
 
@@ -79,6 +80,8 @@ def _missing_rules(
             _add_egress_rule(missing.setdefault(owner, types.ServiceSpec()), flow, specs[owner])
         else:
             _add_rule(missing.setdefault(owner, types.ServiceSpec()), flow, specs, network)
+    for name, added in missing.items():
+        _shorten(added, name, model.MAX_RULES - len(specs[name].allow_to))
     return {name: added for name, added in missing.items() if added.allow_from or added.allow_to}
 
 
@@ -97,8 +100,24 @@ def _add_rule(
 def _add_egress_rule(added: types.ServiceSpec, flow: flows_pb2.Flow, spec: types.ServiceSpec) -> None:
     rule = types.EgressRule(destination=flow.destination, protocol=flow.protocol, first_port=flow.port)
     present = egress_policy.allowing_rule(spec.allow_to, flow.destination, flow.protocol, flow.port)
-    if present is None and rule not in added.allow_to:
+    if present is None:
         added.allow_to.append(rule)
+
+
+def _shorten(added: types.ServiceSpec, service: str, room: int) -> None:
+    """Merge a service's missing egress rules into wildcards, and keep at most `room` of them."""
+    merged = sorted(with_wildcards(added.allow_to), key=lambda each: -each[1])
+    for rule, count in merged[:room]:
+        if count > 1:
+            echo(f"Note: {egress_policy.format_rule(rule)} stands for {count} names of {service}", err=True)
+    if len(merged) > room:
+        echo(
+            f"Warning: {len(merged) - room} egress rules of {service} are left out: a service has at most "
+            f"{model.MAX_RULES}. Allow whole domains, subnets or port ranges, and run this again",
+            err=True,
+        )
+    del added.allow_to[:]
+    added.allow_to.extend(rule for rule, _ in merged[:room])
 
 
 def _stack_files(missing: Mapping[str, types.ServiceSpec], specs: Mapping[str, types.ServiceSpec]) -> str:

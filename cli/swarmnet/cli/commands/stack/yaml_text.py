@@ -37,7 +37,8 @@ def parse_yaml(text: str, file: str) -> Any:
         mark = error.problem_mark
         raise InvalidArgument(
             f"{file} is not valid YAML: line {mark.line + 1}, column {mark.column + 1}: {error.problem}",
-            hint="Check the quotes and the indentation, which must not have tabs.",
+            hint="Check the quotes and the indentation, which must not have tabs. "
+            "Quote a text that starts with *, [ or @.",
         ) from None
     except yaml.reader.ReaderError as error:
         raise InvalidArgument(f"{file} is not valid YAML: offset {error.position}: {error.reason}") from None

@@ -11,6 +11,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.compose.plan import Plan
 from swarmnet.core.docker.compose.stack import Stack
 from swarmnet.core.docker.networks import network_request
+from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.service_request import ServiceRequest, service_request
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network import policy
@@ -21,6 +22,7 @@ from swarmnet.core.orchestrator.rule_warnings import network_warnings, service_w
 _UNNAMED: Final = "STACK"
 """The name of a stack that is checked without being deployed."""
 _PREFIX: Final = f"{_UNNAMED}_"
+_POLICY_OPTIONS: Final = (policy.OPTION, policy.RULES_OPTION)
 
 
 def service_requests(plan: Plan, ids: Mapping[str, str]) -> Iterator[ServiceRequest]:
@@ -64,7 +66,32 @@ def stack_warnings(plan: Plan, requests: Sequence[ServiceRequest], deployed: Col
 
 
 def check_stack(stack: Stack) -> list[str]:
-    """Return the warnings of a first deploy, or raise its InvalidArgument, as far as the files decide."""
+    """Return the warnings of a first deploy. Raise InvalidArgument if it would refuse a rule or a label.
+
+    Any other error is only a warning, because the files may be part of a stack, such as an override file.
+    """
+    try:
+        return _check(stack)
+    except InvalidArgument as error:
+        services = {name: _rules_only(each) for name, each in stack.services.items()}
+        networks = {name: _rules_only_network(each) for name, each in stack.objects["networks"].items()}
+        warnings = _check(Stack(services, Stack().objects | {"networks": networks}))
+        return [*warnings, f"a deploy of only these files would fail: {error.message}"]
+
+
+def _rules_only(service: Document) -> Document:
+    kept = {key: service[key] for key in ("labels", "networks", "ports") if key in service}
+    return kept | {"image": "host", "deploy": {"labels": service.get("deploy", {}).get("labels", {})}}
+
+
+def _rules_only_network(network: Document) -> Document:
+    options = {key: each for key, each in network.get("driver_opts", {}).items() if key in _POLICY_OPTIONS}
+    return {key: network[key] for key in ("attachable", "external", "name") if key in network} | {
+        "driver_opts": options
+    }
+
+
+def _check(stack: Stack) -> list[str]:
     plan = Plan(_UNNAMED, stack)
     requests = list(service_requests(plan, {}))
     for network in map(_network, network_requests(plan)):

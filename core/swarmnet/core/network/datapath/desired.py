@@ -74,11 +74,13 @@ class LocalEndpoint:
 class ForeignNamespace:
     """Another runtime's network namespace, mounted at `path`.
 
-    `needs_egress` is false if egress and published ports are left to the runtime.
+    `needs_egress` is false if egress and published ports are left to the runtime. With
+    `has_resolver_aliases`, the resolver also answers at a further address for each interface.
     """
 
     path: str
     needs_egress: bool = True
+    has_resolver_aliases: bool = False
 
 
 @dataclass(frozen=True, slots=True)

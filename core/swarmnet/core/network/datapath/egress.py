@@ -35,6 +35,7 @@ _CANDIDATES: Final = (
     *(f"fd73:6e65:{number:x}::/64" for number in range(1, 17)),
 )
 """The subnets to try, in order. Docker picks free subnets for its bridges from the same IPv4 ranges."""
+USUAL_SUBNET: Final = _CANDIDATES[0]
 LOOPBACK: Final = "127.0.0.0/8"
 _LONGEST_PREFIX: Final = {4: 28, 6: 96}
 _OPEN_BITS: Final = 3

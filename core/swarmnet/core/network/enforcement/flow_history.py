@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -24,6 +24,11 @@ class FlowKey(NamedTuple):
     protocol: types.RuleProtocol.ValueType
     port: int
     verdict: flows_pb2.Verdict.ValueType
+
+
+def source_of(service: str, service_id: str) -> str:
+    """Return the source under which a service's egress flows are kept. Release 0.4.0 used the name alone."""
+    return f"{service} {service_id}".rstrip()
 
 
 def key_of(flow: flows_pb2.Flow) -> FlowKey:
@@ -58,12 +63,31 @@ class FlowHistory:
         self.skipped += increase("", skipped)
         for key, flow in elements.items():
             if packets := increase(key.hex(), flow.packets):
-                self._count(flow, packets)
+                self._add(key_of(flow), packets, flow.last_seen.seconds)
 
-    def add(self, flows: Iterable[flows_pb2.Flow], skipped: int) -> None:
+    def add(self, flows: Iterable[flows_pb2.Flow], skipped: int, service_id: str = "") -> None:
         self.skipped += skipped
         for flow in flows:
-            self._count(flow, flow.packets)
+            key = key_of(flow)._replace(source=source_of(flow.source, service_id))
+            self._add(key, flow.packets, flow.last_seen.seconds)
+
+    def clear(self, services: Container[str] | None = None) -> None:
+        """Forget all flows, or those from the named services. The kernel's counts stay accounted for."""
+        kept = (
+            () if services is None else (e for e in self.totals if e.source.partition(" ")[0] not in services)
+        )
+        self.totals = {key: self.totals[key] for key in kept}
+        if not self.totals:
+            self.skipped = self.lost_at = 0
+
+    def follow(self, service_ids: Mapping[str, str]) -> None:
+        """Forget the egress flows of former services of these names, given the present IDs by name."""
+        for key in list(self.totals):
+            name, _, id_ = key.source.partition(" ")
+            if name in service_ids and id_ != service_ids[name]:
+                packets, seen = self.totals.pop(key)
+                if not id_:
+                    self._add(key._replace(source=source_of(name, service_ids[name])), packets, seen)
 
     def trim(self, now: float) -> None:
         """Expire old flows, except learned ones. Beyond MAX_KEPT, evict the oldest of the largest sources."""
@@ -86,16 +110,17 @@ class FlowHistory:
         if self.lost_at:
             message.lost_at.seconds = self.lost_at
         for key, (packets, seen) in self.totals.items():
-            message.flows.add(**key._asdict(), packets=packets).last_seen.seconds = seen
+            listed = key._replace(source=key.source.partition(" ")[0])
+            message.flows.add(**listed._asdict(), packets=packets).last_seen.seconds = seen
         return message
 
     def encode(self) -> bytes:
         stored = {"skipped": self.skipped, "counted": self.counted, "lost_at": self.lost_at}
         return json.dumps({**stored, "names": self.names, "totals": list(self.totals.items())}).encode()
 
-    def _count(self, flow: flows_pb2.Flow, packets: int) -> None:
-        total, seen = self.totals.get(key := key_of(flow), (0, 0))
-        self.totals[key] = total + packets, max(seen, flow.last_seen.seconds)
+    def _add(self, key: FlowKey, packets: int, seen: int) -> None:
+        total, before = self.totals.get(key, (0, 0))
+        self.totals[key] = total + packets, max(before, seen)
 
 
 def decode(data: bytes) -> FlowHistory:

@@ -132,9 +132,15 @@ class Rules:
 
     def allows_ping(self, source_id: str, destination_id: str) -> bool:
         """Report whether one endpoint may send ICMP echo requests to another."""
-        source, destination = self.identity_of(source_id), self.identity_of(destination_id)
-        sources = (source, None) if source > ATTACHED_IDENTITY else (source,)
-        return any(Key(each, destination, ALL_PORTS, 1) in self.keys for each in sources)
+        return self.allows(self.identity_of(source_id), self.identity_of(destination_id), 1, 0)
+
+    def allows(self, source: int, destination: int, protocol: int, port: int) -> bool:
+        """Report whether one identity may connect to another's port. `protocol` is an IP protocol number."""
+        return any(
+            Key(each, destination, bits, protocol, port >> bits << bits) in self.keys
+            for each in ((source, None) if source > ATTACHED_IDENTITY else (source,))
+            for bits in BLOCK_BITS
+        )
 
     def update(self, policy: NetworkPolicy) -> Changes:
         """Compile the services that differ from the previous policy, which was of the same network."""

@@ -10,6 +10,10 @@ addresses has a new owner. Many kernels cannot track connections on a bridge, so
     UDP    a datagram from such a port, to a port that has sent to it; the client's node remembers these
     ICMP   an echo reply to a service that may send requests
 
+A connection that no rule allows can look like an allowed one in the other direction, if its client admits
+the server on a range of ports. So the server's node notes which end has opened such a UDP flow, and the
+worker lists such TCP connections, which it finds in the sockets (open_connections.py).
+
 ICMP errors and non-initial fragments have no ports. They pass between services that any rule connects.
 """
 
@@ -17,6 +21,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Final, NamedTuple
 
 from swarmnet.core.network.datapath.layout import VXLAN
@@ -39,14 +44,20 @@ FLOW_TIMEOUT_S: Final = 24 * 3600
 _UDP_SETS: Final = {"sent": "timeout 2h; gc-interval 1m", "overflow": "timeout 30s; gc-interval 5s"}
 """A local endpoint's sets of UDP requests. They are its own, so that no other endpoint can fill them."""
 _MAX_UDP_FLOWS: Final = 65536
-_FIRST_EPHEMERAL_PORT: Final = 32768
-"""Tells requests from replies when flows are recorded. It never affects a verdict."""
+FIRST_EPHEMERAL_PORT: Final = 32768
+"""Tells clients from servers when flows are recorded, and in connections that are older than the policy."""
+_OTHER_UDP_SETS: Final = {
+    "asked": "ether_addr . ether_addr . inet_service . inet_service",
+    "adopted": "ether_addr . inet_service",
+}
+"""The ends of flows that could be taken for the opposite ones, and the clients from before the policy."""
 _FLOW_TYPE: Final = "mark . classid . inet_proto . inet_service"
 _MEMBER_SETS: Final = (
     ("map", "sources", "ifname . ether_addr : mark"),
     ("map", "destinations", "ether_addr : classid"),
     ("map", "udp_from", "ether_addr : verdict"),
     ("map", "udp_to", "ether_addr : verdict"),
+    ("set", "severed", "ether_addr . ether_addr . inet_proto . inet_service . inet_service"),
 )
 
 
@@ -57,7 +68,27 @@ class Member(NamedTuple):
     sandbox: str = ""
 
 
-class _Lookup(NamedTuple):
+class Severed(NamedTuple):
+    """A denied connection that the rules alone would let pass. The ends are MACs."""
+
+    client: str
+    server: str
+    protocol: int
+    client_port: int
+    port: int
+
+
+class Expected(NamedTuple):
+    """A local UDP socket that is older than the policy. `server` is an identity; 0 unless it is connected."""
+
+    mac: str
+    sandbox: str
+    own_port: int
+    server: int = 0
+    port: int = 0
+
+
+class Lookup(NamedTuple):
     """An nftables set of the requests, or the replies, that a policy allows, by ranges of 2**`bits` ports."""
 
     bits: int | None
@@ -94,7 +125,7 @@ class _Lookup(NamedTuple):
 
 
 _LOOKUPS: Final = tuple(
-    _Lookup(bits, any_source, reply)
+    Lookup(bits, any_source, reply)
     for bits in (*BLOCK_BITS, None)
     for any_source in (False, True)
     for reply in (False, True)
@@ -115,6 +146,8 @@ def reset() -> Iterator[str]:
     for name in (*VERDICTS, REFUSED):
         type_ = "mark . classid" if name == REFUSED else _FLOW_TYPE
         yield _dynamic_set(name, type_, MAX_FLOWS, f"timeout {FLOW_TIMEOUT_S}s; gc-interval 1m")
+    for name, type_ in _OTHER_UDP_SETS.items():
+        yield _dynamic_set(name, type_, _MAX_UDP_FLOWS, _UDP_SETS["sent"])
     yield from (f"add counter {_TABLE} {name}" for name in (*VERDICTS, SKIPPED))
 
 
@@ -127,7 +160,7 @@ def change_keys(before: frozenset[Key], after: frozenset[Key]) -> Iterator[str]:
         elements = defaultdict(list)
         for key in keys:
             for reply in (False, True):
-                lookup = _Lookup(key.bits, key.source is None, reply)
+                lookup = Lookup(key.bits, key.source is None, reply)
                 elements[lookup.name].append(lookup.element(key))
         yield from _change_elements(verb, elements)
 
@@ -145,6 +178,23 @@ def change_members(removed: Mapping[str, Member], added: Mapping[str, Member]) -
                 key = f'"{sandbox or VXLAN}" . {mac}' if name == "sources" else mac
                 elements[name].append(f"{key} : {value}" if verb == "add" else key)
         yield from _change_elements(verb, elements)
+
+
+def change_severed(before: frozenset[Severed], after: frozenset[Severed]) -> Iterator[str]:
+    for verb, changed in (("delete", before - after), ("add", after - before)):
+        if changed:
+            yield from _change_elements(verb, {"severed": [" . ".join(map(str, each)) for each in changed]})
+
+
+def expect_replies(sockets: Iterable[Expected]) -> Iterator[str]:
+    """Yield nft commands that admit replies to sockets whose requests the table has not seen."""
+    elements = defaultdict(list)
+    for each in islice(sockets, _MAX_UDP_FLOWS // 4):
+        if each.server:
+            elements[f"sent_{each.sandbox}"].append(f"{each.server} . {each.own_port} . {each.port}")
+        else:
+            elements["adopted"].append(f"{each.mac} . {each.own_port}")
+    return _change_elements("add", elements)
 
 
 def _change_elements(verb: str, elements: Mapping[str, list[str]]) -> Iterator[str]:
@@ -178,23 +228,28 @@ def sandboxes_in(set_names: Iterable[str]) -> set[str]:
     return {name.removeprefix("sent_") for name in set_names if name.startswith("sent_")}
 
 
-def used_lookups(keys: Iterable[Key]) -> tuple[_Lookup, ...]:
+def used_lookups(keys: Iterable[Key]) -> tuple[Lookup, ...]:
     used = {(key.bits, key.source is None) for key in keys}
     return tuple(each for each in _LOOKUPS if (each.bits, each.any_source) in used)
 
 
-def chains(mode: Mode, lookups: Collection[_Lookup]) -> Iterator[str]:
-    """Yield nft commands that replace the policy chains that all endpoints share."""
+def chains(
+    mode: Mode, lookups: Collection[Lookup], udp_ranges: Collection[Lookup] = (), severs: bool = False
+) -> Iterator[str]:
+    """Yield nft commands that replace the policy chains that all endpoints share.
+
+    `udp_ranges` are the lookups of ranges of UDP ports. `severs` adds the check of `Severed`.
+    """
     requests, replies = (
         [each for each in lookups if each.bits is not None and each.reply is reply] for reply in (False, True)
     )
     pairs = (each for each in lookups if each.bits is None)
     return _replace_chains(
         {
-            "forward": _FORWARD,
+            "forward": (*_SEVER, *_FORWARD) if severs else _FORWARD,
             "check_related": [*(f"{each.match()} goto deliver" for each in pairs), "goto refuse"],
             **_tcp_chains(mode, (each for each in lookups if each.bits is not None)),
-            **_udp_chains(mode, requests, replies),
+            **_udp_chains(mode, requests, replies, [each for each in udp_ranges if each.reply]),
             **_icmp_chains(requests, replies),
             **_verdict_chains(mode),
         }
@@ -212,6 +267,11 @@ _SET_SOURCE: Final = "meta mark set iifname . ether saddr map @sources"
 _SET_DESTINATION: Final = "meta priority set ether daddr map @destinations"
 _FRAGMENT_OFFSET, _SYN_AND_ACK = "@nh,48,16 & 0x1fff", "@th,104,8 & 0x12"
 """Raw header fields, for which nft adds no further test of the protocol."""
+_SEVER: Final = tuple(
+    f"ether {a}addr . ether {b}addr . meta l4proto . th {a}port . th {b}port @severed "
+    f"{_SET_SOURCE} {_SET_DESTINATION} goto {chain}"
+    for a, b, chain in (("s", "d", "deny"), ("d", "s", "deny_portless"))
+)
 _FORWARD: Final = (
     # Allowed TCP is most of the traffic, so it leaves first.
     f"meta l4proto tcp {_FRAGMENT_OFFSET} != 1 {_SET_SOURCE} {_SET_DESTINATION} jump check_tcp",
@@ -227,13 +287,13 @@ _FORWARD: Final = (
 )
 
 
-def _accept_tcp(lookup: _Lookup) -> str:
+def _accept_tcp(lookup: Lookup) -> str:
     if lookup.reply:
         return f"{_SYN_AND_ACK} != 2 {lookup.match()} {_CLEAR} accept"
     return f"{lookup.match()} goto {'allow_tcp_range' if lookup.bits else 'allow'}"
 
 
-def _tcp_chains(mode: Mode, lookups: Iterable[_Lookup]) -> dict[str, list[str]]:
+def _tcp_chains(mode: Mode, lookups: Iterable[Lookup]) -> dict[str, list[str]]:
     return {
         # A fragment at offset 8 would carry the flags past the check of the first one (RFC 1858).
         "check_fragment": [
@@ -244,31 +304,50 @@ def _tcp_chains(mode: Mode, lookups: Iterable[_Lookup]) -> dict[str, list[str]]:
         "deny_tcp": [
             "tcp flags & (syn | ack) == syn goto deny",
             # Record connections that were opened before the policy changed.
-            f"tcp sport >= {_FIRST_EPHEMERAL_PORT} tcp dport < {_FIRST_EPHEMERAL_PORT} goto deny",
+            f"tcp sport >= {FIRST_EPHEMERAL_PORT} tcp dport < {FIRST_EPHEMERAL_PORT} goto deny",
             # Either end may be the server, so a port would suggest a wrong rule.
             "goto deliver" if mode is Mode.LEARN else "goto deny_portless",
         ],
         "allow_tcp_range": [
-            f"tcp dport >= {_FIRST_EPHEMERAL_PORT} tcp flags & (syn | ack) != syn goto deliver",
+            f"tcp dport >= {FIRST_EPHEMERAL_PORT} tcp flags & (syn | ack) != syn goto deliver",
             "goto allow",
         ],
     }
 
 
-def _udp_chains(mode: Mode, requests: Iterable[_Lookup], replies: Iterable[_Lookup]) -> dict[str, list[str]]:
-    allowed_replies = [f"{each.match()} goto deliver" for each in replies]
+def _udp_chains(
+    mode: Mode, requests: Collection[Lookup], replies: Iterable[Lookup], ranges: Collection[Lookup]
+) -> dict[str, list[str]]:
+    matches = [each.match() for each in replies]
+    allowed_replies = [f"{each} goto deliver" for each in matches]
     learning = mode is Mode.LEARN
+    request, answer = (f"ether {a}addr . ether {b}addr . udp {a}port . udp {b}port" for a, b in ("ds", "sd"))
+    client = "ether daddr . udp dport"
+    ambiguous = [""] if learning else [each.match() for each in ranges]  # the rules to come are unknown
+    note = [f"oifname != {VXLAN} {each} update @asked {{ {request} }}" for each in ambiguous]
+    refresh = [f"{each} update @asked {{ {answer} }} goto deliver" for each in matches]
     return {
         "check_udp": [
             "ether daddr vmap @udp_to",
+            *[f"{answer} @asked goto udp_answer"] * bool(ambiguous),
             *(f"{each.match()} goto allow_udp" for each in requests),
+            f"udp sport < {FIRST_EPHEMERAL_PORT} {client} @adopted jump udp_adopted",
             "goto learn_udp" if learning else f"oifname {VXLAN} jump udp_reply",
             "goto deny",
         ],
         "udp_reply": ["goto deliver"] if learning else allowed_replies,
-        "allow_udp": ["jump remember", "goto allow"],
+        "udp_answer": [
+            *refresh,
+            *(
+                f"{each.match()} goto allow_udp" for each in requests if not each.bits
+            ),  # a rule names its port
+            "goto deliver" if learning else "goto deny_portless",
+        ],
+        "udp_adopted": [f"{each} update @adopted {{ {client} }} goto deliver" for each in matches],
+        "allow_udp": [*note, "jump remember", "goto allow"],
         "learn_udp": [
-            f"udp sport < {_FIRST_EPHEMERAL_PORT} udp dport >= {_FIRST_EPHEMERAL_PORT} goto deny",
+            f"udp sport < {FIRST_EPHEMERAL_PORT} udp dport >= {FIRST_EPHEMERAL_PORT} goto deny",
+            *note,
             "jump remember",
             "goto deny",
         ],
@@ -282,7 +361,7 @@ def _udp_chains(mode: Mode, requests: Iterable[_Lookup], replies: Iterable[_Look
     }
 
 
-def _icmp_chains(requests: Iterable[_Lookup], replies: Iterable[_Lookup]) -> dict[str, list[str]]:
+def _icmp_chains(requests: Iterable[Lookup], replies: Iterable[Lookup]) -> dict[str, list[str]]:
     errors = "destination-unreachable, time-exceeded, parameter-problem"
     echoes = "echo-request : goto echo_request, echo-reply : goto echo_reply"
     return {

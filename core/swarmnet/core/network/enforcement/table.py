@@ -7,7 +7,8 @@ identity is revoked before the forwarding entry or port changes, and the new one
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final
 
 from swarmnet.core.differences import Index, changed_keys, removed_and_added
 from swarmnet.core.ids import service_mark
@@ -21,9 +22,11 @@ from swarmnet.core.network.datapath.desired import (
 from swarmnet.core.network.datapath.layout import Forward, Layout
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.enforcement import ruleset
-from swarmnet.core.network.enforcement.rules import Key, NetworkPolicy, Rules, changed_marks
-from swarmnet.core.network.enforcement.ruleset import Member
+from swarmnet.core.network.enforcement.rules import UNKNOWN_IDENTITY, Key, NetworkPolicy, Rules, changed_marks
+from swarmnet.core.network.enforcement.ruleset import Lookup, Member, Severed
 from swarmnet.core.network.policy import Mode
+
+_UDP: Final = 17
 
 
 class PolicyTable:
@@ -36,6 +39,12 @@ class PolicyTable:
         self.rules = Rules()
         self._shapes = Counter[Key]()
         """The number of keys of each `_shape`."""
+        self._udp_ranges = Counter[Key]()
+        """The same for the keys of ranges of UDP ports."""
+        self._severed: dict[str, frozenset[Severed]] = {}
+        """The severed connections, by the name of the sandbox in which they were found."""
+        self._suspects: set[int | None] = set()
+        """The identities whose open connections the last change may concern. None stands for all."""
         self._policy = NetworkPolicy(Mode.OFF, "", (), {})
         self._chains: object = None
         self._leftovers = ruleset.sandboxes_in(set_names)
@@ -49,6 +58,10 @@ class PolicyTable:
         self._members: dict[str, Member] = {}
         self._pending: set[str] = set()
         """The MACs whose owner may have changed, or has no identity yet."""
+
+    @property
+    def mode(self) -> Mode:
+        return self._policy.mode
 
     def update(
         self, network: DesiredNetwork, sandboxes: Iterable[DesiredSandbox], wanted: Layout, actual: Layout
@@ -78,13 +91,37 @@ class PolicyTable:
         for sandbox in (before | self._leftovers) - after:
             commands += ruleset.remove_sandbox(sandbox)
         self._leftovers = set()
-        return commands
+        return commands + self.sever(dict.fromkeys((before - after) & self._severed.keys(), frozenset()))
+
+    def take_suspects(self, *, is_periodic: bool = False) -> dict[str, str]:
+        """Return the MACs of the sandboxes whose open connections need a review, by name."""
+        suspects, self._suspects = self._suspects, set()
+        if not suspects and not (is_periodic and self._severed):
+            return {}
+        local = ((mac, self._members[mac]) for mac in self._local if mac in self._members)
+        return {
+            each.sandbox: mac
+            for mac, each in local
+            if None in suspects or each.identity in suspects or each.sandbox in self._severed
+        }
+
+    def sever(self, found: Mapping[str, frozenset[Severed]]) -> list[str]:
+        """Return the nft commands that replace the severed connections of these sandboxes."""
+        if not found:
+            return []
+        before = self._all_severed()
+        self._severed = {name: each for name, each in {**self._severed, **found}.items() if each}
+        return [*ruleset.change_severed(before, self._all_severed()), *self._update_chains()]
+
+    def _all_severed(self) -> frozenset[Severed]:
+        return frozenset().union(*self._severed.values())
 
     def copy_commands(self) -> Iterator[str]:
         """Yield the nft commands that create the table's present contents from nothing."""
         yield from ruleset.reset()
         yield from ruleset.change_keys(frozenset(), frozenset(self.rules.keys))
-        yield from ruleset.chains(self._policy.mode, ruleset.used_lookups(self._shapes))
+        yield from ruleset.change_severed(frozenset(), self._all_severed())
+        yield from ruleset.chains(*self._chain_inputs())
         for sandbox in {each.sandbox for each in self._members.values()} - {""}:
             yield from ruleset.add_sandbox(sandbox)
         yield from ruleset.change_members({}, self._members)
@@ -103,9 +140,33 @@ class PolicyTable:
         yield from ruleset.change_keys(removed, added)
         self._shapes += Counter(map(_shape, added))
         self._shapes -= Counter(map(_shape, removed))
-        if (chains := (policy.mode, ruleset.used_lookups(self._shapes))) != self._chains:
-            self._chains = chains
-            yield from ruleset.chains(*chains)
+        self._udp_ranges += Counter(_shape(e) for e in added if e.protocol == _UDP and e.bits)
+        self._udp_ranges -= Counter(_shape(e) for e in removed if e.protocol == _UDP and e.bits)
+        self._suspects |= {None} if policy.mode is not before.mode else self._ends_concerned(removed, added)
+        yield from self._update_chains()
+
+    def _ends_concerned(self, removed: Collection[Key], added: Collection[Key]) -> set[int | None]:
+        """Return the identities whose denied connections may now look like opposite, allowed ones."""
+        keys = self.rules.keys
+        changed = [each for each in added if each.bits]
+        changed += (
+            each
+            for each in removed
+            if each.source is None
+            or Key(each.destination, each.source) in keys
+            or Key(None, each.source) in keys
+        )
+        ends = {end for each in changed for end in (each.source, each.destination)}
+        return ends | {UNKNOWN_IDENTITY} if self._severed and (removed or added) else ends
+
+    def _chain_inputs(self) -> tuple[Mode, tuple[Lookup, ...], tuple[Lookup, ...], bool]:
+        lookups, udp_ranges = map(ruleset.used_lookups, (self._shapes, self._udp_ranges))
+        return self._policy.mode, lookups, udp_ranges, bool(self._severed)
+
+    def _update_chains(self) -> Iterator[str]:
+        if (inputs := self._chain_inputs()) != self._chains:
+            self._chains = inputs
+            yield from ruleset.chains(*inputs)
 
     def _update_owners(self, network: DesiredNetwork, sandboxes: Iterable[DesiredSandbox]) -> None:
         removed, added = removed_and_added(self._endpoints, network.endpoints)

@@ -116,6 +116,23 @@ def container_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) 
     return RuleSet(CONTAINER_TABLE, rules, keep_table=True)
 
 
+def container_fallback_rules(subnets: Sequence[str], vxlan_port: int) -> tuple[Rule, ...]:
+    """Return `container_rules` for iptables' mangle table, or none if a subnet is not IPv4.
+
+    They drop instead of rejecting, and also drop replies to the closed addresses and ports.
+    """
+    if any(version_of(each) != 4 for each in subnets):
+        return ()
+    ports = {"tcp": DAEMON_PORTS["tcp"], "udp": (*DAEMON_PORTS["udp"], *closed_vxlan_ports(vxlan_port))}
+    drop = Rule(Chain("output", "mangle"), "drop")
+    rules = (
+        *(drop._replace(action="accept", protocol=each, port=53) for each in ports),
+        *(drop._replace(destination=each) for each in METADATA if version_of(each) == 4),
+        *(drop._replace(protocol=each, port=number) for each in ports for number in ports[each]),
+    )
+    return tuple(rule._replace(source=each) for each in subnets for rule in rules)
+
+
 def _no_vxlan(vxlan_port: int) -> Iterator[Rule]:
     for chain in (_INPUT, _FORWARD):
         for port in closed_vxlan_ports(vxlan_port):

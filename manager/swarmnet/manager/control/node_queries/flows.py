@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -28,53 +28,82 @@ MAX_FLOWS: Final = 10_000
 _TIMES: Final = range(1 << 35)
 
 
+class _Subject(NamedTuple):
+    """The egress flows of `services` and, unless `mode` is off, the flows of the network `meta`."""
+
+    meta: types.Meta
+    mode: Mode
+    services: list[types.Service]
+
+
 class FlowHandlers(HandlerGroup):
     async def ListFlows(self, request: control.GetRequest, context: object) -> control.ListFlowsResponse:
-        state = self._store.state
-        network = lookup.network(state, request.ref)
-        mode = policy.mode_of(network.options)
-        egress = _egress_modes(e for e in state.all(types.Service) if network.meta.id in e.spec.networks)
-        if mode is Mode.OFF and not egress:
-            raise FailedPrecondition(
-                f"network {network.name} records no flows, because its policy is off",
-                hint=f"Run `swarmnet network update --policy learn {network.name}`, which blocks nothing.",
-            )
-        response = await self._gather_flows(network.meta, mode, egress)
-        if mode is Mode.OFF:
+        network = lookup.network(self._store.state, request.ref)
+        response = await self._gather_flows(subject := self._of_network(network))
+        if subject.mode is Mode.OFF:
             response.warnings.append(f"only egress flows are listed: the policy of {network.name} is off")
         return response
 
     async def ListServiceFlows(
         self, request: control.GetRequest, context: object
     ) -> control.ListFlowsResponse:
-        service = lookup.service(self._store.state, request.ref)
-        if not (egress := _egress_modes([service])):
-            name = service.spec.name
-            raise FailedPrecondition(
-                f"service {name} records no egress flows, because its egress policy is off",
-                hint=f"Run `swarmnet service update --egress-policy learn {shlex.quote(name)}`.",
-            )
-        return await self._gather_flows(service.meta, Mode.OFF, egress)
+        return await self._gather_flows(_of_service(lookup.service(self._store.state, request.ref)))
 
-    async def _gather_flows(
-        self, subject: types.Meta, mode: Mode, egress: Mapping[str, Mode]
-    ) -> control.ListFlowsResponse:
-        """Sum the egress flows of services and, unless `mode` is off, the flows of the network `subject`."""
-        state, network_id = self._store.state, "" if mode is Mode.OFF else subject.id
-        present = entitled(state, network_id)
+    async def ClearFlows(
+        self, request: control.ClearFlowsRequest, context: object
+    ) -> control.ClearFlowsResponse:
+        if bool(request.network) == bool(request.service):
+            raise InvalidArgument(
+                "cannot tell which flows to clear", hint="Set either `network` or `service`."
+            )
+        if request.network:
+            subject = self._of_network(lookup.network(self._store.state, request.network))
+        else:
+            subject = _of_service(lookup.service(self._store.state, request.service))
+        response = control.ClearFlowsResponse()
+        for node, answer in await self._ask(subject, clear=True):
+            if answer.error or not answer.flows.cleared:
+                reason = answer.error or "upgrade it to 0.5.0"
+                response.warnings.append(f"node {node.hostname} may still have flows: {reason}")
+        return response
+
+    def _of_network(self, network: types.Network) -> _Subject:
+        mode = policy.mode_of(network.options)
+        services = (
+            each for each in self._store.state.all(types.Service) if network.meta.id in each.spec.networks
+        )
+        recording = [each for each in services if service_egress.mode_of(each.spec) is not Mode.OFF]
+        if mode is Mode.OFF and not recording:
+            raise FailedPrecondition(
+                f"network {network.name} records no flows, because its policy is off",
+                hint=f"Run `swarmnet network update --policy learn {network.name}`, which blocks nothing.",
+            )
+        return _Subject(network.meta, mode, recording)
+
+    async def _ask(
+        self, subject: _Subject, *, clear: bool = False
+    ) -> list[tuple[types.Node, dispatcher.Answer]]:
+        """Ask each node that may have flows of the subject. Return the answers in the order of hostnames."""
+        state, network_id = self._store.state, "" if subject.mode is Mode.OFF else subject.meta.id
+        present, ids = entitled(state, network_id), {e.spec.name: e.meta.id for e in subject.services}
         nodes = [
             each
             for each in state.all(types.Node)
             if each.meta.id in present
-            or (
-                each.role == types.ROLE_WORKER
-                and (egress or policy.NODE_FEATURE in each.capabilities.features)
-            )
+            or (each.role == types.ROLE_WORKER and (ids or policy.NODE_FEATURE in each.capabilities.features))
         ]
-        question = dispatcher.Question(flows=flows.FlowsQuestion(network_id=network_id, egress_of=egress))
-        answers = await self._context.ask([node.meta.id for node in nodes], question)
+        question = flows.FlowsQuestion(network_id=network_id, egress_of=ids, service_ids=ids, clear=clear)
+        answers = await self._context.ask(
+            [each.meta.id for each in nodes], dispatcher.Question(flows=question)
+        )
+        return [(each, answers[each.meta.id]) for each in sorted(nodes, key=lambda node: node.hostname)]
+
+    async def _gather_flows(self, subject: _Subject) -> control.ListFlowsResponse:
+        """Sum the subject's flows over the nodes."""
+        state, mode, answers = self._store.state, subject.mode, await self._ask(subject)
+        egress = {each.spec.name: service_egress.mode_of(each.spec) for each in subject.services}
         learning, recent = Mode.LEARN in (mode, *egress.values()), int(time.time()) - FLOW_TIMEOUT_S
-        since = max(subject.created_at.seconds, 0 if learning else recent)
+        since = max(subject.meta.created_at.seconds, 0 if learning else recent)
 
         def is_listed(flow: flows.Flow) -> bool:
             own = egress.get(flow.source, Mode.OFF) if flow.egress else mode
@@ -83,8 +112,7 @@ class FlowHandlers(HandlerGroup):
 
         totals: dict[FlowKey, flows.Flow] = {}
         warnings: list[str] = []
-        async for node in in_slices(sorted(nodes, key=lambda node: node.hostname)):
-            answer = answers[node.meta.id]
+        async for node, answer in in_slices(answers):
             warnings += _gaps(node.hostname, answer, mode, since)
             omitted = _add_flows(totals, filter(is_listed, answer.flows.flows))
             if skipped := answer.flows.skipped_packets + omitted:
@@ -94,15 +122,19 @@ class FlowHandlers(HandlerGroup):
         return control.ListFlowsResponse(flows=[totals[key] for key in sorted(totals)], warnings=warnings)
 
 
-def _egress_modes(services: Iterable[types.Service]) -> dict[str, Mode]:
-    """Return the modes of the services that record egress flows, by name."""
-    modes = {each.spec.name: service_egress.mode_of(each.spec) for each in services}
-    return {name: mode for name, mode in modes.items() if mode is not Mode.OFF}
+def _of_service(service: types.Service) -> _Subject:
+    if service_egress.mode_of(service.spec) is Mode.OFF:
+        name = service.spec.name
+        raise FailedPrecondition(
+            f"service {name} records no egress flows, because its egress policy is off",
+            hint=f"Run `swarmnet service update --egress-policy learn {shlex.quote(name)}`.",
+        )
+    return _Subject(service.meta, Mode.OFF, [service])
 
 
 def _gaps(node: str, answer: dispatcher.Answer, mode: Mode, since: int) -> Iterator[str]:
     if answer.error:
-        yield f"the flows to node {node} are missing: {answer.error}"
+        yield f"the flows of node {node} are missing: {answer.error}"
     elif mode is Mode.LEARN and not answer.flows.archived:
         yield f"node {node} forgets flows after 24 hours, and when its tasks end: upgrade it to 0.4.0"
     if answer.flows.unsaved:

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import policy
-from swarmnet.core.network.networks import ENCRYPTED
+from swarmnet.core.limits import PLAIN_VXLAN_PORT
+from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.networks import ENCRYPTED, OPEN_EGRESS
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.orchestrator.rule_warnings import service_warnings
+from swarmnet.core.orchestrator.service_egress import access_of_service
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.specs.ports import INGRESS
@@ -20,8 +22,27 @@ def warnings_of(transaction: Transaction, spec: types.ServiceSpec) -> list[str]:
     return [
         *_esp_warnings(transaction, spec, networks),
         *_rule_warnings(transaction, spec, networks),
+        *access_warnings(transaction, spec),
         *_engine_warnings(transaction, spec),
     ]
+
+
+def access_warnings(transaction: Transaction, spec: types.ServiceSpec) -> Iterator[str]:
+    """Yield a warning for each port and egress rule that the service's networks keep from working."""
+    access = access_of_service(spec, (lookup.network(transaction, ref) for ref in spec.networks))
+    internal = "all its networks are internal. Add one that is not, with --network-add"
+    for port in (each for each in spec.endpoint.ports if not access.serves(each)):
+        yield (
+            f"host-mode port {port.published or port.target} of service {spec.name} will not answer, because "
+            f"{internal}, or publish the port with mode=ingress"
+        )
+    if spec.allow_to and not access.has_egress:
+        yield f"the allow-to rules of service {spec.name} allow nothing, because {internal}"
+    elif closed := [each for each in spec.allow_to if access.is_closed(each, PLAIN_VXLAN_PORT)]:
+        yield (
+            f"service {spec.name} cannot reach {egress_policy.to_label(closed[:8])}: metadata addresses and "
+            f"the swarm's ports also need a network with the option {OPEN_EGRESS}, and VXLAN stays closed"
+        )
 
 
 def _engine_warnings(transaction: Transaction, spec: types.ServiceSpec) -> Iterator[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from concurrent.futures import Executor
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -21,7 +22,7 @@ LATER = 1 << 60
 def test_repeated_rollback_notice_rereads_the_kernel_only_once(
     tmp_path: Path,
 ) -> None:
-    writer = Writer(tmp_path / "run", tmp_path / "state", offload=False)
+    writer = Writer(tmp_path / "run", tmp_path / "state", Executor(), offload=False)
     writer.ledger = Ledger(tmp_path, tmp_path)
     writer.ipsec = Ipsec(None, writer.ledger)
     writer._actual = Layout()

@@ -7,7 +7,7 @@ blocks or enters a namespace is the work of a `Writer`, on its own thread. See d
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -17,7 +17,7 @@ from typing import Final, ParamSpec, TypeVar
 
 import structlog
 
-from swarmnet.api.v1.flows_pb2 import NodeFlows
+from swarmnet.api.v1.flows_pb2 import FlowsQuestion, NodeFlows
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
 from swarmnet.core.network.datapath.desired import (
     Desired,
@@ -65,8 +65,8 @@ class Datapath:
     def __init__(
         self, run_dir: Path, state_dir: Path, egress_subnets: Sequence[str] = (), *, offload: bool = False
     ) -> None:
-        self._writer = Writer(run_dir, state_dir, offload=offload)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="datapath")
+        self._writer = Writer(run_dir, state_dir, self._thread, offload=offload)
         self._capability = Capability(esp=False, reason="the data path is not started")
         self._started = self._has_applied = False
         self._guard: firewall.Firewall | None = None
@@ -168,17 +168,25 @@ class Datapath:
         """Report whether this host can enforce egress rules. Only the first call tests it."""
         return await self._run(can_enforce_egress)
 
-    def admit_resolved(self, sandbox_id: str, pairs: Iterable[tuple[str, str]]) -> Future[None] | None:
-        """Apply a sandbox's egress rules to the (name, address) pairs of a DNS answer, from any thread.
+    def admit_resolved(self, sandbox_id: str, name: str, addresses: Sequence[bytes]) -> Future[None] | None:
+        """Tell a sandbox's egress policy the packed addresses of a DNS answer, from the DNS thread.
 
         Return what the answer must wait for, if anything.
         """
-        new = self._writer.egress_rules.unknown(name := sandbox_name(sandbox_id), pairs)
-        return self._thread.submit(self._writer.egress_rules.admit, name, new) if new else None
+        return self._writer.egress_rules.on_answer(sandbox_name(sandbox_id), name, addresses)
 
-    async def flows(self, network_id: str, egress_of: Sequence[str] = ()) -> NodeFlows:
+    def capture_dns(self, sandbox_id: str, is_wanted: bool) -> None:
+        """Start or stop capturing a container's DNS queries, from another thread. Raise OSError."""
+        self._thread.submit(self._writer.capture_dns, sandbox_name(sandbox_id), is_wanted).result()
+
+    @property
+    def egress_evictions(self) -> int:
+        """The number of addresses that egress rules allowed by name, and that were evicted at a limit."""
+        return self._writer.egress_rules.evictions
+
+    async def flows(self, question: FlowsQuestion) -> NodeFlows:
         """Return this node's flows on a network, and the egress flows of the named services."""
-        return await self._run(self._writer.flows, network_id, egress_of)
+        return await self._run(self._writer.flows, question)
 
     async def quota_drops(self) -> Counts | None:
         """Return the kernel's counts of packets that quotas dropped, or None before the first `apply`."""

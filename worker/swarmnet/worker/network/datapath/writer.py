@@ -9,7 +9,8 @@ settings are then restored in place (settings.py). `reconcile` reports what any 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,7 +19,7 @@ from typing import Final, TypeVar
 
 import structlog
 
-from swarmnet.api.v1.flows_pb2 import NodeFlows
+from swarmnet.api.v1.flows_pb2 import FlowsQuestion, NodeFlows
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
 from swarmnet.core.network.datapath.admission import Admission, Host, admit
 from swarmnet.core.network.datapath.desired import (
@@ -37,8 +38,11 @@ from swarmnet.core.network.datapath.repairs import Repairs, leave_alone
 from swarmnet.core.network.datapath.xfrm import guards
 from swarmnet.core.network.firewall.model import version_of
 from swarmnet.worker.network.datapath import settings, stop_record
+from swarmnet.worker.network.datapath.fixed_tables import FixedTables
 from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
 from swarmnet.worker.network.datapath.report import Report, all_failed, disconnected, report
+from swarmnet.worker.network.dns.runtime_dns import set_capture
+from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
 from swarmnet.worker.network.firewall.quota_drops import Counts, QuotaCounters
 from swarmnet.worker.network.ipsec.encapsulation import Encapsulation
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
@@ -46,7 +50,6 @@ from swarmnet.worker.network.ipsec.ledger import Ledger
 from swarmnet.worker.network.ipsec.offload import Offload
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, network_tunnels
 from swarmnet.worker.network.nat.balancers import Balancers
-from swarmnet.worker.network.nat.docker_egress import DockerEgress
 from swarmnet.worker.network.nat.egress import stop_forwarding
 from swarmnet.worker.network.nat.egress_gateway import HostState, read_host
 from swarmnet.worker.network.netlink.conntrack import (
@@ -58,7 +61,7 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay.links import Links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.overlay.neighbours import limit_settings, raise_neighbour_limits
-from swarmnet.worker.network.policy.archive import EGRESS_SCOPE, FlowArchive
+from swarmnet.worker.network.policy.archive import FlowArchive
 from swarmnet.worker.network.policy.egress import EgressEnforcer
 from swarmnet.worker.network.policy.enforcer import Enforcer
 
@@ -84,27 +87,19 @@ class Writer:
     """The state of the data path's thread. `Datapath` documents the operations that it forwards.
 
     Other threads may use only `namespaces.path` and `.adoption`, `offload.state`, `ledger.number`,
-    `ipsec.invalidate_usage` and `egress_rules.unknown`, which must not wait for a pass.
+    `ipsec.invalidate_usage` and `egress_rules.on_answer` and `.evictions`, which must not wait for a pass.
     """
 
-    def __init__(self, run_dir: Path, state_dir: Path, *, offload: bool) -> None:
+    def __init__(self, run_dir: Path, state_dir: Path, thread: Executor, *, offload: bool) -> None:
         self.offload = Offload(lambda on: self.links.split_batches(on), wanted=offload)  # noqa: PLW0108
         self.namespaces = Namespaces(run_dir / "netns")
         self._repairs = Repairs()
         self._flow_archive = FlowArchive(state_dir / "flows")
-        self.enforcer = Enforcer(
-            self.namespaces,
-            self._flow_archive,
-            partial(self._repairs.add, what="network policy reinstalled"),
-        )
-        self.egress_rules = EgressEnforcer(
-            self.namespaces,
-            run_dir / "egress",
-            partial(self._repairs.add, what="egress policy reinstalled"),
-            partial(self._flow_archive.add, EGRESS_SCOPE),
-        )
-        self._docker_egress = DockerEgress(self.namespaces)
-        self._balancers = Balancers(self.namespaces)
+        self._tables = NamespaceTables(self.namespaces, self._repairs.add)
+        self.enforcer = Enforcer(self.namespaces, self._tables, self._flow_archive)
+        self.egress_rules = EgressEnforcer(self._tables, run_dir / "egress", self._flow_archive, thread)
+        self._fixed_tables = FixedTables(self._tables)
+        self._balancers = Balancers(self.namespaces, self._tables)
         self._quota_counters = QuotaCounters(self.namespaces)
         self._open_ledger = partial(Ledger, run_dir, state_dir)
         self._encapsulation = Encapsulation(run_dir / "esp-in-udp", offload=offload)
@@ -184,10 +179,10 @@ class Writer:
             with suppress(OSError):
                 stop_record.save(self._stop_record, self._kernel.read(), self.namespaces)
         self.enforcer.close()
-        self.egress_rules.collect()
         self.egress_rules.close()
         self._flow_archive.flush()
         self._balancers.close()
+        self._tables.close()
         self.namespaces.close()
         for each in self._sockets:
             each.close()
@@ -243,7 +238,6 @@ class Writer:
         if not host.esp_refusal:
             self.offload.update(version_of(desired.address))
         self.ipsec.follow(each.epochs for each in desired.networks if each.encrypted)
-        self._docker_egress.update(desired, self._sockets[0])
         self._follow_namespaces(desired)
         resources = self._resources(desired, host)
         if resources.address_refusal and not resources.underlay_mtu:  # nothing can be laid out
@@ -252,15 +246,23 @@ class Writer:
         admission = admit(desired, resources, self._cached_layout())
         wanted = self._layouts.of(admission.desired, resources.underlay_mtu, resources.pool)
         is_first = self._programmed is None
-        unenforced = self.egress_rules.release(desired.sandboxes)
+        self.egress_rules.release(desired.sandboxes)
         failures = self._converge(wanted, admission)
         # Without a stop record, a first difference may be the work of a killed worker or a previous release.
         repairs = Repairs() if is_first and not self._follows_stop else self._repairs
         if (is_first or restoring) and self._restore_settings(repairs, host) and failures:
             failures = self._converge(wanted, admission)  # a wrong setting can make steps fail
         built = self._cached_layout().sandboxes
-        unenforced |= self.egress_rules.enforce(desired.sandboxes, built, verify=restoring)
-        return self._report(desired, wanted, {**unenforced, **failures, **admission.errors}, admission.lost)
+        self.egress_rules.enforce(desired.sandboxes, built)
+        self._fixed_tables.update(desired, built, self._sockets[0])
+        if restoring:
+            self._tables.repair()
+        errors = {**self._tables.failures(), **failures, **admission.errors}
+        return self._report(desired, wanted, errors, admission.lost)
+
+    def capture_dns(self, name: str, is_wanted: bool) -> None:
+        if self.namespaces.exists(name):  # or else its tables went with its name
+            set_capture(self._tables.of(name), is_wanted)
 
     def _resources(self, desired: Desired, host: HostSetup) -> Host:
         """Return what this host offers, after opening the socket for ESP in UDP if `desired` needs it.
@@ -368,10 +370,13 @@ class Writer:
             lost=gone,
         )
 
-    def flows(self, network_id: str, egress_of: Sequence[str]) -> NodeFlows:
-        self.enforcer.refresh_flows(network_id)
+    def flows(self, question: FlowsQuestion) -> NodeFlows:
+        self.enforcer.refresh_flows(question.network_id)
         self.egress_rules.collect()
-        return self._flow_archive.answer(network_id, egress_of)
+        self._flow_archive.prepare(question)
+        answer = self._flow_archive.answer(question.network_id, question.egress_of)
+        answer.cleared = question.clear
+        return answer
 
     def quota_drops(self) -> Counts | None:
         if self._programmed is None:
@@ -398,7 +403,6 @@ class Writer:
         self._desired = self._programmed = None
         self._is_prepared = False
         self.egress_rules.release(())
-        self._docker_egress.update(None, self._sockets[0])
         self.enforcer.close()
         self._layouts = LayoutCache(release_gil)
         self._actual = None

@@ -5,10 +5,9 @@ from __future__ import annotations
 import resource
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from ipaddress import ip_address
 from typing import Final, TypeAlias
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
@@ -31,8 +30,8 @@ from swarmnet.worker.network.dns.runtime_dns import RuntimeDns
 from swarmnet.worker.network.dns.upstream import TIMEOUT_S, Upstream
 
 Reply: TypeAlias = Callable[[bytes], None]
-Admit: TypeAlias = Callable[[str, Iterable[tuple[str, str]]], Future[None] | None]
-"""Applies a sandbox's egress rules to (name, address) pairs, and returns what their answer must wait for."""
+Admit: TypeAlias = Callable[[str, str, list[bytes]], Future[None] | None]
+"""Tells a sandbox's egress policy a name and its packed addresses. Returns what the answer waits for."""
 
 MAX_PENDING = 1024
 MAX_QUEUED = 2048
@@ -156,7 +155,12 @@ class Forwarder:
 
     def _finish(self, query: Query, reply: Reply, response: bytes, full_name: str = "") -> None:
         """Deliver a response once the sandbox's egress rules know its addresses."""
-        if (admitted := self._admit(self._id, _resolved(query, response, full_name))) is None:
+        admitted = None
+        if addresses := addresses_in(query, response)[:_MAX_ADMITTED]:
+            if full_name:
+                self._admit(self._id, full_name, addresses)
+            admitted = self._admit(self._id, query.name, addresses)  # it also waits for earlier calls
+        if admitted is None:
             self._deliver(query, reply, response)
         else:
             self._deliver_after(admitted, partial(self._deliver, query, reply, response))
@@ -176,12 +180,3 @@ class Forwarder:
     def _fail(self, query: Query, reply: Reply, limit: str) -> None:
         self._on_limit(limit)
         reply(query.raw[:2] + query.error(SERVFAIL))
-
-
-def _resolved(query: Query, response: bytes, full_name: str) -> Iterator[tuple[str, str]]:
-    """Yield a response's (name, address) pairs. This is lazy, because only egress rules need them."""
-    for packed in addresses_in(query, response)[:_MAX_ADMITTED]:
-        address = str(ip_address(packed))
-        yield query.name, address
-        if full_name:
-            yield full_name, address

@@ -14,26 +14,21 @@ from swarmnet.core.network.dns_names import (
 )
 from swarmnet.core.network.extra_hosts import host_pairs
 from swarmnet.core.text.cidr import ip_of
+from swarmnet.worker.network.desired_state import access_of_sandbox
 from swarmnet.worker.network.interface import AssignedNetwork, Sandbox
 
 
 def build_view(
     sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones: Mapping[str, Zone], gateway: str = ""
 ) -> View:
-    """Return the names that a sandbox can resolve. Both mappings are keyed by network id.
-
-    A sandbox whose networks are all internal forwards no queries, because they would leave the host. The
-    ingress network contributes no names: its members have nothing in common but publishing a port. A network
-    that the node has lost counts as internal.
-    """
-    ids = (each.network_id for each in sandbox.endpoints)
-    joined = {id_: networks[id_].network for id_ in ids if id_ in networks}
+    """Return the names that a sandbox can resolve. Both mappings are keyed by network id."""
+    access = access_of_sandbox(sandbox, networks)
     own = tuple(ip_of(address) for each in sandbox.endpoints[:1] for address in each.addresses)
     return View(
         sandbox.hostname,
         own or (UNCONNECTED_ADDRESS,),
-        tuple(zones[id_] for id_, network in joined.items() if not network.ingress),
-        forwards=not sandbox.endpoints or not all(each.internal for each in joined.values()),
+        tuple(zones[id_] for id_ in access.networks),
+        forwards=access.forwards_dns,
         resolvers=sandbox.dns_servers,
         hosts=_parse_hosts(sandbox.extra_hosts, gateway),
         search=sandbox.dns_search,

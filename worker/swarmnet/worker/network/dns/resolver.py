@@ -23,7 +23,7 @@ from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.worker.network.dns.forwarder import Admit
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.poller import Poller
-from swarmnet.worker.network.dns.runtime_dns import RuntimeDns
+from swarmnet.worker.network.dns.runtime_dns import Capture, RuntimeDns
 from swarmnet.worker.network.dns.saved_views import SavedViews, load
 from swarmnet.worker.network.dns.server import LIMITS, Server, Sockets
 from swarmnet.worker.network.dns.upstream import Upstream
@@ -61,9 +61,14 @@ class Resolvers:
     """Runs a DNS server in each sandbox, and saves their DNS records in `views_file` for the next process."""
 
     def __init__(
-        self, open_sockets: OpenSockets, files: HostFiles, views_file: Path, admit: Admit = lambda *_: None
+        self,
+        open_sockets: OpenSockets,
+        files: HostFiles,
+        views_file: Path,
+        admit: Admit = lambda *_: None,
+        capture: Capture = lambda *_: None,
     ) -> None:
-        self._admit = admit
+        self._admit, self._capture = admit, capture
         self._open_sockets, self._files, self._path = open_sockets, files, views_file
         self._saved = SavedViews(views_file)
         self._writer = BackgroundWriter[_Versioned](self._save, {})
@@ -136,7 +141,7 @@ class Resolvers:
         try:
             if view.foreign:  # first, because queries for the runtime's names may be waiting
                 self._watcher = self._watcher or Poller()
-                runtime = RuntimeDns(sandbox_id, server.udp, view, self._watcher)
+                runtime = RuntimeDns(sandbox_id, server.udp, view, self._watcher, self._capture)
                 server.forwarder.runtime = runtime
                 self._watcher.submit(partial(runtime.start, started := Future[None]()))
                 await asyncio.wrap_future(started)

@@ -12,14 +12,14 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import closing, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from ipaddress import ip_address, ip_interface
 from pathlib import Path
 from time import monotonic, thread_time
-from typing import Final
+from typing import Final, TypeAlias
 
 import structlog
 
@@ -27,16 +27,18 @@ from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.desired import FOREIGN_EGRESS
 from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.firewall import dns_capture
-from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.worker.network.dns.inner_server import InnerServer, beside, marked_socket
 from swarmnet.worker.network.dns.poller import Poller
-from swarmnet.worker.network.firewall import libnftables, xtables
+from swarmnet.worker.network.firewall import xtables
+from swarmnet.worker.network.firewall.namespace_tables import FixedTable, Ruleset
 from swarmnet.worker.network.nat import dns_redirect
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, family_of
 
 log = structlog.get_logger()
 
+Capture: TypeAlias = Callable[[str, bool], None]
+"""Calls `set_capture` for the sandbox with that id, and waits for it."""
 _ROUTE_EVENTS: Final = 0x40 | 0x400
 """RTMGRP_IPV4_ROUTE and RTMGRP_IPV6_ROUTE. An address brings a route once its link is up."""
 _RENEW_S = 5.0
@@ -56,7 +58,10 @@ class RuntimeDns:
     `server` runs on the DNS thread. The other methods can block, and run on `poller`'s.
     """
 
-    def __init__(self, sandbox_id: str, anchor: socket.socket, view: View, poller: Poller) -> None:
+    def __init__(
+        self, sandbox_id: str, anchor: socket.socket, view: View, poller: Poller, capture: Capture
+    ) -> None:
+        self._set_capture = partial(capture, sandbox_id)
         self._id, self._anchor, self.zones, self.poller = sandbox_id, anchor, view.zones, poller
         self._is_docker = view.docker
         self._embedded: InnerServer | None = None
@@ -89,11 +94,12 @@ class RuntimeDns:
     def close(self, *, detached: bool) -> None:
         """Stop following. A `detached` container's queries return to its runtime at once."""
         if detached and self._captures:
-            with suppress(OSError), beside(self._events):
+            with suppress(OSError):
                 if self._uses_iptables:
-                    xtables.replace("raw", {})
+                    with beside(self._events):
+                        xtables.replace("raw", {})
                 else:
-                    libnftables.run(f"delete table inet {dns_capture.TABLE}")
+                    self._set_capture(False)
         self.poller.close(self._events)
 
     def _on_routes(self) -> None:
@@ -185,9 +191,23 @@ class RuntimeDns:
         for address in addresses:
             with beside(self._events):
                 if not (self._captures and _renew(address)):
-                    libnftables.run(transaction(dns_capture.capture_rules()))
+                    self._set_capture(True)
                     self._captures = True
                     _renew(address)
+
+
+def set_capture(ruleset: Ruleset, is_wanted: bool) -> None:
+    """Install or repair the table that captures a container's queries, or remove it. Raise OSError."""
+    table = FixedTable("DNS capture", dns_capture.capture_rules(), is_required=False)
+    if not is_wanted:
+        ruleset.remove(table)
+    elif ruleset.error_of(table.kind) is not None:
+        ruleset.repair()
+    else:
+        ruleset.put(table)
+        if error := ruleset.error_of(table.kind):
+            ruleset.disown(table.kind)  # the caller falls back to iptables, or tries again
+            raise OSError(error)
 
 
 def _renew(address: str) -> bool:

@@ -7,7 +7,7 @@ in an empty namespace, and reading both copies in the same way.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
 from hashlib import sha256
@@ -23,7 +23,6 @@ from swarmnet.worker.network.netlink.netlink import (
     text,
     walk,
 )
-from swarmnet.worker.network.overlay.namespaces import in_temporary_namespace
 
 OWN: Final = b"swarmnet"
 """The text in the name of every swarmnet table and in the comment of every swarmnet iptables rule."""
@@ -52,50 +51,15 @@ class Key(NamedTuple):
 Content = dict[Key, list[object]]
 
 
-class Tables:
-    """The tables that one writer has installed in the namespace of a netfilter socket."""
-
-    def __init__(self, netlink: Netlink) -> None:
-        self._netlink = netlink
-        self._generation = -1
-        """The nftables generation at which the tables are known to be right."""
-
-    def match(self, install: Callable[[Netlink], None]) -> bool:
-        """Report whether the tables are what `install` creates. Read nothing unless another program wrote."""
-        generation = self._current()
-        if generation != self._generation and differences(expected(install), read(self._netlink)):
-            return False
-        self._generation = generation
-        return True
-
-    def count_write(self) -> None:
-        """Note one transaction of the writer. Another program's earlier change is still found."""
-        self._generation += 1
-
-    def mark_correct(self) -> None:
-        self._generation = self._current()
-
-    def remove_stray_chains(self) -> None:
-        """Delete the empty chains that drop all packets, which reinstalling the rules leaves in place."""
-        for family, table, found in _list(self._netlink, _CHAINS):
-            if _DROP in _values(found, _POLICY) and table.startswith(OWN.decode()):
-                place, name = struct.pack("=B3x", family) + text(_TABLE, table), string(found, _CHAIN_NAME)
-                if not self._netlink.dump(_RULES, place + text(_RULE_CHAIN, name)):
-                    nft_sets.commit(self._netlink, [Message(_DELETE_CHAIN, place + text(_CHAIN_NAME, name))])
-
-    def _current(self) -> int:
-        return int.from_bytes(nft_sets.generation(self._netlink), "big")
-
-
-def expected(install: Callable[[Netlink], None]) -> Content:
-    """Return what `install` creates in an empty namespace. It is called there, with a netfilter socket."""
-    with in_temporary_namespace():
-        netlink = Netlink(NETLINK_NETFILTER)
-        try:
-            install(netlink)
-            return read(netlink)
-        finally:
-            close_later(netlink)
+def stray_chain_deletions(netlink: Netlink) -> list[Message]:
+    """Return the messages that delete the empty chains that drop all packets in swarmnet's tables."""
+    messages = []
+    for family, table, found in _list(netlink, _CHAINS):
+        if _DROP in _values(found, _POLICY) and table.startswith(OWN.decode()):
+            place, name = struct.pack("=B3x", family) + text(_TABLE, table), string(found, _CHAIN_NAME)
+            if not netlink.dump(_RULES, place + text(_RULE_CHAIN, name)):
+                messages.append(Message(_DELETE_CHAIN, place + text(_CHAIN_NAME, name)))
+    return messages
 
 
 def differences(wanted: Content, found: Content) -> list[Key]:

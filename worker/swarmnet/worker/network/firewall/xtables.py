@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager
 from functools import lru_cache
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import structlog
 
@@ -128,13 +128,18 @@ IPV6: Final = Family(
 )
 
 
+class _Namespace(Protocol):
+    @property
+    def entered(self) -> Callable[[], AbstractContextManager[None]]: ...
+
+
 class XtablesNat:
     """The iptables-legacy implementation of `balancers.Translation`."""
 
     name = "iptables"
 
-    def __init__(self, entered: Callable[[], AbstractContextManager[None]]) -> None:
-        self._entered = entered
+    def __init__(self, namespace: _Namespace, _restore: Callable[[], None]) -> None:
+        self._entered = namespace.entered
         self._written: dict[str, list[bytes]] = {}
 
     def install(self, balancer: Balancer, everything: Change) -> None:
@@ -158,24 +163,28 @@ class XtablesNat:
     def update(self, before: Balancer, after: Balancer, change: Change) -> None:
         self.install(after, change)  # a table can only be replaced as a whole
 
-    def matches(self, balancer: Balancer) -> bool:
+    def is_installed(self) -> bool:
         with self._entered():
             return all(IPV4.content(table) == entries for table, entries in self._written.items())
 
     def names(self) -> list[str]:
-        """Return the names of the user-defined chains in the nat table."""
         with self._entered():
-            if "nat" not in IPV4.used_tables():
-                return []  # creating the table would turn on connection tracking
-            targets = [each[_ENTRY.unpack_from(each)[2] :] for each in IPV4.entries("nat")]
-        heads = (each for each in targets if _EXTENSION.unpack_from(each)[1].rstrip(b"\0") == b"ERROR")
-        return [each[_EXTENSION.size :].partition(b"\0")[0].decode(errors="replace") for each in heads]
+            return chain_names("nat")
 
     def udp_flow_count(self) -> int | None:
         return None
 
     def close(self) -> None:
         pass
+
+
+def chain_names(table: str) -> list[str]:
+    """Return the names of the user-defined chains in an IPv4 table."""
+    if table not in IPV4.used_tables():
+        return []  # creating the nat table would turn on connection tracking
+    targets = [each[_ENTRY.unpack_from(each)[2] :] for each in IPV4.entries(table)]
+    heads = (each for each in targets if _EXTENSION.unpack_from(each)[1].rstrip(b"\0") == b"ERROR")
+    return [each[_EXTENSION.size :].partition(b"\0")[0].decode(errors="replace") for each in heads]
 
 
 @lru_cache(maxsize=1)
@@ -263,10 +272,7 @@ def _entry(
     source: str = "",
     mark: int | None = None,
 ) -> bytes:
-    subnet = IPv4Network(source) if source else None
-    of, of_mask = (subnet.network_address.packed, subnet.netmask.packed) if subnet else (bytes(4), bytes(4))
-    to = socket.inet_aton(destination) if destination else bytes(4)
-    mask = b"\xff" * 4 if destination else bytes(4)
+    (of, of_mask), (to, mask) = _with_mask(source), _with_mask(destination)
     link_mask = b"\xff" * (len(in_link) + 1) if in_link else b""
     number = PROTOCOL_NUMBERS[protocol] if protocol else 0
     address = _IP.pack(of, to, of_mask, mask, in_link.encode(), link_mask, number, 0, 0)
@@ -275,6 +281,11 @@ def _entry(
     matches += (_extension(protocol, _PORTS.pack(0, 0xFFFF, port, port)) if port else b"") + sample
     target_at = _ENTRY.size + len(matches)
     return _ENTRY.pack(address, 0, target_at, target_at + len(target), 0, 0, 0) + matches + target
+
+
+def _with_mask(cidr: str) -> tuple[bytes, bytes]:
+    subnet = IPv4Network(cidr or "0.0.0.0/0")
+    return subnet.network_address.packed, subnet.netmask.packed
 
 
 def _extension(name: str, data: bytes = b"", revision: int = 0) -> bytes:

@@ -22,6 +22,7 @@ from swarmnet.core.network.datapath.balancing import Balancer, Change, ChangeCac
 from swarmnet.core.network.firewall.balancer import MARKER_PREFIX
 from swarmnet.worker.compat import legacy_ipvs
 from swarmnet.worker.network.datapath.settings import Setting, sysctls
+from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
 from swarmnet.worker.network.firewall.tables import close_later
 from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import dns_redirect, return_path
@@ -47,8 +48,8 @@ class Translation(Protocol):
     def update(self, before: Balancer, after: Balancer, change: Change) -> None:
         """Turn the installed balancer `before` into `after`."""
 
-    def matches(self, balancer: Balancer) -> bool:
-        """Report whether the kernel has the rules and backends of `balancer`, the last one written."""
+    def is_installed(self) -> bool:
+        """Report whether the last balancer that was written needs no new `install`."""
 
     def names(self) -> list[str]:
         """Return the names of the sandbox's chains."""
@@ -74,8 +75,8 @@ class _Installed:
 class Balancers:
     """The load balancers of all sandboxes. They use nftables if it works, and otherwise iptables."""
 
-    def __init__(self, namespaces: Namespaces) -> None:
-        self._namespaces = namespaces
+    def __init__(self, namespaces: Namespaces, tables: NamespaceTables) -> None:
+        self._namespaces, self._tables = namespaces, tables
         self._kinds: tuple[type[NftablesNat | XtablesNat], ...] = (NftablesNat, XtablesNat)
         self._installed: dict[str, _Installed] = {}
         self._changes = ChangeCache()
@@ -149,6 +150,11 @@ class Balancers:
         if balancer.return_path is not None:
             yield from return_path.settings(self._namespaces, sandbox, balancer.return_path)
 
+    def _reinstall(self, sandbox: str) -> None:
+        if installed := self._installed.get(sandbox):
+            self.forget(sandbox)
+            self.put(sandbox, installed.balancer)
+
     def _is_complete(self, sandbox: str) -> bool:
         try:
             return self._matches(sandbox)
@@ -158,7 +164,7 @@ class Balancers:
     def _matches(self, sandbox: str) -> bool:
         installed = self._installed.get(sandbox)
         if installed is not None and installed.nat is not None:
-            return installed.nat.matches(installed.balancer)
+            return installed.nat.is_installed()
         if not self._namespaces.cached(sandbox, dns_redirect.is_installed):
             return False
         if installed is None and not self._has_nat(sandbox):
@@ -169,7 +175,7 @@ class Balancers:
         """Report whether any worker has installed NAT rules in a sandbox."""
         names: list[str] = []
         for kind in self._kinds:
-            with closing(kind(partial(self._namespaces.entered, sandbox))) as nat:
+            with closing(kind(self._tables.of(sandbox), partial(self._reinstall, sandbox))) as nat:
                 names += nat.names()
         return legacy_ipvs.was_used(names) or any(each.startswith(MARKER_PREFIX) for each in names)
 
@@ -187,7 +193,7 @@ class Balancers:
                 return
         for kind in self._kinds:
             try:
-                nat = kind(partial(self._namespaces.entered, sandbox))
+                nat = kind(self._tables.of(sandbox), partial(self._reinstall, sandbox))
                 self._install_nat(sandbox, nat, balancer, had_nat=had_nat)
             except OSError as error:
                 self.forget(sandbox)

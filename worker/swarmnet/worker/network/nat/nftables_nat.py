@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from functools import lru_cache
 from typing import Final
 
@@ -27,13 +26,10 @@ from swarmnet.core.network.firewall.balancer import (
 )
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.core.network.firewall.quotas import sandbox_udp_timeouts
-from swarmnet.worker.network.firewall.libnftables import run
-from swarmnet.worker.network.firewall.tables import Tables, close_later
+from swarmnet.worker.network.firewall.namespace_tables import LiveTable, Ruleset
 from swarmnet.worker.network.netlink import conntrack, nft_sets
 from swarmnet.worker.network.netlink.netlink import (
-    NETLINK_NETFILTER,
     Message,
-    Netlink,
     NetlinkError,
     attribute,
     attributes,
@@ -43,6 +39,7 @@ from swarmnet.worker.network.netlink.netlink import (
 
 log = structlog.get_logger()
 
+_KIND: Final = "load balancer of a container"
 _ZONED: Final = "zoned"
 """An empty chain beside the return marks, which tells a deleted zone table from one that never existed."""
 _GET_CHAIN, _GET_SET, _GET_OBJECT = (10 << 8 | each for each in (4, 10, 19))
@@ -63,74 +60,69 @@ class NftablesNat:
 
     name = "nftables"
 
-    def __init__(self, entered: Callable[[], AbstractContextManager[None]]) -> None:
-        self._entered = entered
-        with entered():
-            self._netlink = Netlink(NETLINK_NETFILTER)
+    def __init__(self, ruleset: Ruleset, restore: Callable[[], None]) -> None:
+        self._ruleset, self._restore = ruleset, restore
+        self._balancer: Balancer | None = None
         self._capacities: dict[BackendMap, int] = {}
-        self._tables = Tables(self._netlink)
         self._udp_timeouts = sandbox_udp_timeouts(conntrack.table_size())
         self._uses_zones = True
 
     def install(self, balancer: Balancer, everything: Change) -> None:
         needed, elements = _encode(everything)
-        self._capacities = dict(needed)
+        self._capacities, ruleset = dict(needed), self._ruleset
         tables = {string(each, _TABLE_NAME) for each in self._list(_GET_CHAIN)}
         # Release 0.3.0 tracked kept connections without zones. Adding zones would break the open ones.
         self._uses_zones = RETURN_MARKS.name not in tables or ZONE_TABLE in tables or _ZONED in self.names()
-        with self._entered():
-            try:
-                if TABLE in tables:  # its rules are in use until the new ones have their backends
-                    self._declare_maps()
-                    flushes = (each.flush() for each in self._named_sets())
-                    nft_sets.commit(self._netlink, [*flushes, *elements])
-                self._put_all_rules(balancer)
-            except OSError:
-                if not tables:
-                    raise
-                self._put_all_rules(balancer, recreate=True)  # a chain or map has another definition
-                tables.clear()
+        try:
+            if TABLE in tables:  # its rules are in use until the new ones have their backends
+                self._declare_maps()
+                ruleset.commit([*(each.flush() for each in self._named_sets()), *elements])
+            self._put_all_rules(ruleset, balancer)
+        except OSError:
+            if not tables:
+                raise
+            self._put_all_rules(ruleset, balancer, recreate=True)  # a chain or map has another definition
+            tables.clear()
         if TABLE not in tables:
-            nft_sets.commit(self._netlink, elements)
+            ruleset.commit(elements)
         if tables:
-            self._tables.remove_stray_chains()
-        self._tables.mark_correct()
+            ruleset.remove_stray_chains()
+        self._balancer = balancer
+        ruleset.own(LiveTable(_KIND, self._copy, self._restore))
 
     def update(self, before: Balancer, after: Balancer, change: Change) -> None:
         needed, elements = _encode(change)
         grown = {each: size for each, size in needed.items() if size > self._capacities.get(each, 0)}
         if grown or _rule_inputs(before) != _rule_inputs(after):
             self._capacities |= grown
-            with self._entered():
-                self._run_with_zones(self._rules(after), after)
-            self._tables.count_write()
-        if elements:
-            nft_sets.commit(self._netlink, elements)
-            self._tables.count_write()
+            self._run_with_zones(self._ruleset, self._rules(after), after)
+        self._ruleset.commit(elements)
+        self._balancer = after
 
-    def matches(self, balancer: Balancer) -> bool:
-        def install_copy(netlink: Netlink) -> None:
-            self._put_all_rules(balancer)
-            nft_sets.commit(netlink, _encode(Change(Balancer(), balancer))[1])
+    def is_installed(self) -> bool:
+        return self._ruleset.error_of(_KIND) == ""  # the ruleset compares and repairs the content
 
-        return self._tables.match(install_copy)
+    def _copy(self, scratch: Ruleset) -> None:
+        assert self._balancer is not None
+        self._put_all_rules(scratch, self._balancer)
+        scratch.commit(_encode(Change(Balancer(), self._balancer))[1])
 
     def names(self) -> list[str]:
         return [string(chain, _CHAIN_NAME) for chain in self._list(_GET_CHAIN)]
 
     def udp_flow_count(self) -> int | None:
         try:
-            (answer,) = self._netlink.ask(_GET_OBJECT, _UDP_COUNTER)
+            (answer,) = self._ruleset.netlink.ask(_GET_OBJECT, _UDP_COUNTER)
         except NetlinkError:
             return None
         return int.from_bytes(attributes(attributes(answer[4:])[_OBJECT_DATA])[_PACKETS], "big")
 
     def close(self) -> None:
-        close_later(self._netlink)
+        self._ruleset.disown(_KIND)
 
     def _declare_maps(self) -> None:
         declarations = "".join(f"{line}\n" for each in self._capacities for line in each.declarations())
-        run(f"table inet {TABLE} {{\n{declarations}}}\n")
+        self._ruleset.run(f"table inet {TABLE} {{\n{declarations}}}\n")
 
     def _rules(self, balancer: Balancer, *, recreate: bool = False) -> str:
         """Return the commands that replace the rules. The maps keep their elements, unless `recreate`."""
@@ -139,28 +131,30 @@ class NftablesNat:
             rule_sets.append(RETURN_MARKS)
         return "".join(transaction(each, recreate=recreate) for each in rule_sets)
 
-    def _put_all_rules(self, balancer: Balancer, *, recreate: bool = False) -> None:
-        """Replace the rules in the calling thread's namespace, with those for UDP timeouts if possible."""
+    def _put_all_rules(self, ruleset: Ruleset, balancer: Balancer, *, recreate: bool = False) -> None:
+        """Replace the rules, with those for UDP timeouts if possible."""
         commands = self._rules(balancer, recreate=recreate)
         try:
             timeouts = transaction(self._udp_timeouts, recreate=recreate)
-            self._run_with_zones(commands + timeouts, balancer, recreate=recreate)
+            self._run_with_zones(ruleset, commands + timeouts, balancer, recreate=recreate)
         except OSError:  # the kernel lacks them, or NAT too, which the next call shows
-            self._run_with_zones(commands, balancer, recreate=recreate)
+            self._run_with_zones(ruleset, commands, balancer, recreate=recreate)
 
-    def _run_with_zones(self, commands: str, balancer: Balancer, *, recreate: bool = False) -> None:
+    def _run_with_zones(
+        self, ruleset: Ruleset, commands: str, balancer: Balancer, *, recreate: bool = False
+    ) -> None:
         """Run `commands` in one transaction with the zone rules, if the balancer needs and can have them."""
         path = balancer.return_path
         if path is None or not (path.ports and self._uses_zones):
-            run(commands)
+            ruleset.run(commands)
             return
         zones = transaction(zone_rules(path), recreate=recreate)
         try:
-            run(f"{commands}{zones}add chain inet {RETURN_MARKS.name} {_ZONED}\n")
+            ruleset.run(f"{commands}{zones}add chain inet {RETURN_MARKS.name} {_ZONED}\n")
         except OSError as error:
             if _ZONED in self.names():
                 raise  # the kernel has zones, so the cause is another
-            run(commands)
+            ruleset.run(commands)
             self._uses_zones = False
             log.warning("kept client addresses can collide between nodes", reason=str(error))
 
@@ -170,7 +164,7 @@ class NftablesNat:
 
     def _list(self, kind: int, table: str = "") -> list[dict[int, memoryview]]:
         try:
-            found = self._netlink.dump(kind, _INET + (text(_TABLE_NAME, table) if table else b""))
+            found = self._ruleset.netlink.dump(kind, _INET + (text(_TABLE_NAME, table) if table else b""))
         except NetlinkError:
             return []  # the kernel has no nftables
         return [attributes(each[4:]) for each in found]

@@ -35,7 +35,7 @@ from swarmnet.worker.network.netlink.netlink import (
     u32,
 )
 
-NEW, _GET, DELETE = 1 << 8, 1 << 8 | 1, 1 << 8 | 2
+NEW, GET, DELETE = 1 << 8, 1 << 8 | 1, 1 << 8 | 2
 ORIGINAL, REPLY, _FILTER = 1, 2, 25
 """The first two also identify, within a filter, the fields of each tuple that must match."""
 ADDRESSES, PROTOCOL = 1, 2
@@ -176,7 +176,7 @@ def _udp(netlink: Netlink, family: int, direction: int, port: int) -> Iterator[t
     Flows are also filtered here, because Linux before 5.8 returns them all.
     """
     source, destination = {AF_INET: (SOURCE, DESTINATION), AF_INET6: (_SOURCE_V6, _DESTINATION_V6)}[family]
-    for each in netlink.dump(_GET, header(family) + _only_udp(direction, port)):
+    for each in netlink.dump(GET, header(family) + _only_udp(direction, port)):
         parts = attributes(each[4:])
         there, back = attributes(parts[direction]), attributes(parts[ORIGINAL + REPLY - direction])
         sent, answered = attributes(there[PROTOCOL]), attributes(back[PROTOCOL])

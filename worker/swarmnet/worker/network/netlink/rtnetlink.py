@@ -72,6 +72,8 @@ SOURCE_PORTS: Final = (49152, 49407)
 _NO_DAD: Final = 0x02
 _NO_ROUTE: Final = 0x200
 """Address flags. Duplicate address detection would take a second, and managers assign unique ones."""
+_DELETE_ROUTE, _PROHIBIT, _OWN_ROUTE = 25, 8, 0x53
+"""The last is a routing protocol number that no other program uses."""
 _SCOPE_LINK: Final = 253
 _TABLE_MAIN, _BY_KERNEL, _BY_BOOT, _UNICAST = 254, 2, 3, 1
 _ROUTE_TO, _ROUTE_LINK = 1, 4
@@ -252,6 +254,10 @@ def set_up(index: int) -> Message:
     return Message(SET_LINK, _IFINFOMSG.pack(index, _UP, _UP))
 
 
+def set_down(index: int) -> Message:
+    return Message(SET_LINK, _IFINFOMSG.pack(index, 0, _UP))
+
+
 def set_mtu(index: int, mtu: int) -> Message:
     return Message(SET_LINK, _IFINFOMSG.pack(index, 0, 0) + u32(_MTU, mtu))
 
@@ -348,6 +354,16 @@ def new_prefix_route(index: int, address: str) -> Message:
     attrs |= {"PREFSRC": str(own.ip)} if own.version == 4 else {"PRIORITY": _PREFIX_METRIC}
     length = own.network.prefixlen
     return _route(family_of(address), dst_len=length, proto=_BY_KERNEL, scope=_SCOPE_LINK, attrs=attrs)
+
+
+@lru_cache(64)
+def prohibit_route(subnet: str, *, is_prohibited: bool) -> Message:
+    """Return the message that adds or deletes a route on which sending fails with EACCES."""
+    address, _, length = subnet.partition("/")
+    added = _route(
+        family_of(address), {"DST": address}, dst_len=int(length), type=_PROHIBIT, proto=_OWN_ROUTE
+    )
+    return Message(NEW_ROUTE, added.body, CREATE) if is_prohibited else Message(_DELETE_ROUTE, added.body)
 
 
 def _route(family: int, attrs: dict[str, Any], **fields: int) -> Message:

@@ -19,15 +19,14 @@ from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import lru_cache, partial
-from itertools import chain
+from functools import partial
 from typing import Final
 
 import structlog
 
 from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ENCRYPTED_PORT_LAST
 from swarmnet.core.network.datapath.egress import EGRESS, Gateway, blocked_subnets
-from swarmnet.core.network.datapath.interface import Interface, neighbour_subnets, on_link
+from swarmnet.core.network.datapath.interface import Interface, neighbour_subnets
 from swarmnet.core.network.datapath.layout import VXLAN, Forward, Layout, NetworkLinks
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.datapath.settings import ModuleSysctls, Setting, sysctls
@@ -48,7 +47,6 @@ from swarmnet.worker.network.overlay.classifiers import (
 )
 from swarmnet.worker.network.overlay.foreign import ForeignLinks
 from swarmnet.worker.network.overlay.namespaces import Namespaces
-from swarmnet.worker.network.overlay.neighbours import limit_neighbours, quota_settings
 
 log = structlog.get_logger()
 
@@ -279,7 +277,6 @@ class Links:
                 self.attach(name, link, interface, interfaces)
             ipv6 = [link for link, each in named.items() if any(":" in a for a in each.addresses)]
             self._namespaces.enable_ipv6(name, ipv6)
-            limit_neighbours(self._namespaces, name, _on_link(tuple(interfaces), narrow=True))
             self._address(netlink, named)
             wait_for_carriers(name, self._links_of(name, named, ipv6))
         finally:
@@ -289,9 +286,7 @@ class Links:
         self, name: str, interfaces: tuple[Interface, ...], failed: Container[str]
     ) -> tuple[Interface, ...]:
         """Update a foreign sandbox's interfaces, except on `failed` networks. Return those that it has."""
-        present = self._foreign.update(name, interfaces, failed)
-        limit_neighbours(self._namespaces, name, _on_link(interfaces, narrow=False))
-        return present
+        return self._foreign.update(name, interfaces, failed)
 
     def reattach(self, sandbox: str, interface: Interface, others: Sequence[Interface]) -> None:
         """Make a sandbox's existing port, in any state, a working port of its bridge."""
@@ -472,9 +467,8 @@ class Links:
         yield from egress.settings(netlink, present[EGRESS], layout.egress, self._with_address(address))
 
     def sandbox_settings(self, name: str, interfaces: tuple[Interface, ...]) -> Iterator[Setting]:
-        """Yield a sandbox's loopback link, the routes to its own subnets, and its neighbour quota."""
-        if self._namespaces.is_adopted(name):  # the quota protects the host; the rest is the container's
-            yield from quota_settings(self._namespaces, name, _on_link(interfaces, narrow=False))
+        """Yield a sandbox's loopback link and the routes to its own subnets."""
+        if self._namespaces.is_adopted(name):  # they are the container's
             return
         present, _, _ = self._namespaces.cached(name, _read_namespace)
         routes = self._namespaces.cached(name, rt.list_prefix_routes)
@@ -496,7 +490,6 @@ class Links:
                     yield Setting("route", True, (index, part) in routes, add)
                 if not parts:
                     yield Setting("route", True, False, partial(send, rt.new_prefix_route, index, address))
-        yield from quota_settings(self._namespaces, name, _on_link(interfaces, narrow=True))
 
 
 def _named(interfaces: Sequence[Interface]) -> dict[str, Interface]:
@@ -511,11 +504,6 @@ def _drop_interfaces(netlink: Netlink) -> None:
 def _has_port(networks: Mapping[str, NetworkState], sandbox: str, interface: Interface) -> bool:
     port = networks[interface.network].ports.get(sandbox) if interface.network in networks else None
     return port is not None and interface.mac in port.macs
-
-
-@lru_cache(1024)
-def _on_link(interfaces: tuple[Interface, ...], *, narrow: bool) -> tuple[str, ...]:
-    return tuple(chain.from_iterable(on_link(e.addresses, e.routes, narrow=narrow) for e in interfaces))
 
 
 def _attached(

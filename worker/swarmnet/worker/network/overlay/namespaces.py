@@ -56,6 +56,8 @@ class Namespaces:
         """The namespaces of other runtimes that `create` mounts, by name."""
         self.in_use: Container[str] = ()
         """The names of our own namespaces that have processes, and that a new one cannot replace."""
+        self.on_leave: Callable[[str], None] = lambda _: None
+        """Called before a name stops standing for a namespace, or when it is found to have stopped."""
         self._adoptions = {
             each.stem: Adoption(*json.loads(each.read_text())) for each in directory.glob("*.lent")
         }
@@ -78,6 +80,7 @@ class Namespaces:
         with os.scandir(self._directory) as files:
             mounted = sorted(each.name for each in files if each.stat().st_dev == nsfs)
         for name in self._caches.keys() - mounted:  # another program unmounted it
+            self.on_leave(name)
             self._drop_cache(name)
         return mounted
 
@@ -94,6 +97,7 @@ class Namespaces:
             return False
         if name in self.in_use:
             raise FileNotFoundError(errno.ENOENT, NAMESPACE_LOST)
+        self.on_leave(name)
         self._drop_cache(name)
         path.touch(mode=0o600)
         with _restoring_namespace():
@@ -126,6 +130,7 @@ class Namespaces:
 
     def remove(self, name: str) -> None:
         """Unmount and delete a namespace's file. The namespace exists as long as a process is in it."""
+        self.on_leave(name)
         self.release(name)
         self._drop_cache(name)
         path = self.path(name)

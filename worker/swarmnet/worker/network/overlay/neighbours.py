@@ -13,11 +13,10 @@ from typing import Final
 
 import structlog
 
-from swarmnet.core.network.firewall.nftables import transaction
+from swarmnet.core.network.datapath.interface import Interface, on_link
+from swarmnet.core.network.firewall.model import RuleSet
 from swarmnet.core.network.firewall.quotas import neighbour_quota
 from swarmnet.worker.network.datapath.settings import Setting
-from swarmnet.worker.network.firewall import libnftables, tables
-from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 log = structlog.get_logger()
 
@@ -33,38 +32,15 @@ def table_size(version: int) -> int:
     return int(path.read_text()) if path.exists() else _MINIMUMS[0][1]
 
 
-def limit_neighbours(namespaces: Namespaces, sandbox: str, subnets: tuple[str, ...]) -> None:
-    """Install a neighbour quota in a sandbox if its on-link `subnets` are large enough to need one."""
-    if commands := _quota(subnets, table_size(4), table_size(6)):
-        try:
-            with namespaces.entered(sandbox):
-                libnftables.run(commands)
-        except OSError as error:
-            _warn_no_quota(str(error))
+def quota_rules(interfaces: tuple[Interface, ...], *, narrow: bool) -> RuleSet | None:
+    """Return a sandbox's neighbour quota, if its on-link subnets are large enough to need one."""
+    return _quota(interfaces, narrow, table_size(4), table_size(6))
 
 
-def quota_settings(namespaces: Namespaces, sandbox: str, subnets: tuple[str, ...]) -> Iterator[Setting]:
-    """Yield what `limit_neighbours` installs."""
-    commands = _quota(subnets, table_size(4), table_size(6))
-    if commands and (wanted := _expected(commands)):
-        with namespaces.entered(sandbox):
-            differing = tables.differences(wanted, tables.read_here(min(wanted).table.encode()))
-            yield Setting("neighbour quota", [], differing, partial(libnftables.run, commands))
-
-
-@lru_cache(1024)
-def _quota(subnets: tuple[str, ...], size_v4: int, size_v6: int) -> str:
-    rules = neighbour_quota(subnets, {4: size_v4, 6: size_v6})
-    return transaction(rules) if rules else ""
-
-
-@lru_cache(256)
-def _expected(commands: str) -> tables.Content:
-    try:
-        return tables.expected(lambda _: libnftables.run(commands))
-    except OSError as error:
-        _warn_no_quota(str(error))
-        return {}
+@lru_cache(4096)
+def _quota(interfaces: tuple[Interface, ...], narrow: bool, size_v4: int, size_v6: int) -> RuleSet | None:
+    subnets = [subnet for e in interfaces for subnet in on_link(e.addresses, e.routes, narrow=narrow)]
+    return neighbour_quota(subnets, {4: size_v4, 6: size_v6})
 
 
 def limit_settings(sysctl: Path = SYSCTL) -> Iterator[Setting]:
@@ -74,12 +50,6 @@ def limit_settings(sysctl: Path = SYSCTL) -> Iterator[Setting]:
             if (path := sysctl / version / "neigh/default" / name).exists():
                 found, raise_all = int(path.read_text()), partial(raise_neighbour_limits, sysctl)
                 yield Setting("neighbour table limit", max(found, minimum), found, raise_all)
-
-
-@cache
-def _warn_no_quota(reason: str) -> None:
-    """Log once for each reason, not for each sandbox."""
-    log.warning("one container can fill this host's neighbour table", reason=reason)
 
 
 def raise_neighbour_limits(sysctl: Path = SYSCTL) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 
 import structlog
 
-from swarmnet.api.v1.flows_pb2 import Flow, NodeFlows
+from swarmnet.api.v1.flows_pb2 import Flow, FlowsQuestion, NodeFlows
 from swarmnet.core.network.enforcement.flow_history import FlowHistory, decode
 from swarmnet.host.system.files import replace_file
 
@@ -52,6 +52,26 @@ class FlowArchive:
         """Record packets that were not recorded before."""
         with self.editing(scope) as history:
             history.add(flows, skipped)
+
+    def add_egress(self, service_id: str, flows: Iterable[Flow], skipped: int = 0) -> None:
+        """Record a service's egress packets that were not recorded before."""
+        with self.editing(EGRESS_SCOPE) as history:
+            history.add(flows, skipped, service_id)
+
+    def clear_egress(self, services: Collection[str]) -> None:
+        with self.editing(EGRESS_SCOPE) as history:
+            history.clear(services)
+
+    def prepare(self, question: FlowsQuestion) -> None:
+        """Erase the flows that a question asks to clear, and those of the former services of its names."""
+        if question.service_ids:
+            with self.editing(EGRESS_SCOPE) as history:
+                history.follow(dict(question.service_ids))
+        if question.clear and question.egress_of:
+            self.clear_egress(set(question.egress_of))
+        if question.clear and question.network_id:
+            with self.editing(question.network_id) as history:
+                history.clear()
 
     @contextmanager
     def editing(self, scope: str) -> Iterator[FlowHistory]:

@@ -4,50 +4,28 @@ from __future__ import annotations
 
 import struct
 import time
-from collections.abc import Callable, Iterable, Iterator
-from ipaddress import ip_address
+from collections.abc import Iterator
 from typing import Final
 
-from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.api.v1.flows_pb2 import Flow, Verdict
-from swarmnet.core.network.enforcement.egress import FLOW_SETS, FLOW_TIMEOUT_S, SKIPPED, TABLE_NAME
-from swarmnet.core.network.enforcement.rules import IP_PROTOCOLS
-from swarmnet.core.text.timestamps import stamp
+from swarmnet.core.network.enforcement.egress import FLOW_SETS, FLOW_TIMEOUT_S, SKIPPED, TABLE_NAME, Counted
+from swarmnet.worker.network.firewall.namespace_tables import Ruleset
 from swarmnet.worker.network.netlink.netlink import Netlink, attributes
-from swarmnet.worker.network.netlink.nft_sets import INET, NftSet, commit
+from swarmnet.worker.network.netlink.nft_sets import INET, NftSet
 
 _KEY, _EXPIRATION, _EXPRESSION, _EXPRESSION_DATA, _PACKETS = 1, 5, 7, 2, 2
 _PROTOCOL_AND_PORT: Final = struct.Struct("!B3xH2x")
 
 
-def take_flows(
-    netlink: Netlink, service: str, names_of: Callable[[str, bool], Iterable[str]]
-) -> tuple[list[Flow], int]:
-    """Remove the recorded flows, and return them with the number of unrecorded packets. Raise OSError.
-
-    `names_of` returns the destinations to list for an address, given whether its flow was allowed.
-    """
+def take_flows(ruleset: Ruleset) -> tuple[list[Counted], int]:
+    """Remove the recorded flows, and return them with the number of unrecorded packets. Raise OSError."""
     sets = [NftSet(INET, TABLE_NAME, name) for name in (*FLOW_SETS, SKIPPED)]
-    found = {each.name: dict(_read(netlink, each)) for each in sets}
-    commit(netlink, [message for each in sets for message in each.delete(found[each.name])])
+    found = {each.name: dict(_read(ruleset.netlink, each)) for each in sets}
+    ruleset.commit([message for each in sets for message in each.delete(found[each.name])])
     flows = []
     for name, verdict in FLOW_SETS.items():
         for key, (packets, seen_at) in found[name].items():
-            address = str(ip_address(key[: -_PROTOCOL_AND_PORT.size]))
             protocol, port = _PROTOCOL_AND_PORT.unpack(key[-_PROTOCOL_AND_PORT.size :])
-            flows += [
-                Flow(
-                    source=service,
-                    destination=destination,
-                    protocol=IP_PROTOCOLS.get(protocol, types.RULE_PROTOCOL_ANY),
-                    port=port,
-                    verdict=Verdict.Value(f"VERDICT_{verdict.upper()}"),
-                    packets=packets,
-                    last_seen=stamp(seen_at),
-                    egress=True,
-                )
-                for destination in names_of(address, verdict == "allowed")
-            ]
+            flows.append(Counted(key[: -_PROTOCOL_AND_PORT.size], protocol, port, verdict, packets, seen_at))
     return flows, sum(packets for packets, _ in found[SKIPPED].values())
 
 

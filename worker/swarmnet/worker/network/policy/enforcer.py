@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import errno
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from typing import Final
 
 import structlog
@@ -16,17 +16,17 @@ from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, network_name
 from swarmnet.core.network.datapath.layout import Layout
 from swarmnet.core.network.enforcement import ruleset
+from swarmnet.core.network.enforcement.open_connections import Review, Reviewer
 from swarmnet.core.network.enforcement.table import PolicyTable
 from swarmnet.core.network.policy import NODE_NEEDS, Mode
-from swarmnet.worker.network.firewall import libnftables
-from swarmnet.worker.network.firewall.tables import Tables
-from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
-from swarmnet.worker.network.overlay.namespaces import Namespaces, in_temporary_namespace
-from swarmnet.worker.network.policy import connections, flows
+from swarmnet.worker.network.firewall.namespace_tables import LiveTable, NamespaceTables, Ruleset, refusal_of
+from swarmnet.worker.network.overlay.namespaces import Namespaces
+from swarmnet.worker.network.policy import connections, cut_off, flows
 from swarmnet.worker.network.policy.archive import EGRESS_SCOPE, FlowArchive
 
 log = structlog.get_logger()
 
+_KIND: Final = "network policy"
 _NO_TABLE: Final = (errno.ENOENT, errno.EPROTONOSUPPORT, errno.EINVAL, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
 """The errors for a missing table, and for a kernel without nftables."""
 
@@ -34,40 +34,34 @@ _NO_TABLE: Final = (errno.ENOENT, errno.EPROTONOSUPPORT, errno.EINVAL, errno.EAF
 @cache
 def can_enforce() -> bool:
     """Report whether this host can load a policy table, by trying it in an empty namespace."""
-    try:
-        with in_temporary_namespace():
-            _run((*ruleset.reset(), *ruleset.chains(Mode.ENFORCE, ()), *ruleset.add_sandbox("probe")))
-    except OSError as error:
-        log.warning("this node cannot enforce network policy", reason=str(error), hint=NODE_NEEDS)
-        return False
-    return True
+    if reason := refusal_of(
+        (*ruleset.reset(), *ruleset.chains(Mode.ENFORCE, ()), *ruleset.add_sandbox("probe"))
+    ):
+        log.warning("this node cannot enforce network policy", reason=reason, hint=NODE_NEEDS)
+    return not reason
 
 
 @dataclass(slots=True)
 class _Installed:
-    """A network's table, with a socket in its namespace."""
+    """A network's table."""
 
     table: PolicyTable
-    netlink: Netlink
-    inode: int
-    in_kernel: Tables
     skipped: int = 0
     names: dict[int, str] = field(default_factory=dict)
     """The identities since flows were last collected. A job can come and go in that time."""
 
 
 class Enforcer:
-    """The only writer of policy tables. A network without a policy has none.
+    """Declares and changes the policy tables. A network without a policy has none."""
 
-    `on_drift` is called with the name of a network whose table another program has changed.
-    """
-
-    def __init__(self, namespaces: Namespaces, archive: FlowArchive, on_drift: Callable[[str], None]) -> None:
-        self._archive = archive
-        self._has_updated = False
-        self._on_drift = on_drift
+    def __init__(self, namespaces: Namespaces, tables: NamespaceTables, archive: FlowArchive) -> None:
+        self._tables, self._archive = tables, archive
+        self._state: tuple[Desired, Layout, Layout] | None = None
+        """The arguments of the last `update`."""
         self._namespaces = namespaces
         self._installed: dict[str, _Installed] = {}
+        self._enforced: set[str] = set()
+        """The networks that should have a table, whether or not it could be installed."""
         self._without_table: set[str] = set()
         self._failures: dict[str, str] = {}
 
@@ -78,39 +72,38 @@ class Enforcer:
         """
         ids, self._failures = {each.id for each in desired.networks}, {}
         self._without_table &= ids
-        if not self._has_updated:
-            self._has_updated = True
+        is_first, self._state = self._state is None, (desired, wanted, actual)
+        if is_first:
             for id_ in self._archive.scopes() - ids - {EGRESS_SCOPE}:
                 self._collect_leftover(id_)
-        for id_ in self._installed.keys() - ids:
+        for id_ in (self._installed.keys() | self._enforced) - ids:
             self._forget(id_, is_final=True)
+        self._enforced = {each.id for each in desired.networks if each.policy is not None}
         for network in desired.networks:
-            try:
-                if network.policy is not None:
-                    self._without_table.discard(network.id)
-                    self._enforce(network, desired, wanted, actual)
-                elif network.id not in self._without_table:
+            if network.policy is not None:
+                self._without_table.discard(network.id)
+                if self._ruleset(network.id).error_of(_KIND) == "":
+                    self._ruleset(network.id).repair()  # a change builds on the table's contents
+                self._try_to_enforce(network.id)
+            elif network.id not in self._without_table:
+                try:
                     self._remove(network.id)
-            except OSError as error:
-                self._forget(network.id)
-                self._failures[network_name(network.id)] = f"network policy: {error.strerror or error}"
-            except BaseException:
-                self._forget(network.id)  # the table's contents are unknown
-                raise
+                except OSError as error:
+                    self._failures[network_name(network.id)] = f"{_KIND}: {error.strerror or error}"
         return self._failures
 
     def collect_flows(self) -> None:
-        """Copy all flows to the archive, and make room in the flow sets that are full."""
+        """Copy all flows to the archive, make room for more, and forget severed connections that ended."""
         self._archive.maintain(self._installed)
-        for id_, each in self._installed.items():
+        for id_, each in list(self._installed.items()):
             self._collect(id_)
             with suppress(OSError):  # a flow expired meanwhile; the next call tries again
-                skipped = flows.read_counters(each.netlink).get(ruleset.SKIPPED, 0)
-                if skipped != each.skipped and self._matches(id_):
-                    flows.make_room(each.netlink)
+                skipped = flows.read_counters(self._ruleset(id_).netlink).get(ruleset.SKIPPED, 0)
+                if skipped != each.skipped:
+                    flows.make_room(self._ruleset(id_))
                     each.skipped = skipped
-                    each.in_kernel.mark_correct()
                     self._collect(id_)  # an evicted flow counts from zero again
+            self._try_to_enforce(id_, is_periodic=True)
 
     def refresh_flows(self, network_id: str) -> None:
         """Copy a network's flows to the archive. Raise FailedPrecondition if its table is not installed."""
@@ -121,45 +114,93 @@ class Enforcer:
 
     def counters(self) -> dict[str, dict[str, int]]:
         """Return the packet counters of each table, by network ID."""
-        return {id_: flows.read_counters(each.netlink) for id_, each in self._installed.items()}
+        return {id_: flows.read_counters(self._ruleset(id_).netlink) for id_ in self._installed}
 
     def close(self) -> None:
-        """Close all sockets. The tables stay in force."""
-        for id_ in list(self._installed):
+        """Collect the last flows. The tables stay in force."""
+        self._state = None
+        for id_ in self._installed.keys() | self._enforced:
             self._forget(id_)
 
-    def _enforce(self, network: DesiredNetwork, desired: Desired, wanted: Layout, actual: Layout) -> None:
-        name, state = network_name(network.id), (network, desired.sandboxes, wanted, actual)
-        if network.id in self._installed and not self._matches(network.id):
-            self._on_drift(name)
-            self._forget(network.id)
-        is_new = network.id not in self._installed
+    def _ruleset(self, network_id: str) -> Ruleset:
+        return self._tables.of(network_name(network_id))
+
+    def _try_to_enforce(self, network_id: str, *, is_periodic: bool = False) -> None:
+        """Bring a network's table up to date with the last `update`, or record why that fails."""
+        assert self._state is not None
+        network = next(each for each in self._state[0].networks if each.id == network_id)
+        try:
+            self._enforce(network, is_periodic=is_periodic)
+        except OSError as error:
+            self._forget(network_id)
+            self._ruleset(network_id).fail(self._declaration(network), error)
+            self._failures[network_name(network_id)] = f"{_KIND}: {error.strerror or error}"
+        except BaseException:
+            self._forget(network_id)  # the table's contents are unknown
+            raise
+
+    def _declaration(self, network: DesiredNetwork) -> LiveTable:
+        def copy(scratch: Ruleset) -> None:
+            scratch.run(_script(self._installed[id_].table.copy_commands()))
+
+        def restore() -> None:
+            self._forget(id_)
+            self._try_to_enforce(id_)
+
+        id_, is_enforced = network.id, network.policy is not None and network.policy.mode is Mode.ENFORCE
+        return LiveTable(_KIND, copy, restore, cut_off.network if is_enforced else None)
+
+    def _enforce(self, network: DesiredNetwork, *, is_periodic: bool) -> None:
+        assert self._state is not None
+        state = network, self._state[0].sandboxes, *self._state[1:]
+        is_new = network.id not in self._installed or self._ruleset(network.id).error_of(_KIND) != ""
         is_first_table = is_new and not self._open(network.id)
-        installed = self._installed[network.id]
-        if commands := installed.table.update(*state):
-            with self._namespaces.entered(name):
-                try:
-                    _run(commands)
-                except OSError as error:
-                    log.warning(
-                        "replacing a policy table that rejected a change", network=name, reason=str(error)
-                    )
-                    self._collect(network.id, is_final=True)
-                    self._count_from_zero(network.id)
-                    installed.table = PolicyTable()
-                    _run((*ruleset.REMOVE, *installed.table.update(*state)))
-            if is_new:
-                installed.in_kernel.remove_stray_chains()
-            installed.in_kernel.mark_correct()
-            installed.names.update(installed.table.rules.names)
+        installed, kernel = self._installed[network.id], self._ruleset(network.id)
+        mode_before = Mode.OFF if is_first_table else installed.table.mode
+        commands = installed.table.update(*state)
+        if suspects := installed.table.take_suspects(is_periodic=is_periodic):
+            review = self._review(network, suspects)
+            commands += installed.table.sever(review.severed)
+            if is_first_table or (mode_before, installed.table.mode) == (Mode.LEARN, Mode.ENFORCE):
+                commands += ruleset.expect_replies(review.expected)
+        if not commands:
+            return
+        self._run(network.id, commands)
+        if is_new:
+            kernel.remove_stray_chains()
+            kernel.own(self._declaration(network))
+        installed.names.update(installed.table.rules.names)
         if is_first_table:
             self._count_from_zero(network.id)
-            found = connections.without_rule(
-                self._namespaces, network, desired.sandboxes, installed.table.rules
-            )
-            self._archive.add(network.id, found)
+        if suspects:  # again, for the connections that the previous rules have admitted meanwhile
+            review = self._review(network, suspects)
+            self._run(network.id, installed.table.sever(review.severed))
+            for each in review.without_rule:
+                each.last_seen.seconds = int(time.time())
+            self._archive.add(network.id, review.without_rule if is_first_table or not is_new else ())
         if is_new:
             self._collect(network.id)
+
+    def _run(self, network_id: str, commands: Sequence[str]) -> None:
+        """Change a network's table, or replace it if it rejects the change."""
+        kernel = self._ruleset(network_id)
+        try:
+            if commands:
+                kernel.run(_script(commands))
+        except OSError as error:
+            name = network_name(network_id)
+            log.warning("replacing a policy table that rejected a change", network=name, reason=str(error))
+            self._collect(network_id, is_final=True)
+            self._count_from_zero(network_id)
+            kernel.run(_script((*ruleset.REMOVE, *self._installed[network_id].table.copy_commands())))
+
+    def _review(self, network: DesiredNetwork, macs: Mapping[str, str]) -> Review:
+        """Review the open connections of the sandboxes with these names and MACs."""
+        assert self._state is not None
+        reviewer = Reviewer(network, self._state[0].sandboxes, self._installed[network.id].table.rules)
+        for name, mac in macs.items():
+            reviewer.add(name, mac, connections.sockets_of(partial(self._namespaces.entered, name)))
+        return reviewer.result
 
     def _collect(self, network_id: str, *, is_final: bool = False) -> None:
         """Copy a table's flows to the archive. `is_final` means that the table is about to be deleted."""
@@ -168,8 +209,8 @@ class Enforcer:
         # If the table is gone, `_count_from_zero` records the loss.
         with suppress(OSError), self._archive.editing(network_id) as history:
             names = {**history.names, **installed.names, **current}
-            found = flows.read_flows(installed.netlink, names, time.time())
-            history.observe(found, flows.read_counters(installed.netlink).get(ruleset.SKIPPED, 0))
+            found = flows.read_flows(netlink := self._ruleset(network_id).netlink, names, time.time())
+            history.observe(found, flows.read_counters(netlink).get(ruleset.SKIPPED, 0))
             history.names, installed.names = {} if is_final else dict(current), {}
 
     def _collect_leftover(self, network_id: str) -> None:
@@ -190,47 +231,37 @@ class Enforcer:
     def _open(self, network_id: str) -> bool:
         """Open a network's namespace, and report whether it has a table."""
         self._forget(network_id)
-        self._namespaces.create(name := network_name(network_id))
-        with self._namespaces.entered(name):
-            table, inode = PolicyTable(sets := _set_names()), self._namespaces.path(name).stat().st_ino
-            netlink = Netlink(NETLINK_NETFILTER)
-            self._installed[network_id] = _Installed(table, netlink, inode, Tables(netlink))
+        self._namespaces.create(network_name(network_id))
+        self._installed[network_id] = _Installed(PolicyTable(sets := _set_names(self._ruleset(network_id))))
         return bool(sets)
-
-    def _matches(self, network_id: str) -> bool:
-        installed = self._installed[network_id]
-        with suppress(OSError):  # reinstalling reports a lasting error
-            inode = self._namespaces.path(network_name(network_id)).stat().st_ino
-            copy = installed.table.copy_commands
-            return inode == installed.inode and installed.in_kernel.match(lambda _: _run(copy()))
-        return False
 
     def _remove(self, network_id: str) -> None:
         """Remove a network's table, which a previous worker may have installed."""
         self._forget(network_id)
-        if self._namespaces.exists(name := network_name(network_id)):
-            with self._namespaces.entered(name):
-                if _set_names():
-                    _run(ruleset.REMOVE)
+        if self._namespaces.exists(network_name(network_id)):
+            with closing(kernel := self._ruleset(network_id)):
+                if _set_names(kernel):
+                    kernel.run(_script(ruleset.REMOVE))
         self._archive.discard(network_id)
         self._without_table.add(network_id)
 
     def _forget(self, network_id: str, *, is_final: bool = False) -> None:
         if network_id in self._installed:
             self._collect(network_id, is_final=is_final)
-            self._installed.pop(network_id).netlink.close()
+            del self._installed[network_id]
+        if self._namespaces.exists(network_name(network_id)):
+            self._ruleset(network_id).disown(_KIND)
 
 
-def _set_names() -> list[str]:
-    """Return the sets of the policy table in the calling thread's namespace; none if there is no table."""
+def _set_names(kernel: Ruleset) -> list[str]:
+    """Return the sets of a namespace's policy table; none if there is no table."""
     try:
-        with closing(Netlink(NETLINK_NETFILTER)) as netlink:
-            return flows.set_names(netlink)
+        return flows.set_names(kernel.netlink)
     except OSError as error:
         if error.errno not in _NO_TABLE:
             raise
         return []
 
 
-def _run(commands: Iterable[str]) -> None:
-    libnftables.run("\n".join(commands) + "\n")
+def _script(commands: Iterable[str]) -> str:
+    return "\n".join(commands) + "\n"

@@ -13,8 +13,9 @@ from swarmnet.core.network.enforcement.rules import IP_PROTOCOLS
 from swarmnet.core.network.enforcement.ruleset import FLOW_TIMEOUT_S, MAX_FLOWS, REFUSED, TABLE_NAME, VERDICTS
 from swarmnet.core.network.policy import UNKNOWN
 from swarmnet.core.text.timestamps import stamp
+from swarmnet.worker.network.firewall.namespace_tables import Ruleset
 from swarmnet.worker.network.netlink.netlink import Netlink, attributes, string, text, walk
-from swarmnet.worker.network.netlink.nft_sets import BRIDGE, NftSet, commit
+from swarmnet.worker.network.netlink.nft_sets import BRIDGE, NftSet
 from swarmnet.worker.network.netlink.reader import Reader
 
 _GET_SET, _GET_ELEMENTS, _GET_OBJECT = (10 << 8 | each for each in (10, 13, 19))
@@ -65,13 +66,13 @@ def read_flows(netlink: Netlink, names: Mapping[int, str], now: float) -> dict[b
     return found
 
 
-def make_room(netlink: Netlink) -> None:
+def make_room(ruleset: Ruleset) -> None:
     """Evict a quarter of each full set: the oldest flows of the sources that have the most.
 
     So a port scan by one service cannot hide the flows of the others for long.
     """
     for verdict in _VERDICT_OF:
-        if len(records := _records(netlink, verdict)) < MAX_FLOWS:
+        if len(records := _records(ruleset.netlink, verdict)) < MAX_FLOWS:
             continue
         counts, ranks = Counter[bytes](), {}
         for record in records:
@@ -79,7 +80,7 @@ def make_room(netlink: Netlink) -> None:
             counts[source] += 1
             ranks[record.key] = counts[source]
         evicted = sorted(ranks, key=ranks.__getitem__)[-MAX_FLOWS // 4 :]
-        commit(netlink, list(NftSet(BRIDGE, TABLE_NAME, verdict).delete(evicted)))
+        ruleset.commit(list(NftSet(BRIDGE, TABLE_NAME, verdict).delete(evicted)))
 
 
 def _records(netlink: Netlink, name: str) -> list[_Record]:

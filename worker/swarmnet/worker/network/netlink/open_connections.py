@@ -1,0 +1,133 @@
+"""The open connections of sandboxes through the egress bridge, from the host's conntrack.
+
+The host has seen each of them start, because it translates them. A sandbox that tracked nothing until now
+would take whichever end sends next for the client, so it gets the host's entries.
+Constants are from linux/netfilter/nfnetlink_conntrack.h.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple, TypeAlias
+
+from swarmnet.worker.network.firewall.tables import close_later
+from swarmnet.worker.network.netlink import conntrack as ct
+from swarmnet.worker.network.netlink.netlink import (
+    CREATE,
+    EXCL,
+    NETLINK_NETFILTER,
+    Message,
+    Netlink,
+    NetlinkError,
+    attribute,
+    attributes,
+    nested,
+    u8,
+)
+
+End: TypeAlias = tuple[bytes, bytes]
+"""A packed address and port."""
+_STATUS, _PROTOCOL_STATE, _TIMEOUT = 3, 4, 7
+_TCP, _STATE, _FLAGS, _REPLY_FLAGS = 1, 1, 4, 5
+_OPEN: Final = range(2, 6)
+"""The TCP states from SYN received to half-closed."""
+_ESTABLISHED, _NO_WINDOW_CHECKS, _SEEN_AND_ASSURED, _IDLE_S = 3, b"\x08\x08", 0b1110, 2_000_000
+
+
+class Connection(NamedTuple):
+    """A TCP connection or UDP flow as its sandbox sees it. `timeout` is the host's, in network order."""
+
+    protocol: int
+    client: End
+    server: End
+    timeout: bytes
+
+
+class HostConnections:
+    """A snapshot of the calling thread's conntrack table. Taking it is slow, and raises OSError."""
+
+    def __init__(self) -> None:
+        netlink = Netlink(NETLINK_NETFILTER)
+        try:
+            self._entries = list(map(bytes, netlink.dump(ct.GET, ct.header(socket.AF_UNSPEC))))
+        finally:
+            close_later(netlink)
+
+    def of(self, addresses: Collection[bytes]) -> Iterator[Connection]:
+        """Yield the open connections from and to these packed addresses."""
+        for own in addresses:
+            for entry in (each for each in self._entries if own in each):
+                yield from _connections(attributes(memoryview(entry)[4:]), own)
+
+    def servers_of(self, addresses: Collection[bytes]) -> set[bytes]:
+        """Return the addresses to which these have an open connection."""
+        return {each.server[0] for each in self.of(addresses) if each.client[0] in addresses}
+
+
+def track(netlink: Netlink, connections: Sequence[Connection]) -> None:
+    """Give the socket's namespace an entry for each connection, in place of one with the ends swapped."""
+    for each, error in zip(connections, netlink.batch(list(map(_entry, connections))), strict=True):
+        if error is not None and error.errno == errno.EEXIST:
+            request = _header(each) + nested(ct.ORIGINAL, _tuple(each.protocol, each.client, each.server))
+            with suppress(NetlinkError):  # it has ended
+                (found,) = netlink.ask(ct.GET, request)
+                if _ends(attributes(found[4:])[ct.ORIGINAL])[1] == each.server:
+                    netlink.execute(Message(ct.DELETE, request), _entry(each))
+
+
+def _connections(parts: dict[int, memoryview], own: bytes) -> Iterator[Connection]:
+    protocol, source, destination = _ends(parts[ct.ORIGINAL])
+    if protocol == socket.IPPROTO_TCP:
+        state = (
+            attributes(attributes(parts[_PROTOCOL_STATE])[_TCP])[_STATE][0] if _PROTOCOL_STATE in parts else 0
+        )
+        if state not in _OPEN:
+            return
+    elif protocol != socket.IPPROTO_UDP or _TIMEOUT not in parts:
+        return
+    timeout = struct.pack("!I", _IDLE_S) if protocol == socket.IPPROTO_TCP else bytes(parts[_TIMEOUT])
+    if source[0] == own:
+        yield Connection(protocol, source, destination, timeout)
+    _, server, client = _ends(parts[ct.REPLY])
+    if server[0] == own:
+        yield Connection(protocol, client, server, timeout)
+
+
+def _ends(encoded: memoryview) -> tuple[int, End, End]:
+    """Decode a tuple into its protocol, source and destination."""
+    parts = attributes(encoded)
+    addresses, ports = attributes(parts[ct.ADDRESSES]), attributes(parts[ct.PROTOCOL])
+    source, destination = (bytes(addresses[each]) for each in sorted(addresses))
+    source_port, port = (bytes(ports.get(each, b"")) for each in (ct.SOURCE_PORT, ct.DESTINATION_PORT))
+    return ports[ct.NUMBER][0], (source, source_port), (destination, port)
+
+
+def _header(connection: Connection) -> bytes:
+    return ct.header(socket.AF_INET if len(connection.client[0]) == 4 else socket.AF_INET6)
+
+
+def _entry(connection: Connection) -> Message:
+    protocol, client, server, timeout = connection
+    flags = (attribute(each, _NO_WINDOW_CHECKS) for each in (_FLAGS, _REPLY_FLAGS))
+    state = nested(_PROTOCOL_STATE, nested(_TCP, u8(_STATE, _ESTABLISHED), *flags))
+    return Message(
+        ct.NEW,
+        _header(connection)
+        + nested(ct.ORIGINAL, _tuple(protocol, client, server))
+        + nested(ct.REPLY, _tuple(protocol, server, client))
+        + (state if protocol == socket.IPPROTO_TCP else b"")
+        + attribute(_TIMEOUT, timeout)
+        + attribute(_STATUS, struct.pack("!I", _SEEN_AND_ASSURED)),
+        CREATE | EXCL,
+    )
+
+
+def _tuple(protocol: int, source: End, to: End) -> bytes:
+    ipv6 = 0 if len(source[0]) == 4 else 2  # its attributes follow the two of IPv4
+    addresses = attribute(ct.SOURCE + ipv6, source[0]), attribute(ct.DESTINATION + ipv6, to[0])
+    ports = attribute(ct.SOURCE_PORT, source[1]), attribute(ct.DESTINATION_PORT, to[1])
+    return nested(ct.ADDRESSES, *addresses) + nested(ct.PROTOCOL, u8(ct.NUMBER, protocol), *ports)
