@@ -1,6 +1,6 @@
-"""Comparison with release 0.3.0, for the figures that have no absolute target.
+"""Comparison with an earlier release, for the figures that have no absolute target.
 
-    python -m bench.baseline [--rounds 3] [--only dns gossip policy datapath]
+    python -m bench.baseline [--beside 0.3.0] [--rounds 3] [--only dns gossip policy datapath]
 
 This tree and the compiled release take turns, each running its own benchmark. A figure that has a peer counts
 as its ratio to that peer. A smoke run compares this tree's DNS with itself.
@@ -43,12 +43,13 @@ def measure(python: Path, tree: Path, name: str, *, smoke: bool) -> list[dict[st
 
 def main() -> None:
     parser = new_parser(__doc__)
+    parser.add_argument("--beside", default=BASELINE, metavar="RELEASE")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", choices=ROWS, nargs="+", default=ROWS)
     options = parse(parser, rounds=1, only=["dns"])
     sides = [(Path(sys.executable), ROOT)] * 2
     if not options.smoke:
-        python = install_release(BASELINE, compiled=True).with_name("python")
+        python = install_release(options.beside, compiled=True).with_name("python")
         sides[1] = python, python.parents[2]
     with reporting("baseline", smoke=options.smoke) as report:
         for name in options.only:
@@ -61,7 +62,7 @@ def main() -> None:
                     values[::2],
                     ROWS[name][2],
                     peer=values[1::2],
-                    peer_name=BASELINE,
+                    peer_name=options.beside,
                     in_turns=True,
                 )
 

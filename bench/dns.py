@@ -4,7 +4,8 @@
 
 Runs in its own network namespace. The server has the worker's allocator and thread settings, and 1,000
 services. Queries are sent one at a time, to both servers in turns. Forwarded names differ each time, so
-dnsmasq's cache does not answer them. A timer on the server's event loop stands for the worker's heartbeats.
+dnsmasq's cache does not answer them, and the server remembers and saves each for a later egress rule. A timer
+on the server's event loop stands for the worker's heartbeats.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from ipaddress import IPv4Address
 from itertools import count, cycle
@@ -29,6 +31,7 @@ from typing import Final, NamedTuple
 import structlog
 from bench.report import Report, Target, new_parser, parse, reporting
 
+from swarmnet.core.network.datapath.desired import sandbox_name
 from swarmnet.core.network.dns_messages import AAAA, A, encode_name
 from swarmnet.core.network.dns_names import EndpointGroup, View, Zone
 from swarmnet.core.network.endpoints import Endpoint
@@ -38,6 +41,10 @@ from swarmnet.host.system.libc import check, libc
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.dns.server import Sockets
+from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
+from swarmnet.worker.network.overlay.namespaces import Namespaces
+from swarmnet.worker.network.policy.archive import FlowArchive
+from swarmnet.worker.network.policy.egress import EgressEnforcer
 
 TASK, OTHER_TASK, DNSMASQ, UPSTREAM = (f"127.0.0.{n}" for n in range(11, 15))
 MODULE: Final = (sys.executable, "-m", "bench.dns")
@@ -60,6 +67,8 @@ class Kind(NamedTuple):
     tcp: bool = False
     unique: bool = False
     """True to vary the EDNS buffer size, so that no cached response fits, as after a change of the zone."""
+    settle_s: float = 0.0
+    """The time in which the server finishes the work that it defers."""
 
     def encode(self) -> bytes:
         size = random.randrange(1232, 4096) if self.unique else 1232
@@ -81,7 +90,7 @@ KINDS: Final = {
     "a reverse lookup": Kind(lambda: "3.0.0.10.in-addr.arpa", 1, _PTR),
     "a service over TCP": Kind(lambda: "web", 1, tcp=True),
     "100 tasks over TCP": Kind(lambda: "tasks.large", 100, tcp=True),
-    "a forwarded name": Kind(lambda: f"n{next(_UNIQUE)}.outside.test", 1),
+    "a forwarded name": Kind(lambda: f"n{next(_UNIQUE)}.outside.test", 1, settle_s=0.4),
 }
 
 
@@ -117,7 +126,13 @@ async def serve(folder: Path) -> None:
 
     set_switch_interval()
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    resolvers = Resolvers(listen, HostFiles(folder / "none"), folder / "names.json")
+    tables, archive = NamespaceTables(Namespaces(folder / "netns")), FlowArchive(folder / "flows")
+    egress = EgressEnforcer(tables, folder / "egress", archive, ThreadPoolExecutor(1))
+
+    def admit(sandbox_id: str, name: str, addresses: list[bytes]) -> Future[None] | None:
+        return egress.on_answer(sandbox_name(sandbox_id), name, addresses)
+
+    resolvers = Resolvers(listen, HostFiles(folder / "none"), folder / "names.json", admit)
     await resolvers.serve(
         dict.fromkeys((TASK, OTHER_TASK), View("me", (), (make_zone(),), True, (UPSTREAM,)))
     )
@@ -180,6 +195,7 @@ def cpu_us(pid: int, address: str, kind: Kind, number: int) -> float:
     queries, clock = [kind.encode() for _ in range(number)], ~pid << 3 | 2  # clock_getcpuclockid(3)
     before = time.clock_gettime(clock)
     ask(address, kind, queries)
+    time.sleep(kind.settle_s)
     return (time.clock_gettime(clock) - before) / number * 1e6
 
 
