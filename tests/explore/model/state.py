@@ -247,7 +247,12 @@ class Model:
             if each.kind in (Kind.IMPAIRED, Kind.NARROWED) or each.others & set(managers):
                 faulty.add(each.host)
         sound = [each for each in managers if each not in faulty]
-        return sound[0] if 2 * len(sound) > len(managers) else None
+        # A manager that still reaches one peer may stay the leader, and the other cannot forward calls to it.
+        cuts = [
+            each for each in self.faults if each.host in managers and len(each.others & set(managers)) == 1
+        ]
+        connected = [each for each in sound if not any(each in cut.others for cut in cuts)]
+        return connected[0] if connected and 2 * len(sound) > len(managers) else None
 
     def validate(self) -> None:
         """Raise Inapplicable unless the swarm accepts this state, and can run all of its tasks."""
