@@ -71,3 +71,30 @@ def test_rules_are_installed_when_sockets_close_slowly() -> None:
     command = ["unshare", "--net", sys.executable, "-c", _SLOW_CLOSE_SCRIPT]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+_SIGNAL_SCRIPT: Final = """
+import os, signal
+from swarmnet.worker.network.firewall.libnftables import run
+
+reading, writing = os.pipe2(os.O_NONBLOCK)
+signal.set_wakeup_fd(writing)
+signal.signal(signal.SIGTERM, lambda *_: None)
+run("add table inet some")
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+os.kill(os.getpid(), signal.SIGTERM)
+run("add table inet some")
+signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+print(*os.read(reading, 10))
+"""
+
+
+def test_signal_reaches_the_event_loop_when_the_main_thread_cannot_take_it() -> None:
+    """The kernel then picks another thread, and the library's threads lack the loop's descriptor."""
+    done = subprocess.run(
+        ["unshare", "--net", sys.executable, "-c", _SIGNAL_SCRIPT],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.stdout, done.stderr) == ("15\n", "")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import signal
 import threading
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -60,6 +61,8 @@ def _closing() -> ThreadPoolExecutor:
 
 def _unshare_descriptors() -> None:
     """Give the calling thread a private descriptor table and move it to the process's namespace."""
+    # A signal handler wakes the event loop through a descriptor that this thread is about to close.
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     check(libc.unshare(_CLONE_FILES), "unshare")
     for descriptor in map(int, os.listdir("/proc/thread-self/fd")):
         if descriptor > 2:
