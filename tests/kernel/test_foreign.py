@@ -26,7 +26,9 @@ SUBNETS: Final = {"front": ("10.0.1.0/24",), "back": ("10.0.2.0/24", "fd00:2::/6
 def endpoint(network: str, number: int, interface: str = "") -> LocalEndpoint:
     ip = SUBNETS[network][0].replace("0/24", str(number))
     addresses = (f"{ip}/24", f"fd00:2::a00:20{number}/64")[: len(SUBNETS[network])]
-    return LocalEndpoint(network, addresses, mac_of(ip), id=f"{network}{number}", interface=interface)
+    return LocalEndpoint(
+        network, addresses, mac_of(ip), id=f"{network}{number}", interface=interface, is_spare=not interface
+    )
 
 
 FRONT, BACK = endpoint("front", 5, "eth0"), endpoint("back", 5, "net1")
@@ -60,7 +62,9 @@ class Box:
             "box",
             endpoints,
             egress,
-            foreign=ForeignNamespace(str(self.path), has_resolver_aliases=self.has_resolver_aliases),
+            foreign=ForeignNamespace(
+                str(self.path), has_resolver_aliases=self.has_resolver_aliases, has_gateway_bridge=not egress
+            ),
             **options,
         )
         sandboxes = (task, box) if endpoints else (task,)
@@ -203,7 +207,7 @@ def test_port_that_the_runtime_holds_is_no_conflict(box: Box) -> None:
 
 @pytest.mark.parametrize("is_moved_first", [True, False])
 def test_runtime_moves_and_names_the_interface(box: Box, is_moved_first: bool) -> None:
-    spare = replace(FRONT, interface="")
+    spare = replace(FRONT, interface="", is_spare=True)
     name = box.host.here(lambda: create_spare(spare.id, spare.mac))
     if not is_moved_first:
         box.apply(spare, egress=False)

@@ -12,8 +12,8 @@ from tests.e2e.labs import Swarm
 from tests.timeouts import TIMEOUT_S
 from tests.waiting import eventually
 
+from swarmnet.core.network.leases import RETAIN_S
 from swarmnet.lab import running
-from swarmnet.worker.attach.attacher import RETAIN_S
 
 pytestmark = [pytest.mark.runtimes, pytest.mark.kernel, pytest.mark.timeout(900)]
 

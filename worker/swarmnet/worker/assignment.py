@@ -22,11 +22,11 @@ from swarmnet.core.network.datapath.desired import Peer
 from swarmnet.core.network.dns_names import EndpointGroup
 from swarmnet.core.network.enforcement.egress import EgressPolicy
 from swarmnet.core.network.enforcement.rules import policy_of
+from swarmnet.core.network.leases import Grants
 from swarmnet.core.network.policy import Mode
 from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.orchestrator.task_names import hostname_of
-from swarmnet.worker.attach.source import Grants
 from swarmnet.worker.compat.legacy_attachments import kind_of
 from swarmnet.worker.network.interface import (
     AssignedNetwork,

@@ -324,9 +324,10 @@ async def serve(config: Config) -> None:
             metrics.start(config.metrics)
         driver = None
         if config.engine and isinstance(worker, Worker):
+            from swarmnet.worker.orchestrator.docker.client import Engine
             from swarmnet.worker.plugins.docker_driver import NetworkDriver  # it costs 20 MiB
 
-            driver = NetworkDriver(config.engine, worker.attacher)
+            driver = NetworkDriver(Engine(config.engine), worker.attacher)
             worker.show_networks = driver.show
             plugins.push_async_callback(driver.close)
         await worker.start()

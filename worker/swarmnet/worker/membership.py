@@ -32,6 +32,7 @@ from swarmnet.worker import saved_assignment, saved_state
 from swarmnet.worker.assignment import split_attachments
 from swarmnet.worker.attach import records
 from swarmnet.worker.attach.attacher import Attacher
+from swarmnet.worker.attach.mounts import Mounts
 from swarmnet.worker.attach.source import Managers
 from swarmnet.worker.config import Config
 from swarmnet.worker.host_address import AddressWatch
@@ -125,6 +126,7 @@ class Membership:
         )
         self.attacher = Attacher(
             records.Records(config.containers, config.state_dir),
+            Mounts(config.containers),
             Managers(self._ask_dispatcher, lambda: self.cluster_version if self.session.manager_id else None),
             wake=self._wake,
             remove_sandbox=datapath.remove_sandbox,

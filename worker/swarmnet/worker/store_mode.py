@@ -29,6 +29,7 @@ from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.worker import saved_state
 from swarmnet.worker.attach.attacher import Attacher
+from swarmnet.worker.attach.mounts import Mounts
 from swarmnet.worker.attach.records import Records
 from swarmnet.worker.attach.store import StoreLeases, attach_process, resume_process
 from swarmnet.worker.config import Config
@@ -77,7 +78,11 @@ class StoreModeMember:
         self._leases = StoreLeases(self.registry.host_id, self.endpoints)
         self._records = Records(config.containers, config.state_dir)
         self.attacher = Attacher(
-            self._records, self._leases, wake=self._wake, remove_sandbox=datapath.remove_sandbox
+            self._records,
+            Mounts(config.containers),
+            self._leases,
+            wake=self._wake,
+            remove_sandbox=datapath.remove_sandbox,
         )
         local_dispatcher = LocalDispatcher(self.registry.host_id, self.endpoints)
         self._runtime = runtime = Runtime(

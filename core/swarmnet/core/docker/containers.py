@@ -12,6 +12,7 @@ from swarmnet.core.errors import InvalidArgument, SwarmScoped
 from swarmnet.core.limits import MAX_NAME_LENGTH
 from swarmnet.core.network.dns_names import is_domain_name
 from swarmnet.core.network.endpoints import MAX_NAMES_BYTES
+from swarmnet.core.network.leases import Identity
 
 _BUILT_IN_MODES: Final = ("", "default", "bridge", "host", "none", "nat")
 
@@ -83,6 +84,20 @@ def dns_names(container: Document, endpoint_id: str) -> list[str]:
         if is_domain_name(each) and sum(len(kept) + 2 for kept in (*names, each)) <= MAX_NAMES_BYTES:
             names.append(each)
     return names
+
+
+def identity_of(container: Document, endpoint_id: str) -> Identity | None:
+    """Return what an inspected container is called on an endpoint, and asks of it. None if it has left."""
+    for each in container["NetworkSettings"]["Networks"].values():
+        if each["EndpointID"] == endpoint_id:
+            links = (link.lower().partition(":") for link in each.get("Links") or ())
+            aliases = (
+                (alias.rpartition("/")[2], name.removeprefix("/")) for name, _, alias in links if alias
+            )
+            sysctls = container["HostConfig"].get("Sysctls") or {}
+            refuses_ipv6 = sysctls.get("net.ipv6.conf.all.disable_ipv6") == "1"
+            return Identity(tuple(dns_names(container, endpoint_id)), tuple(aliases), refuses_ipv6)
+    return None
 
 
 def container_network_error(network: types.Network, document: object) -> SwarmScoped | InvalidArgument:

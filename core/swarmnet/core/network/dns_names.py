@@ -226,6 +226,8 @@ class View:
     """True in another runtime's container, whose own DNS server may know further names."""
     docker: bool = False
     """True if that runtime is Docker, which may start its server after the container is connected."""
+    links: Mapping[str, str] = field(default_factory=dict)
+    """The name that each of the container's own aliases for other containers and services stands for."""
 
     def find(self, name: str) -> tuple[Address, ...] | None:
         """Return the addresses of a lower-case name without a trailing dot, or None if it is unknown."""
@@ -233,7 +235,7 @@ class View:
             return self.hosts[name]
         if len(name) == len(self.hostname) and name == self.hostname.lower():
             return self.addresses
-        if (found := self._find_in_zones(name)) is not None:
+        if (found := self._find_in_zones(self.links.get(name, name))) is not None:
             return found
         return self.addresses if name and name == self.name else None
 

@@ -279,7 +279,8 @@ def _in_the_way(
 def _cannot_run(problem: str) -> FailedPrecondition:
     return FailedPrecondition(
         f"this node cannot run the command or container: {problem}",
-        hint="Run `swarmnet node ls` to check the node's status.",
+        hint="Run `swarmnet node ls` to check the node's status, and `swarmnet node update --availability "
+        "active NODE` to end a drain.",
     )
 
 

@@ -23,11 +23,14 @@ from swarmnet.core.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from swarmnet.core.network import leases
 from swarmnet.core.network.datapath.balancing import HostPort
+from swarmnet.core.network.leases import Key, Lease, State, Want
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.assignment import split_attachments
 from swarmnet.worker.attach import attacher, mounts, records, source
-from swarmnet.worker.attach.records import Key, Lease, Namespace, Request
+from swarmnet.worker.attach.attacher import Request
+from swarmnet.worker.attach.mounts import Namespace
 from swarmnet.worker.attach.store import resume_process
 from swarmnet.worker.compat.store_records import new_record
 from swarmnet.worker.network.interface import NetworkStatus, Sandbox, SandboxStatus
@@ -35,6 +38,10 @@ from swarmnet.worker.network.overlay import namespaces
 
 pytestmark = pytest.mark.root
 WEB, TAKEN_PORT = HostPort("tcp", 8080, 80), HostPort("tcp", 22, 22)
+FIELDS_OF_0_4_0 = {
+    *("key", "id", "network", "endpoint", "names", "is_fixed", "is_retained", "note"),
+    *("mount", "path", "interface", "position", "ports"),
+}
 
 
 class Node:
@@ -57,6 +64,7 @@ class Node:
     def start(self) -> None:
         self.attacher = attacher.Attacher(
             records.Records(self.folder, self.root),
+            mounts.Mounts(self.folder),
             source.Managers(lambda call: call(self), lambda: self.version if self.is_online else None),
             wake=self.wake.set,
             remove_sandbox=lambda _: asyncio.sleep(0),
@@ -191,7 +199,7 @@ async def test_reboot_keeps_the_address(node: Node) -> None:
 async def test_retention_ends(node: Node, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
     stopped, running = await node.attach("stopped"), await node.attach("running")
     if cause == "expiry":
-        monkeypatch.setattr(attacher, "RETAIN_S", 0)
+        monkeypatch.setattr(leases, "RETAIN_S", 0)
     await node.attacher.detach(stopped.key)
     if cause == "old managers":
         node.version = Feature.STORED_ENDPOINTS.since
@@ -205,7 +213,7 @@ async def test_suspended_lease_keeps_its_interface_and_is_not_replaced(node: Nod
     lease, other = await node.attach(), await node.attach("other")
     node.suspended.add(lease.id)
     del node.granted[lost := other.id]
-    await node.until(lambda: other.id != lost and node.plugged())
+    await node.until(lambda: node.attacher.get(other.key).id != lost and node.plugged())
     assert (len(node.sandboxes), node.plugged(), len(node.requests)) == (2, ["10.0.0.3/24"], 3)
     node.suspended.clear()
     await node.until(lambda: node.plugged() == ["10.0.0.2/24", "10.0.0.3/24"])
@@ -239,11 +247,12 @@ async def test_retained_lease_is_found_by_its_networks_name_or_id(node: Node, ne
 
 @pytest.mark.parametrize("retain", [True, False])
 async def test_fixed_address_passes_to_the_next_container(node: Node, retain: bool) -> None:
-    old = await node.attacher.reserve(Key("cni", "old", "eth0"), "front", ["old"], "10.0.0.99")
+    old = await node.attacher.reserve(Want(Key("cni", "old", "eth0"), "front", ("old",), "10.0.0.99"))
     with pytest.raises(AlreadyExists):
         await node.attach("new", address="10.0.0.99")
     await node.attacher.detach(old.key, retain=retain)
     await node.attach("new", address="10.0.0.99")
+    assert "old" not in node.sandboxes[0].endpoints[0].names
     await node.until(lambda: node.sandboxes[0].endpoints[0].names == ("new",))
     assert node.attacher.get(old.key) is None
 
@@ -269,10 +278,8 @@ async def test_attach_waits_a_bounded_time_for_managers_and_retries(node: Node) 
 
 
 async def test_port_conflict_changes_nothing(node: Node) -> None:
-    lease = await node.attach(ports=(WEB,))
+    await node.attach(ports=(WEB,))
     files = set(node.folder.iterdir())
-    with pytest.raises(Unavailable, match="port 22 is in use"):
-        await node.attacher.publish(lease.key, [TAKEN_PORT])
     with pytest.raises(Unavailable, match="port 22 is in use"):
         await node.attach("other", ports=(TAKEN_PORT,))
     await node.until(lambda: len(node.granted) == 1)
@@ -323,6 +330,25 @@ async def test_record_of_0_3_0_keeps_its_sandbox(node: Node) -> None:
     node.start()
     await node.until(lambda: node.sandboxes is not before)
     assert node.sandboxes == before
+
+
+async def test_records_of_0_4_0_are_adopted(node: Node) -> None:
+    running, stopped = await node.attach(ports=(WEB,)), await node.attach("stopped", address="10.0.0.99")
+    await node.attacher.detach(stopped.key)
+    before = node.sandboxes
+    await node.stop()
+    for file in node.folder.glob("*.lease"):
+        record = json.loads(file.read_text())
+        assert record.keys() == FIELDS_OF_0_4_0
+        file.write_text(json.dumps(record | {"note": ""}))
+    node.start()
+    await node.until(lambda: node.sandboxes is not before)
+    assert node.sandboxes == before
+    found = [node.attacher.get(each.key) for each in (running, stopped)]
+    assert [(each.state, each.is_fixed) for each in found] == [
+        (State.CONNECTED, False),
+        (State.RETAINED, True),
+    ]
 
 
 async def test_process_that_0_3_0_attached_keeps_its_sandbox(node: Node) -> None:

@@ -14,6 +14,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmScoped
 from swarmnet.worker import command
+from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.plugins import docker_driver
 from swarmnet.worker.plugins.docker_driver import NetworkDriver
 from swarmnet.worker.plugins.docker_networks import Mirrors
@@ -27,7 +28,7 @@ async def test_driver_retries_its_socket_and_answers_without_the_engine(
     monkeypatch.setattr(docker_driver, "PLUGINS", folder)
     monkeypatch.setattr(docker_driver, "_RETRY_S", 0.01)
     socket = folder / "swarmnet.sock"
-    driver = NetworkDriver(f"unix://{tmp_path}/none", lambda: None)
+    driver = NetworkDriver(Engine(f"unix://{tmp_path}/none"), lambda: None)
     await driver.start()
     async with asyncio.timeout(TIMEOUT_S):
         folder.unlink()

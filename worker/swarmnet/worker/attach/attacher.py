@@ -1,6 +1,7 @@
 """The one operation that attaches a container's namespace to a network, for every runtime.
 
-The records say which leases this node wants, and the grants which ones it may use.
+It is the I/O shell around core/network/leases.py. The records say which leases this node wants, and the
+grants which ones it may use.
 
     record and grant   a connected lease is an endpoint of its namespace's sandbox
     only a grant       it is reported as complete, so releasing needs no call to a manager
@@ -13,9 +14,8 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
-from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -32,26 +32,40 @@ from swarmnet.core.errors import (
     Unavailable,
 )
 from swarmnet.core.ids import make_id
+from swarmnet.core.network import leases
 from swarmnet.core.network.addresses import bare
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import LocalEndpoint
+from swarmnet.core.network.leases import Grants, Identity, Key, Lease, State, Want
 from swarmnet.host.aio.jobs import Jobs
-from swarmnet.worker.attach import mounts, sandboxes
-from swarmnet.worker.attach.records import Key, Lease, Namespace, Records, Request
-from swarmnet.worker.attach.source import Grants, LeaseSource
+from swarmnet.worker.attach import sandboxes
+from swarmnet.worker.attach.mounts import Mounts, Namespace
+from swarmnet.worker.attach.records import Records
+from swarmnet.worker.attach.source import LeaseSource
 from swarmnet.worker.network.interface import NetworkStatus, Sandbox, SandboxStatus
 from swarmnet.worker.plugins.client import ATTACH_TIMEOUT_S
 
 log = structlog.get_logger()
 
-RETAIN_S: Final = 120.0
-"""How long a lease lasts without a container. It keeps the network's keys on the node, so it is short."""
-RETAIN_AT_START_S: Final = 300.0
-"""The same after the worker's start, when the runtime may still be booting."""
 _SOURCE_S: Final = 45.0
 _SESSION_S: Final = 2.0
 _SHORTEST_CONNECT_S: Final = 10.0
 _SWEEP_S: Final = 5.0
+_NAMESPACE_POLL_S: Final = 0.005
+_NO_GRANTS: Final = Grants()
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A request to attach a namespace to a network in one call. An empty `address` means any."""
+
+    key: Key
+    namespace: Namespace
+    network: str
+    interface: str
+    names: Sequence[str]
+    address: str = ""
+    ports: tuple[HostPort, ...] = ()
 
 
 class Attacher:
@@ -64,17 +78,17 @@ class Attacher:
     def __init__(
         self,
         records: Records,
+        mounts: Mounts,
         source: LeaseSource,
         *,
         wake: Callable[[], None],
         remove_sandbox: Callable[[str], Awaitable[None]],
     ) -> None:
-        self._records, self._source, self._wake, self._remove_sandbox = records, source, wake, remove_sandbox
-        self._leases = {each.key: each for each in records.load()}
-        self._grants, self._is_assigned = Grants(), False
-        self._expiry: dict[Key, float] = {}
-        """The time at which each lease is released unless it is connected."""
-        self._connecting: set[Key] = set()
+        self._records, self._mounts, self._source = records, mounts, source
+        self._remove_sandbox = remove_sandbox
+        self._wake: Callable[[], None] = lambda: None  # the caller may have no passes yet
+        self._leases = {each.key: each for each in records.load(_now())}
+        self._grants: Grants | None = None
         self._calls: dict[Key, frozenset[str]] = {}
         """The ids that were assigned before each open request. Any other may be the request's result."""
         self._in_pass: set[str] = set()
@@ -83,9 +97,11 @@ class Attacher:
         self._passes_begun = self._passes_done = 0
         self._changed, self._sweep_now = asyncio.Event(), asyncio.Event()
         self._locks: WeakValueDictionary[Key, asyncio.Lock] = WeakValueDictionary()
-        self._repairing: set[Key] = set()
-        self._errors: dict[Key, str] = {}
+        self._repairing: set[str] = set()
+        """The ids of the leases that a background job is working on."""
+        self._has_waited_in_vain = False
         self._drop_stopped(self._leases.values())
+        self._wake = wake
 
     # The adapters' calls
 
@@ -94,98 +110,72 @@ class Attacher:
         key, deadline = request.key, _now() + timeout_s
         async with self._lock(key):
             await self._check_detached(key)
-            with mounts.entered(*request.namespace):  # bad input must cost no lease
-                mounts.free_interface(request.interface)
-            known = self._leases.get(key)
-            lease = await self._reserve(key, request.network, request.names, request.address, timeout_s)
+            self._mounts.check(
+                request.namespace, request.interface, key.adapter
+            )  # bad input must cost no lease
+            is_known = key in self._leases
+            await self._reserve(Want(key, request.network, tuple(request.names), request.address), timeout_s)
             try:
                 left_s = max(deadline - _now(), _SHORTEST_CONNECT_S)
-                await self._connect(lease, request.namespace, request.interface, request.ports, left_s)
+                return await self._connect(key, request.namespace, request.interface, request.ports, left_s)
             except Exception:
-                self._disconnect(lease, retain=known is not None)
-                self._wake()
+                self._stop(key, retain=is_known)
                 raise
-            return lease
 
-    async def reserve(
-        self,
-        key: Key,
-        network: str,
-        names: Sequence[str],
-        address: str = "",
-        *,
-        note: str = "",
-        timeout_s: float = _SOURCE_S,
-    ) -> Lease:
-        """Return a lease to connect: the key's last one, a retained one with `address`, or a new one."""
-        async with self._lock(key):
-            await self._check_detached(key)
-            return await self._reserve(key, network, names, address, timeout_s, note=note)
+    async def reserve(self, want: Want, *, timeout_s: float = _SOURCE_S) -> Lease:
+        """Return a lease to connect later: one that `leases.reusable` chooses, or a new one."""
+        async with self._lock(want.key):
+            await self._check_detached(want.key)
+            return await self._reserve(want, timeout_s)
 
-    async def connect(
-        self,
-        key: Key,
-        namespace: Namespace,
-        interface: str,
-        ports: Sequence[HostPort] = (),
-        *,
-        timeout_s: float = ATTACH_TIMEOUT_S,
-    ) -> Lease:
-        """Connect a reserved lease. Without an `interface`, the runtime moves and names it."""
-        async with self._lock(key):
-            await self._check_detached(key)
-            await self._connect(lease := self._require(key), namespace, interface, ports, timeout_s)
-            return lease
+    def claim(self, key: Key, interface: str) -> Lease:
+        """Give a requested lease the runtime's name for its interface."""
+        lease = leases.advanced(self._require(key), State.RESERVED, _now())
+        return self._move(key, replace(lease, key=key._replace(interface=interface)))
 
-    async def rename(self, key: Key, names: Sequence[str]) -> None:
-        """Change a lease's DNS names. They take effect once a manager has signed them."""
+    async def join(self, key: Key, path: str, *, timeout_s: float = ATTACH_TIMEOUT_S) -> None:
+        """Connect a reserved lease to the namespace at `path`, now if that exists and else when it does."""
         async with self._lock(key):
-            self._records.save(replace(lease := self._require(key), names=tuple(names)))
-            lease.names = tuple(names)
+            if (lease := self._require(key)).state not in (State.RESERVED, State.JOINING):
+                raise AlreadyExists(f"the interface {key.interface[:12]} is already connected")
+            self._store(replace(leases.advanced(lease, State.JOINING, _now()), path=path))
             self._sweep_now.set()
+            if self._mounts.exists(path):
+                await self._connect(key, Namespace(path), "", (), timeout_s)
 
-    async def publish(self, key: Key, ports: Sequence[HostPort]) -> None:
-        """Replace a connected lease's published ports. On failure the old ones stay."""
-        async with self._lock(key):
-            lease = self.check(key)
-            old, lease.ports = lease.ports, tuple(ports)
-            try:
-                await self._apply(lease, ATTACH_TIMEOUT_S)
-            except SwarmnetError:
-                lease.ports = old
-                await self._run_pass()
-                raise
-
-    async def rekey(self, old: Key, new: Key) -> None:
-        """Give a lease another key, whose own lease is released. Raise AlreadyExists if that is connected."""
-        if old == new:
-            return
-        async with self._lock(min(old, new)), self._lock(max(old, new)):
-            await self._check_detached(new)
-            self._store(replace(self._require(old), key=new))
-            self._forget(old)
-            self._wake()
+    def identify(self, key: Key, container_id: str, identity: Identity) -> None:
+        """Say whose a lease is. New names take effect once a manager has signed them."""
+        lease = self._require(key)
+        if not lease.is_identified and (
+            free := leases.in_exchange(self.leases(key.owner), lease, container_id)
+        ):
+            self._move(free.key._replace(container_id=container_id), free)
+        if (changed := leases.identified(lease, container_id, identity)) != lease:
+            self._move(key, changed)
+            self._sweep_now.set()
 
     async def detach(self, key: Key, *, retain: bool = True) -> None:
         """Remove a lease's interface, if it has one. Retain the lease for a restart, or release it."""
         async with self._lock(key):
-            if (lease := self._leases.get(key)) is None or (retain and lease.is_retained):
+            if (lease := self._leases.get(key)) is None or (retain and lease.state is State.RETAINED):
                 return
-            sandbox_id = lease.sandbox_id
-            self._disconnect(lease, retain=retain)
-            self._wake()
-            if sandbox_id and self._is_assigned:
+            self._stop(key, retain=retain)
+            if lease.sandbox_id and self._grants is not None:
                 await self._run_pass()
-            elif sandbox_id and not self.has_sandbox(sandbox_id):
-                await self._remove_sandbox(sandbox_id)
+            elif lease.sandbox_id and not self.has_sandbox(lease.sandbox_id):
+                await self._remove_sandbox(lease.sandbox_id)
 
     async def collect(self, owner: str, valid: Collection[Key]) -> None:
         """Release all of an owner's leases but the `valid` ones and those that are retained."""
-        stale = [each.key for each in self.leases(owner) if each.key not in valid and not each.is_retained]
+        stale = [e.key for e in self.leases(owner) if e.key not in valid and e.state is not State.RETAINED]
         await asyncio.gather(*(self.detach(key, retain=False) for key in stale))
 
+    def drop_stopped(self) -> None:
+        """Disconnect the leases whose namespace is gone, without waiting for the next sweep."""
+        self._drop_stopped(self._idle())
+
     def adopt(self, lease: Lease) -> None:
-        """Add a lease that an older release has connected."""
+        """Take a lease as it is, even if it cannot be saved."""
         self._leases[lease.key] = lease
         with suppress(ResourceExhausted):
             self._records.save(lease)
@@ -196,18 +186,12 @@ class Attacher:
     def leases(self, owner: str) -> list[Lease]:
         return [each for key, each in self._leases.items() if key.owner == owner]
 
-    def check(self, key: Key) -> Lease:
-        """Return a connected lease, or raise NotFound."""
-        if (lease := self._require(key)).mount is None:
-            raise _not_attached(key)
-        return lease
-
-    def sandbox(self, key: Key) -> Sandbox | None:
-        lease = self._leases.get(key)
-        return next((each for each in self._sandboxes() if lease and each.id == lease.sandbox_id), None)
-
     def has_sandbox(self, sandbox_id: str) -> bool:
         return any(each.sandbox_id == sandbox_id for each in self._leases.values())
+
+    def is_running(self, lease: Lease) -> bool:
+        """Report whether a lease is connected to a namespace that its runtime still has."""
+        return lease.mount is not None and self._mounts.leads_to(lease.path, lease.mount.inode)
 
     async def require_source(self, timeout_s: float = _SESSION_S, *, network: str = "") -> None:
         """Raise unless new leases can be requested within that time, on `network` if one is given."""
@@ -221,36 +205,35 @@ class Attacher:
 
     def assign(self, grants: Grants) -> None:
         """Take the leases of a new assignment. A pass must follow."""
-        self._grants, self._is_assigned = grants, True
-        for key, lease in list(self._leases.items()):
-            old, lease.endpoint = lease.endpoint, grants.endpoints.get(lease.id, lease.endpoint)
-            if old.addresses != lease.endpoint.addresses:
+        self._grants = grants
+        self._has_waited_in_vain &= self._is_cut_off()
+        for key, old in list(self._leases.items()):
+            if (lease := leases.assigned(old, grants, is_replaceable=self._source.replaces_lost)) is None:
+                self._stop(key, retain=False)
+                continue
+            self._leases[key] = lease
+            if old.endpoint.addresses != lease.endpoint.addresses:
                 self.adopt(lease)
-            is_lost = grants.has_lost(lease.id)
-            if lease.is_retained and (is_lost or lease.id in grants.recalled or not grants.can_retain):
-                self._forget(key)
-            elif is_lost and not self._source.replaces_lost:
-                self._disconnect(lease, retain=False)
-            elif is_lost and key not in self._errors:
+            if grants.has_lost(lease.id) and not lease.error:
                 self._sweep_now.set()
         self._notify()
 
     def begin_pass(self) -> list[Sandbox]:
         """Count a new reconciliation pass, and return the containers' sandboxes."""
         self._passes_begun += 1
-        self._in_pass = {e.id for e in self._leases.values() if e.mount} & self._grants.endpoints.keys()
-        return self._sandboxes()
+        self._in_pass = {e.id for e in self._leases.values() if e.mount} & self._granted.endpoints.keys()
+        return sandboxes.build(self._leases.values(), self._granted)
 
     def end_pass(self, status: NetworkStatus) -> dict[str, dispatcher.TaskStatus]:
         """Record the result of a pass, and return the leases' statuses for their source."""
-        self._statuses, self._passes_done = status.sandboxes, self._passes_begun
+        self._statuses, self._passes_done, grants = status.sandboxes, self._passes_begun, self._granted
         self._notify()
-        held = {e.id: sandboxes.status_of(e) for e in self._leases.values() if e.id in self._grants.endpoints}
-        ended = self._grants.assigned.intersection(*self._calls.values()).difference(held, self._in_pass)
+        held = {e.id: sandboxes.status_of(e) for e in self._leases.values() if e.id in grants.endpoints}
+        ended = grants.assigned.intersection(*self._calls.values()).difference(held, self._in_pass)
         return held | {e: dispatcher.TaskStatus(task_id=e, state=types.TASK_STATE_COMPLETE) for e in ended}
 
     async def run(self) -> None:
-        """Detach the containers that are gone, and expire, replace and rename leases. Never returns."""
+        """Detach the containers that are gone, and expire, connect, replace and rename leases, for ever."""
         jobs = Jobs()
         try:
             while True:
@@ -266,219 +249,267 @@ class Attacher:
             await self._records.close()
 
     def _sweep(self, jobs: Jobs) -> None:
-        idle = [each for key, each in self._leases.items() if not self._lock(key).locked()]
-        if self._drop_stopped(idle):
-            self._wake()
-        if not (self._is_assigned and self._source.is_connected()):
-            return  # releasing a lease now would free nothing
-        for lease in idle:
-            if (key := lease.key) not in self._leases or key in self._repairing:
+        self.drop_stopped()
+        is_online = self._grants is not None and self._source.is_connected()
+        for lease in self._idle():
+            is_lost = is_online and self._granted.has_lost(lease.id)
+            if lease.id in self._repairing:
                 continue
-            if lease.mount is None and self._expiry.setdefault(key, _now() + RETAIN_AT_START_S) <= _now():
-                self._forget(key)
-                self._wake()
-            elif self._needs_names(lease) or (lease.mount and self._grants.has_lost(lease.id)):
-                self._repairing.add(key)
-                jobs.start(self._repair(lease))
+            if lease.mount is None and lease.expires_at <= _now() and not self._mounts.exists(lease.path):
+                if lease.state is not State.RETAINED or is_online:  # offline, releasing would free nothing
+                    self._stop(lease.key, retain=lease.state is not State.RETAINED)
+            elif is_lost and (lease.mount or lease.state is State.JOINING):
+                self._start_repair(jobs, lease, self._replace)
+            elif lease.state is State.JOINING:
+                self._start_repair(jobs, lease, self._connect_when_possible)
+            elif is_online and lease.needs_names(self._granted):
+                self._start_repair(jobs, lease, self._rename)
 
-    def _drop_stopped(self, leases: Iterable[Lease]) -> bool:
-        """Disconnect those of `leases` whose namespace is gone, and any that a plugin has detached."""
-        keys = {*self._records.take_detached(), *(each.key for each in leases if each.has_vanished())}
-        for key in keys & self._leases.keys():
-            self._disconnect(self._leases[key], retain=True)
+    def _idle(self) -> list[Lease]:
+        return [each for key, each in self._leases.items() if not self._lock(key).locked()]
+
+    def _drop_stopped(self, candidates: Iterable[Lease]) -> bool:
+        """Disconnect those of the leases whose namespace is gone, and any that a plugin has detached."""
+        vanished = [each.key for each in candidates if each.mount and not self.is_running(each)]
+        keys = dict.fromkeys((*self._records.take_detached(), *vanished))
+        for key in keys:
+            self._stop(key, retain=True)
         return bool(keys)
 
-    def _needs_names(self, lease: Lease) -> bool:
-        granted = self._grants.endpoints.get(lease.id)
-        return granted is not None and not lease.is_retained and granted.names not in ((), lease.names)
+    def _start_repair(self, jobs: Jobs, lease: Lease, work: Callable[[Lease], Awaitable[None]]) -> None:
+        """Run a job on a lease, whose key may change meanwhile."""
 
-    async def _repair(self, lease: Lease) -> None:
-        """Replace a lost lease or send its names. It takes no lock, so that `detach` never waits for it."""
-        key = lease.key
-        try:
-            async with self._source_deadline(_SOURCE_S):
-                if self._grants.has_lost(lease.id):
-                    await self._replace(lease)
-                else:
-                    await self._source.rename(lease.id, lease.names)
-            self._errors.pop(key, None)
-        except SwarmnetError as error:
-            if key in self._leases and self._errors.get(key) != error.message:
-                log.warning("failed to update a lease", container=key.container_id, error=error.message)
-                self._errors[key] = error.message
-        finally:
-            self._repairing.discard(key)
+        async def repair() -> None:
+            message = ""
+            try:
+                await work(lease)
+            except SwarmnetError as error:
+                message = error.message
+            finally:
+                self._repairing.discard(lease.id)
+            if (current := self._with_id(lease.id)) is not None and current.error != message:
+                self._leases[current.key] = replace(current, error=message)
+                if message:
+                    log.warning("failed to update a lease", container=current.key.container_id, error=message)
+
+        self._repairing.add(lease.id)
+        jobs.start(repair())
+
+    async def _rename(self, lease: Lease) -> None:
+        async with self._source_deadline(_SOURCE_S):
+            await self._source.rename(lease.id, lease.identity.names)
 
     async def _replace(self, lease: Lease) -> None:
+        """Request a lost lease's address again. It takes no lock, so that `detach` never waits for it."""
+        old = lease.endpoint.addresses
         # By id: never join another network of the same name.
-        key, network, old = lease.key, lease.endpoint.network_id, lease.endpoint.addresses
-        await self._wait(lambda: lease.id not in self._grants.assigned)  # it still holds the address
-        try:
-            granted = await self._acquire(key, network, lease.names, bare(old[0]) if old else "")
-        except AlreadyExists:
-            if lease.is_fixed or not lease.interface:  # only the runtime could renumber its interface
-                raise
-            granted = await self._acquire(key, network, lease.names, "")
-        if self._leases.get(key) is lease and lease.mount is not None:
-            lease.id, lease.endpoint = granted
-            if (new := lease.endpoint.addresses) != old:
-                log.warning("container's address changed", container=key.container_id, address=new[0])
-            self._records.save(lease)
+        want = Want(lease.key, lease.endpoint.network_id, lease.identity.names, bare(old[0]) if old else "")
+        async with self._source_deadline(_SOURCE_S):
+            await self._wait(lambda: lease.id not in self._granted.assigned)  # it still holds the address
+            try:
+                id_, endpoint = await self._acquire(want)
+            except AlreadyExists:
+                if lease.is_fixed or lease.key.adapter.moves_interface:
+                    raise
+                id_, endpoint = await self._acquire(want._replace(address=""))
+        if (current := self._with_id(lease.id)) is not None and current.path:
+            if endpoint.addresses != old:
+                log.warning(
+                    "container's address changed",
+                    container=lease.key.container_id,
+                    address=endpoint.addresses[0],
+                )
+            self.adopt(replace(current, id=id_, endpoint=endpoint, error=""))
+            self._sweep_now.set()
+
+    async def _connect_when_possible(self, lease: Lease) -> None:
+        """Connect a joining lease. Before Docker 28, the namespace appears after the last driver call."""
+
+        def current() -> Lease | None:
+            found = self._with_id(lease.id)
+            return found if found and (found.state, found.path) == (State.JOINING, lease.path) else None
+
+        while current() and not self._mounts.exists(lease.path) and _now() < lease.expires_at:  # noqa: ASYNC110
+            await asyncio.sleep(_NAMESPACE_POLL_S)
+        if (found := current()) and self._mounts.exists(lease.path):
+            async with self._lock(found.key):
+                if current() == found:
+                    await self._connect(found.key, Namespace(lease.path), "", (), ATTACH_TIMEOUT_S)
 
     # The steps
 
     async def _check_detached(self, key: Key) -> None:
-        if self._drop_stopped([self._leases[key]] if key in self._leases else []) and self._is_assigned:
+        if (
+            self._drop_stopped([self._leases[key]] if key in self._leases else [])
+            and self._grants is not None
+        ):
             await self._run_pass()
         if (lease := self._leases.get(key)) is not None and lease.mount is not None:
             raise AlreadyExists(f"container {key.container_id} is already attached as {key.interface}")
 
-    async def _reserve(
-        self, key: Key, network: str, names: Sequence[str], address: str, timeout_s: float, *, note: str = ""
-    ) -> Lease:
-        address = _canonical(address)
+    async def _reserve(self, want: Want, timeout_s: float) -> Lease:
+        want, adapter = want._replace(address=_canonical(want.address)), want.key.adapter
+        if want.address:
+            self.drop_stopped()  # the address may be that of the container's own last run
+
+        def choice(*, is_last_resort: bool = False) -> Lease | None:
+            is_last_resort |= not self._source.is_connected()
+            return leases.reusable(self._leases.values(), want, self._grants, is_last_resort=is_last_resort)
 
         def is_decided() -> bool:
-            if (old := self._reusable(key, network, address)) is not None:
-                return old.id in self._grants.endpoints
-            return self._source.is_connected() and not (address and self._is_releasing(address))
+            if (old := choice()) is not None:
+                return old.id in self._granted.endpoints
+            return self._source.is_connected() and not (want.address and self._is_releasing(want.address))
 
-        async with self._source_deadline(min(timeout_s, _SOURCE_S)):
-            await self._wait(is_decided)
-            if (old := self._reusable(key, network, address)) is not None:
-                id_, endpoint = old.id, old.endpoint
-            else:
-                self._source.check(address)
-                id_, endpoint = await self._acquire(key, network, names, address)
-        self._store(lease := Lease(key, id_, network, endpoint, tuple(names), bool(address), note=note))
-        if old is not None and old.key != key:
-            self._forget(old.key)
-        self._wake()
-        return lease
+        is_futile = adapter.is_blocked_by_calls and self._has_waited_in_vain and self._is_cut_off()
+        try:
+            async with self._source_deadline(0 if is_futile else min(timeout_s, _SOURCE_S)):
+                await self._wait(is_decided)
+                if (old := choice()) is None:
+                    self._source.check(want.address)
+                id_, endpoint = (old.id, old.endpoint) if old else await self._acquire(want)
+        except SwarmnetError:
+            self._has_waited_in_vain = self._is_cut_off()
+            if (old := choice(is_last_resort=True)) is None or old.id not in self._granted.endpoints:
+                raise
+            id_, endpoint = old.id, old.endpoint
+        return self._move(old.key if old else want.key, leases.reserved(want, id_, endpoint, old, _now()))
 
-    def _reusable(self, key: Key, network: str, address: str) -> Lease | None:
-        for each in self._leases.values():
-            if (
-                (each.key == key or (address and each.is_retained))
-                and network in (each.network, each.endpoint.network_id)
-                and (not address or address in map(bare, each.endpoint.addresses))
-                and not (self._is_assigned and self._grants.has_lost(each.id))
-            ):
-                return each
-        return None
+    def _is_cut_off(self) -> bool:
+        """Report whether the node has no manager, or has been taken off its containers' networks."""
+        suspended = self._granted.suspended
+        return not self._source.is_connected() or any(each.id in suspended for each in self._leases.values())
 
     def _is_releasing(self, address: str) -> bool:
         """Report whether a lease that this node has given up still holds an address."""
-        released = self._grants.endpoints.keys() - {each.id for each in self._leases.values()}
-        return any(address in map(bare, self._grants.endpoints[id_].addresses) for id_ in released)
+        granted = self._granted.endpoints
+        released = granted.keys() - {each.id for each in self._leases.values()}
+        return any(address in map(bare, granted[id_].addresses) for id_ in released)
 
-    async def _acquire(
-        self, key: Key, network: str, names: Sequence[str], address: str
-    ) -> tuple[str, LocalEndpoint]:
+    async def _acquire(self, want: Want) -> tuple[str, LocalEndpoint]:
         """Get a new lease's id and endpoint. It is released unless the caller records it before awaiting."""
-        await self._wait(lambda: key not in self._calls)
-        self._calls[key] = self._grants.assigned
+        await self._wait(lambda: want.key not in self._calls)
+        self._calls[want.key] = self._granted.assigned
         try:
-            id_ = await self._source.acquire(key, network, names, address)
-            await self._wait(lambda: id_ in self._grants.endpoints)
-            return id_, self._grants.endpoints[id_]
+            id_ = await self._source.acquire(want.key, want.network, want.names, want.address)
+            await self._wait(lambda: id_ in self._granted.endpoints)
+            return id_, self._granted.endpoints[id_]
         finally:
-            del self._calls[key]
+            del self._calls[want.key]
             self._wake()
 
     async def _connect(
-        self, lease: Lease, namespace: Namespace, interface: str, ports: Sequence[HostPort], timeout_s: float
-    ) -> None:
-        self._join(lease, namespace, interface)
-        lease.path, lease.ports, lease.is_retained = namespace.path, tuple(ports), False
-        self._connecting.add(lease.key)
+        self, key: Key, namespace: Namespace, interface: str, ports: Sequence[HostPort], timeout_s: float
+    ) -> Lease:
+        """Connect a lease and save it, or else return it to its previous state and raise."""
+        before = self._require(key)
+        self._leases[key] = replace(self._joined(before, namespace, interface), ports=tuple(ports))
         try:
-            await self._apply(lease, timeout_s)
+            lease = await self._confirmed(key, timeout_s)
+            self._store(lease := leases.advanced(lease, State.CONNECTED, _now()))
         except Exception:
-            self._leave(lease)
+            if (failed := self._leases.get(key)) is not None and failed.state is State.CONNECTING:
+                self._leases[key] = leases.advanced(failed, before.state, _now())
+                self._unmount(failed)
             with suppress(Unavailable):
                 await self._run_pass(_SHORTEST_CONNECT_S)
             raise
-        finally:
-            self._connecting.discard(lease.key)
-        if self._needs_names(lease):
+        if lease.needs_names(self._granted):
             self._sweep_now.set()
-        log.info("container attached", container=lease.key.container_id, task=lease.id)
+        log.info(
+            "container attached", container=key.container_id if lease.is_identified else "", task=lease.id
+        )
+        return lease
 
-    def _join(self, lease: Lease, namespace: Namespace, interface: str) -> None:
-        """Add a lease to its namespace's sandbox, which is new if it is the first."""
-        with mounts.entered(*namespace) as inode:
-            others = [each for each in self._leases.values() if each.mount and each.mount.inode == inode]
-            if any(each.endpoint.network_id == lease.endpoint.network_id for each in others):
-                raise AlreadyExists(
-                    f"the container is already on network {lease.network}", hint="Disconnect it first."
-                )
-            lease.interface = interface and mounts.free_interface(interface, [e.interface for e in others])
-            lease.position = max((each.position + 1 for each in others), default=0)
-            if others:
-                lease.mount = others[0].mount
-                return
+    def _joined(self, lease: Lease, namespace: Namespace, interface: str) -> Lease:
+        """Return a lease in its namespace's sandbox, which is new if it is the first."""
+        adapter, inode = lease.key.adapter, self._mounts.inode_of(namespace)
+        for each in [each for each in self._leases.values() if each.mount and each.mount.inode == inode]:
+            if each.endpoint.network_id == lease.endpoint.network_id:
+                if not adapter.is_anonymous:
+                    raise AlreadyExists(
+                        f"the container is already on network {lease.network}", hint="Disconnect it first."
+                    )
+                self._stop(each.key, retain=False)  # the runtime refuses that itself, so its call was lost
+        others = [each for each in self._leases.values() if each.mount and each.mount.inode == inode]
+        name = self._mounts.check(namespace, interface, adapter, [each.interface for each in others])
+        if (mount := others[0].mount if others else None) is None:
             is_taken = lease.id in self._statuses or self.has_sandbox(lease.id)
             id_ = make_id(secrets.token_bytes(16)) if is_taken else lease.id
-            needs_egress = not mounts.has_default_route() if interface == mounts.ANY_INTERFACE else interface
-            lease.mount = mounts.Mount.create(
-                self._records.folder, inode, id_, needs_egress=bool(needs_egress)
-            )
+            mount = self._mounts.mount(namespace, id_, adapter.egress)
+        position = max((each.position + 1 for each in others), default=0)
+        lease = leases.advanced(lease, State.CONNECTING, _now())
+        return replace(lease, path=namespace.path, mount=mount, interface=name, position=position)
 
-    def _leave(self, lease: Lease) -> None:
-        mount = lease.mount
-        lease.disconnect()
-        if mount is not None and not self.has_sandbox(mount.sandbox_id):
-            mounts.unmount(Path(mount.path))
-
-    async def _apply(self, lease: Lease, timeout_s: float) -> None:
-        """Wait until the data path has a changed lease, and save it. Raise Unavailable if that fails."""
-        begun, problem = self._passes_begun, "timed out waiting for the data path"
+    async def _confirmed(self, key: Key, timeout_s: float) -> Lease:
+        """Wait until the data path has a connecting lease, and return it. Raise Unavailable if that fails."""
+        begun, problem, network = (
+            self._passes_begun,
+            "timed out waiting for the data path",
+            self._leases[key].network,
+        )
         self._wake()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._wait(lambda: self._passes_done > begun)
-                while True:
-                    status = self._statuses.get(lease.sandbox_id)
-                    problem, is_final = sandboxes.problem_of(lease, status, self._grants)
+                while (lease := self._leases.get(key)) is not None and lease.state is State.CONNECTING:
+                    problem, is_final = sandboxes.problem_of(
+                        lease, self._statuses.get(lease.sandbox_id), self._granted
+                    )
+                    if not problem:
+                        return lease
                     if is_final:
                         break
                     await self._changed.wait()
-        if problem:
-            raise Unavailable(
-                f"cannot attach to network {lease.network}: {problem}",
-                hint="Run `swarmnet doctor` on this host, and try again.",
-            )
-        self._records.save(lease)
+                else:
+                    problem = "its lease has ended"
+        raise Unavailable(
+            f"cannot attach to network {network}: {problem}",
+            hint="Run `swarmnet doctor` on this host, and try again.",
+        )
 
-    def _disconnect(self, lease: Lease, *, retain: bool) -> None:
+    def _stop(self, key: Key, *, retain: bool) -> None:
+        """Take a lease, if there is one, out of its sandbox. Retain it if asked and possible."""
+        if (lease := self._leases.pop(key, None)) is None:
+            return
         if lease.mount is not None:
-            log.info("container detached", container=lease.key.container_id, task=lease.id)
-        self._leave(lease)
-        lease.is_retained = True
-        can_retain = self._grants.can_retain and not self._grants.has_lost(lease.id)
-        if retain and (not self._is_assigned or (can_retain and lease.id not in self._grants.recalled)):
-            with suppress(ResourceExhausted):
-                self._store(lease)
-                return
-        self._forget(lease.key)
+            log.info("container detached", container=key.container_id, task=lease.id)
+        self._unmount(lease)
+        with suppress(ResourceExhausted):
+            if retain and (retained := leases.stopped(lease, self._grants, _now())):
+                self._store(retained)
+        if key not in self._leases:
+            self._records.remove(key)
+        self._wake()
+
+    def _unmount(self, lease: Lease) -> None:
+        if lease.mount is not None and not self.has_sandbox(lease.sandbox_id):
+            self._mounts.unmount(lease.mount.path)
 
     def _store(self, lease: Lease) -> None:
         self._records.save(lease)
-        self._leases[lease.key], self._expiry[lease.key] = lease, _now() + RETAIN_S
+        self._leases[lease.key] = lease
 
-    def _forget(self, key: Key) -> None:
-        self._records.remove(key)
-        for each in (self._leases, self._expiry, self._errors):
-            each.pop(key, None)
+    def _move(self, old: Key, lease: Lease) -> Lease:
+        """Store a lease in place of the one with the key `old`."""
+        self._store(lease)
+        if old != lease.key and old in self._leases:
+            del self._leases[old]
+            self._records.remove(old)
+        self._wake()
+        return lease
 
     def _require(self, key: Key) -> Lease:
         if (lease := self._leases.get(key)) is None:
-            raise _not_attached(key)
+            raise NotFound(f"container {key.container_id} is not attached as {key.interface}")
         return lease
 
-    def _sandboxes(self) -> list[Sandbox]:
-        return sandboxes.build(self._leases.values(), self._grants, self._connecting)
+    def _with_id(self, id_: str) -> Lease | None:
+        return next((each for each in self._leases.values() if each.id == id_), None)
+
+    @property
+    def _granted(self) -> Grants:
+        return self._grants or _NO_GRANTS
 
     # Waiting
 
@@ -488,12 +519,14 @@ class Attacher:
             async with asyncio.timeout(timeout_s):
                 yield
         except TimeoutError:
-            reason = "this node has no connection to a manager"
+            reason, hint = "this node has no connection to a manager", "Try again later."
             if self._source.is_connected():
                 reason = f"no address was granted within {timeout_s:.0f} s"
+                if self._is_cut_off():
+                    reason = "this node is off its networks, because it is drained with --force or was down"
+                    hint = "End a drain with `swarmnet node update --availability active NODE`."
             raise Unavailable(
-                f"cannot attach containers now: {reason}",
-                hint="Try again later. `swarmnet info` shows the cause.",
+                f"cannot attach containers now: {reason}", hint=f"{hint} `swarmnet info` shows the cause."
             ) from None
 
     async def _run_pass(self, timeout_s: float = ATTACH_TIMEOUT_S) -> None:
@@ -526,7 +559,3 @@ def _canonical(address: str) -> str:
         return address and str(ip_address(address))
     except ValueError:
         raise InvalidArgument(f"invalid IP address {address!r}", hint="Use one such as 10.0.1.9.") from None
-
-
-def _not_attached(key: Key) -> NotFound:
-    return NotFound(f"container {key.container_id} is not attached as {key.interface}")

@@ -10,42 +10,71 @@ import re
 import secrets
 import socket
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import Final, NamedTuple, Self
+from typing import NamedTuple
 
 from swarmnet.core.network.datapath.desired import FOREIGN_EGRESS
+from swarmnet.core.network.leases import Adapter, Egress, Mount
 from swarmnet.host.system.libc import MNT_DETACH, libc
 from swarmnet.worker.network.overlay import namespaces
 from swarmnet.worker.plugins.client import BadNamespace
 
-ANY_INTERFACE: Final = "eth%d"
-"""Stands for the first free name of this form, as in the kernel."""
 
-
-class Mount(NamedTuple):
-    """A mounted namespace, whose number is `inode`. All leases of a container share it."""
+class Namespace(NamedTuple):
+    """The runtime's path of a container's network namespace, and a descriptor of it if there is one."""
 
     path: str
-    inode: int
-    sandbox_id: str
-    needs_egress: bool
+    descriptor: int | None = None
 
-    @classmethod
-    def create(cls, folder: Path, inode: int, sandbox_id: str, *, needs_egress: bool) -> Self:
-        """Mount the calling thread's namespace in `folder`."""
-        folder.mkdir(mode=0o700, exist_ok=True)
-        (path := folder / secrets.token_hex(8)).touch()
-        namespaces.mount_current(path)
-        return cls(str(path), inode, sandbox_id, needs_egress)
 
-    def is_at(self, path: str) -> bool:
-        return _leads_to(path, self.inode)
+class Mounts:
+    """Access to containers' namespaces, with the worker's mounts in `folder`. Raises BadNamespace."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def exists(self, path: str) -> bool:
+        """Report whether a namespace is mounted at a path. Docker creates an empty file first."""
+        with suppress(OSError):
+            return os.stat(path).st_dev == os.stat("/proc/self/ns/net").st_dev
+        return False
+
+    def leads_to(self, path: str, inode: int) -> bool:
+        return _leads_to(path, inode)
+
+    def inode_of(self, namespace: Namespace) -> int:
+        with _entered(*namespace) as inode:
+            return inode
+
+    def check(
+        self, namespace: Namespace, interface: str, adapter: Adapter, reserved: Collection[str] = ()
+    ) -> str:
+        """Return the name for a new interface, or "" if the runtime gives it one when it moves it."""
+        with _entered(*namespace):
+            taken = {FOREIGN_EGRESS, *reserved, *(each for _, each in socket.if_nameindex())}
+        if adapter.moves_interface:
+            return ""
+        if not adapter.names_interface:
+            return next(f"eth{number}" for number in count() if f"eth{number}" not in taken)
+        _check_name(interface, taken)
+        return interface
+
+    def mount(self, namespace: Namespace, sandbox_id: str, egress: Egress) -> Mount:
+        with _entered(*namespace) as inode:
+            is_routed = egress is Egress.RUNTIME or (egress is not Egress.WORKER and _has_default_route())
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            (path := self._folder / secrets.token_hex(8)).touch()
+            namespaces.mount_current(path)
+        return Mount(str(path), inode, sandbox_id, not is_routed)
+
+    def unmount(self, path: str) -> None:
+        unmount(Path(path))
 
 
 @contextmanager
-def entered(path: str, descriptor: int | None) -> Iterator[int]:
+def _entered(path: str, descriptor: int | None) -> Iterator[int]:
     """Enter a container's namespace and yield its number. Raise BadNamespace if it cannot be attached."""
     try:
         host = _current_inode()
@@ -62,11 +91,7 @@ def entered(path: str, descriptor: int | None) -> Iterator[int]:
         raise BadNamespace(f"cannot use {path} as a network namespace: {error.strerror}") from None
 
 
-def free_interface(name: str, reserved: Collection[str] = ()) -> str:
-    """Return the name for a new interface in the calling thread's namespace, or raise BadNamespace."""
-    taken = {FOREIGN_EGRESS, *reserved, *(each for _, each in socket.if_nameindex())}
-    if name == ANY_INTERFACE:
-        return next(name % number for number in count() if name % number not in taken)
+def _check_name(name: str, taken: Collection[str]) -> None:
     if not re.fullmatch(r"\w[\w.-]{0,14}", name, re.ASCII):
         raise BadNamespace(
             f"invalid interface name {name!r}: it must be 1 to 15 ASCII letters, digits, "
@@ -75,10 +100,9 @@ def free_interface(name: str, reserved: Collection[str] = ()) -> str:
         )
     if name in taken:
         raise BadNamespace(f"the container already has an interface {name}", hint="Use another name.")
-    return name
 
 
-def has_default_route() -> bool:
+def _has_default_route() -> bool:
     routes = map(str.split, Path("/proc/thread-self/net/route").read_text().splitlines())
     return any(fields[7] == "00000000" for fields in routes)  # the netmask
 

@@ -1,11 +1,12 @@
-"""The leases of other runtimes' containers, and their files.
+"""The files of the leases of other runtimes' containers.
 
     RUN_DIR/containers/NAME         a bind mount of a container's network namespace
     RUN_DIR/containers/HASH.lease   a lease
     RUN_DIR/detached/*.json         the key of a lease that a plugin detached while the worker was stopped
     STATE_DIR/leases.json           a copy of all leases, which is read only after a reboot
 
-The copy is written in the background, so a slow or full disk holds up no container.
+The copy is written in the background, so a slow or full disk holds up no container. A record has the fields
+of release 0.4.0, so that a worker can return to it. What is newer is in the field `note`.
 """
 
 from __future__ import annotations
@@ -13,85 +14,26 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final
 
 import structlog
 
 from swarmnet.core.errors import ResourceExhausted
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import LocalEndpoint
+from swarmnet.core.network.leases import Identity, Key, Lease, Mount, State, progress, rebooted, restarted
 from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.host.system.files import replace_file
-from swarmnet.worker.attach.mounts import Mount, unmount
+from swarmnet.worker.attach.mounts import unmount
 from swarmnet.worker.compat import legacy_attachments
 
 log = structlog.get_logger()
 
-
-class Key(NamedTuple):
-    """A runtime's identifier of a lease. `owner` names the adapter and its network configuration."""
-
-    owner: str
-    container_id: str
-    interface: str
-
-
-class Namespace(NamedTuple):
-    """The runtime's path of a container's network namespace, and a descriptor of it if there is one."""
-
-    path: str
-    descriptor: int | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Request:
-    """A request to attach a namespace to a network. An empty `address` means any."""
-
-    key: Key
-    namespace: Namespace
-    network: str
-    interface: str
-    names: Sequence[str]
-    address: str = ""
-    ports: tuple[HostPort, ...] = ()
-
-
-@dataclass(slots=True)
-class Lease:
-    """A container's address on one network. It is reserved, then connected, then retained for a restart."""
-
-    key: Key
-    id: str
-    network: str
-    endpoint: LocalEndpoint
-    """As last granted. A record of 0.3.0 has no addresses until the first assignment."""
-    names: tuple[str, ...]
-    is_fixed: bool = False
-    is_retained: bool = False
-    note: str = ""
-    """Data of the adapter."""
-    mount: Mount | None = None
-    """None unless the lease is connected."""
-    path: str = ""
-    interface: str = ""
-    position: int = 0
-    """Orders the leases of one namespace by the time of their connection."""
-    ports: tuple[HostPort, ...] = ()
-
-    @property
-    def sandbox_id(self) -> str:
-        return self.mount.sandbox_id if self.mount else ""
-
-    def has_vanished(self) -> bool:
-        """Report whether the lease is connected to a namespace that the runtime no longer has."""
-        return self.mount is not None and not self.mount.is_at(self.path)
-
-    def disconnect(self) -> None:
-        self.mount, self.path, self.ports = None, "", ()
+_PLAIN_FIELDS: Final = ("key", "id", "network", "is_fixed", "mount", "path", "interface", "position")
 
 
 class Records:
@@ -102,24 +44,24 @@ class Records:
         self._saved: dict[Key, str] = {}
         self._writer = BackgroundWriter[tuple[str, ...]](self._write_copy, ())
 
-    def load(self) -> list[Lease]:
+    def load(self, now: float) -> list[Lease]:
         """Return the saved leases, and remove what an interrupted attachment or a reboot left behind."""
         found: list[Lease] = []
         if not self.folder.exists():
             with _reading(self._copy):
-                found += map(_decode, json.loads(self._copy.read_bytes()))
+                found += map(decode, json.loads(self._copy.read_bytes()))
         for file in self.folder.glob("*.json"):
             with _reading(file):
-                found.append(_decode(legacy_attachments.convert_record(json.loads(file.read_bytes()))))
+                found.append(decode(legacy_attachments.convert_record(json.loads(file.read_bytes()))))
         for file in self.folder.glob("*.lease"):
             with _reading(file):
-                found.append(_decode(json.loads(file.read_bytes())))
-        leases = list({each.key: each for each in found}.values())
+                found.append(decode(json.loads(file.read_bytes())))
+        # A worker that was killed while it changed a key has left the lease under both.
+        by_id = {each.id: each for each in sorted(found, key=progress)}
+        mounted = {id_ for id_, each in by_id.items() if each.mount and os.path.ismount(each.mount.path)}
+        by_key = {each.key: restarted(each, now, is_mounted=id_ in mounted) for id_, each in by_id.items()}
+        leases = list(by_key.values())
         try:
-            for lease in leases:
-                if lease.mount is not None and not os.path.ismount(lease.mount.path):
-                    lease.disconnect()
-                    lease.is_retained = True
             for lease in leases:
                 self.save(lease)
         except ResourceExhausted:  # the old files are still needed
@@ -131,8 +73,7 @@ class Records:
 
     def save(self, lease: Lease) -> None:
         """Save a lease. Raise ResourceExhausted if the run directory cannot be written."""
-        fields, endpoint = asdict(lease), lease.endpoint
-        fields["endpoint"] = endpoint.network_id, endpoint.addresses, endpoint.mac
+        fields = encode(lease)
         try:
             self.folder.mkdir(mode=0o700, exist_ok=True)
             replace_file(self._file(lease.key), json.dumps(fields).encode(), durable=False)
@@ -141,8 +82,8 @@ class Records:
                 f"cannot save the container's lease in {self.folder}: {error.strerror}",
                 hint="Free some space there, and try again.",
             ) from None
-        rebooted = {name: fields[name] for name in ("key", "id", "network", "endpoint", "names", "note")}
-        self._saved[lease.key] = json.dumps(rebooted | {"is_retained": True})
+        if lease.key.container_id:
+            self._saved[lease.key] = json.dumps(encode(rebooted(lease)))
 
     def remove(self, key: Key) -> None:
         self._file(key).unlink(missing_ok=True)
@@ -183,14 +124,40 @@ def _copy_in(state_dir: Path) -> Path:
     return state_dir / "leases.json"
 
 
-def _decode(fields: dict[str, Any]) -> Lease:
+def encode(lease: Lease) -> dict[str, Any]:
+    endpoint, identity = lease.endpoint, lease.identity
+    note = {"state": lease.state, "is_identified": lease.is_identified, "identity": identity[1:]}
+    return {name: getattr(lease, name) for name in _PLAIN_FIELDS} | {
+        "endpoint": (endpoint.network_id, endpoint.addresses, endpoint.mac),
+        "names": identity.names,
+        "is_retained": lease.state is State.RETAINED,
+        "ports": list(map(asdict, lease.ports)),
+        "note": json.dumps(note),
+    }
+
+
+def decode(fields: dict[str, Any]) -> Lease:
+    """Read a record of this release or an earlier one. Raise ValueError, TypeError or KeyError."""
+    key, mount = Key(*fields["key"]), Mount(*fields["mount"]) if fields.get("mount") else None
     network_id, addresses, mac = fields["endpoint"]
-    return replace(
-        Lease(**fields),
-        key=Key(*fields["key"]),
-        endpoint=LocalEndpoint(network_id, tuple(addresses), mac, b""),
-        names=tuple(fields["names"]),
-        mount=Mount(*fields["mount"]) if fields.get("mount") else None,
+    note = json.loads(fields.get("note") or "{}")
+    state = State.CONNECTED if mount else State.RETAINED if fields.get("is_retained") else State.RESERVED
+    if state is State.RESERVED and note.get("state") in (State.REQUESTED, State.JOINING):
+        state = State(note["state"])
+    links, refuses_ipv6 = note.get("identity", ((), False))
+    return Lease(
+        key,
+        fields["id"],
+        fields["network"],
+        LocalEndpoint(network_id, tuple(addresses), mac, b""),
+        Identity(tuple(fields["names"]), tuple((alias, name) for alias, name in links), refuses_ipv6),
+        state,
+        is_fixed=fields.get("is_fixed", False),
+        is_identified=note.get("is_identified", bool(key.container_id)),
+        path=fields.get("path", ""),
+        mount=mount,
+        interface=fields.get("interface", ""),
+        position=fields.get("position", 0),
         ports=tuple(HostPort(**e | {"allow_from": tuple(e["allow_from"])}) for e in fields.get("ports", ())),
     )
 

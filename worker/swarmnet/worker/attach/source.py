@@ -4,38 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition, OutcomeUnknown, Unavailable
-from swarmnet.core.network.datapath.desired import LocalEndpoint
-from swarmnet.worker.attach.records import Key
+from swarmnet.core.network.leases import Key
 from swarmnet.worker.orchestrator.attachments import Ask
 
 _CALL_S: Final = 10.0
 _RETRY_S: Final = 0.5
 _PARALLEL_CALLS: Final = 8
-
-
-@dataclass(frozen=True, slots=True)
-class Grants:
-    """This node's leases as their source sees them, by id."""
-
-    endpoints: Mapping[str, LocalEndpoint] = field(default_factory=dict)
-    """Those that the node may use."""
-    assigned: frozenset[str] = frozenset()
-    """Those, and the revoked ones that the node has yet to release."""
-    recalled: frozenset[str] = frozenset()
-    """Those to release if they are only retained."""
-    suspended: frozenset[str] = frozenset()
-    """Those that keep their address while the node is off their network. It may hold tasks' ids too."""
-    can_retain: bool = False
-
-    def has_lost(self, lease_id: str) -> bool:
-        return lease_id not in self.endpoints and lease_id not in self.suspended
 
 
 class LeaseSource(Protocol):

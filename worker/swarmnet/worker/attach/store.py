@@ -6,6 +6,7 @@ import os
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -13,10 +14,9 @@ from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.ids import make_id
-from swarmnet.worker.attach import mounts
-from swarmnet.worker.attach.attacher import Attacher
-from swarmnet.worker.attach.records import Key, Lease, Namespace, Request
-from swarmnet.worker.attach.source import Grants
+from swarmnet.core.network.leases import Egress, Grants, Identity, Key, Lease, State
+from swarmnet.worker.attach.attacher import Attacher, Request
+from swarmnet.worker.attach.mounts import Mounts, Namespace
 from swarmnet.worker.compat import legacy_attachments
 from swarmnet.worker.compat.store_records import new_record
 from swarmnet.worker.network.interface import local_endpoints
@@ -63,9 +63,7 @@ async def attach_process(attacher: Attacher, request: local.ConnectRequest) -> l
     pid, id_ = request.pid, make_id(secrets.token_bytes(16))
     _check_process(pid)
     key, name = Key(_OWNER, str(pid), id_), new_record(id_, "", request.name).name
-    lease = await attacher.attach(
-        Request(key, Namespace(_namespace_of(pid)), request.network, mounts.ANY_INTERFACE, [name])
-    )
+    lease = await attacher.attach(Request(key, Namespace(_namespace_of(pid)), request.network, "", [name]))
     return local.ConnectResponse(task_id=id_, name=name, address=lease.endpoint.addresses[0])
 
 
@@ -73,15 +71,16 @@ def resume_process(attacher: Attacher, record: shared.SharedEndpoint, sandbox: P
     """Report whether a process is still attached. If an older release attached it, record its lease."""
     id_, path = record.task.meta.id, _namespace_of(record.pid)
     if (lease := attacher.get(key := Key(_OWNER, str(record.pid), id_))) is not None:
-        return lease.mount is not None and not lease.has_vanished()
+        return attacher.is_running(lease)
     with suppress(OSError, ValueError, BadNamespace):
         interface, has_egress = legacy_attachments.process_interface(sandbox)
         if sandbox.samefile(path):
             (endpoint,) = local_endpoints(record.task.attachments)
-            lease = Lease(key, id_, endpoint.network_id, endpoint, (), path=path, interface=interface)
-            with mounts.entered(path, None) as inode:
-                lease.mount = mounts.Mount.create(folder, inode, id_, needs_egress=has_egress)
-            attacher.adopt(lease)
+            mount = Mounts(folder).mount(
+                Namespace(path), id_, Egress.WORKER if has_egress else Egress.RUNTIME
+            )
+            lease = Lease(key, id_, endpoint.network_id, endpoint, Identity(endpoint.names), State.CONNECTED)
+            attacher.adopt(replace(lease, path=path, mount=mount, interface=interface))
             return True
     return False
 

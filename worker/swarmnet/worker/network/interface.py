@@ -62,6 +62,8 @@ class Sandbox:
     foreign: ForeignNamespace | None = None
     """An existing namespace to use instead of a new one."""
     egress_policy: EgressPolicy | None = None
+    links: tuple[tuple[str, str], ...] = ()
+    """Further lower-case names that the sandbox resolves, each with the name that it stands for."""
 
 
 @dataclass(frozen=True, slots=True)

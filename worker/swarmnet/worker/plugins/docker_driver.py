@@ -21,15 +21,22 @@ from aiohttp import ClientError, web
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.networks import MIRROR_DRIVER, MIRROR_LABEL
-from swarmnet.core.errors import DeadlineExceeded, InvalidArgument, SwarmnetError, Unavailable
+from swarmnet.core.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    NotFound,
+    SwarmnetError,
+    SwarmScoped,
+    Unavailable,
+)
 from swarmnet.core.network.addresses import bare
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.orchestrator.docker.client import Engine, describe_error
 from swarmnet.worker.plugins.client import Document
-from swarmnet.worker.plugins.docker_endpoints import Endpoints
+from swarmnet.worker.plugins.docker_endpoints import Endpoints, Spares
 from swarmnet.worker.plugins.docker_networks import Mirrors, ipam_name
-from swarmnet.worker.plugins.docker_restarts import NOT_READY, Restarts
+from swarmnet.worker.plugins.docker_restarts import NOT_READY, WILL_RETRY, Restarts
 
 log = structlog.get_logger()
 
@@ -39,7 +46,9 @@ _PAUSE_S: Final = 0.2
 """The least time between two updates, which combines a burst of events."""
 _UPDATE_TIMEOUT_S: Final = 60.0
 _ON_LINK: Final = 1
-_EVENTS: Final = json.dumps({"type": ["container", "network"], "event": ["destroy", "rename"]})
+_CONTAINER_NAME: Final = "com.docker.network.endpoint.name"
+"""Docker sends this option from version 29."""
+_EVENTS: Final = json.dumps({"type": ["container", "network"], "event": ["destroy", "rename", "start"]})
 _RESPONSES: Final[Mapping[str, Document]] = {
     "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
     "NetworkDriver.GetCapabilities": {"Scope": "local"},
@@ -56,20 +65,26 @@ _RESPONSES: Final[Mapping[str, Document]] = {
 
 
 class NetworkDriver:
-    """Lists swarm networks in the engine at `url`, and attaches its containers to the attachable ones.
+    """Lists swarm networks in an engine, and attaches its containers to the attachable ones.
 
     `attacher` returns None while the worker is in no swarm.
     """
 
-    def __init__(self, url: str, attacher: Callable[[], Attacher | None], name: str = MIRROR_DRIVER) -> None:
-        self._engine = Engine(url)
+    def __init__(
+        self,
+        engine: Engine,
+        attacher: Callable[[], Attacher | None],
+        name: str = MIRROR_DRIVER,
+        spares: Spares | None = None,
+    ) -> None:
+        self._engine = engine
         self._sockets = [PLUGINS / f"{each}.sock" for each in (name, ipam_name(name))]
         self._server: web.AppRunner | None = None
         self._jobs = Jobs()
         self._wake = asyncio.Event()
         self._mirrors = Mirrors(self._engine, name)
-        self._endpoints = Endpoints(self._engine, attacher, self._jobs, self._wake.set)
-        self._restarts = Restarts(self._engine, attacher, name)
+        self._endpoints = Endpoints(self._engine, attacher, spares or Spares(), self._wake.set)
+        self._restarts = Restarts(self._engine, name)
 
     def show(self, networks: Sequence[types.Network]) -> None:
         """Set the swarm networks that the engine should list."""
@@ -108,18 +123,25 @@ class NetworkDriver:
         while not is_listening:
             await asyncio.sleep(_RETRY_S)
             is_listening = await self._listen(server)
-        for job in (self._watch(), self._update(), self._restarts.run()):
-            self._jobs.start(job)
+        await self.run()
+
+    async def run(self) -> None:
+        """Follow the engine's networks and containers, for ever."""
+        async with asyncio.TaskGroup() as group:
+            for job in (self._watch(), self._update(), self._restarts.run()):
+                group.create_task(job)
 
     async def _watch(self) -> None:
         """Request an update whenever the engine returns, or reports a change that no driver call shows."""
         while True:
             with suppress(DockerError, ClientError, TimeoutError):
                 async with await self._engine.stream("events", {"filters": _EVENTS}) as events:
+                    self._endpoints.is_engine_up = True
                     self._wake.set()
                     self._restarts.wake()
                     async for _ in events.content.iter_any():
                         self._wake.set()
+            self._endpoints.is_engine_up = False
             await asyncio.sleep(1)
 
     async def _update(self) -> None:
@@ -140,17 +162,24 @@ class NetworkDriver:
             await asyncio.sleep(_PAUSE_S)
 
     async def _handle(self, request: web.Request) -> web.Response:
-        call = request.match_info["call"]
-        if call in _RESPONSES:
-            return web.json_response(_RESPONSES[call])
+        return web.json_response(await self.call(request.match_info["call"], await request.read()))
+
+    async def call(self, name: str, body: bytes) -> Document:
+        """Answer one of the engine's calls. A refusal is a sentence with its remedy."""
+        if name in _RESPONSES:
+            return _RESPONSES[name]
         try:
-            return web.json_response(await self._answer(call, json.loads(await request.read() or b"{}")))
+            if not body:  # the engine repeats a call without its body (moby/moby#39331)
+                raise Unavailable("the worker restarted during the call", hint="Start the container again.")
+            return await self._answer(name, json.loads(body))
         except SwarmnetError as error:
             message = f"{error.message.removesuffix('.')}. {error.hint}" if error.hint else error.message
             if isinstance(error, Unavailable | DeadlineExceeded):
                 message = f"{NOT_READY}: {message}"
-                self._restarts.wake()
-            return web.json_response({"Error" if call.startswith("Ipam") else "Err": message})
+            elif not isinstance(error, InvalidArgument | SwarmScoped):
+                message = f"{message.removesuffix('.')}. {WILL_RETRY}"
+            self._restarts.wake()
+            return {"Error" if name.startswith("Ipam") else "Err": message}
 
     async def _answer(self, call: str, body: Document) -> Document:
         match call:
@@ -182,19 +211,25 @@ class NetworkDriver:
         interface = body.get("Interface") or {}
         if not (address := interface.get("Address")):  # the mirror has no IPAM driver
             address = await self._endpoints.reserve(await self._mirrors.attachable_id(body["NetworkID"]), "")
-        try:
-            return await self._endpoints.create(
-                body["EndpointID"], bare(address), interface.get("MacAddress", "")
-            )
-        finally:
-            await self._endpoints.release(bare(address))
+        return await self._endpoints.create(
+            body["EndpointID"], bare(address), interface.get("MacAddress", "")
+        )
 
     async def _address(self, body: Document) -> str:
         network_id, _, pool = body["PoolID"].partition("/")
-        if (body.get("Options") or {}).get("RequestAddressType") == "com.docker.network.gateway":
+        options = body.get("Options") or {}
+        if options.get("RequestAddressType") == "com.docker.network.gateway":
             subnet = ip_network(pool)
             return f"{body['Address'] or subnet[1]}/{subnet.prefixlen}"
-        return await self._endpoints.reserve(network_id, body["Address"])
+        try:
+            address = await self._endpoints.reserve(
+                network_id, body["Address"], options.get(_CONTAINER_NAME, "")
+            )
+        except NotFound:
+            raise self._mirrors.outdated(network_id) from None
+        if self._endpoints.is_engine_up:
+            await self._mirrors.prepare_gateway_bridge(network_id)
+        return address
 
 
 def _not_a_mirror() -> InvalidArgument:

@@ -1,65 +1,64 @@
-"""The leases of a Docker engine's containers.
+"""The leases of a Docker engine's containers. All their state is in the attacher's records.
 
     RequestAddress   reserve a lease
     CreateEndpoint   key it by the engine's endpoint id, which is new on every start
     Join             hand the engine a veth, and connect it once the container's namespace exists
     DeleteEndpoint   detach
 
-No call says which container it concerns. `reconcile` learns that, and the names, once the container runs.
+Before Docker 29, no call says which container it concerns. `reconcile` learns that, and the names, once the
+container runs. Until then the lease has no names, so a container that gets another's lease gets only its
+address.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
-import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from typing import Final
 
-import structlog
 from aiodocker import Docker, DockerError
 from aiohttp import ClientError
 
-from swarmnet.core.docker.containers import dns_names
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError, Unavailable
-from swarmnet.core.network.addresses import bare
-from swarmnet.host.aio.jobs import Jobs
+from swarmnet.core.docker.containers import identity_of
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmnet.core.network.leases import START_S, Key, Lease, State, Want
 from swarmnet.worker.attach.attacher import Attacher
-from swarmnet.worker.attach.records import Key, Lease, Namespace
 from swarmnet.worker.network.overlay.foreign import create_spare, delete_spare
 from swarmnet.worker.orchestrator.docker.client import NO_ENGINE
 from swarmnet.worker.plugins.client import Document
 
-log = structlog.get_logger()
-
 _OWNER: Final = "docker"
 _CALL_S: Final = 25.0
 """The time limit of a driver call. A starting engine serves no request until its calls have ended."""
-_START_S: Final = 120.0
-"""How long the engine may take to start a container that has an address."""
 _LOCKED_S: Final = 0.5
-_NAMESPACE_POLL_S: Final = 0.005
+_AGAIN: Final = "Start the container again."
+
+
+class Spares:
+    """The veth pairs whose one end the engine moves into a container."""
+
+    async def create(self, lease: Lease) -> str:
+        """Return the name of a new pair's end for the engine. Raise OSError."""
+        return await asyncio.to_thread(create_spare, lease.id, lease.endpoint.mac)
+
+    async def delete(self, lease: Lease) -> None:
+        await asyncio.to_thread(delete_spare, lease.id)
 
 
 class Endpoints:
-    """Attaches an engine's containers. `wake` requests a call of `reconcile`.
-
-    A lease's key holds the container's id, if it is known, and the endpoint's id.
-    """
+    """Attaches an engine's containers. `wake` requests a call of `reconcile`."""
 
     def __init__(
-        self, engine: Docker, attacher: Callable[[], Attacher | None], jobs: Jobs, wake: Callable[[], None]
+        self,
+        engine: Docker,
+        attacher: Callable[[], Attacher | None],
+        spares: Spares,
+        wake: Callable[[], None],
     ) -> None:
-        self._engine, self._get_attacher, self._jobs, self._wake = engine, attacher, jobs, wake
-        self._reserved: dict[str, Key] = {}
-        """The leases that have no endpoint yet, by address."""
-        self._starting: dict[str, float] = {}
-        """The endpoints that the engine does not list yet, each with a deadline."""
-        self._connecting: set[str] = set()
-        self._listed_names: dict[str, list[str]] = {}
-        """For each endpoint, its container's names when it was last inspected."""
+        self._engine, self._get_attacher, self._spares, self._wake = engine, attacher, spares, wake
+        self.is_engine_up = False
+        """False while the engine's API does not answer, as when it restarts its containers."""
 
     @property
     def _attacher(self) -> Attacher:
@@ -69,157 +68,138 @@ class Endpoints:
             )
         return attacher
 
-    async def reserve(self, network_id: str, address: str) -> str:
-        """Reserve `address`, or any if it is empty, and return it with its prefix length."""
+    async def reserve(self, network_id: str, address: str, name: str = "") -> str:
+        """Reserve `address`, or any if it is empty, and return it with its prefix length.
+
+        `name` is the container's, if the engine has sent it.
+        """
         token = secrets.token_hex(6)
-        key, names = Key(_OWNER, "", token), [f"docker-{token}"]
-        if (previous := await self._previous(network_id, address)) is not None:
-            key, names = previous.key, list(previous.names)
-        self._starting[key.interface] = time.monotonic() + _START_S
-        try:
-            lease = await self._attacher.reserve(key, network_id, names, address, timeout_s=_CALL_S)
-        except BaseException:
-            self._starting.pop(key.interface, None)
-            raise
-        self._reserved[bare(_address(lease))] = key
-        return _address(lease)
+        want = Want(Key(_OWNER, "", token), network_id, (f"docker-{token}",), address)
+        self._attacher.drop_stopped()  # an engine that has crashed skips DeleteEndpoint
+        if not address:
+            free = [e for e in self._leases() if e.state is State.RETAINED and e.network == network_id]
+            want = await self._with_candidates(want, free, name)
+        return _address(await self._attacher.reserve(want, timeout_s=_CALL_S))
 
     async def release(self, address: str) -> None:
-        """Undo `reserve`, unless an endpoint was created with the address."""
-        if (key := self._reserved.pop(address, None)) is not None:
-            await self.delete(key.interface)
+        """Give back a fixed address that was not connected, so that its container can ask for it again.
+
+        Any other may be the next container's by now. Its own lease ends with its endpoint or its time limit.
+        """
+        for each in self._leases():
+            if each.is_fixed and each.has_address(address) and each.mount is None:
+                await self.delete(each.key.interface)
 
     async def create(self, endpoint_id: str, address: str, mac: str) -> Document:
         """Give an endpoint its reserved lease, and return the interface's fields that the engine lacks."""
-        key = self._reserved.get(address)
-        if key is None or (lease := self._attacher.get(key)) is None:
-            raise Unavailable(f"address {address} is not reserved", hint="Start the container again.")
+        lease = next(
+            (e for e in self._leases() if e.state is State.REQUESTED and e.has_address(address)), None
+        )
+        if lease is None:
+            raise Unavailable(f"address {address} is not reserved", hint=_AGAIN)
         if mac and mac != lease.endpoint.mac:
+            await self._attacher.detach(lease.key)
             raise InvalidArgument(
                 "on a swarm network, the MAC address follows from the IP address", hint="Omit --mac-address."
             )
-        self._starting[endpoint_id] = time.monotonic() + _START_S
-        await self._attacher.rekey(key, key._replace(interface=endpoint_id))
-        del self._reserved[address]
-        self._starting.pop(key.interface, None)
+        self._attacher.claim(lease.key, endpoint_id)
         ipv6 = next((each for each in lease.endpoint.addresses if ":" in each), "")
         return {"MacAddress": "" if mac else lease.endpoint.mac, "AddressIPv6": ipv6}
 
     async def join(self, endpoint_id: str, namespace: str) -> tuple[str, Lease]:
         """Return the name of an interface for the engine to move into `namespace`, and its lease."""
-        if (lease := self._find(endpoint_id)) is None:
-            raise Unavailable("the container's address has expired", hint="Start the container again.")
+        if (lease := self._find(endpoint_id)) is None or lease.state is not State.RESERVED:
+            raise Unavailable("the container's address has expired", hint=_AGAIN)
         try:
-            link = await asyncio.to_thread(create_spare, lease.id, lease.endpoint.mac)
+            link = await self._spares.create(lease)
         except OSError as error:
-            raise FailedPrecondition(f"cannot create the container's interface: {error}") from None
-        if _exists(namespace):
-            await self._attacher.connect(lease.key, Namespace(namespace), "", timeout_s=_CALL_S)
-            self._wake()
-        else:  # before Docker 28, it appears after the last driver call
-            self._connect_later(endpoint_id, namespace)
+            hint = "Run `swarmnet doctor` on this host."
+            raise FailedPrecondition(f"cannot create the container's interface: {error}", hint=hint) from None
+        await self._attacher.join(lease.key, namespace, timeout_s=_CALL_S)
+        self._wake()
         return link, lease
 
     async def delete(self, endpoint_id: str) -> None:
-        self._starting.pop(endpoint_id, None)
-        self._listed_names.pop(endpoint_id, None)
-        self._connecting.discard(endpoint_id)
-        if (lease := self._find(endpoint_id)) is not None:
-            await asyncio.to_thread(delete_spare, lease.id)
-            await self._attacher.detach(lease.key, retain=bool(lease.key.container_id))
+        if (lease := self._find(endpoint_id)) is not None and lease.state is not State.RETAINED:
+            await self._spares.delete(lease)
+            if (lease := self._find(endpoint_id)) is not None:  # it may have been identified meanwhile
+                await self._attacher.detach(lease.key)
             self._wake()
 
     async def reconcile(self) -> None:
-        """Publish the running containers' names, and release the leases that the engine no longer needs."""
-        self._starting = {id_: end for id_, end in self._starting.items() if end > time.monotonic()}
-        if not (keys := [each.key for each in self._leases()]):
+        """Identify the running containers, and end the leases that the engine no longer needs."""
+        if not (before := self._leases()):
             return
-        running, stopped = {}, set()
+        running, existing, now = {}, set(), asyncio.get_running_loop().time()
         for container in await self._engine.containers.list(all=True):
+            existing.add(container.id)
             for each in ((container["NetworkSettings"] or {}).get("Networks") or {}).values():
                 if each["EndpointID"]:
                     running[each["EndpointID"]] = container
-                if not each["EndpointID"] or container["State"] not in ("running", "paused"):
-                    stopped.add(container.id)
-        for key in keys:
-            if (lease := self._attacher.get(key)) is None or (id_ := key.interface) in self._connecting:
-                continue
-            if id_ in running:
-                if not lease.is_retained and self._listed_names.get(id_) != running[id_]["Names"]:
-                    names = running[id_]["Names"]
-                    await self._identify(id_, await self._engine.containers.container(running[id_].id).show())
-                    self._listed_names[id_] = names
-            elif id_ in self._starting:
+        for lease in before:
+            key = lease.key
+            if not self._is_unchanged(lease):  # the list may be older than the change
                 self._wake()
-            else:
-                await self._attacher.detach(key, retain=key.container_id in stopped)
+            elif lease.state is State.RETAINED:
+                if key.container_id not in existing:
+                    await self._attacher.detach(key, retain=False)
+            elif key.interface in running:
+                await self._identify(lease, running[key.interface].id, running[key.interface]["Names"])
+            elif lease.is_identified:  # the engine has listed it before, so its DeleteEndpoint was lost
+                await self._attacher.detach(key, retain=key.container_id in existing)
+            elif lease.state is not State.REQUESTED and now < lease.expires_at + START_S:
+                self._wake()  # the engine lists an endpoint only once its container has started
 
-    async def _identify(self, endpoint_id: str, container: Document) -> None:
-        if (lease := self._find(endpoint_id)) is None or lease.is_retained:
-            return
-        key = lease.key._replace(container_id=container["Id"])
-        if key != lease.key:
-            await self._attacher.rekey(lease.key, key)
-        await self._attacher.rename(key, dns_names(container, endpoint_id))
-        self._starting.pop(endpoint_id, None)
-        if not lease.sandbox_id:  # the worker restarted while the container started
-            self._connect_later(endpoint_id, container["NetworkSettings"]["SandboxKey"])
-
-    def _connect_later(self, endpoint_id: str, namespace: str) -> None:
-        self._connecting.add(endpoint_id)
-        self._jobs.start(self._connect(endpoint_id, namespace))
-
-    async def _connect(self, endpoint_id: str, namespace: str) -> None:
-        deadline = time.monotonic() + _START_S
-        try:
-            while endpoint_id in self._connecting and not _exists(namespace) and time.monotonic() < deadline:  # noqa: ASYNC110
-                await asyncio.sleep(_NAMESPACE_POLL_S)
-            if endpoint_id in self._connecting and (lease := self._find(endpoint_id)) is not None:
-                await self._attacher.connect(lease.key, Namespace(namespace), "")
-        except SwarmnetError as error:
-            if endpoint_id in self._connecting:
-                log.warning("failed to connect a Docker container", namespace=namespace, error=str(error))
-        finally:
-            self._connecting.discard(endpoint_id)
-            self._wake()
-
-    async def _previous(self, network_id: str, address: str) -> Lease | None:
-        """Return the retained lease of the container that is starting, if only one can be meant."""
-        leases = [e for e in self._leases() if e.endpoint.network_id == network_id and self._is_free(e)]
-        if address:
-            return next((each for each in leases if bare(_address(each)) == address), None)
-        answers = await asyncio.gather(*(self._may_be_starting(each.key.container_id) for each in leases))
-        leases = [each for each, yes in zip(leases, answers, strict=True) if yes and self._is_free(each)]
-        return leases[0] if len(leases) == 1 else None
-
-    def _is_free(self, lease: Lease) -> bool:
-        return (
-            lease.is_retained and bool(lease.key.container_id) and lease.key.interface not in self._starting
+    def _is_unchanged(self, lease: Lease) -> bool:
+        current = self._attacher.get(lease.key)
+        return current is not None and (current.state, current.is_identified) == (
+            lease.state,
+            lease.is_identified,
         )
 
-    async def _may_be_starting(self, container_id: str) -> bool:
-        """Report whether inspecting a container blocks, as it does while the engine starts it."""
+    async def _identify(self, lease: Lease, container_id: str, listed_names: Sequence[str]) -> None:
+        if lease.is_identified and f"/{lease.identity.names[0]}" in listed_names:
+            return
+        if lease.state is not State.CONNECTED:  # its key must stay the same while it connects
+            self._wake()
+            return
+        container = await self._engine.containers.container(container_id).show()
+        if self._is_unchanged(lease) and (identity := identity_of(container, lease.key.interface)):
+            self._attacher.identify(lease.key, container_id, identity)
+        else:
+            self._wake()
+
+    async def _with_candidates(self, want: Want, free: Sequence[Lease], name: str) -> Want:
+        """Say which of the free leases' containers may be the one that is starting, and which are stopped.
+
+        This only decides whether a container gets its previous address, and spares a stopped one's lease.
+        """
+        ids = sorted({each.key.container_id for each in free})
+        if name:
+            own = {each.key.container_id for each in free if each.identity.names[:1] == (name,)}
+            if own or not self.is_engine_up:
+                return want._replace(starting=frozenset(own))
+        if not self.is_engine_up:
+            return want._replace(starting=frozenset(ids))
+        states = dict(zip(ids, await asyncio.gather(*map(self._state_of, ids)), strict=True))
+        starting = frozenset(id_ for id_, state in states.items() if state == "locked" and not name)
+        return want._replace(starting=starting, stopped=frozenset(e for e in ids if states[e] == "exited"))
+
+    async def _state_of(self, container_id: str) -> str:
+        """Return a container's status, or "locked" if inspecting it blocks, as while the engine starts it."""
         try:
             async with asyncio.timeout(_LOCKED_S):
-                await self._engine.containers.get(container_id)
+                return str((await self._engine.containers.container(container_id).show())["State"]["Status"])
         except DockerError as error:
-            return error.status == NO_ENGINE
+            return "locked" if error.status == NO_ENGINE else "removed"
         except (ClientError, TimeoutError):
-            return True
-        return False
+            return "locked"
 
     def _leases(self) -> list[Lease]:
         return [] if (attacher := self._get_attacher()) is None else attacher.leases(_OWNER)
 
     def _find(self, endpoint_id: str) -> Lease | None:
         return next((each for each in self._leases() if each.key.interface == endpoint_id), None)
-
-
-def _exists(namespace: str) -> bool:
-    """Report whether a namespace is mounted at a path. The engine creates an empty file first."""
-    with suppress(OSError):
-        return os.stat(namespace).st_dev == os.stat("/proc/self/ns/net").st_dev
-    return False
 
 
 def _address(lease: Lease) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import ip_interface
@@ -16,16 +17,30 @@ from typing import Any, Final
 import structlog
 from aiodocker import Docker, DockerError
 from aiodocker.networks import DockerNetwork
+from aiohttp import ClientError
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.networks import MIRROR_LABEL
-from swarmnet.core.errors import SwarmScoped, Unavailable
+from swarmnet.core.errors import FailedPrecondition, SwarmScoped, Unavailable
 from swarmnet.core.network.datapath.desired import LocalEndpoint
+from swarmnet.worker.network.datapath.fixed_tables import GATEWAY_BRIDGE
 from swarmnet.worker.orchestrator.docker.client import untyped
 
 log = structlog.get_logger()
 
 _NO_IPAM: Final = {"Driver": "null"}
+_GATEWAY_NETWORK: Final = {
+    "Name": GATEWAY_BRIDGE,
+    "Driver": "bridge",
+    "CheckDuplicate": True,
+    "EnableIPv6": False,
+    "Options": {
+        "com.docker.network.bridge.name": GATEWAY_BRIDGE,
+        "com.docker.network.bridge.enable_icc": "false",
+        "com.docker.network.bridge.enable_ip_masquerade": "true",
+    },
+}
+"""The network as the engine creates it."""
 _NAME_TIMEOUT_S: Final = 2.0
 """How long a call waits to learn a network's name. The engine may hold the network's lock meanwhile."""
 
@@ -46,6 +61,8 @@ class Mirrors:
         self._subnets: dict[str, set[str]] = {}
         self._lock = asyncio.Lock()
         self._errors: dict[str, str] = {}
+        self._outdated: dict[str, FailedPrecondition] = {}
+        """The refusal for each removed swarm network whose mirror is still in use, by the network's id."""
 
     def want(self, networks: Sequence[types.Network]) -> bool:
         """Set the networks that the engine should list, and report whether they changed."""
@@ -65,7 +82,7 @@ class Mirrors:
             self._names = {each["Id"]: each["Name"] for each in existing}
             if (wanted := self._wanted) is None:
                 return True
-            errors = {}
+            errors, outdated = {}, {}
             for each in existing:
                 if each["Name"] not in wanted or (each["Labels"] or {}) != wanted[each["Name"]]["Labels"]:
                     try:
@@ -73,6 +90,7 @@ class Mirrors:
                         del self._names[each["Id"]]
                     except DockerError as error:
                         errors[each["Name"]] = error.message
+                        outdated[(each["Labels"] or {}).get(MIRROR_LABEL, "")] = await self._describe(each)
             for name in sorted(wanted.keys() - self._names.values()):
                 try:
                     self._names[(await self._engine.networks.create(wanted[name])).id] = name
@@ -80,8 +98,41 @@ class Mirrors:
                     errors[name] = error.message
         for name, message in errors.items() - self._errors.items():
             log.warning("failed to list networks in the container engine", network=name, error=message)
-        self._errors = errors
+        self._errors, self._outdated = errors, outdated
         return not errors
+
+    def outdated(self, network_id: str) -> FailedPrecondition:
+        """Return the error for an entry whose network the swarm no longer has."""
+        return self._outdated.get(network_id) or FailedPrecondition(
+            f"the engine's entry is of network {network_id[:12]}, which was removed from the swarm",
+            hint="Stop the containers that `docker network inspect` lists for it, so that it is replaced.",
+        )
+
+    async def prepare_gateway_bridge(self, network_id: str) -> None:
+        """Have the engine create its gateway bridge, if a container on the network may first need it.
+
+        The engine would do that only after Join, too late for the container's egress restrictions.
+        """
+        with suppress(OSError):
+            socket.if_nametoindex(GATEWAY_BRIDGE)
+            return
+        requests = (
+            each for each in (self._wanted or {}).values() if each["Labels"].get(MIRROR_LABEL) == network_id
+        )
+        if not all(each["Internal"] for each in requests):
+            with suppress(DockerError, ClientError, TimeoutError):
+                await asyncio.wait_for(self._engine.networks.create(_GATEWAY_NETWORK), _NAME_TIMEOUT_S)
+
+    async def _describe(self, mirror: dict[str, Any]) -> FailedPrecondition:
+        names: list[str] = []
+        with suppress(DockerError):
+            shown = await untyped(DockerNetwork)(self._engine, mirror["Id"]).show()
+            names = sorted(each["Name"] for each in (shown["Containers"] or {}).values())
+        return FailedPrecondition(
+            f"network {mirror['Name']} was removed from the swarm, but these containers here still use it: "
+            + ", ".join(names),
+            hint="Stop them. Once the engine lists a new network of that name, create them again.",
+        )
 
     async def attachable_id(self, mirror_id: str) -> str:
         """Return the id of a mirror's swarm network. Raise SwarmScoped if it is not attachable."""

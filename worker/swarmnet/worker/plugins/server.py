@@ -19,9 +19,10 @@ from swarmnet.core.limits import MAX_ATTACHMENTS
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import network_name
 from swarmnet.core.network.datapath.ports import reserved_port_use
+from swarmnet.core.network.leases import Key
 from swarmnet.host.aio.jobs import Jobs
-from swarmnet.worker.attach.attacher import Attacher
-from swarmnet.worker.attach.records import Key, Namespace, Request
+from swarmnet.worker.attach.attacher import Attacher, Request
+from swarmnet.worker.attach.mounts import Namespace
 from swarmnet.worker.network.dns.resolver_alias import resolver_of
 from swarmnet.worker.plugins import interfaces
 from swarmnet.worker.plugins.client import ATTACH_TIMEOUT_S, MAX_MESSAGE_BYTES, SOCKET_NAME, Document
@@ -149,7 +150,7 @@ async def _attach(attacher: Attacher, request: Document, descriptor: int, run_di
             container=key.container_id,
             network=request["network"],
         )
-    resolver = await asyncio.to_thread(resolver_of, key.owner, interface)
+    resolver = await asyncio.to_thread(resolver_of, key.adapter, interface)
     return found | {"mac": endpoint.mac, "addresses": endpoint.addresses, "resolver": resolver}
 
 

@@ -67,7 +67,9 @@ class LocalEndpoint:
     id: str = ""
     """The ID under which it is signed and published, if that is not its sandbox's."""
     interface: str = ""
-    """Its name in a foreign namespace; empty if the runtime moves it there and configures it."""
+    """Its name in a foreign namespace, unless it is a spare."""
+    is_spare: bool = False
+    """True if the runtime moves it into its namespace, and names and configures it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,12 +77,15 @@ class ForeignNamespace:
     """Another runtime's network namespace, mounted at `path`.
 
     `needs_egress` is false if egress and published ports are left to the runtime. With
-    `has_resolver_aliases`, the resolver also answers at a further address for each interface.
+    `has_resolver_aliases`, the resolver also answers at a further address for each interface. Docker's
+    containers leave by its own gateway bridge, and have an embedded DNS server.
     """
 
     path: str
     needs_egress: bool = True
     has_resolver_aliases: bool = False
+    has_gateway_bridge: bool = False
+    has_embedded_dns: bool = False
 
 
 @dataclass(frozen=True, slots=True)

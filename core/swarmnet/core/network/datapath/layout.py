@@ -346,12 +346,15 @@ def interfaces(
     for endpoint in (*sandbox.endpoints, *sandbox.unplugged):
         name = network_name(endpoint.network_id)
         own = {subnet_of(address) for address in endpoint.addresses}
-        routes = tuple(sorted(set(subnets.get(endpoint.network_id, ())) - own))
+        versions = {":" in each for each in own}
+        routes = tuple(
+            sorted({e for e in subnets.get(endpoint.network_id, ()) if (":" in e) in versions} - own)
+        )
         mtu = links[name].mtu if name in links and endpoint not in sandbox.unplugged else 0
         interface = Interface(name, endpoint.addresses, endpoint.mac, mtu, routes)
         if sandbox.foreign:
-            link = endpoint.interface or spare_name(endpoint.id or sandbox.id)
-            interface = replace(interface, name=link, is_spare=not endpoint.interface)
+            link = spare_name(endpoint.id or sandbox.id) if endpoint.is_spare else endpoint.interface
+            interface = replace(interface, name=link, is_spare=endpoint.is_spare)
         joined.append(interface)
     return tuple(joined)
 

@@ -35,8 +35,8 @@ from swarmnet.core.network.kvstore import cache
 from swarmnet.core.network.kvstore.cache import HOSTS, KEYS, NETWORKS, ROOT
 from swarmnet.core.network.kvstore.claims import ENDPOINTS, NAMES
 from swarmnet.core.network.kvstore.sealing import read_scope
+from swarmnet.core.network.leases import Key
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.attach.records import Key
 from swarmnet.worker.attach.store import StoreLeases
 from swarmnet.worker.network.kvstore import keyring, local_endpoints, presence, reaper, registry
 from swarmnet.worker.network.kvstore.assignment import network_assignment

@@ -22,7 +22,7 @@ from swarmnet.worker.network.netlink.netlink import Netlink
 from swarmnet.worker.network.overlay.neighbours import quota_rules
 from swarmnet.worker.network.policy import cut_off
 
-_BRIDGE: Final = "docker_gwbridge"
+GATEWAY_BRIDGE: Final = "docker_gwbridge"
 
 
 class FixedTables:
@@ -37,9 +37,11 @@ class FixedTables:
         """Give the sandboxes that are `built` their tables."""
         sandboxes = {name: each for each in desired.sandboxes if (name := sandbox_name(each.id)) in built}
         wanted = {name: own for name, each in sandboxes.items() if (own := list(_of(each, built[name])))}
-        dockers = {name: each for name, each in sandboxes.items() if each.foreign and _is_dockers(each)}
+        dockers = {
+            name: each for name, each in sandboxes.items() if each.foreign and each.foreign.has_gateway_bridge
+        }
         self._open &= dockers.keys()
-        if dockers and (bridge := rt.index_of(host, _BRIDGE)):
+        if dockers and (bridge := rt.index_of(host, GATEWAY_BRIDGE)):
             subnets = tuple(
                 subnet_of(each.address) for each in rt.list_addresses(host) if each.index == bridge
             )
@@ -74,7 +76,3 @@ def _restrictions(subnets: Sequence[str], vxlan_port: int) -> FixedTable:
         fallback=container_fallback_rules(subnets, vxlan_port),
         cut_off=partial(cut_off.from_bridge, subnets),
     )
-
-
-def _is_dockers(sandbox: DesiredSandbox) -> bool:
-    return any(not each.interface for each in (*sandbox.endpoints, *sandbox.unplugged))

@@ -36,7 +36,8 @@ def build_view(
         starting=sandbox.starting,
         mark=service_mark(sandbox.id),
         foreign=sandbox.foreign is not None,
-        docker=sandbox.foreign is not None and not all(each.interface for each in sandbox.endpoints),
+        docker=sandbox.foreign is not None and sandbox.foreign.has_embedded_dns,
+        links=dict(sandbox.links),
     )
 
 

@@ -16,6 +16,7 @@ import structlog
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.firewall.model import DSTNAT, Chain, Dnat, Rule, RuleSet
 from swarmnet.core.network.firewall.nftables import transaction
+from swarmnet.core.network.leases import Adapter
 from swarmnet.worker.network.firewall.namespace_tables import FixedTable, refusal_of
 
 log = structlog.get_logger()
@@ -23,9 +24,9 @@ log = structlog.get_logger()
 _ALIASES: Final = IPv4Network("127.11.0.0/16")
 
 
-def needs_alias(owner: str, interface: str) -> bool:
+def needs_alias(adapter: Adapter, interface: str) -> bool:
     """Report whether a lease gets an alias. eth0 has none, which spares it the connection tracking."""
-    return owner.startswith("netavark/") and interface != "eth0"
+    return adapter.deletes_resolvers and interface != "eth0"
 
 
 @cache
@@ -39,12 +40,12 @@ def alias_table() -> FixedTable | None:
     return None if reason else table
 
 
-def resolver_of(owner: str, interface: str) -> str:
+def resolver_of(adapter: Adapter, interface: str) -> str:
     """Return the resolver address of a lease's interface.
 
     It depends only on the interface's name, because `podman network reload` does not rewrite resolv.conf.
     """
-    if not (needs_alias(owner, interface) and alias_table()):
+    if not (needs_alias(adapter, interface) and alias_table()):
         return RESOLVER_ADDRESS
     numbered = re.fullmatch(r"eth([0-9]{1,4})", interface)
     return str(_ALIASES[int(numbered[1]) if numbered else crc_hqx(interface.encode(), 0)])

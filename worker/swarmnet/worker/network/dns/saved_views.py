@@ -100,6 +100,8 @@ def _view_row(view: View) -> dict[str, Any]:
     row = {each.name: getattr(view, each.name) for each in fields(view)}
     if not view.foreign:
         del row["foreign"], row["docker"]  # release 0.3.0 cannot read them
+    if not view.links:
+        del row["links"]  # nor can 0.4.0 read this
     return row | {"zones": list(map(id, view.zones))}
 
 

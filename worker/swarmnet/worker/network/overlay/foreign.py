@@ -196,7 +196,7 @@ class ForeignLinks:
         for address in set(old.addresses).difference(new.addresses):
             with suppress(NetlinkError):  # the container has deleted it
                 inner.netlink.execute(rt.delete_address(index, address))
-        if len(new.gateways) < len(old.gateways):
+        if len(new.gateways) < len(old.gateways) or len(new.addresses) < len(old.addresses):
             self._namespaces.disable_ipv6(sandbox, [inner.link.name])  # which deletes its IPv6 routes
         messages = [rt.new_address(index, each) for each in added]
         if new.mtu != old.mtu:
