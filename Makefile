@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH):/usr/sbin:/sbin
 
-.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-host test-kernel test-vm test-applications test-runtimes test-compose test-docker-tools product demo sim sim-years sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz fresh package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-host test-kernel test-vm test-applications test-engine explore-docker test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz fresh package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use:
@@ -64,6 +64,7 @@ Test:
   test-vm                 Test the Debian package on two VMs [RELEASE=trixie DEB=FILE FROM_DEB=OLDER_FILE]
   test-applications       Run nginx, PostgreSQL and etcd from a local registry on an encrypted network
   test-runtimes           Run applications with Docker Compose, Podman and Nomad (needs micromamba)
+  test-engine             Run the engine tests on a current Docker, from Debian unstable
   test-compose            Test compose.yaml with Compose 1.29 and v2
   test-docker-tools       Test three Docker clients, the SDK, Traefik and Ansible
   fresh                   Run the demo on a fresh Debian [RELEASE=trixie RUN_AS=container|user TARGETS="demo test"]
@@ -75,6 +76,7 @@ Test:
 Simulate (SEED=7 replays one run):
   sim                     Gossip under faults [SEEDS=1000 NODES=25]
   sim-years               False failure detection under packet loss [ARGS="--nodes 25 --loss 0.1"]
+  sim-leases              Containers' leases under crashes [SEEDS=300]
   sim-raft                Raft under faults [SEEDS=10000]
   sim-rotation            Key rotation under faults [SEEDS=2000]
   fuzz                    Fuzz each parser [SECONDS=600]
@@ -84,6 +86,7 @@ Inject faults:
   chaos-raft              Check real managers for linearizability [MINUTES=10 SEED=7]
   drills                  Run the recovery procedures [ARGS="--only lost-majority"]
   explore                 Check random operations and faults against a model [MINUTES=10 SEED=7 REPLAY=FILE]
+  explore-docker          The same with a current Docker engine, its crashes and its restarts
   hitless                 Rotate keys under traffic and faults, without loss [ROTATIONS=1000 SEED=1]
   kills                   Kill the data path during changes [KILLS=200 SEED=1]
   soak                    Run a swarm under churn [MINUTES=60 SEED="1 2 3"]
@@ -177,7 +180,7 @@ $(PACKAGED)/.synced: pyproject.toml uv.lock core/compile.py $(shell find $(ROOTS
 define from-debian-13
 @folder=$$(mktemp -d)
 mkdir -p $(@D)
-packaging/from-debian-13 $$folder $1
+packaging/from-debian trixie $$folder $1
 install $$folder/$2 $@
 rm -r $$folder
 endef
@@ -188,7 +191,7 @@ $(UML): packaging/linux.uml | .venv/.packages
 	@folder=$$(mktemp -d)
 	rm -rf $@
 	mkdir -p $@
-	if packaging/from-debian-13 $$folder user-mode-linux libc6; then
+	if packaging/from-debian trixie $$folder user-mode-linux libc6; then
 	  mkdir -p $@/root/{dev,host,proc,root}
 	  mv $$folder/usr $@/root
 	  ln -s usr/lib $@/root/lib
@@ -220,6 +223,20 @@ $(TOOLS)/python: .venv/.uv
 
 $(TOOLS)/docker-13: .venv/.packages
 	$(call from-debian-13,docker-cli,usr/bin/docker)
+
+# A current engine, from Debian unstable. It uses the system's runc, because unstable's needs a newer C library.
+ENGINE := $(TOOLS)/engine
+WITH_ENGINE := PATH=$(CURDIR)/$(ENGINE):$$PATH
+$(ENGINE): | .venv/.packages
+	@folder=$$(mktemp -d)
+	packaging/from-debian sid $$folder docker.io docker-cli containerd
+	mkdir -p $(TOOLS) $$folder/made
+	for each in dockerd docker docker-proxy containerd containerd-shim-runc-v2; do
+	  install $$(find $$folder/usr -type f -perm -u+x -name $$each) $$folder/made
+	done
+	$$folder/made/dockerd --version
+	mv $$folder/made $@
+	rm -r $$folder
 
 # The newest Docker client and Traefik, which Debian lacks.
 $(TOOLS)/conda:
@@ -305,6 +322,11 @@ test-applications: setup out/applications/built
 test-runtimes: setup .venv/runtimes $(AARDVARK) .venv/bin/docker-compose-v2
 	@$(SUITE)
 
+test-engine: setup $(ENGINE)
+	@export $(WITH_ENGINE)
+	dockerd --version
+	$(SUITE)
+
 test-compose: setup .venv/bin/docker-compose-v2
 	@$(INSTALL) debootstrap docker-compose
 	$(SUITE)
@@ -351,6 +373,9 @@ sim: setup
 	@$(BIN)/python -m tests.sim.gossip_runner --nodes $(or $(NODES),25) \
 	  $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000))
 
+sim-leases: setup
+	@LEASE_SEEDS=$(or $(SEEDS),300) $(BIN)/pytest -q --timeout 3600 tests/sim/test_leases_sim.py
+
 sim-years: setup
 	@$(BIN)/python -m tests.sim.gossip_years_runner --seeds $(or $(SEEDS),20) --first $(or $(FIRST),1) $(ARGS)
 
@@ -369,6 +394,9 @@ chaos-raft: setup
 
 explore: setup
 	@$(BIN)/python -m tests.explore.run --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(REPLAY),--replay $(REPLAY)) $(ARGS)
+
+explore-docker: setup $(ENGINE)
+	@$(WITH_ENGINE) $(MAKE) --no-print-directory -o setup explore ARGS="--engine $(ARGS)"
 
 hitless: setup
 	@$(BIN)/python -m tests.hitless.run --rotations $(or $(ROTATIONS),1000) --seed $(or $(SEED),1) $(ARGS)

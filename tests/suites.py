@@ -138,6 +138,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
         ]
     ],
     "test-applications": [[Part("applications", "applications", needs_esp=True)]],
+    "test-engine": [[Part("engine", "engine", "-kernel")]],
     "test-compose": [[Part("compose", "compose", options="-s")]],
     "test-docker-tools": [
         [Part("tools", f"tools {_DOCKER}", "-kernel")],

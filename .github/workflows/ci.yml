@@ -42,11 +42,12 @@ jobs:
         include:
           - targets: test-nightly
           - {targets: explore, minutes: "60"} # without SEED, it draws new seeds
+          - {targets: test-engine explore-docker, minutes: "30"}
           - targets: test-vm
           - targets: test-applications test-compose
           - targets: test-runtimes test-docker-tools
           - targets: package try-fresh try-lowest try-pythons
-          - targets: sim sim-rotation sim-raft
+          - targets: sim sim-leases sim-rotation sim-raft
           - targets: attack kills drills fuzz
           - targets: chaos-raft soak
           - targets: hitless

@@ -45,7 +45,8 @@ Start = Callable[..., subprocess.Popen[bytes]]
 class Engine:
     """A dockerd process. `popen` determines the host or network namespace in which it runs."""
 
-    def __init__(self, folder: Path, popen: Start = subprocess.Popen) -> None:
+    def __init__(self, folder: Path, popen: Start = subprocess.Popen, *, live_restore: bool = True) -> None:
+        self.live_restore = live_restore
         self.url = f"unix://{folder}/docker.sock"
         self._folder = folder
         self.popen = popen
@@ -53,20 +54,34 @@ class Engine:
 
     def start(self) -> None:
         """Start dockerd and wait until it responds."""
-        paths = {"--data-root": "data", "--exec-root": "exec", "--pidfile": "pid"}
-        options = [each for flag, name in paths.items() for each in (flag, str(self._folder / name))]
-        with (self._folder / "log").open("ab") as log:
-            argv = ["dockerd", "-H", self.url, "--live-restore", *options]
-            self._process = self.popen(argv, stdout=log, stderr=log)
+        self.launch()
         deadline = time.monotonic() + _START_S
-        while self._command("version").returncode:
+        while not self.answers():
             log_tail = (self._folder / "log").read_text()[-2000:]
             assert self._process.poll() is None, log_tail
             assert time.monotonic() < deadline, log_tail
             time.sleep(0.05)
 
+    def answers(self) -> bool:
+        try:
+            return not self._command("version").returncode
+        except subprocess.TimeoutExpired:
+            return False
+
+    def launch(self) -> None:
+        paths = {"--data-root": "data", "--exec-root": "exec", "--pidfile": "pid"}
+        options = [each for flag, name in paths.items() for each in (flag, str(self._folder / name))]
+        with (self._folder / "log").open("ab") as log:
+            argv = ["dockerd", "-H", self.url, *["--live-restore"] * self.live_restore, *options]
+            self._process = self.popen(argv, stdout=log, stderr=log)
+
+    def kill(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+        self.stop()
+
     def stop(self) -> None:
-        """Stop dockerd. Its containers keep running."""
+        """Stop dockerd. With live restore, its containers keep running."""
         if self._process is not None:
             self._process.terminate()
             self._process.wait()

@@ -17,8 +17,10 @@ from pathlib import Path
 from typing import Final
 
 from tests.explore import plan as plans
+from tests.explore.actions.containers import ending
 from tests.explore.actions.faults import recovery
 from tests.explore.driver import hosts, outside
+from tests.explore.driver.docker import Docker
 from tests.explore.driver.failure import Failure, Stuck
 from tests.explore.driver.observer import Observer
 from tests.explore.driver.swarm import Swarm
@@ -27,7 +29,7 @@ from tests.explore.driver.wire import Wire
 from tests.explore.invariants import bystanders, egress, files, kernel, orchestration, packets, reports
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.history import Round, Step
-from tests.explore.model.state import Model
+from tests.explore.model.state import DOCKER_CONTAINERS, Model
 
 from swarmnet.lab import Lab
 
@@ -56,10 +58,14 @@ class Episode:
     def __init__(self, lab: Lab, plan: plans.Plan) -> None:
         self.swarm = swarm = Swarm(lab, Model(plan.setup))
         outside.start(lab, swarm.server, plan.setup.workers)
+        if plan.setup.engine:
+            swarm.docker = Docker(lab, swarm.server, live_restore=plan.setup.live_restore)
         swarm.command("swarm", "update", f"--dispatcher-heartbeat={plan.setup.heartbeat_s}s")
         if plan.setup.soak:
             hosts.prepare(swarm)
         self.evidence = Evidence(swarm, Observer(swarm), Wire(), random.Random(str(plan)))
+        if plan.setup.engine:  # on a busy machine, the worker's restart for the engine marks it down
+            list(orchestration.nodes_marked_down(self.evidence))
         if plan.setup.esp:
             self.evidence.wire.capture()
         self.failures: list[Failure] = []
@@ -132,10 +138,23 @@ class Episode:
         started = evidence.observer.services_with_new_tasks(before.ids())
         started |= {each.owner for each in swarm.placement.endpoints if each.id not in before.ids()}
         evidence.round = Round(evidence.steps[self._first_step :], before, swarm.placement, started)
+        self._release_namespaces()
         for invariant in INVARIANTS:
             self._verify(invariant)
         evidence.counts.update({"rounds": 1, "probes": evidence.traffic.prober.sent})
         self._begin_round()
+
+    def _release_namespaces(self) -> None:
+        """Close the sockets in ended Docker containers.
+
+        After its crash, an engine leaves their gateway interfaces to end with their namespaces, and reuses
+        the addresses. A socket would keep such a duplicate alive.
+        """
+        evidence = self.evidence
+        ended = {each.id for each in evidence.round.ended if each.name in DOCKER_CONTAINERS}
+        for connection in (each for each in evidence.connections if each.route.source.id in ended):
+            evidence.traffic.finish()
+            connection.sock.close()
 
     def _remove_everything(self) -> None:
         self.evidence.traffic.finish()
@@ -143,7 +162,7 @@ class Episode:
             each.sock.close()
         self.evidence.connections = []
         model = self.swarm.model
-        lines = [f"container end {each}" for each in model.containers]
+        lines = list(map(ending, model.containers))
         lines += [f"service rm {each}" for each in model.services]
         lines += [f"files rm {each}" for each in model.files]
         for line in (*lines, *(f"network rm {each}" for each in model.networks)):
@@ -185,6 +204,8 @@ def main(folder: Path, until: float) -> None:
     episode.follow(plan.lines, until)
     if episode.has_failed:
         save_state(episode.swarm, folder / "state.txt")
+    if plan.setup.engine:
+        episode.swarm.docker.engine.kill()
     (folder / "result.json").write_text(json.dumps(episode.result()))
 
 

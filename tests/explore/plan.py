@@ -20,6 +20,7 @@ from typing import Final, Self
 
 from tests.explore.actions import (  # noqa: F401  they register
     containers,
+    docker,
     faults,
     files,
     hosts,
@@ -108,6 +109,8 @@ def draw(seed: int, setup: Setup, rounds: int, opening: Sequence[str] = ()) -> P
     author.add(networks.draw_ingress(author.dice, author.model))
     for verb in ("network create",) * 2 + ("service create",) * 3:
         author.add_any([ACTIONS[verb]])
+    for _ in range(3 * setup.engine):
+        author.add_any([ACTIONS["docker connect"]])
     author.add([CHECK])
     for _ in range(rounds - 1):
         author.add_round()
@@ -132,6 +135,7 @@ class _Author:
         return []
 
     def add_any(self, actions: Sequence[Action]) -> list[str]:
+        actions = [each for each in actions if self.model.setup.engine or not each.needs_engine]
         weights = [each.weight * self.dice.uses(each.feature) for each in actions]
         attempts = self.dice.choices(actions, weights, k=_ATTEMPTS)
         return next(filter(None, (self.add(each.draw(self.dice, self.model)) for each in attempts)), [])

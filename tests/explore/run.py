@@ -1,6 +1,7 @@
 """Test a whole swarm against a model of its manual, with random operator actions and faults.
 
     make explore MINUTES=60                         new seeds
+    make explore-docker MINUTES=30                  new seeds, with a Docker engine
     make explore SEED=7                             one seed
     make explore REPLAY=out/explore/7/shortest.txt  a plan, which may be written by hand
 
@@ -118,7 +119,9 @@ def _plans(arguments: argparse.Namespace) -> Iterator[tuple[str, Plan]]:
         return
     for seed in arguments.seed or count(arguments.first):
         esp = {"all": True, "none": False, "some": seed % 5 == 0}[arguments.esp]
-        yield str(seed), plans.draw(seed, setup_for(managers=1 if seed % 2 else 3, esp=esp), arguments.rounds)
+        setup = setup_for(managers=1 if seed % 2 else 3, esp=esp and not arguments.engine)
+        setup = replace(setup, engine=arguments.engine, live_restore=arguments.engine and seed % 3 == 0)
+        yield str(seed), plans.draw(seed, setup, arguments.rounds)
 
 
 def _read_plan(file: str) -> Plan:
@@ -140,6 +143,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--replay", type=_read_plan, metavar="FILE", help="run this plan")
     parser.add_argument("--rounds", type=int, default=12, help="the rounds of each seed")
     parser.add_argument("--esp", choices=("some", "all", "none"), default="some", help="the seeds with ESP")
+    parser.add_argument("--engine", action="store_true", help="give w1 a Docker engine, and omit ESP")
     parser.add_argument("--labs", type=int, default=len(os.sched_getaffinity(0)), help="labs at once")
     parser.add_argument("--shrink-minutes", type=float, default=5, help="how long to shorten a failing plan")
     parser.add_argument("--logs", type=Path, default=Path("out/explore"))

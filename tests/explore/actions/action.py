@@ -46,6 +46,7 @@ class Action:
     lasts_s: ClassVar[Sequence[float]] = (0, 0, 0, 2, 2, 6, 13, 22)
     """The choices for how long a fault goes on after the round's last command."""
     needs_manager: ClassVar[bool] = True
+    needs_engine: ClassVar[bool] = False
 
     def __init_subclass__(cls) -> None:
         if cls.verb:

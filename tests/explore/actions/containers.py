@@ -24,19 +24,26 @@ class Connect(Action):
         yield f"{self.verb} {name} {host} {dice.pick(model.networks)}{port}"
 
     def expect(self, model: Model, name: str, host: str, network: str, port: str = "") -> None:
-        require(network in model.networks and model.networks[network].attachable)
-        require(host not in model.drained and name not in model.changes.replaced)
-        reachable = all(
-            each.kind is Kind.GOSSIP_IMPAIRED for each in model.faults if _hinders(model, each, host)
-        )
+        require_new_lease(model, name, host, network)
         container = model.containers.setdefault(name, Container(model.next_serial(), host))
-        require(reachable and container.host == host and network not in container.networks)
+        require(container.host == host and network not in container.networks)
         key = PortKey(int(port[:4]), port[5:]) if port else None
         require(not key or not (model.networks[network].internal or key in model.changes.ports))
         container.networks[network] = key
 
     def perform(self, swarm: Swarm, name: str, host: str, network: str, port: str = "") -> None:
         swarm.containers.connect(name, host, network, port)
+
+
+def ending(name: str) -> str:
+    """Return the line that ends a container of either kind."""
+    return f"container end {name}" if name in CONTAINERS else f"docker rm {name}"
+
+
+def require_new_lease(model: Model, name: str, host: str, network: str) -> None:
+    require(network in model.networks and model.networks[network].attachable)
+    require(host not in model.drained and name not in model.changes.replaced)
+    require(all(each.kind is Kind.GOSSIP_IMPAIRED for each in model.faults if _hinders(model, each, host)))
 
 
 def _hinders(model: Model, fault: Fault, host: str) -> bool:
@@ -47,7 +54,7 @@ class Disconnect(Action):
     verb, weight, feature, needs_manager = "container disconnect", 2.5, "containers", False
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
-        name = dice.pick(model.containers)
+        name = dice.pick(model.cni_containers())
         yield f"{self.verb} {name} {dice.pick(model.containers[name].networks)}"
 
     def expect(self, model: Model, name: str, network: str) -> None:
@@ -66,7 +73,7 @@ class End(Action):
     verb, weight, feature, needs_manager = "container end", 1, "containers", False
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
-        yield f"{self.verb} {dice.pick(model.containers)}"
+        yield f"{self.verb} {dice.pick(model.cni_containers())}"
 
     def expect(self, model: Model, name: str) -> None:
         require(model.containers.pop(name, None))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from tests.explore.actions.action import Action, Dice
 from tests.explore.model.history import UNDERLAY_MTU
-from tests.explore.model.state import Fault, Kind, Model, require
+from tests.explore.model.state import ENGINE_HOST, EngineState, Fault, Kind, Model, require
 
 if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
@@ -74,6 +74,13 @@ class Start(_DaemonFault):
     def expect(self, model: Model, host: str, daemon: str) -> None:
         require(Fault(self.kind, host, daemon) in model.faults)
         model.faults.remove(Fault(self.kind, host, daemon))
+
+    def perform(self, swarm: Swarm, host: str, daemon: str) -> None:
+        if self.kind is Kind.PAUSED:
+            swarm.lab.resume(host, daemon=daemon)
+        else:
+            has_engine = swarm.model.setup.engine and host == ENGINE_HOST
+            swarm.lab.start(host, daemon=daemon, options=swarm.docker.worker_options if has_engine else ())
 
 
 class Resume(Start):
@@ -170,6 +177,7 @@ class Flush(_Fault):
         yield f"{self.verb} {_draw_worker(dice, model)} {dice.pick(kinds)}"
 
     def expect(self, model: Model, host: str, _what: str) -> None:
+        require(not (model.setup.engine and host == ENGINE_HOST))  # Docker does not restore its own rules
         model.faults.append(Fault(Kind.FLUSHED, host))
 
     def perform(self, swarm: Swarm, host: str, what: str) -> None:
@@ -188,5 +196,6 @@ class Wait(_Fault):
 def recovery(model: Model) -> list[str]:
     """Return the lines that end all faults."""
     lines = ["heal"] if any(each.kind in _LINK_FAULTS for each in model.faults) else []
+    lines += ["engine start"] * (model.engine is EngineState.DOWN)
     verbs = {Kind.STOPPED: "start", Kind.PAUSED: "resume"}
     return lines + [f"{verbs[each.kind]} {each.host} {each.daemon}" for each in model.faults if each.daemon]

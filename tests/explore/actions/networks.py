@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from tests.explore.actions import rules
 from tests.explore.actions.action import Action, Dice, options
-from tests.explore.model.state import NETWORKS, Model, Network, require
+from tests.explore.model.state import DOCKER_CONTAINERS, NETWORKS, EngineState, Model, Network, require
 
 if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
@@ -20,7 +20,7 @@ class CreateNetwork(Action):
         name = dice.pick(set(NETWORKS) - set(model.networks))
         words = _draw_addresses(dice, model, name[1])
         words += ["--opt=encrypted"] * (model.setup.esp and dice.chance(0.8))
-        words += ["--attachable"] * dice.chance(0.7)
+        words += ["--attachable"] * (dice.chance(0.7) or model.setup.engine)
         words += ["--internal"] if dice.chance(0.3) else ["--opt=open-egress"] * dice.chance(0.2)
         words += [f"--opt=policy={dice.pick(['learn', 'enforce', 'enforce'])}"] * dice.chance(0.6, "policy")
         words += ["--opt=mtu=1300"] * dice.chance(0.2, "mtu")
@@ -63,6 +63,7 @@ def _draw_addresses(dice: Dice, model: Model, number: str) -> list[str]:
     ranged = f"--ip-range={prefix}.64/27 --gateway={prefix}.65 --aux-address=spare={prefix}.67"
     choices = ["", f"--subnet={prefix}.0/27", f"--subnet={prefix}.0/24 {ranged}"]
     choices += [f"--subnet={prefix}.0/29 --subnet={prefix}.32/27"]
+    choices += choices[2:3] * 3 * model.setup.engine  # for fixed addresses
     if dice.uses("ipv6"):
         choices += [f"--subnet={prefix}.0/27 {ipv6}"] * 2 + [ipv6] * (not model.setup.emulated)
     return dice.pick(choices).split()
@@ -103,7 +104,8 @@ class RemoveNetwork(Action):
         name = dice.pick(model.networks)
         for user, each in model.containers.items():
             if name in each.networks:
-                yield f"container disconnect {user} {name}"
+                is_docker = user in DOCKER_CONTAINERS
+                yield f"docker rm {user}" if is_docker else f"container disconnect {user} {name}"
         for user, each in model.services.items():
             if name in each.networks:
                 yield (
@@ -112,7 +114,7 @@ class RemoveNetwork(Action):
         yield f"{self.verb} {name}"
 
     def expect(self, model: Model, name: str) -> None:
-        require(not model.faults and model.networks.pop(name, None))
+        require(not model.faults and model.engine is EngineState.UP and model.networks.pop(name, None))
         require(all(name not in each.networks for each in model.containers.values()))
         model.previous = {key: each for key, each in model.previous.items() if name not in each.networks}
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from tests.explore.actions.action import Action, Dice
+from tests.explore.actions.containers import ending
 from tests.explore.model.state import Model, host_address, require
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ class Rejoin(Action):
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         host = dice.pick(model.setup.workers)
-        yield from (f"container end {name}" for name, each in model.containers.items() if each.host == host)
+        yield from (ending(name) for name, each in model.containers.items() if each.host == host)
         yield f"{self.verb} {host} {dice.pick(['leave', 'evict'])}"
 
     def expect(self, model: Model, host: str, _how: str) -> None:

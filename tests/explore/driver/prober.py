@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import selectors
 import socket
+import struct
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -16,6 +17,7 @@ from typing import Final
 import dns.message
 from tests.explore.model.names import Answer, Lookup
 from tests.explore.model.routes import Flow, Route
+from tests.explore.model.state import DOCKER_CONTAINERS
 
 from swarmnet.host.system import libc
 
@@ -111,6 +113,8 @@ class Prober:
         with inside(target.source.namespace):
             sock = socket.socket(family, kind | socket.SOCK_NONBLOCK)
         try:
+            if target.source.name in DOCKER_CONTAINERS:  # see `Episode._release_namespaces`
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             if isinstance(target, Route) and target.flow is Flow.LASTING:
                 flow = target.source.id, target.address, target.port
                 sock.bind(

@@ -12,10 +12,12 @@ from typing import Final
 
 from tests.e2e.cli import Result, run_cli
 from tests.explore.driver.containers import Containers
+from tests.explore.driver.docker import Docker
 from tests.explore.driver.failure import Stuck
 from tests.explore.driver.prober import Probe, Prober, inside
 from tests.explore.model.names import Lookup
 from tests.explore.model.state import (
+    ENGINE_HOST,
     OUTSIDE,
     OUTSIDE_ADDRESS,
     TARGET_PORTS,
@@ -57,6 +59,9 @@ class Swarm:
         program = Path(__file__).with_name("server.py").read_text()
         self.server = ["/usr/bin/python3", "-ISc", program, *map(str, TARGET_PORTS)]
         self.containers = Containers(lab, self.server)
+        self.docker: Docker
+        """Set only in a lab with an engine."""
+        self._in_docker: list[Endpoint | str] = []
         self._crashed: set[str] = set()
         self._clients = self.new_clients(timeout_s=self.limit_s(_SETTLE_S))
 
@@ -130,6 +135,8 @@ class Swarm:
 
     def _list(self) -> _Listing:
         self._await_leader()
+        if self.model.setup.engine and not self.model.drained.get(ENGINE_HOST):
+            self._in_docker = list(self.docker.inspect(self.model))
         return _Listing(
             {each.node.meta.id: each.node for each in self.api.ListNodes(control.ListNodesRequest()).nodes},
             {each.meta.id: each.name for each in self.api.ListNetworks(control.ListRequest()).networks},
@@ -145,6 +152,9 @@ class Swarm:
             if not task.state == task.desired_state == _RUNNING or task.meta.id in self._crashed:
                 states = map(types.TaskState.Name, (task.state, task.desired_state))
                 yield "{}.{} is {}, to be {}: {}".format(task.spec.name, task.slot, *states, task.message)
+        for each in self._in_docker if ENGINE_HOST in self.model.with_keys() else ():
+            if isinstance(each, str) or each.id in self._crashed:
+                yield f"{each} has not restarted"
         for service in listing.services:
             yield from (f"{service.spec.name} {each}" for each in self._lacks(service, listing))
         leased = {
@@ -174,7 +184,10 @@ class Swarm:
             yield "has tasks on other networks"
 
     def _connected(self) -> list[Endpoint]:
-        return [each for each in self.containers.endpoints() if each.host in self.model.with_keys()]
+        in_docker = [each for each in self._in_docker if isinstance(each, Endpoint)]
+        return [
+            each for each in (*self.containers.endpoints(), *in_docker) if each.host in self.model.with_keys()
+        ]
 
     def _addresses(
         self, items: Iterable[types.Attachment | types.VirtualAddress], listing: _Listing

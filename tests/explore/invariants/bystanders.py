@@ -12,7 +12,7 @@ from tests.explore.model.access import Verdict
 from tests.explore.model.history import Round
 from tests.explore.model.names import Answer, Lookup
 from tests.explore.model.routes import Route
-from tests.explore.model.state import OUTSIDE_NAME
+from tests.explore.model.state import DOCKER_CONTAINERS, OUTSIDE_NAME
 
 _NEWS_S: Final = 4.0
 """The time in which a sound node learns that an endpoint has ended. The manual says usually one second."""
@@ -37,6 +37,8 @@ def _is_wrong(round_: Round, route: Route, was_answered: bool) -> bool:
         return False
     if was_answered:
         return verdicts == {Verdict.DENIED}
+    if round_.loses_gateway(route.source, route.network):
+        return False
     return route.service not in round_.churned and not round_.breaks_path(route.hosts())
 
 
@@ -56,6 +58,11 @@ def _is_steady(round_: Round, lookup: Lookup) -> bool:
     if not round_.survived(lookup.source) or not round_.churned.isdisjoint(lookup.owners(first)):
         return False
     if lookup.label == OUTSIDE_NAME and lookup.source.owner in round_.model.changes.replaced:
+        return False
+    asks_engine = lookup.source.name in DOCKER_CONTAINERS and (
+        lookup.label == OUTSIDE_NAME or not all(lookup.answers)
+    )
+    if asks_engine and round_.model.changes.engine_was_down:
         return False
     return all(lookup.basis(each) == lookup.basis(first) for each in round_.models)
 

@@ -23,7 +23,7 @@ _KERNEL_STATE: Final = """
 """
 _LEFTOVER: Final = re.compile(
     r"/run/swarmnet/(netns|containers)/|proto esp|\b808\d\b|\b10\.(0|5\d)\.\d+\.\d|fd00:5\d"
-    r"|^\d+: (?!lo:|eth0@|sn-egress:|\w+@NONE)"
+    r"|^\d+: (?!lo:|eth0@|sn-egress:|docker0:|docker_gwbridge:|\w+@NONE)"
 )
 """A namespace, an SA or IPsec policy, a published port, an overlay's address, or an interface."""
 _EXPIRING: Final = re.compile(r"ct count over|limit rate .* timeout")
@@ -41,12 +41,15 @@ def _flaws(evidence: Evidence, endpoint: Endpoint) -> Iterator[str]:
     with inside(endpoint.namespace):
         links = json.loads(subprocess.run(["ip", "-j", "address"], capture_output=True, check=True).stdout)
     mtus = {each["local"]: link["mtu"] for link in links for each in link["addr_info"] if each}
+    container = evidence.round.model.containers.get(endpoint.name)
     for name, addresses in endpoint.addresses.items():
         network = evidence.round.model.networks[name]
         allowed = mtu_range(evidence.steps, network, endpoint.host)
         for address in addresses:
             in_range = any(within(address, each) for each in network.ranges or ["10.0.0.0/8"])
-            if not in_range or address in network.reserved:
+            if container and (fixed := container.fixed.get(name)):
+                yield from [f"{endpoint} has {address} instead of {fixed}"] * (address != fixed)
+            elif not in_range or address in network.reserved:
                 yield f"{endpoint} has {address}, which {name} must not assign"
             if address not in mtus:
                 yield f"{endpoint} lacks its address {address} on {name}"

@@ -20,11 +20,16 @@ _ROTATION_S: Final = 90
 def nodes_stay_up(evidence: Evidence) -> Iterator[str]:
     """Only a worker that has missed three heartbeats, or has left, is marked down (docs/cluster.md)."""
     excused = evidence.round.at_risk | evidence.round.model.changes.evicted
+    yield from (f"{each} was marked down" for each in nodes_marked_down(evidence) if each not in excused)
+
+
+def nodes_marked_down(evidence: Evidence) -> Iterator[str]:
+    """Yield the names of the nodes that were marked down since the last call."""
     request = control.EventsRequest(types=[types.EVENT_TYPE_NODE], after=evidence.last_event)
     for event in evidence.swarm.api.ListEvents(request).events:
         evidence.last_event = event.meta.id
         if event.attributes.get("state.new") == "down":
-            yield from (f"{each.name} was marked down" for each in event.subjects if each.name not in excused)
+            yield from (each.name for each in event.subjects)
 
 
 def tasks_do_not_fail(evidence: Evidence) -> Iterator[str]:

@@ -9,7 +9,16 @@ from functools import cached_property
 from itertools import combinations
 from typing import Final
 
-from tests.explore.model.state import ATTACHED, Endpoint, Fault, Kind, Model, Network, Placement
+from tests.explore.model.state import (
+    ATTACHED,
+    DOCKER_CONTAINERS,
+    Endpoint,
+    Fault,
+    Kind,
+    Model,
+    Network,
+    Placement,
+)
 
 UNDERLAY_MTU: Final = 1500
 _MTU_RISE_S: Final = 120.0
@@ -101,6 +110,10 @@ class Round:
             return True
         return any(each.separates(*pair) for each in self.faults for pair in combinations(hosts, 2))
 
+    def loses_gateway(self, source: Endpoint, network: str) -> bool:
+        """Report whether a connection passes Docker's bridge, whose rules a starting engine replaces."""
+        return source.name in DOCKER_CONTAINERS and not network and self.model.changes.engine_was_down
+
     @cached_property
     def ended(self) -> list[Endpoint]:
         alive = self.after.ids()
@@ -123,7 +136,10 @@ class Round:
             e for e in self.ended if e.owner not in (ATTACHED, *changes.replaced) and e.host not in hosts
         ]
         excess = Counter(each.owner for each in suspects) - changes.lost_tasks
-        return [each for each in suspects if each.owner in excess]
+        containers = [e for e in self.ended if e.name in DOCKER_CONTAINERS and e.name not in changes.replaced]
+        return [each for each in suspects if each.owner in excess] + [
+            each for each in containers if each.host not in changes.evicted
+        ]
 
 
 def mtu_range(steps: Sequence[Step], network: Network, host: str) -> range:

@@ -12,6 +12,7 @@ from tests.explore.model.state import (
     ALIASES,
     ATTACHED,
     CONTAINERS,
+    DOCKER_CONTAINERS,
     OUTSIDE_ADDRESS,
     OUTSIDE_NAME,
     SERVICES,
@@ -66,12 +67,13 @@ class Lookup:
 
 
 def all_lookups(model: Model, placement: Placement) -> Iterator[Lookup]:
+    labels = _LABELS + DOCKER_CONTAINERS * model.setup.engine
     for source in placement.endpoints:
         networks = list(source.addresses)
         forwarded = _EMPTY if is_internal(model, networks) else frozenset([OUTSIDE_ADDRESS])
         yield Lookup(source, OUTSIDE_NAME, "", False, (forwarded,))
         has_ipv6 = any(model.networks[each].has_ipv6 for each in networks) and not model.setup.emulated
-        for label, scope, ipv6 in product(_LABELS, ["", *networks], [False, True][: 1 + has_ipv6]):
+        for label, scope, ipv6 in product(labels, ["", *networks], [False, True][: 1 + has_ipv6]):
             if label != source.name:  # a task also knows its own name on the ingress network
                 found = _candidates(model, placement, source, label, [scope] if scope else networks)
                 answers = [frozenset(one for one in each if (":" in one) == ipv6) for each in found]

@@ -19,6 +19,8 @@ ROTATING_POOL: Final = "198.18.0.0/15"
 SERVICES: Final = ("sa", "sb", "sc", "sd")
 NETWORKS: Final = ("n1", "n2", "n3")
 CONTAINERS: Final = ("b1", "b2", "b3")
+DOCKER_CONTAINERS: Final = ("d1", "d2", "d3", "d4")
+ENGINE_HOST: Final = "w1"
 ALIASES: Final = ("x", "y")
 STACK: Final = "st"
 TARGET_PORTS: Final = (80, 81)
@@ -56,6 +58,9 @@ class Setup:
     worker_count: int = 3
     soak: bool = False
     """True if hosts have adjustable clocks, w1 has a small disk, and two daemons are spared."""
+    engine: bool = False
+    """True if ENGINE_HOST has a Docker engine."""
+    live_restore: bool = False
 
     @property
     def slowness(self) -> float:
@@ -83,6 +88,11 @@ class Setup:
 
 def host_address(host: str) -> str:
     return f"10.133.0.{'1' if host[0] == 'm' else '2'}{host[1]}"
+
+
+def fixed_address(container: str, network: str) -> str:
+    """Return an address outside the network's --ip-range."""
+    return f"10.5{network[1]}.0.20{container[1]}"
 
 
 @dataclass
@@ -139,10 +149,17 @@ class Container:
     host: str
     networks: dict[str, PortKey | None] = field(default_factory=dict)
     """The port that was published when joining each network."""
+    fixed: dict[str, str] = field(default_factory=dict)
+    """The address that it asked for on each network, if any."""
 
     @property
     def ports(self) -> dict[PortKey, Port]:
         return {key: Port(host_mode=True) for key in self.networks.values() if key}
+
+
+class EngineState(StrEnum):
+    UP = "up"
+    DOWN = "down"
 
 
 class Kind(StrEnum):
@@ -186,6 +203,11 @@ class Changes:
     """The ports that were published at any time."""
     rotated: set[str] = field(default_factory=set)
     """The networks whose keys were told to rotate. An empty string stands for all keys."""
+    faulty: set[str] = field(default_factory=set)
+    """The workers that a fault of a worker or of a link may have kept from the managers."""
+    restarting: bool = False
+    """True if Docker's containers may be coming back by their restart policy."""
+    engine_was_down: bool = False
 
 
 @dataclass
@@ -207,6 +229,13 @@ class Model:
     wrong_clock: str = ""
     moved: dict[str, str] = field(default_factory=dict)
     """The hosts that have another address than at first."""
+    engine: EngineState = EngineState.UP
+
+    def docker_containers(self) -> list[str]:
+        return [each for each in self.containers if each in DOCKER_CONTAINERS]
+
+    def cni_containers(self) -> list[str]:
+        return [each for each in self.containers if each in CONTAINERS]
 
     def address(self, host: str) -> str:
         return self.moved.get(host, host_address(host))
@@ -260,6 +289,8 @@ class Model:
         aliases = [pair for each in self.services.values() for pair in each.networks.items() if pair[1]]
         require(len(ports) == len(set(ports)) and len(aliases) == len(set(aliases)))
         self.changes.ports.update(ports)
+        for fault in (each for each in self.faults if each.daemon != "manager"):
+            self.changes.faulty |= {fault.host, *fault.others, *self.setup.workers * (fault.host[0] == "m")}
         for each in self.services.values():
             in_mesh = any(not port.host_mode for port in each.ports.values())
             has_host_port = any(port.host_mode for port in each.ports.values())

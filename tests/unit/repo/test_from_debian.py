@@ -1,4 +1,4 @@
-"""packaging/from-debian-13, which unpacks Debian 13 packages on other Debian releases."""
+"""packaging/from-debian, which unpacks the packages of another Debian suite."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parents[3] / "packaging/from-debian-13"
+SCRIPT = Path(__file__).parents[3] / "packaging/from-debian"
 APT = """#!/bin/sh
 case "$*" in
   indextargets*) echo http://mirror.example/debian/ ;;
@@ -32,7 +32,9 @@ def test_uses_the_configured_mirror_and_reports_download_failures(
     apt.write_text(APT)
     apt.chmod(0o755)
     env = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SEEN": str(tmp_path), **named}
-    done = subprocess.run([SCRIPT, tmp_path, "a", "b"], env=env, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [SCRIPT, "trixie", tmp_path, "a", "b"], env=env, capture_output=True, text=True, check=False
+    )
     assert f"] {mirror} trixie main" in (tmp_path / "sources").read_text()
     assert done.returncode == 1
     assert done.stderr.splitlines() == [
