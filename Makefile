@@ -6,6 +6,8 @@ SHELL := /bin/bash
 BIN := .venv/bin
 # Most Debian hosts have the package busybox, which conflicts with busybox-static. A lab can use either.
 BUSYBOX := $(shell command -v busybox >/dev/null || echo busybox-static)
+# Packages for `make package`: the compiler is for the compiled wheel.
+BUILD_PACKAGES := ca-certificates python3 $(if $(HATCH_BUILD_NO_HOOKS),,gcc libc6-dev python3-dev)
 # Packages for a lab with encrypted networks. `make demo` and `make test` install only these.
 LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables procps python3 python3-venv tini user-mode-linux zstd
 # On a processor with AMX the lab compiles a small library for user-mode-linux.
@@ -26,13 +28,13 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH):/usr/sbin:/sbin
 
-.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-host test-kernel test-vm test-applications test-engine explore-docker test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz fresh package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-host test-kernel test-vm test-applications test-engine explore-docker test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz fresh package try-package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use:
   demo                    Show an encrypted network in a lab on this machine
   product                 Install swarmnet in .venv, with a lab's packages
-  package                 Build and test the wheels and Debian package in dist/
+  package                 Build the wheels and Debian package in dist/
 
 Develop (ARGS="-k NAME" selects tests):
   check                   Run the linters and mypy (no root)
@@ -69,6 +71,7 @@ Test:
   test-docker-tools       Test three Docker clients, the SDK, Traefik and Ansible
   fresh                   Run the demo on a fresh Debian [RELEASE=trixie RUN_AS=container|user TARGETS="demo test"]
   try-guides              Run the commands of the tutorial and the policy walkthrough
+  try-package             Test the packages in dist/, and start their systemd units (installs 1 GiB)
   try-fresh               Install the packages from dist/ on fresh Debian 12 and 13 (needs micromamba)
   try-lowest              Test the lowest allowed library versions
   try-pythons             Test Python 3.11 to 3.14 (needs micromamba)
@@ -310,7 +313,7 @@ out/vm/%/image/root.img: out/vm/root.tar tests/vm/build-image tests/vm/fetch-ker
 # Each release has its own log, so that both can run at once.
 test-vm: setup out/vm/$(or $(RELEASE),bookworm)/image/root.img
 	@$(INSTALL) qemu-system-x86
-	[ -n "$(DEB)" ] || packaging/build --no-trials
+	[ -n "$(DEB)" ] || packaging/build
 	$(PYTEST) -v -s -x --durations=0 -m vm tests/vm $(ARGS) 2>&1 | tee out/test-vm$(RELEASE:%=-%).txt
 
 out/applications/built: tests/applications/build-images
@@ -427,9 +430,13 @@ fresh:
 	@$(INSTALL) debootstrap
 	PACKAGES='busybox $(LAB_PACKAGES) $(AMX_PACKAGES)' packaging/fresh $(or $(RELEASE),bookworm) $(or $(RUN_AS),root) $(TARGETS)
 
-package: setup
-	@command -v systemd-analyze >/dev/null || $(INSTALL) systemd
+package: .venv/.uv
+	@$(INSTALL) $(BUILD_PACKAGES)
 	packaging/build
+
+try-package: setup
+	@command -v systemd-analyze >/dev/null || $(INSTALL) systemd
+	packaging/try-package
 
 try-fresh: setup
 	@$(INSTALL) debootstrap

@@ -46,7 +46,7 @@ jobs:
           - targets: test-vm
           - targets: test-applications test-compose
           - targets: test-runtimes test-docker-tools
-          - targets: package try-fresh try-lowest try-pythons
+          - targets: package try-package try-fresh try-lowest try-pythons
           - targets: sim sim-leases sim-rotation sim-raft
           - targets: attack kills drills fuzz
           - targets: chaos-raft soak
