@@ -13,17 +13,19 @@ markdown_extensions: [tables, fenced_code, {toc: {permalink: true}}]
 validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
 nav:
   - Getting started: [index.md, tutorial.md, labs.md, install.md, concepts.md]
-  - Usage: [networks.md, underlay.md, encryption.md, policy.md, egress-policy.md, services.md, stacks.md, images.md, docker.md, runtimes.md, runtime-dns.md, store-mode.md]
-  - Operations: [production.md, cluster.md, remote-access.md, certificates.md, recovery.md, upgrade.md, monitoring.md, troubleshooting.md]
-  - Background: [security.md, security-testing.md, performance.md]
-  - Design: [design/raft.md, design/gossip.md, design/threading.md]
+  - Guides:
+      - Networking: [networks.md, underlay.md, encryption.md, policy.md, egress-policy.md]
+      - Workloads: [services.md, stacks.md, images.md, docker.md, runtimes.md, store-mode.md, api.md]
+      - Operations: [production.md, cluster.md, remote-access.md, certificates.md, recovery.md, upgrade.md, monitoring.md, troubleshooting.md]
   - Reference:
-      - Commands: commands.md
-      - formatting.md
-      - docker-options.md
-      - api.md
-      - API reference: api-reference.md
-      - Metrics: metrics.md
-      - events.md
-      - Log events: log-events.md
-      - wire-formats.md
+      - Timers, limits and exceptions: [network-reference.md, underlay-reference.md, encryption-reference.md, policy-reference.md, stack-reference.md, image-reference.md, runtime-reference.md, runtime-dns.md, cluster-reference.md, performance.md]
+      - Interfaces:
+          - Commands: commands.md
+          - formatting.md
+          - docker-options.md
+          - API reference: api-reference.md
+          - Metrics: metrics.md
+          - events.md
+          - Log events: log-events.md
+      - Security: [security.md, security-testing.md, wire-formats.md]
+  - Design: [design/raft.md, design/gossip.md, design/threading.md]
