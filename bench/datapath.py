@@ -1,4 +1,4 @@
-"""Benchmark of programming the data path. Needs a kernel with ESP; see docs/performance.md.
+"""Benchmark of programming the data path. Needs a kernel with ESP; see bench/README.md.
 
     make bench-datapath     ARGS=--quick, or "--only node"
 
