@@ -4,8 +4,8 @@
 
 Each round injects faults while clients work, heals all faults, expects a write to succeed within 5 s, pauses
 the clients, and reads the round's keys from every manager. The histories must be linearizable, the state
-machines equal, and no manager may have crashed on its own. All keys are read again at the end. MIN_TIMEOUT
-raises the time limits of these checks, for slow machines.
+machines equal, a watch must have delivered every write or an error, and no manager may have crashed on its
+own. All keys are read again at the end. MIN_TIMEOUT raises the time limits of the checks, for slow machines.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from tests.chaos.linearizability import Operation, Read, violation
 from tests.chaos.machine import machines_of
 from tests.chaos.nemesis import Nemesis, some_storm
 from tests.chaos.register import PipelinedRegisters, Refused, Registers, Unknown, Versioned
+from tests.chaos.watcher import Watcher
 from tests.chaos.workload import CLIENTS, Client, Keys, Notes
 
 from swarmnet.cli.lab import cluster
@@ -56,6 +57,9 @@ class Summary:
     retried: int = 0
     keys: int = 0
     restarts: int = 0
+    watched: int = 0
+    watch_restarts: int = 0
+    """The watches that ended with MISSED_CHANGES, as after a restart of all managers."""
     snapshots_received: int = 0
     writable_max_s: float = 0.0
     writable_last_s: float = 0.0
@@ -77,6 +81,7 @@ class Experiment:
             self._client(f"{seed}c{number}", pipelined if number % 2 else self._managers)
             for number in range(1, CLIENTS + 1)
         ]
+        self._watcher = Watcher([each.socket for each in self._machines])
         self._running = asyncio.Event()
         self._work: list[asyncio.Task[None]] = []
         self._checked = 0
@@ -90,7 +95,10 @@ class Experiment:
         """Run rounds for `seconds`. Raise InvariantViolated at the first violation."""
         started = time.monotonic()
         await self._create_swarm()
+        watching = asyncio.create_task(self._watcher.run())
+        await self._catch_up(watching)
         self._work = [asyncio.create_task(each.work(self._running)) for each in self._clients]
+        self._work.append(watching)
         self._work += [asyncio.create_task(each.keep_asking_who_leads()) for each in self._machines]
         try:
             while self.summary.rounds < _MIN_ROUNDS or time.monotonic() - started < seconds:
@@ -124,9 +132,23 @@ class Experiment:
         await self._pause_clients()
         await self._wait_until_equal()
         await self._read_and_check(self._keys.used[self._checked :])
+        await self._catch_up(self._work[CLIENTS])
+        if missed := self._watcher.missed(self._notes.versions):
+            raise InvariantViolated(f"the watch skipped {missed[:5]} without an error")
         self._checked = len(self._keys.used)
         self._keys.close()
         self.summary.rounds += 1
+
+    async def _catch_up(self, watching: asyncio.Task[None]) -> None:
+        """Wait until the watch has delivered a new write."""
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                written = await self._probe(self._managers[0])
+                await _wait_or_fail(self._watcher.reaches(written.version), watching)
+        except TimeoutError:
+            raise InvariantViolated(
+                f"the watch has neither a change nor an error for {_TIMEOUT_S} s"
+            ) from None
 
     async def _writable_again(self) -> None:
         healed = time.monotonic()
@@ -141,14 +163,12 @@ class Experiment:
         if not done or took_s > self._writable_s:
             raise InvariantViolated(f"writable only {took_s:.1f} s after the last fault")
 
-    async def _probe(self, manager: Registers) -> None:
+    async def _probe(self, manager: Registers) -> Versioned:
         while True:
             try:
-                await manager.write(_PROBE, "-", f"{_PROBE}-{time.monotonic()}", _PROBE_S)
+                return await manager.write(_PROBE, "-", f"{_PROBE}-{time.monotonic()}", _PROBE_S)
             except (Refused, Unknown):
                 await asyncio.sleep(0.02)
-            else:
-                return
 
     async def _pause_clients(self) -> None:
         self._running.clear()
@@ -213,6 +233,7 @@ class Experiment:
         self.summary.faults = self._nemesis.happened.total()
         self.summary.operations = dict(self._notes.outcomes)
         self.summary.retried = self._notes.retried
+        self.summary.watched, self.summary.watch_restarts = len(self._watcher.seen), len(self._watcher.gaps)
         self.summary.keys = len(self._keys.used)
         self.summary.snapshots_received = self._snapshots_received()
         self.summary.restarts = sum(each.starts for each in self._machines) - len(self._machines)

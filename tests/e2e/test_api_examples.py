@@ -65,7 +65,7 @@ async def test_grpcurl_examples_work(manager: Manager) -> None:
 
 
 async def test_python_examples_work(manager: Manager, tmp_path: Path) -> None:
-    """Two examples print the nodes, and one also a new network. The third finds no node to wait for."""
+    """Two examples print the nodes, and one also a new network. One counts them, and one waits for none."""
     identity = await manager.operator()
     (tmp_path / "credentials").mkdir()
     for name, pem in {
@@ -75,7 +75,7 @@ async def test_python_examples_work(manager: Manager, tmp_path: Path) -> None:
     }.items():
         (tmp_path / "credentials" / name).write_bytes(pem)
     programs = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
-    assert len(programs) == 3
+    assert len(programs) == 4
     (node,) = await manager.nodes()
     for program in programs:
         code = ADDRESS.sub(manager.address, program)
@@ -85,6 +85,11 @@ async def test_python_examples_work(manager: Manager, tmp_path: Path) -> None:
         assert running.stdout is not None
         if "ConfirmApplied" in code:
             assert (await running.stdout.read(), await running.wait()) == (b"", 0)
+            continue
+        if ".follow(" in code:
+            assert await running.stdout.readline() == b"0 services on 1 nodes\n"
+            running.kill()
+            await running.wait()
             continue
         assert (await running.stdout.readline()).decode() == f"{node.node.hostname}\n"
         if ".watch(" in code:

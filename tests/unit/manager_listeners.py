@@ -193,8 +193,11 @@ class MadeUpSwarm:
         if {caller.node_id, caller.via} & self.unknown:
             raise Unauthenticated(f"{caller.node_id} is unknown to {service}")
 
-    def serving(self, service: str) -> AbstractContextManager[None]:
-        return self.streams.serving(service)
+    def serving(self, path: str) -> AbstractContextManager[None]:
+        return self.streams.serving(path)
+
+    def has_majority(self) -> bool:
+        return self.leading or self.channel is not None
 
 
 class NoDaemon:

@@ -9,14 +9,18 @@ many concurrent calls. gRPC is imported on the first call, because many CLI comm
 
 from __future__ import annotations
 
+import math
 import time
-from collections import deque
+import weakref
+from collections import Counter, deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, cast
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.client.control import A, BidiStream, Control, Q, Rpc, Stream
 from swarmnet.client.failures import (
+    Closed,
     RpcFailure,
     TimedOut,
     check_request_size,
@@ -26,13 +30,25 @@ from swarmnet.client.failures import (
     unreachable,
 )
 from swarmnet.client.nearest import first_reachable
-from swarmnet.client.tries import TIMEOUT_S, Pages, RetryState, WatchCursor, requested_wait_s
-from swarmnet.core.errors import Conflict, SwarmnetError, Unavailable
+from swarmnet.client.tries import (
+    TIMEOUT_S,
+    TRANSIENT,
+    Pages,
+    RetryState,
+    WatchCursor,
+    bounded,
+    requested_wait_s,
+)
+from swarmnet.core.errors import Conflict, MissedChanges, SwarmnetError, Unavailable
 
 if TYPE_CHECKING:
     import grpc
 
-    from swarmnet.client.managers import Identity
+    from swarmnet.api.v1 import ca_pb2
+    from swarmnet.api.v1 import types_pb2 as types
+    from swarmnet.client.identity import Identity
+    from swarmnet.client.mirror import Mirror
+    from swarmnet.client.renewal import Renewer
 
 _CONNECT_S: Final = 2.0
 
@@ -69,10 +85,16 @@ class BlockingClient(Control):
 
         `dial` overrides how managers are reached, and `pause_after` overrides the retry policy.
         """
-        self._dial = dial or _ByAddress(managers, identity)
+        self._renewer = None if dial else renewer_for(managers, identity)
+        self._dial = dial or _ByAddress(managers, self._renewer)
         self._pause_after = pause_after
-        self._timeout_s = timeout_s
+        self._timeout_s = bounded(timeout_s)
         self._channel: grpc.Channel | None = None
+        self._connected_as = identity
+        self._streams: Counter[grpc.Channel] = Counter()
+        """The open streams of each channel. They keep it open after calls have moved to another."""
+        if self._renewer is not None:
+            weakref.finalize(self, self._renewer.stop)
         self.should_renew = False
         """True once a manager has asked this client to renew its certificate."""
 
@@ -83,14 +105,22 @@ class BlockingClient(Control):
         self.close()
 
     def close(self) -> None:
-        if self._channel is not None:
-            self._channel.close()
-            self._channel = None
+        streaming, self._streams = self._streams, Counter()
+        self._disconnect()
+        for channel in streaming:
+            channel.close()
+        if self._renewer is not None:
+            self._renewer.stop()
+
+    def _disconnect(self) -> None:
+        channel, self._channel = self._channel, None
+        if channel is not None and channel not in self._streams:
+            channel.close()
 
     def invoke(self, rpc: Rpc[Q, A], request: Q, timeout_s: float | None = None) -> A:
         """Call a unary RPC with retries and join its pages. See `RetryState` for the errors."""
         ends_at = time.monotonic() + (
-            self._timeout_s + requested_wait_s(request) if timeout_s is None else timeout_s
+            self._timeout_s + requested_wait_s(request) if timeout_s is None else bounded(timeout_s)
         )
         if not rpc.in_pages:
             return rpc.answer.FromString(self._call_with_retries(RetryState(rpc, request, ends_at)))
@@ -117,17 +147,84 @@ class BlockingClient(Control):
 
     def watch(self, *kinds: control.ObjectKind.ValueType, after: int = 0) -> Generator[control.WatchEvent]:
         """Yield changes to objects of the given kinds, like `Client.watch`."""
-        cursor = WatchCursor(kinds, after, self._timeout_s, time.monotonic())
+        return self._watch(kinds, after, math.inf)
+
+    def _watch(
+        self, kinds: Sequence[control.ObjectKind.ValueType], after: int, ends_at: float
+    ) -> Generator[control.WatchEvent]:
+        """Yield changes, and raise TimeoutError at `ends_at`."""
+        cursor, rpc = WatchCursor(kinds, after, self._timeout_s, time.monotonic()), vars(Control)["Watch"]
         while True:
+            left_s = None if ends_at == math.inf else bounded(ends_at - time.monotonic())
             try:
-                for event in self.Watch(cursor.request):
-                    if cursor.advance(event, time.monotonic()):
-                        yield event
+                with closing(self._open_stream(rpc, "unary_stream", cursor.request, left_s)) as events:
+                    for event in events:
+                        if cursor.advance(event, time.monotonic()):
+                            yield event
+                self.leave()
                 raise Unavailable("the manager ended the watch", hint="Watch again.")
             except SwarmnetError as error:
+                if time.monotonic() >= ends_at:
+                    raise TimeoutError from None
                 pause_s = cursor.pause_after(error, time.monotonic())
-            self.leave()
             time.sleep(pause_s)
+
+    def follow(self, *kinds: control.ObjectKind.ValueType) -> Generator[Mirror]:
+        """List the objects of the given kinds, and yield them after each change, like `Client.follow`."""
+        from swarmnet.client.mirror import Mirror
+
+        mirror = Mirror(kinds)
+        with closing(self._watch_anew(mirror.kinds, math.inf)) as events:
+            for event in events:
+                if event is None:
+                    mirror.load([self.invoke(*each) for each in mirror.listings()])
+                if event is None or mirror.apply(event):
+                    yield mirror
+
+    def wait_for_service(self, service: types.Service | str, timeout_s: float | None = None) -> types.Service:
+        """Wait until a service runs all the tasks of its spec, like `Client.wait_for_service`."""
+        from swarmnet.client.convergence import SCHEDULING_S, Convergence
+
+        ends_at = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        if isinstance(service, str):
+            service = self.GetService(control.GetRequest(ref=service)).service
+        progress = Convergence.of_update(service)
+        try:
+            with closing(self._watch_anew(progress.kinds, ends_at)) as events:
+                for event in events:
+                    if event is None:
+                        progress.load(self)
+                    else:
+                        progress.apply_event(event)
+                    if progress.may_get_tasks():
+                        time.sleep(SCHEDULING_S)
+                        progress.load(self)
+                    if progress.done():
+                        break
+        except TimeoutError:
+            raise progress.overdue() from None
+        return progress.service
+
+    def _watch_anew(
+        self, kinds: Sequence[control.ObjectKind.ValueType], ends_at: float
+    ) -> Generator[control.WatchEvent | None]:
+        while True:
+            with suppress(MissedChanges), closing(self._watch(kinds, 0, ends_at)) as events:
+                for event in events:
+                    yield event if event.WhichOneof("object") else None
+
+    def certify(self, csr_pem: str) -> ca_pb2.IssueCertificateResponse:
+        """Request a new certificate for this client."""
+        import grpc
+
+        from swarmnet.api.v1.ca_pb2 import RenewCertificateRequest
+        from swarmnet.api.v1.ca_pb2_grpc import CertificateAuthorityStub
+
+        issue = CertificateAuthorityStub(self.channel()).IssueClientCertificate
+        try:
+            return issue(RenewCertificateRequest(csr_pem=csr_pem), timeout=self._timeout_s)
+        except grpc.RpcError as error:
+            raise self._dial.explain(error) from None
 
     def stream(self, rpc: Stream[Q, A], request: Q) -> Generator[A]:
         """Call a server-streaming RPC on one manager and yield its responses, without retries."""
@@ -138,22 +235,37 @@ class BlockingClient(Control):
         return self._open_stream(rpc, "stream_stream", iter(requests))
 
     def _open_stream(
-        self, rpc: Stream[Q, A] | BidiStream[Q, A], kind: str, requests: Q | Iterator[Q]
+        self,
+        rpc: Stream[Q, A] | BidiStream[Q, A],
+        kind: str,
+        requests: Q | Iterator[Q],
+        timeout_s: float | None = None,
     ) -> Generator[A]:
         import grpc
 
-        open_stream: Any = getattr(self.channel(), kind)(
+        channel, streams = self.channel(), self._streams
+        open_stream: Any = getattr(channel, kind)(
             rpc.path,
             request_serializer=lambda each: each.SerializeToString(),
             response_deserializer=rpc.answer.FromString,
         )
-        answers = open_stream(requests)
+        answers = open_stream(requests, timeout=timeout_s)
+        streams[channel] += 1
         try:
             yield from answers
-        except grpc.RpcError as error:
-            raise self._dial.explain(error) from None
+        except grpc.RpcError as failure:
+            if streams is not self._streams:
+                raise Closed from None
+            if isinstance(error := self._dial.explain(failure), TRANSIENT) and channel is self._channel:
+                self.leave()
+            raise error from None
         finally:
             answers.cancel()
+            streams[channel] -= 1
+            if not streams[channel] and streams is self._streams:
+                del streams[channel]
+                if channel is not self._channel:
+                    channel.close()
 
     def _attempt(self, retry: RetryState) -> bytes:
         """Make one attempt at one manager and return the encoded response."""
@@ -169,29 +281,51 @@ class BlockingClient(Control):
         if trailer := done.trailing_metadata():
             from swarmnet.core.status import RENEW  # imports google.rpc, so load it late
 
-            self.should_renew |= any(key == RENEW for key, _ in trailer)
+            if any(key == RENEW for key, _ in trailer):
+                self.should_renew = True
+                if self._renewer is not None:
+                    self._renewer.request()
         return cast("bytes", answer)
 
     def channel(self) -> grpc.Channel:
         """Return the current channel, connecting if needed. Raise NotSent if the manager is unreachable."""
+        if self._renewer is not None and self._connected_as is not self._renewer.identity:
+            self._disconnect()
         if self._channel is None:
-            self._channel = self._dial.open()
+            self._connected_as = None if self._renewer is None else self._renewer.reload()
+            try:
+                self._channel = self._dial.open()
+            except SwarmnetError:
+                self._dial.move_on()
+                raise
+            if self._renewer is not None:
+                self._renewer.start()
         return self._channel
 
     def leave(self) -> None:
-        """Close the connection, so that the next call goes to the next manager."""
-        self.close()
-        self._dial.move_on()
+        """Send the next call to the next manager. Open streams go on."""
+        if self._channel is not None:
+            self._disconnect()
+            self._dial.move_on()
+
+
+def renewer_for(managers: Sequence[str], identity: Identity | None) -> Renewer | None:
+    """Return a renewer that keeps the identity valid through these managers, once it is started."""
+    if identity is None:
+        return None
+    from swarmnet.client.renewal import Renewer
+
+    return Renewer(identity, lambda renewer: BlockingClient(dial=_ByAddress(managers, renewer)))
 
 
 class _ByAddress:
     """A `Dial` for a list of manager addresses, each host:port or unix:PATH."""
 
-    def __init__(self, managers: Sequence[str], identity: Identity | None) -> None:
+    def __init__(self, managers: Sequence[str], renewer: Renewer | None) -> None:
         if not managers:
             raise no_manager()
         self._addresses = deque(managers)
-        self._identity = identity
+        self._renewer = renewer
 
     def open(self) -> grpc.Channel:
         from swarmnet.client.managers import blocking_channel
@@ -199,10 +333,12 @@ class _ByAddress:
         if len(self._addresses) > 1 and not any(each.startswith("unix:") for each in self._addresses):
             found, _ = first_reachable(self._addresses)
             self._addresses.rotate(-self._addresses.index(found or self._addresses[0]))
-        channel = blocking_channel(self._addresses[0], self._identity)
-        if not _is_ready(channel):
+        identity = None if self._renewer is None else self._renewer.identity
+        channel = blocking_channel(self._addresses[0], identity)
+        is_ready = _is_ready(channel)
+        if is_ready is False or (is_ready is None and not self._addresses[0].startswith("unix:")):
             channel.close()
-            raise unreachable(self._addresses[0])
+            raise unreachable(self._addresses[0], None if is_ready is None else identity)
         return channel
 
     def move_on(self) -> None:
@@ -215,23 +351,17 @@ class _ByAddress:
         return translate_error(failure)
 
 
-def _is_ready(channel: grpc.Channel) -> bool:
-    """Report whether the channel's first connection attempt succeeds within the timeout."""
-    from queue import Empty, SimpleQueue
+def _is_ready(channel: grpc.Channel) -> bool | None:
+    """Report whether the channel's first connection attempt succeeds, or return None after the timeout.
 
+    It calls a method that does not exist. Subscribing to the channel's state would start a thread that
+    outlives the channel, and can block the program's exit.
+    """
     import grpc
 
-    states: SimpleQueue[grpc.ChannelConnectivity] = SimpleQueue()
-    settled = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
-
-    def note(state: grpc.ChannelConnectivity) -> None:
-        if state in settled:
-            states.put(state)
-
-    channel.subscribe(note, try_to_connect=True)
     try:
-        return states.get(timeout=_CONNECT_S) is grpc.ChannelConnectivity.READY
-    except Empty:
-        return False
-    finally:
-        channel.unsubscribe(note)  # otherwise gRPC's polling thread outlives the channel
+        channel.unary_unary("/swarmnet.Connection/Test")(b"", timeout=_CONNECT_S)
+    except grpc.RpcError as error:
+        code = cast("RpcFailure", error).code().name
+        return None if code == "DEADLINE_EXCEEDED" else code != "UNAVAILABLE"
+    return True

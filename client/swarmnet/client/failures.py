@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from swarmnet.core.errors import (
     InvalidArgument,
@@ -14,9 +14,23 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.limits import PIPELINE_CALL_BYTES
 
+if TYPE_CHECKING:
+    from swarmnet.client.identity import Identity
+
 
 class NotSent(Unavailable):
     """The call never reached a manager, so it had no effect."""
+
+
+class LockedOut(NotSent):
+    """A manager answers, but it and this client no longer accept each other's certificates."""
+
+
+class Closed(Unavailable):
+    """The program closed the client while a stream was open."""
+
+    def __init__(self, message: str = "the client was closed", *, hint: str = "") -> None:
+        super().__init__(message, hint=hint)
 
 
 class Lost(OutcomeUnknown):
@@ -43,7 +57,16 @@ def no_manager() -> InvalidArgument:
     return InvalidArgument("no manager address was given", hint="Give one or more addresses as HOST:2377.")
 
 
-def unreachable(address: str) -> NotSent:
+def unreachable(address: str, refused: Identity | None = None) -> NotSent:
+    """Return the error for a failed connection. With `refused`, block to see if that is the cause."""
+    if refused is not None and not address.startswith("unix:"):
+        from swarmnet.client.lockout import diagnose
+
+        if why := diagnose(refused, address):
+            return LockedOut(
+                f"this client is locked out of the manager at {address}: {why}",
+                hint="Run `swarmnet swarm credentials create DIR` on a manager, and use the new files.",
+            )
     return NotSent(
         f"cannot connect to the manager at {address}",
         hint="Check that it is running, and that the client certificate is from this swarm and not expired.",

@@ -1,25 +1,25 @@
-"""A client's credentials, and its connection to one of several managers."""
+"""A client's connection to one of several managers."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from contextlib import aclosing
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Iterator, Sequence
+from contextlib import aclosing, contextmanager
 from typing import Final
 
 import grpc
 import grpc.aio
 
 from swarmnet.client.failures import no_manager, unreachable
+from swarmnet.client.identity import Identity
 from swarmnet.client.pipe import Pipe
+from swarmnet.client.renewal import Renewer
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.grpc_channels import DIRECT
 from swarmnet.core.limits import MAX_ANSWER_BYTES
-from swarmnet.core.secret import SecretBytes
-from swarmnet.core.text.saved_text import unindented
 from swarmnet.host.aio.reachability import probe_addresses
+
+__all__ = ["Identity", "Managers", "blocking_channel"]
 
 _CONNECT_S: Final = 2.0
 _GRACE_S: Final = 10.0
@@ -35,40 +35,30 @@ _OPTIONS: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Identity:
-    """A client certificate (role swarmnet-client), its private key and the swarm's root CA, all in PEM."""
-
-    root_pem: bytes
-    certificate_pem: bytes
-    key_pem: SecretBytes
-
-    @classmethod
-    def in_folder(cls, folder: Path) -> Identity:
-        """Load the files written by `swarmnet swarm credentials`. Raise InvalidArgument if unreadable."""
-        return cls.in_files(folder / "ca.pem", folder / "cert.pem", folder / "key.pem")
-
-    @classmethod
-    def in_files(cls, *files: Path | str) -> Identity:
-        """Load the root CA, the certificate and the key from three files, in that order."""
-        try:
-            root, certificate, key = (unindented(Path(each).read_bytes()) for each in files)
-        except OSError as error:
-            raise InvalidArgument(
-                f"cannot read {error.filename}: {error.strerror}",
-                hint="Run `swarmnet swarm credentials create DIR` on a manager to create the files.",
-            ) from None
-        return cls(root, certificate, SecretBytes(key))
-
-
-@dataclass(frozen=True, slots=True)
 class _Connection:
-    channel: grpc.aio.Channel
-    pipe: Pipe
+    """A channel with its pipeline. Streams keep the channel open after calls have moved to another."""
+
+    def __init__(self, channel: grpc.aio.Channel, pipe: Pipe, identity: Identity | None) -> None:
+        self.channel, self.pipe, self.identity = channel, pipe, identity
+        self._streams = 0
+        self._unused = asyncio.Event()
+
+    @contextmanager
+    def streaming(self) -> Iterator[None]:
+        self._streams += 1
+        try:
+            yield
+        finally:
+            self._streams -= 1
+            self._unused.set()
 
     async def close(self, grace_s: float) -> None:
+        """Close the pipeline, and then the channel. With a grace period, wait for the streams to end."""
         try:
             await self.pipe.close(grace_s)
+            while grace_s and self._streams:
+                self._unused.clear()
+                await self._unused.wait()
         finally:
             await self.channel.close()
 
@@ -76,12 +66,17 @@ class _Connection:
 class Managers:
     """A connection to one of several managers, with failover. Use it on one event loop only."""
 
-    def __init__(self, addresses: Sequence[str], identity: Identity | None) -> None:
-        """Set the managers' addresses: host:port, or unix:PATH for local root, who needs no `identity`."""
+    def __init__(
+        self, addresses: Sequence[str], identity: Identity | None, renewer: Renewer | None = None
+    ) -> None:
+        """Set the managers' addresses: host:port, or unix:PATH for local root, who needs no `identity`.
+
+        A `renewer` supplies the identity instead.
+        """
         if not addresses:
             raise no_manager()
         self._addresses = tuple(addresses)
-        self._identity = identity
+        self._identity, self._renewer = identity, renewer
         self._current = 0
         self._connection: _Connection | None = None
         self._connecting: asyncio.Task[_Connection] | None = None
@@ -92,27 +87,33 @@ class Managers:
 
         Raise NotSent if the current manager is unreachable; the next attempt uses another one.
         """
-        if (pipe := self.open_pipe()) is not None:
-            return pipe
+        return (await self.connection()).pipe
+
+    async def connection(self) -> _Connection:
+        """Return the current connection, for streaming RPCs. Raise NotSent like `pipe`."""
+        if self.open_pipe() is not None and self._connection is not None:
+            return self._connection
         if self._connecting is None:
             self._connecting = asyncio.create_task(self._connect())
             self._connecting.add_done_callback(self._connected)
-        return (await asyncio.shield(self._connecting)).pipe
+        return await asyncio.shield(self._connecting)
 
     async def channel(self) -> tuple[Pipe, grpc.aio.Channel]:
-        """Return the shared stream and its channel, for streaming RPCs. Raise NotSent like `pipe`."""
-        await self.pipe()
-        assert self._connection is not None
-        return self._connection.pipe, self._connection.channel
+        """Return the shared stream and its channel. Raise NotSent like `pipe`."""
+        connection = await self.connection()
+        return connection.pipe, connection.channel
 
     def open_pipe(self) -> Pipe | None:
         """Return the shared stream if it is open, or None. Never connects."""
         if self._connection is not None and self._connection.pipe.ended is not None:
             self.leave(self._connection.pipe)
+        if self._connection and self._renewer and self._connection.identity is not self._renewer.identity:
+            self._close_later(self._connection, _GRACE_S)
+            self._connection = None
         return self._connection.pipe if self._connection is not None else None
 
     def leave(self, pipe: Pipe) -> None:
-        """Fail over from the stream `pipe` to the next manager, if any. Calls in flight may still finish."""
+        """Fail over from the stream `pipe` to the next manager, if any. Calls in flight and streams go on."""
         if self._connection is None or pipe is not self._connection.pipe:
             return
         if pipe.ended is not None or len(self._addresses) > 1:
@@ -124,6 +125,7 @@ class Managers:
         if self._connecting is not None:
             self._connecting.cancel()
             await asyncio.wait((self._connecting,))
+        await asyncio.sleep(0)  # a task that is cancelled before its first step closes nothing
         for task in self._closing:
             task.cancel()
         if self._connection is not None:
@@ -141,14 +143,21 @@ class Managers:
 
     async def _connect(self) -> _Connection:
         address = await self._next_reachable()
-        channel = _channel(address, self._identity)
+        identity = self._identity if self._renewer is None else self._renewer.reload()
+        channel = _channel(address, identity)
         try:
             async with asyncio.timeout(_CONNECT_S):
                 await _wait_ready(channel)
-        except (TimeoutError, ConnectionError):
+        except TimeoutError:
             await channel.close()
             raise unreachable(address) from None
-        return _Connection(channel, Pipe(channel))
+        except ConnectionError:
+            await channel.close()
+            raise await asyncio.to_thread(unreachable, address, identity) from None
+        if self._renewer is None:
+            return _Connection(channel, Pipe(channel), identity)
+        self._renewer.start()
+        return _Connection(channel, Pipe(channel, self._renewer.request), identity)
 
     async def _next_reachable(self) -> str:
         """Return the address of the next manager, trying hosts that do not respond last."""

@@ -7,6 +7,7 @@ one message. Followers also use this to forward requests to the leader.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any, Final
 
 import grpc
@@ -28,6 +29,8 @@ from swarmnet.host.aio.outbox import Outbox
 from swarmnet.host.aio.streams import preserve_status
 
 PIPELINE: Final = "/swarmnet.api.v1.Control/Pipeline"
+_LONGEST_S: Final = (2**32 - 1) // 1000
+"""The limit of PipelineCall.timeout_ms, 49 days. A call with a later deadline gets none."""
 _TIMEOUT_MARGIN_S: Final = 0.2
 """Added to a call's timeout on the client, so that the manager's more precise error arrives first."""
 
@@ -35,7 +38,9 @@ _TIMEOUT_MARGIN_S: Final = 0.2
 class Pipe:
     """One Pipeline stream. Once it ends, `ended` holds the error and it cannot be reused. Not thread-safe."""
 
-    def __init__(self, channel: grpc.aio.Channel) -> None:
+    def __init__(self, channel: grpc.aio.Channel, on_renew: Callable[[], None] = lambda: None) -> None:
+        """`on_renew` is called when the manager asks for a renewal of the client's certificate."""
+        self._on_renew = on_renew
         open_stream: Any = channel.stream_stream(PIPELINE)
         self._stream: Any = preserve_status(open_stream())
         self._loop = asyncio.get_running_loop()
@@ -62,6 +67,8 @@ class Pipe:
         if self.ended is not None or self._closing:
             raise NotSent("the connection to the manager is closed", hint="Try again.")
         check_request_size(request)
+        if timeout_s is not None and timeout_s > _LONGEST_S:
+            timeout_s = None
         number, answer = self._expect()
         self._add(number, method, request, timeout_s, forwarded)
         if timeout_s is None:
@@ -116,7 +123,9 @@ class Pipe:
         ended: SwarmnetError = Unavailable("the manager ended the connection", hint="Try again.")
         try:
             while (raw := await self._stream.read()) is not grpc.aio.EOF:
-                for each in control.PipelineResponse.FromString(raw).answers:
+                if (message := control.PipelineResponse.FromString(raw)).renew:
+                    self._on_renew()
+                for each in message.answers:
                     self._deliver(each)
         except grpc.aio.AioRpcError as error:
             ended = translate_error(error)

@@ -13,15 +13,13 @@ from google.protobuf.message import Message
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.client.control import A, Q, Rpc
-from swarmnet.client.failures import NotSent, TimedOut
+from swarmnet.client.failures import Closed, LockedOut, NotSent, TimedOut
 from swarmnet.core.errors import (
     Conflict,
     DeadlineExceeded,
     NoLeader,
-    NotFound,
     NotLeader,
     OutcomeUnknown,
-    ResourceExhausted,
     SwarmnetError,
     Unavailable,
 )
@@ -31,14 +29,18 @@ TIMEOUT_S: Final = 10.0
 NOT_APPLIED: Final = (NotSent, NoLeader, NotLeader)
 """Errors that guarantee that the call had no effect."""
 TRANSIENT: Final = (Unavailable, OutcomeUnknown)
-_INCONCLUSIVE: Final = (Unavailable, OutcomeUnknown, DeadlineExceeded, ResourceExhausted, NotFound)
-"""Errors that do not reveal whether an earlier attempt with an unknown outcome took effect."""
+_LONGEST_S: Final = 10 * 365 * 86400.0
+"""What stands for any longer timeout, such as infinity, which gRPC cannot represent."""
 _FIRST_PAUSE_S: Final = 0.02
 _LONGEST_PAUSE_S: Final = 0.5
 
 PAGE_SIZE: Final = 10_000
 """The page size to request. Managers may return smaller pages."""
 _MAX_STARTS: Final = 5
+
+
+def bounded(timeout_s: float) -> float:
+    return min(timeout_s, _LONGEST_S)
 
 
 def requested_wait_s(request: Message) -> float:
@@ -60,6 +62,7 @@ class RetryState:
         """The number of failed attempts, maintained by retry policies that need it."""
         self._pause_s = _FIRST_PAUSE_S
         self._unresolved: SwarmnetError | None = None
+        self._locked_out: SwarmnetError | None = None
 
     def pause_after(self, error: SwarmnetError, now: float) -> float:
         """Return the delay before the next attempt, or raise the final error if the call is not retried.
@@ -73,6 +76,8 @@ class RetryState:
             error = Unavailable(error.message, hint="Retry, or try another manager.")
         if not self.rpc.reads and isinstance(error, TRANSIENT) and not isinstance(error, NOT_APPLIED):
             self._unresolved = error
+        if isinstance(error, LockedOut):
+            self._locked_out = error
         repeatable = isinstance(error, NOT_APPLIED) or (self.rpc.repeatable and isinstance(error, TRANSIENT))
         if not repeatable or now + self._pause_s >= self.ends_at:
             raise self._final_error(error) from None
@@ -81,10 +86,12 @@ class RetryState:
 
     def _final_error(self, error: SwarmnetError) -> SwarmnetError:
         unresolved = error if isinstance(error, DeadlineExceeded) and not self.rpc.reads else self._unresolved
-        if unresolved is None or not isinstance(error, _INCONCLUSIVE):
-            return error
+        if unresolved is None:
+            return self._locked_out or error if isinstance(error, NotSent) else error
+        # No later error shows that the earlier attempt had no effect: the object may have changed since.
+        later = "" if error.message == unresolved.message else f"; then: {error.message}"
         return OutcomeUnknown(
-            f"{self.rpc.name} may or may not have taken effect: {unresolved.message}",
+            f"{self.rpc.name} may or may not have taken effect: {unresolved.message}{later}",
             hint="Check its result first, or repeat it with the same request id.",
         )
 
@@ -110,10 +117,11 @@ class WatchCursor:
         self._pause_s = _FIRST_PAUSE_S
         self._interrupted_at: float | None = now
         self._has_started = False
+        self._locked_out: SwarmnetError | None = None
 
     def advance(self, event: control.WatchEvent, now: float) -> bool:
         """Move past an event. Return False for the bookmark of a resumed watch, which callers do not get."""
-        self._interrupted_at, self._pause_s = None, _FIRST_PAUSE_S
+        self._interrupted_at, self._pause_s, self._locked_out = None, _FIRST_PAUSE_S, None
         self.request.after = event.index or self.request.after
         is_first, self._has_started = not self._has_started, True
         return is_first or event.WhichOneof("object") is not None
@@ -122,8 +130,11 @@ class WatchCursor:
         """Return the delay before reconnecting. Raise `error` if it is permanent or lasts for the timeout."""
         if self._interrupted_at is None:
             self._interrupted_at = now
-        if not isinstance(error, TRANSIENT) or now + self._pause_s > self._interrupted_at + self._timeout_s:
+        if not isinstance(error, TRANSIENT) or isinstance(error, Closed):
             raise error
+        self._locked_out = error if isinstance(error, LockedOut) else self._locked_out
+        if now + self._pause_s > self._interrupted_at + self._timeout_s:
+            raise self._locked_out or error
         pause_s, self._pause_s = self._pause_s, min(2 * self._pause_s, _LONGEST_PAUSE_S)
         return pause_s
 

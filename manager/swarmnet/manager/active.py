@@ -30,10 +30,12 @@ from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import trusted_roots
 from swarmnet.manager.cluster.addresses import follow_addresses, reconnect
 from swarmnet.manager.cluster.cluster_version import VersionMonitor, follow_version
+from swarmnet.manager.cluster.contact import Majority
 from swarmnet.manager.cluster.encryption_at_rest import AutolockReconciler, erase_removed_secrets, report_lock
 from swarmnet.manager.cluster.host_worker import HostWorker, report_worker
 from swarmnet.manager.cluster.notices import ManagerNotices
 from swarmnet.manager.cluster.role_manager import RoleManager
+from swarmnet.manager.cluster.root_rotation import Callers
 from swarmnet.manager.compat.old_leaders import check_forwardable
 from swarmnet.manager.control.context import ControlContext
 from swarmnet.manager.control.servicer import Control
@@ -123,6 +125,8 @@ class ActiveManager:
             self._uplink,
         )
         self._streams = OpenStreams(self._check_member)
+        self._majority = Majority(self.peers, self._streams.end_following)
+        self._callers = Callers(self._streams.callers)
         self._connection_limiter = ConnectionLimiter(settings.open_ports, max_connections_per_address())
         self._leadership = Leadership(self.store, self._make_leader)
         self._servicers = self._make_servicers()
@@ -143,7 +147,10 @@ class ActiveManager:
 
     def _make_leader(self) -> Leader:
         roles = RoleManager(self.store, self.peers, self.node_id)
-        return Leader(self.store, self._dispatcher, roles, VersionMonitor(self._version_of))
+        versions = VersionMonitor(self._version_of)
+        return Leader(
+            self.store, self._dispatcher, roles, versions, callers=self._callers, managers=self.peers
+        )
 
     def _hears_managers(self) -> bool:
         return any(self.peers.reachable(each) for each in self.peers.members() if each != self.node_id)
@@ -204,6 +211,8 @@ class ActiveManager:
         """
         self._lag.expect_work()
         caller = current_caller()
+        if caller.is_client:
+            self._callers.note(caller.node_id)
         confirms_itself = hasattr(getattr(self._servicers[rpc.service], rpc.name), "confirms_itself")
         if not (confirms_itself and caller.is_client and not caller.via):
             await self.store.read_barrier()
@@ -272,8 +281,11 @@ class ActiveManager:
             self._loop.call_soon_threadsafe(partial(self._refusals.note, error, node_id=node_id))
             self._loop.call_soon_threadsafe(self._record_refusal, node_id, error)
 
-    def serving(self, service: str) -> AbstractContextManager[None]:
-        return self._streams.serving(service)
+    def serving(self, path: str) -> AbstractContextManager[None]:
+        return self._streams.serving(path)
+
+    def has_majority(self) -> bool:
+        return self._majority.is_reached()
 
     async def _admit_member(self, node_id: str, version: int) -> None:
         await self.store.read_barrier()
@@ -333,6 +345,7 @@ class ActiveManager:
         self._run(self._notices.run())
         self._run(self._local_keys.run())
         self._run(self._lag.run())
+        self._run(self._majority.run())
         self._run(self._uplink.run())
         self._run(self._renew_certificate())
         self._run(self._streams.run(self.store))
@@ -373,6 +386,7 @@ class ActiveManager:
         self._local_keys.refresh()
         if leads:
             self.peers.on_became_leader()
+            self._callers.begin()
 
     def _run(self, work: object) -> None:
         task: asyncio.Task[None] = asyncio.create_task(work)  # type: ignore[arg-type]

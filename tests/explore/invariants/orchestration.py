@@ -18,18 +18,22 @@ _ROTATION_S: Final = 90
 
 
 def nodes_stay_up(evidence: Evidence) -> Iterator[str]:
-    """Only a worker that has missed three heartbeats, or has left, is marked down (docs/cluster.md)."""
+    """Only a node that was silent, or a worker that has left, is marked down (docs/cluster.md)."""
     excused = evidence.round.at_risk | evidence.round.model.changes.evicted
-    yield from (f"{each} was marked down" for each in nodes_marked_down(evidence) if each not in excused)
+    views = evidence.swarm.api.ListNodes(control.ListNodesRequest()).nodes
+    managers = {each.node.meta.id for each in views if each.manager_status}
+    for node in nodes_marked_down(evidence):
+        if not (evidence.round.may_silence_managers if node.id in managers else node.name in excused):
+            yield f"{node.name} was marked down"
 
 
-def nodes_marked_down(evidence: Evidence) -> Iterator[str]:
-    """Yield the names of the nodes that were marked down since the last call."""
+def nodes_marked_down(evidence: Evidence) -> Iterator[types.EventSubject]:
+    """Yield the nodes that were marked down since the last call."""
     request = control.EventsRequest(types=[types.EVENT_TYPE_NODE], after=evidence.last_event)
     for event in evidence.swarm.api.ListEvents(request).events:
         evidence.last_event = event.meta.id
         if event.attributes.get("state.new") == "down":
-            yield from (each.name for each in event.subjects)
+            yield from event.subjects
 
 
 def tasks_do_not_fail(evidence: Evidence) -> Iterator[str]:

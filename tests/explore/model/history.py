@@ -79,6 +79,12 @@ class Round:
                 return set()  # all fall silent together, so the leader waits for them
         return {each for each in setup.workers if self._may_be_down(each)}
 
+    @property
+    def may_silence_managers(self) -> bool:
+        """True if a leader may have gone without a message from another manager."""
+        managers = self.model.setup.manager_hosts
+        return len(managers) > 1 and any({each.host, *each.others} & set(managers) for each in self.faults)
+
     def _may_be_down(self, worker: str) -> bool:
         setup = self.model.setup
         managers = [] if worker in setup.manager_hosts else setup.manager_hosts

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -15,13 +16,13 @@ import grpc.aio
 import pytest
 from tests.ports import free_port, silent_address
 from tests.timeouts import TIMEOUT_S
-from tests.unit.manager_listeners import AS_CLIENT, Listeners, MadeUpSwarm, open_listeners
+from tests.unit.manager_listeners import AS_CLIENT, AS_WORKER, Listeners, MadeUpSwarm, open_listeners
 from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client import managers, nearest, pipe, tries
-from swarmnet.client.blocking import BlockingClient
+from swarmnet.client.blocking import BlockingClient, renewer_for
 from swarmnet.client.client import Client, Identity
 from swarmnet.client.control import Control, Rpc
 from swarmnet.core.errors import (
@@ -328,6 +329,31 @@ async def test_blocking_client_returns_responses_and_fails_over(
     assert (first.answers.begun, second.answers.begun) == (["c", "c"], ["c", "c"])
 
 
+async def test_program_exits_with_an_unclosed_blocking_client(
+    swarms: list[tuple[MadeUpSwarm, Listeners]],
+) -> None:
+    program = (
+        "import sys; from swarmnet.client.blocking import BlockingClient, control\n"
+        "swarm = BlockingClient(sys.argv[1:], timeout_s=600); swarm.GetCluster(control.GetClusterRequest())"
+    )
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", program, swarms[0][1].socket)
+    assert await process.wait() == 0
+
+
+def test_half_replaced_files_do_not_replace_the_identity(tmp_path: Path) -> None:
+    def write(identity: Any, *names: str) -> None:
+        parts = {"ca": identity.root_pem, "cert": identity.certificate_pem, "key": identity.key.reveal()}
+        for name in names:
+            (tmp_path / f"{name}.pem").write_bytes(parts[name])
+
+    write(AS_CLIENT, "ca", "cert", "key")
+    renewer = renewer_for(["192.0.2.1:2377"], Identity.in_folder(tmp_path))
+    write(AS_WORKER, "key")
+    assert renewer.reload() == IDENTITY
+    write(AS_WORKER, "cert")
+    assert renewer.reload().certificate_pem == AS_WORKER.certificate_pem
+
+
 def test_default_timeout_is_per_page_and_explicit_timeout_is_per_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -426,7 +452,8 @@ class FaultyManager(grpc.GenericRpcHandler):
         self._fault = fault
 
     def service(self, handler_call_details: Any) -> Any:
-        return grpc.stream_stream_rpc_method_handler(self._handle)
+        is_control = ".Control/" in handler_call_details.method
+        return grpc.stream_stream_rpc_method_handler(self._handle) if is_control else None
 
     async def _handle(self, _: object, context: Any) -> None:
         await context.read()

@@ -41,7 +41,7 @@ NEEDS_NO_QUOTES: Final = {
     "manager/control/lookup.py": {"command"},
     # Validated names
     "cli/commands/network/service_path.py": {"hop.network", "name"},
-    "cli/commands/service/convergence.py": {"name"},
+    "client/convergence.py": {"name"},
     "cli/commands/swarm/command.py": {"token"},
     "cli/docker_api/networks.py": {"min(others)"},
     "cli/doctor/swarm_health.py": {"name"},

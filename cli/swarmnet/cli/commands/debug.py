@@ -15,7 +15,6 @@ from google.protobuf.json_format import MessageToJson
 from google.protobuf.message import Message
 
 from swarmnet.api.v1 import control_pb2, local_pb2
-from swarmnet.cli.connection.contexts import create_private
 from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import echo
@@ -24,6 +23,7 @@ from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.core.store.secrecy import redact
 from swarmnet.core.text.timestamps import stamp
+from swarmnet.host.system.private_files import create_private
 
 _EVENTS_S: Final = 24 * 3600
 _READS: Final = {

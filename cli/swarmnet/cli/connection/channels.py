@@ -136,14 +136,14 @@ def to_error(error: grpc.RpcError, endpoint: Endpoint, credentials: Credentials 
 def _connection_error(endpoint: Endpoint, credentials: Credentials | None, details: str) -> Unavailable:
     if credentials is None:
         return Unavailable(f"The connection to {endpoint} was lost: {details}", hint="Try again.")
-    from swarmnet.cli.connection.credentials import diagnose_credentials
+    from swarmnet.client.identity import Identity
+    from swarmnet.client.lockout import diagnose, own_flaw
 
-    why = diagnose_credentials(credentials)
-    if not why and "handshake failed" in details.lower():
-        why = (
-            f"it is not a manager of the swarm in {credentials.root}, or the root certificate has been "
-            f"rotated ({details})"
-        )
+    identity = Identity.in_files(*credentials)
+    why = own_flaw(identity)
+    is_refused = "handshake failed" in details.lower() or "socket closed" in details.lower()
+    if not why and is_refused and (cause := diagnose(identity, str(endpoint))):
+        why = f"this client is locked out: {cause}"
     elif not why and "socket closed" in details.lower():
         why = (
             f"the manager rejected {credentials.certificate}, or has just stopped; "

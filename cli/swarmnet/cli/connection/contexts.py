@@ -12,11 +12,11 @@ import os
 import re
 import shlex
 from collections.abc import Mapping
-from contextlib import suppress
-from typing import BinaryIO, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmnet.cli.connection.endpoint import Credentials, credentials_in
 from swarmnet.core.errors import AlreadyExists, InvalidArgument, NotFound
+from swarmnet.host.system.private_files import write_private
 
 DEFAULT: Final = "default"
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.+-]{0,62}")
@@ -136,23 +136,3 @@ def _contents(source: Credentials | None, target: Credentials) -> Mapping[str, b
                 "key.pem.",
             ) from None
     return contents
-
-
-def create_private(path: str) -> BinaryIO:
-    """Create and open a file with mode 0600. Raise FileExistsError if it exists."""
-    return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
-
-
-def write_private(path: str, content: bytes) -> None:
-    """Atomically replace a file with a new one of mode 0600."""
-    temporary = f"{path}.{os.getpid()}.new"
-    with suppress(FileNotFoundError):
-        os.unlink(temporary)  # left by a killed process; other users may have it open
-    try:
-        with create_private(temporary) as file:
-            file.write(content)
-        os.replace(temporary, path)
-    except BaseException:
-        with suppress(FileNotFoundError):
-            os.unlink(temporary)
-        raise

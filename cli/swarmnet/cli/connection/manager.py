@@ -22,7 +22,7 @@ from swarmnet.cli.connection.channels import (
 )
 from swarmnet.cli.connection.endpoint import Credentials, Endpoint, has_multiple_roots
 from swarmnet.cli.output.printing import echo
-from swarmnet.client.blocking import BlockingClient
+from swarmnet.client.blocking import BlockingClient, renewer_for
 from swarmnet.client.control import A, BidiStream, Control, Q, Rpc, Stream
 from swarmnet.client.tries import NOT_APPLIED, TRANSIENT, RetryState
 from swarmnet.core.errors import NotAManager, SwarmnetError, Unavailable
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     import grpc
 
     from swarmnet.api.v1 import ca_pb2, control_pb2
+    from swarmnet.client.renewal import Renewer
 
 CALL_TIMEOUT_S: Final = 30.0
 INTERRUPTED: Final = "Interrupted: the request may still take effect. Check the result before retrying."
@@ -118,7 +119,8 @@ class Manager(Control):
             timeout_s=CALL_TIMEOUT_S, dial=self._dial, pause_after=self._dial.pause_after
         )
         self._answered = False
-        self.leave, self.close = self._client.leave, self._client.close
+        self._renewer: Renewer | None = None
+        self.leave = self._client.leave
 
     def invoke(self, rpc: Rpc[Q, A], request: Q, timeout_s: float | None = None) -> A:
         try:
@@ -131,7 +133,23 @@ class Manager(Control):
         return answer
 
     def stream(self, rpc: Stream[Q, A], request: Q) -> Generator[A]:
+        self._keep_renewed()
         return self._client.stream(rpc, request)
+
+    def _keep_renewed(self) -> None:
+        """Renew the certificate in the background, because a stream can last longer than a root rotation."""
+        if self._credentials is not None and self._renewer is None:
+            from swarmnet.client.identity import Identity
+
+            addresses = [str(each) for each in self._dial.endpoints]
+            self._renewer = renewer_for(addresses, Identity.in_files(*self._credentials))
+        if self._renewer is not None:
+            self._renewer.start()
+
+    def close(self) -> None:
+        self._client.close()
+        if self._renewer is not None:
+            self._renewer.stop()
 
     def talk(self, rpc: BidiStream[Q, A], requests: Iterable[Q]) -> Generator[A]:
         return self._client.talk(rpc, requests)

@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.connection.credentials import CLIENT_ROLE
 from swarmnet.client.client import Client
+from swarmnet.client.lockout import CLIENT_ROLE
 from swarmnet.core.errors import (
     InvalidArgument,
     NotSupportedHere,

@@ -11,9 +11,9 @@ import json
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from swarmnet.cli.connection.credentials import CLIENT_ROLE
 from swarmnet.cli.docker_api.clients import Clients, Peer, client_of, subject_values
 from swarmnet.cli.docker_api.engine import Engine
+from swarmnet.client.lockout import CLIENT_ROLE
 from swarmnet.core.docker.http_errors import status_of, with_docker_commands
 from swarmnet.core.docker.routing import MAX_HEAD_BYTES, Head, read_head
 from swarmnet.core.docker.streams import stream_error_trailer

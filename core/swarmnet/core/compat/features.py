@@ -53,6 +53,7 @@ class Feature(Enum):
     HOST_GATEWAY = V0_4, Needs.ALL_NODES, "host-gateway as an extra host's address"
     LEASES = V0_4, Needs.ALL_NODES, "a container's address can be fixed, and outlasts its node's outage"
     STATE_FORMAT_4 = V0_5, Needs.ALL_NODES, "0.4.0 refuses managers' directories and backups"
+    EXACT_REQUESTS = V0_5, Needs.MANAGERS, "an exact lookup, or a version for scaling or removing a node"
     MTU_EXEMPTIONS = V0_5, Needs.ALL_NODES, "an automatic MTU ignores drained nodes and unusable paths"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:

@@ -56,6 +56,11 @@ def is_client_accepted(reader: Reader, id_: str) -> bool:
     return found is None or not found.removed
 
 
+def is_locked_out(client: types.Client, cluster: types.Cluster) -> bool:
+    """Report whether all of a client's certificates are from a root that has been replaced."""
+    return not client.removed and seconds(client.renewed_at) < seconds(cluster.root_issues_since)
+
+
 def clients(transaction: Transaction, now: float) -> list[types.Client]:
     """Return the clients whose certificates have not all expired, including removed clients."""
     return [row.client for row in _rows(transaction) if seconds(row.client.expires_at) > now]

@@ -7,7 +7,7 @@ kilobytes. So only the newest changes, which control loops are about to read, st
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, TypeAlias
 
 from swarmnet.core.store.objects import Event, Object
@@ -34,6 +34,8 @@ class History:
         self._older_bytes = self._fresh_bytes = 0
         self.begins = self.ends = begins
         """`ends` is the Raft index of the newest change."""
+        self._lost = dict.fromkeys(self._kinds, begins)
+        """The index of each kind's newest change that is not kept."""
 
     def add(self, changes: Collection[Event], command_bytes: int) -> None:
         """Record the object changes of one Raft command."""
@@ -47,8 +49,12 @@ class History:
         while len(self._older) + len(self._fresh) > self._most or self._older_bytes > KEPT_BYTES:
             self._evict_oldest()
 
-    def restart(self, index: int) -> None:
-        """Clear the history after the state was replaced by a snapshot at this Raft index."""
+    def restart(self, index: int, changed_at: Mapping[type[Object], int] | None = None) -> None:
+        """Clear the history after the state was replaced by a snapshot at this Raft index.
+
+        `changed_at` has the index of each kind's last change, if that is known.
+        """
+        self._lost = {kind: index if changed_at is None else changed_at[kind] for kind in self._kinds}
         self._older.clear()
         self._fresh.clear()
         self._older_bytes = self._fresh_bytes = 0
@@ -56,7 +62,7 @@ class History:
 
     def since(self, index: int, kinds: Collection[type[Object]]) -> list[Event] | None:
         """Return the changes after a Raft index, in order, or None if some were already evicted."""
-        if index < self.begins:
+        if index < self.begins and any(index < self._lost.get(kind, 0) for kind in kinds):
             return None
         changes: list[Event] = []
         for change in reversed(self._fresh):  # from the end, so the cost is proportional to the result
@@ -83,9 +89,10 @@ class History:
         if self._older:
             oldest = self._older.popleft()
             self._older_bytes -= _size(oldest)
-            self.begins = oldest[0]
+            self.begins = self._lost[oldest[1]] = oldest[0]
         else:
-            self.begins = self._fresh.popleft().index
+            change = self._fresh.popleft()
+            self.begins = self._lost[change.kind] = change.index
 
 
 def _encoded(obj: Object | None) -> bytes | None:

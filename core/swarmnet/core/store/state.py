@@ -152,6 +152,10 @@ class State:
         """Return the Raft index of the last change to any object of a kind."""
         return self._versions[TABLES[kind]]
 
+    def touch_all_tables(self) -> None:
+        """Count every table as changed at the current index, because later changes of any may be lost."""
+        self._versions = dict.fromkeys(self._versions, self.index)
+
     def applied(self, request_id: str) -> int:
         """Return the Raft index at which the request was applied, or 0 if its id is unknown."""
         return self._requests.index_of(request_id)
@@ -276,8 +280,8 @@ class State:
         snapshot = store.Snapshot.FromString(raw)
         self._clear()
         self.index, self.erased_index = snapshot.index, snapshot.erased_index
-        self.history.restart(self.index)
         self._versions.update(snapshot.table_versions)
+        self.history.restart(self.index, {kind: self.table_version(kind) for kind in WATCHABLE})
         for request in snapshot.requests:
             self._requests.add(request.request_id, request.index, request.digest)
         for change in snapshot.objects:

@@ -83,6 +83,7 @@ def become_only_manager(
     assert command is not None, "keys to replace"
     outcome = state.apply(index, command.SerializeToString())
     assert isinstance(outcome, Applied), "no concurrent writer exists"
+    state.touch_all_tables()
 
 
 def _unused_index(last_index: int) -> int:

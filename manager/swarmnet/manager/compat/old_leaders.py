@@ -10,7 +10,9 @@ from google.protobuf.message import DecodeError
 from swarmnet.api.v1.control_pb2 import CreateServiceRequest, UpdateServiceRequest
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.store.state import State
-from swarmnet.manager.control.specs.releases import check_restrictions
+from swarmnet.manager.control.specs.releases import check_restrictions, require_feature
+from swarmnet.manager.server.admission import RPCS
+from swarmnet.manager.server.forward import CONTROL
 
 _REQUESTS: Final[dict[str, type[CreateServiceRequest | UpdateServiceRequest]]] = {
     "CreateService": CreateServiceRequest,
@@ -23,3 +25,13 @@ def check_forwardable(state: State, method: str, request: bytes) -> None:
     if method in _REQUESTS and not is_enabled(state, Feature.EGRESS_RULES):
         with suppress(DecodeError):  # the leader refuses the request
             check_restrictions(state, _REQUESTS[method].FromString(request).spec)
+    if not is_enabled(state, Feature.EXACT_REQUESTS) and _asks_exactly(method, request):
+        require_feature(state, Feature.EXACT_REQUESTS)
+
+
+def _asks_exactly(method: str, request: bytes) -> bool:
+    with suppress(DecodeError):
+        decoded = RPCS[f"/{CONTROL}/{method}"].request.FromString(request)
+        new = {"exact", "version"} if method in ("ScaleService", "RemoveNode") else {"exact"}
+        return any(field.name in new for field, _ in decoded.ListFields())
+    return False

@@ -14,6 +14,7 @@ from swarmnet.core.identity.clients import (
     add_client,
     clients,
     is_client_accepted,
+    is_locked_out,
     known_client,
     legacy_client,
     remove_client,
@@ -24,6 +25,7 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.authority import subject_of
 from swarmnet.manager.ca.roots import trusted_roots
+from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.server.identity import Caller
 from swarmnet.manager.server.key_check import check_key, list_older_client
@@ -35,7 +37,11 @@ class ClientHandlers(HandlerGroup):
         self, request: control.ListClientsRequest, context: object
     ) -> control.ListClientsResponse:
         now = seconds(self._store.now())
-        return control.ListClientsResponse(clients=clients(Transaction(self._store.state), now))
+        transaction = Transaction(self._store.state)
+        response = control.ListClientsResponse(clients=clients(transaction, now))
+        for client in response.clients:
+            client.locked_out = is_locked_out(client, transaction.cluster())
+        return response
 
     async def GetClient(self, request: control.GetRequest, context: object) -> types.Client:
         if not is_id(request.ref):
@@ -50,6 +56,7 @@ class ClientHandlers(HandlerGroup):
             state
         ).cluster().HasField("unlisted_clients_before")
         client.removed = not is_client_accepted(state, request.ref) or (known is None and rejects_unlisted)
+        client.locked_out = known is not None and is_locked_out(known, Transaction(state).cluster())
         return client
 
     async def CheckClient(
@@ -65,10 +72,13 @@ class ClientHandlers(HandlerGroup):
     async def RemoveClient(
         self, request: control.GetRequest, context: object
     ) -> control.RemoveClientResponse:
+        if request.version:
+            raise InvalidArgument("a client has no version", hint="Omit `version`, and give the client's ID.")
+
         def decide(transaction: Transaction) -> control.RemoveClientResponse:
             now = seconds(self._store.now())
             transaction.require_unchanged(CLIENT_ADDED)  # the client may be creating another client
-            client = _find(transaction, request.ref, now)
+            client = _find(transaction, lookup.ref_of(request), now)
             remove_client(transaction, client)
             subject = (client.id, client.name)
             transaction.add_event(self._action_event("credentials-remove", subject))
@@ -111,7 +121,8 @@ def _find(transaction: Transaction, ref: str, now: float) -> types.Client:
     """
     listed = [each for each in clients(transaction, now) if not each.removed]
     matches = [each for each in listed if ref in (each.id, each.name)]
-    matches = matches or [each for each in listed if ref and each.id.startswith(ref)]
+    if not matches and not isinstance(ref, lookup.Exact):
+        matches = [each for each in listed if ref and each.id.startswith(ref)]
     if len(matches) > 1:
         ids = ", ".join(each.id for each in matches[:5])
         raise InvalidArgument(f"client {ref} is ambiguous", hint=f"Use one of these IDs: {ids}.")

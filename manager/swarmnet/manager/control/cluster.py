@@ -10,7 +10,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.calls import call_of
-from swarmnet.core.store.state import Transaction
+from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.cluster_secrets import secrets_of
@@ -26,7 +26,7 @@ class ClusterHandlers(HandlerGroup):
     async def GetCluster(
         self, request: control.GetClusterRequest, context: object
     ) -> control.GetClusterResponse:
-        return self._cluster_view()
+        return self._cluster_view(_cluster_of(self._store.state))
 
     async def UpdateCluster(
         self, request: control.UpdateClusterRequest, context: object
@@ -34,19 +34,22 @@ class ClusterHandlers(HandlerGroup):
         """Apply the settings that the request sets. If one is invalid, none changes."""
         cluster_settings.check_update(request)
 
-        def decide(transaction: Transaction) -> None:
+        call = call_of(request)
+
+        def decide(transaction: Transaction) -> types.Cluster:
+            if first := self._first_result(call, types.Cluster, _cluster_of):
+                return first
             cluster = transaction.edit(transaction.cluster())
             check_version(cluster, request.version, "the swarm")
             cluster_settings.update(cluster, request)
             transaction.put(cluster)
             if change_lock(transaction, request):
                 transaction.add_event(self._action_event("unlock-key-change", self._cluster_subject()))
+            return cluster
 
-        await self._store.transact(decide)
-        return self._cluster_view()
+        return self._cluster_view(await self._commit_change(decide, call))
 
-    def _cluster_view(self) -> control.GetClusterResponse:
-        cluster = self._store.state.cluster()
+    def _cluster_view(self, cluster: types.Cluster) -> control.GetClusterResponse:
         nodes = list(self._store.state.all(types.Node))
         return control.GetClusterResponse(
             cluster=cluster,
@@ -103,7 +106,11 @@ class ClusterHandlers(HandlerGroup):
         now = seconds(self._store.now())
         new = self._new_root(request, datetime.fromtimestamp(now, UTC))
 
-        def decide(transaction: Transaction) -> None:
+        call = call_of(request)
+
+        def decide(transaction: Transaction) -> types.Cluster:
+            if first := self._first_result(call, types.Cluster, _cluster_of):
+                return first
             if request.HasField("certificate_lifetime"):
                 cluster = transaction.edit(transaction.cluster())
                 cluster.certificate_lifetime.CopyFrom(request.certificate_lifetime)
@@ -112,9 +119,9 @@ class ClusterHandlers(HandlerGroup):
             transaction.add_event(
                 self._action_event("root-replace", self._cluster_subject(), digest=new.digest)
             )
+            return transaction.cluster()
 
-        await self._store.transact(decide, call_of(request))
-        return self._cluster_view()
+        return self._cluster_view(await self._commit_change(decide, call))
 
     def _new_root(self, request: control.RotateRootCertificateRequest, now: datetime) -> Authority:
         if bool(request.root_certificate_pem) != bool(request.root_key_pem):
@@ -126,3 +133,7 @@ class ClusterHandlers(HandlerGroup):
             return Authority.create(Transaction(self._store.state).cluster().meta.id, now)
         key = SecretBytes(request.root_key_pem.encode())
         return checked_root(request.root_certificate_pem.encode(), key, now)
+
+
+def _cluster_of(state: State) -> types.Cluster:
+    return Transaction(state).cluster()

@@ -7,7 +7,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_CONFIG_BYTES
-from swarmnet.core.store.calls import call_of, first_applied
+from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version, confirms_itself
@@ -60,12 +60,12 @@ class ConfigHandlers(HandlerGroup):
     async def UpdateConfig(
         self, request: control.UpdateConfigRequest, context: object
     ) -> control.UpdateConfigResponse:
-        call = call_of(request)
+        call, ref = call_of(request), lookup.ref_of(request)
 
         def decide(transaction: Transaction) -> control.UpdateConfigResponse:
-            config = lookup.config(transaction, request.ref)
-            if first := first_applied(self._store.state, call, config):
-                return control.UpdateConfigResponse(id=config.meta.id, version=first)
+            if first := self._first_result(call, types.Config, lambda state: lookup.config(state, ref)):
+                return control.UpdateConfigResponse(id=first.meta.id, version=first.meta.version)
+            config = lookup.config(transaction, ref)
             check_version(config, request.version, f"config {config.name}")
             changed = transaction.edit(config)
             changed.ClearField("labels")
@@ -90,12 +90,13 @@ class ConfigHandlers(HandlerGroup):
         return await self._list(request, types.Config, lookup.config, control.ListConfigsResponse, describe)
 
     async def GetConfig(self, request: control.GetRequest, context: object) -> types.Config:
-        return lookup.config(self._store.state, request.ref)
+        return lookup.config(self._store.state, lookup.ref_of(request))
 
     @confirms_itself
     async def RemoveConfig(self, request: control.GetRequest, context: object) -> control.RemoveResponse:
         def decide(transaction: Transaction) -> control.RemoveResponse:
-            config = lookup.config(transaction, request.ref)
+            config = lookup.config(transaction, lookup.ref_of(request))
+            check_version(config, request.version, f"config {config.name}")
             check_unused(transaction, config, "config", lambda spec: file_ids(spec.configs))
             transaction.remove(config)
             return control.RemoveResponse(id=config.meta.id)

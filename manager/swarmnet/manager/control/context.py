@@ -14,12 +14,13 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
-from swarmnet.core.errors import Conflict, SwarmnetError
+from swarmnet.core.errors import Conflict, InvalidArgument, NotFound, OutcomeUnknown, SwarmnetError
 from swarmnet.core.ids import make_id
-from swarmnet.core.store.calls import NO_CALL, Call, find_created
+from swarmnet.core.store.calls import NO_CALL, Call, find_created, first_applied
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.host.system import disk
-from swarmnet.manager.control.paging import list_page
+from swarmnet.manager.control import lookup
+from swarmnet.manager.control.paging import by_creation, list_page
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
@@ -102,7 +103,9 @@ B = TypeVar("B", bound=Callable[..., object])
 Created = TypeVar("Created", types.Config, types.Network, types.Secret, types.Service)
 Listed = TypeVar("Listed", types.Config, types.Network, types.Node, types.Secret, types.Service)
 R = TypeVar("R", bound=Message)
-Changed = TypeVar("Changed", types.Network, types.Node, types.Service)
+Changed = TypeVar(
+    "Changed", types.Cluster, types.Config, types.Network, types.Node, types.Secret, types.Service
+)
 
 
 def confirms_itself(handler: B) -> B:
@@ -128,9 +131,48 @@ class HandlerGroup:
         await self._store.transact(lambda transaction: transaction.add_event(event))
 
     async def _commit_change(self, decide: Callable[[Transaction], Changed], call: Call = NO_CALL) -> Changed:
-        """Commit the transaction that `decide` builds, and return the changed object with its new version."""
-        decided = await self._store.transact(decide, call)
-        return self._store.state.get(type(decided), decided.meta.id) or decided
+        """Commit the transaction that `decide` builds, and return the object as that commit left it.
+
+        A later version must not be returned: a conditional update on it would erase another writer's change.
+        """
+        decided, index = await self._store.transact_at(decide, call)
+        if not index:
+            return decided
+        current = self._store.state.get(type(decided), decided.meta.id)
+        if current is not None and current.meta.version == index:
+            return current
+        written = self._written_at(index, type(decided))
+        return next((each for each in written if each.meta.id == decided.meta.id), decided)
+
+    def _first_result(
+        self, call: Call, kind: type[Changed], find: Callable[[State], Changed]
+    ) -> Changed | None:
+        """Return the object as an earlier attempt of an update left it, or None if none was applied.
+
+        `find` looks up the request's object, which may be gone or be another one by now.
+        """
+        state = self._store.state
+        if not (first := state.applied(call.key)):
+            return None
+        if not state.request_digest(call.key):
+            first_applied(state, call, find(state))
+        try:
+            current = find(state)
+        except (NotFound, InvalidArgument):
+            current = None
+        if current is not None and current.meta.version == first:
+            return current
+        if not (written := self._written_at(first, kind)):
+            raise OutcomeUnknown(
+                f"request {call.request_id!r} was applied, but its response is no longer known",
+                hint="Read the object: it has changed since.",
+            )
+        return next((e for e in written if current is not None and e.meta.id == current.meta.id), written[0])
+
+    def _written_at(self, index: int, kind: type[Changed]) -> list[Changed]:
+        """Return the objects of a kind that one commit wrote, or none if the history has dropped them."""
+        changes = self._store.state.history.since(index - 1, (kind,)) or ()
+        return [each.new for each in changes if each.index == index and isinstance(each.new, kind)]
 
     async def _list(
         self,
@@ -145,21 +187,26 @@ class HandlerGroup:
         `find` resolves one name, and `describe` builds the response for one object.
         """
         state = self._store.state
-        ids = [find(state, ref).meta.id for ref in request.names] or state.ids(kind)
+        named = [find(state, ref).meta.id for ref in lookup.refs(request.names, exact=request.exact)]
 
         def get(id_: str) -> R | None:
             found = state.get(kind, id_)
             return None if found is None else describe(found)
 
-        return await list_page(request, response, ids, get)
+        return await list_page(request, response, named or state.ids(kind), get, by_creation(state, kind))
 
     def _find_created(
         self, transaction: Transaction, call: Call, kind: type[Created], matches: Callable[[Created], bool]
     ) -> tuple[str, bool]:
-        """Return the id of the object that a create call makes, and whether an earlier attempt created it."""
-        return find_created(
-            self._store.state, transaction, call, kind, matches=matches, random16=secrets.token_bytes(16)
+        """Return the id of the object that a create call makes, and whether an earlier attempt created it.
+
+        That object may have been removed since.
+        """
+        state = self._store.state
+        id_, exists = find_created(
+            state, transaction, call, kind, matches=matches, random16=secrets.token_bytes(16)
         )
+        return id_, exists or bool(state.applied(call.key))
 
     def _cluster_subject(self) -> tuple[str, str]:
         """Return the cluster's (ID, name) pair for use as an event's subject."""
@@ -187,5 +234,5 @@ def check_version(
     if expected not in (0, obj.meta.version):
         raise Conflict(
             f"update out of sequence: {name} is at version {obj.meta.version}, not {expected}",
-            hint="The object was changed concurrently. Read it again, then retry the update.",
+            hint="The object was changed concurrently. Read it again, then retry.",
         )

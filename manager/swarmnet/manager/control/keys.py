@@ -13,7 +13,7 @@ from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
-from swarmnet.manager.control.paging import list_page
+from swarmnet.manager.control.paging import by_creation, list_page
 from swarmnet.manager.network.keymanager import request_rotation
 
 _BATCH_SIZE: Final = 100
@@ -27,7 +27,9 @@ class KeyHandlers(HandlerGroup):
             return None if scope is None else control.ListKeysResponse(keys=[self._key_view(scope)])
 
         ids = self._store.state.ids(types.KeyScope)
-        return await list_page(request, control.ListKeysResponse, ids, get)
+        return await list_page(
+            request, control.ListKeysResponse, ids, get, by_creation(self._store.state, types.KeyScope)
+        )
 
     def _key_view(self, scope: types.KeyScope) -> control.KeyView:
         network = self._store.state.get(types.Network, scope.meta.id)

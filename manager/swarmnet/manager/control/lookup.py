@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import NoReturn, TypeVar
+from typing import NoReturn, Protocol, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NotFound
@@ -15,6 +15,29 @@ from swarmnet.core.store.state import TABLES, State, Transaction
 
 T = TypeVar("T", types.Network, types.Config, types.Secret, types.Service, types.Node, types.Task)
 Reader = State | Transaction
+
+
+class Exact(str):
+    """A reference that matches only a whole ID or name."""
+
+    __slots__ = ()
+
+
+class Request(Protocol):
+    """A request that refers to one object."""
+
+    @property
+    def ref(self) -> str: ...
+    @property
+    def exact(self) -> bool: ...
+
+
+def ref_of(request: Request) -> str:
+    return Exact(request.ref) if request.exact else request.ref
+
+
+def refs(given: Iterable[str], *, exact: bool) -> Iterable[str]:
+    return map(Exact, given) if exact else given
 
 
 def network(reader: Reader, ref: str) -> types.Network:
@@ -80,6 +103,8 @@ def named_tasks(state: State, name: str) -> list[types.Task]:
 
 def tasks_with_prefix(state: State, prefix: str) -> list[types.Task]:
     """Return the tasks whose ID starts with a non-empty prefix."""
+    if isinstance(prefix, Exact):
+        return _tasks(state, [prefix])
     return _tasks(state, state.get_index(Placement).names.with_prefix(prefix))
 
 
@@ -99,6 +124,8 @@ def _find(reader: Reader, kind: type[T], ref: str, narrow: Callable[[list[T]], l
     if named := list(reader.named(kind, ref)):
         preferred = narrow(named)
         return preferred[0] if len(preferred) == 1 else _single_match(named, ref, "name")
+    if isinstance(ref, Exact):
+        return None
     everything = reader.scan(kind) if isinstance(reader, Transaction) else reader.all(kind)
     return _single_match(
         [each for each in everything if ref and each.meta.id.startswith(ref)], ref, "ID prefix"

@@ -18,7 +18,7 @@ from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.specs.references import check_unused
 from swarmnet.manager.control.specs.releases import check_managers_of_network
 from swarmnet.manager.control.specs.sent_specs import export_network, record_sent_network
@@ -88,17 +88,18 @@ class NetworkHandlers(HandlerGroup):
 
     async def GetNetwork(self, request: control.GetRequest, context: object) -> types.Network:
         network = types.Network()
-        network.CopyFrom(lookup.network(self._store.state, request.ref))
+        network.CopyFrom(lookup.network(self._store.state, lookup.ref_of(request)))
         export_network(network)
         return network
 
     async def RemoveNetwork(
         self, request: control.GetRequest, context: Call | None
     ) -> control.RemoveResponse:
-        ref = request.ref
+        ref = lookup.ref_of(request)
 
         def decide(transaction: Transaction) -> control.RemoveResponse:
             network = lookup.network(transaction, ref)
+            check_version(network, request.version, f"network {network.name}")
             _check_unused(transaction, network)
             transaction.remove(network)
             for kind in (types.KeyScope, store.ScopeSecrets):

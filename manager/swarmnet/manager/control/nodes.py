@@ -7,7 +7,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.hosts import is_host_name
 from swarmnet.core.ids import check_name
-from swarmnet.core.store.calls import call_of, first_applied
+from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.cluster.roles import check_majority, check_promotable, check_role, wanted_role
@@ -30,7 +30,7 @@ class NodeHandlers(HandlerGroup):
         return await self._list(request, types.Node, lookup.node, control.ListNodesResponse, describe)
 
     async def GetNode(self, request: control.GetRequest, context: object) -> control.NodeView:
-        return self._node_view(lookup.node(self._store.state, request.ref))
+        return self._node_view(lookup.node(self._store.state, lookup.ref_of(request)))
 
     def _node_view(self, node: types.Node) -> control.NodeView:
         view = control.NodeView(node=node)
@@ -59,13 +59,13 @@ class NodeHandlers(HandlerGroup):
                 "force is only valid with availability drain",
                 hint="Use `swarmnet node update --availability drain --force NODE`.",
             )
-        call = call_of(request)
+        call, ref = call_of(request), lookup.ref_of(request)
         find = lookup.exact_node if request.accept_certificate else lookup.node
 
         def decide(transaction: Transaction) -> types.Node:
-            node = transaction.edit(find(transaction, request.ref))
-            if first_applied(self._store.state, call, node):  # a retry of an applied update
-                return node
+            if first := self._first_result(call, types.Node, lambda state: find(state, ref)):
+                return first
+            node = transaction.edit(find(transaction, ref))
             check_version(node, request.version, f"node {node.hostname}")
             if request.HasField("availability"):
                 node.availability = request.availability
@@ -87,13 +87,16 @@ class NodeHandlers(HandlerGroup):
         self, request: control.RemoveNodeRequest, context: object
     ) -> control.RemoveNodeResponse:
         """Remove a node. With force, first remove a dead manager from Raft, where it counts toward quorum."""
-        node = lookup.exact_node(self._store.state, request.ref)
-        if self._context.managers.is_member(node.meta.id):
+        node = lookup.exact_node(self._store.state, lookup.ref_of(request))
+        check_version(node, request.version, f"node {node.hostname}")
+        if is_member := self._context.managers.is_member(node.meta.id):
             self._check_manager_removable(node, force=request.force)
             await self._context.managers.remove(node.meta.id)
 
         def decide(transaction: Transaction) -> control.RemoveNodeResponse:
             removed = lookup.node(transaction, node.meta.id)
+            if not is_member:  # a manager has left Raft already, so its removal must finish
+                check_version(removed, request.version, f"node {removed.hostname}")
             _check_down(removed, force=request.force)
             rekey_without(transaction, removed.meta.id, "node removed")
             if removed.role == types.ROLE_MANAGER:

@@ -8,13 +8,16 @@ large one does not delay other calls. Concatenated protobuf messages parse as on
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from google.protobuf.message import Message
 
-from swarmnet.core.errors import Conflict, ResourceExhausted
+from swarmnet.core.errors import Conflict, InvalidArgument, ResourceExhausted
+from swarmnet.core.ids import is_id
 from swarmnet.core.limits import PIPELINE_ANSWER_BYTES
+from swarmnet.core.store.state import Object, State
 from swarmnet.manager.loops.slices import in_slices
 
 A = TypeVar("A", bound=Message)
@@ -26,6 +29,12 @@ _SMALL_BYTES: Final = 64 * 1024
 """The largest response that is returned as a parsed message rather than as serialized bytes."""
 _TOKEN_IDS: Final = 8
 """The number of IDs in a page token. Several are needed because the last object may have been removed."""
+_TOKEN: Final = re.compile(r"~(\d{1,9})~(\d{1,50})~([^,~]+)((?:,[^,~]+)*)", re.ASCII)
+"""The position and ID of the next object, and the IDs before it. Earlier releases read only the last part."""
+
+Position: TypeAlias = tuple[int, int]
+Order: TypeAlias = Callable[[str], Position]
+"""Returns the position of an object, which does not fall along the list and is the same on all managers."""
 
 
 class PageRequest(Protocol):
@@ -40,6 +49,7 @@ async def list_page(
     response: type[A],
     ids: Sequence[str],
     get: Callable[[str], A | None],
+    order: Order,
 ) -> A:
     """Build the requested page (or the whole) of a list response for the objects with these IDs.
 
@@ -49,9 +59,9 @@ async def list_page(
     max_items = request.page_size or len(ids)
     parts: list[bytes] = []
     size = 0
-    async for position in in_slices(range(_start_index(ids, request.page_token), len(ids))):
+    async for position in in_slices(range(_start_index(ids, request.page_token, order), len(ids))):
         if is_paged(request) and parts and (len(parts) >= max_items or size >= PAGE_BYTES):
-            parts.append(response(next_page_token=token(ids, position)).SerializeToString())
+            parts.append(response(next_page_token=token(ids, position, order)).SerializeToString())
             break
         if (found := get(ids[position])) is not None:
             parts.append(found.SerializeToString())
@@ -62,7 +72,7 @@ async def list_page(
 
 
 def select_node_page(
-    request: PageRequest, ids: Sequence[str], sizes: Sequence[int]
+    request: PageRequest, ids: Sequence[str], sizes: Sequence[int], order: Order
 ) -> tuple[Sequence[str], str]:
     """Return the IDs of the nodes to query for the requested page, and the next page's token, if any.
 
@@ -72,14 +82,14 @@ def select_node_page(
         if sum(sizes) > PIPELINE_ANSWER_BYTES:
             raise too_large_error()
         return ids, ""
-    begin = end = _start_index(ids, request.page_token)
+    begin = end = _start_index(ids, request.page_token, order)
     size, max_items = 0, request.page_size or len(ids)
     while (
         end < len(ids) and end - begin < max_items and (end == begin or size + sizes[end] <= NODES_PAGE_BYTES)
     ):
         size += sizes[end]
         end += 1
-    return ids[begin:end], token(ids, end) if end < len(ids) else ""
+    return ids[begin:end], token(ids, end, order) if end < len(ids) else ""
 
 
 def join_parts(response: type[A], parts: Iterable[bytes]) -> A:
@@ -106,24 +116,47 @@ def is_paged(request: PageRequest) -> bool:
     return bool(request.page_size or request.page_token)
 
 
-def token(ids: Sequence[str], position: int) -> str:
+def by_creation(state: State, kind: type[Object]) -> Order:
+    def order(id_: str) -> Position:
+        found = state.get(kind, id_)
+        return 0, 0 if found is None else found.meta.created_at.ToNanoseconds()
+
+    return order
+
+
+def by_id(id_: str) -> Position:
+    return 0, int.from_bytes(id_.encode()[:20].ljust(20, b"\0"))
+
+
+def token(ids: Sequence[str], position: int, order: Order) -> str:
     """Return the token for the page that starts at index `position` of `ids`."""
-    return ",".join(ids[max(position - _TOKEN_IDS, 0) : position])
+    header = "~{}~{}~{}".format(*order(ids[position]), ids[position])
+    return ",".join([header, *ids[max(position - _TOKEN_IDS, 0) : position]])
 
 
-def _start_index(ids: Sequence[str], page_token: str) -> int:
-    """Return the index in `ids` at which the page for a token starts.
-
-    Raise Conflict if every object named in the token has been removed.
-    """
+def _start_index(ids: Sequence[str], page_token: str, order: Order) -> int:
+    """Return the index in `ids` at which the page for a token starts."""
     if not page_token:
         return 0
-    for last_id in reversed(page_token.split(",")[-_TOKEN_IDS:]):
+    parts = _TOKEN.fullmatch(page_token)
+    earlier = (parts[4] if parts else page_token).split(",")[-_TOKEN_IDS:]
+    for last_id in reversed(earlier):
         if last_id in ids:
             return ids.index(last_id) + 1
-    raise Conflict(
-        "too many objects were removed since the previous page", hint="Restart from the first page."
-    )
+    if parts is None and all(map(is_id, earlier)):  # the token of an earlier release
+        raise Conflict(
+            "too many objects were removed since the previous page", hint="Restart from the first page."
+        )
+    if parts is None:
+        raise InvalidArgument("malformed page token", hint="Pass a response's next_page_token unchanged.")
+    if parts[3] in ids:
+        return ids.index(parts[3])
+    wanted, before = (int(parts[1]), int(parts[2])), (0, 0)
+    for index, position in enumerate(map(order, ids)):
+        if not before <= position < wanted:  # after a clock step, rather repeat objects than skip any
+            return index
+        before = position
+    return len(ids)
 
 
 def too_large_error() -> ResourceExhausted:

@@ -13,6 +13,7 @@ from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.networks import check_policy_applies, set_mtu
 from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
@@ -26,9 +27,12 @@ class PolicyHandlers(HandlerGroup):
         has_rules, has_mtu = request.HasField("allow_from"), request.HasField("mtu")
         keeps_mode = (has_rules or has_mtu) and not request.policy
         mode = None if keeps_mode else policy.mode_of({policy.OPTION: request.policy})
+        call, ref = call_of(request), lookup.ref_of(request)
 
         def decide(transaction: Transaction) -> types.Network:
-            network = transaction.edit(lookup.network(transaction, request.ref))
+            if first := self._first_result(call, types.Network, lambda state: lookup.network(state, ref)):
+                return first
+            network = transaction.edit(lookup.network(transaction, ref))
             check_version(network, request.version, f"network {network.name}")
             before = dict(network.options)
             if mode is not None and policy.mode_of(before) is not mode:
@@ -49,7 +53,7 @@ class PolicyHandlers(HandlerGroup):
             return network
 
         response = types.Network()
-        response.CopyFrom(await self._commit_change(decide))
+        response.CopyFrom(await self._commit_change(decide, call))
         export_network(response)
         return response
 

@@ -10,7 +10,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_SECRET_BYTES
-from swarmnet.core.store.calls import call_of, first_applied
+from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
@@ -62,15 +62,16 @@ class SecretHandlers(HandlerGroup):
     async def UpdateSecret(
         self, request: control.UpdateSecretRequest, context: object
     ) -> control.UpdateSecretResponse:
-        call = call_of(request)
+        call, ref = call_of(request), lookup.ref_of(request)
 
         def decide(transaction: Transaction) -> control.UpdateSecretResponse:
-            secret = transaction.edit(lookup.secret(transaction, request.ref))
+            first = self._first_result(call, types.Secret, lambda state: lookup.secret(state, ref))
+            secret = first or transaction.edit(lookup.secret(transaction, ref))
             response = control.UpdateSecretResponse(id=secret.meta.id)
-            if request.HasField("data"):
+            if request.HasField("data") and transaction.peek(types.Secret, secret.meta.id):
                 _check_data_unchanged(transaction, secret, request.data)
-            if first := first_applied(self._store.state, call, secret):  # a retry of an applied update
-                response.version = first
+            if first is not None:
+                response.version = first.meta.version
                 return response
             check_version(secret, request.version, f"secret {secret.name}")
             secret.ClearField("labels")
@@ -89,11 +90,12 @@ class SecretHandlers(HandlerGroup):
         return await self._list(request, types.Secret, lookup.secret, control.ListSecretsResponse, describe)
 
     async def GetSecret(self, request: control.GetRequest, context: object) -> types.Secret:
-        return lookup.secret(self._store.state, request.ref)
+        return lookup.secret(self._store.state, lookup.ref_of(request))
 
     async def RemoveSecret(self, request: control.GetRequest, context: object) -> control.RemoveResponse:
         def decide(transaction: Transaction) -> control.RemoveResponse:
-            secret = lookup.secret(transaction, request.ref)
+            secret = lookup.secret(transaction, lookup.ref_of(request))
+            check_version(secret, request.version, f"secret {secret.name}")
             check_unused(transaction, secret, "secret", lambda spec: file_ids(spec.secrets))
             transaction.remove(secret)
             if (data := transaction.get(store.SecretData, secret.meta.id)) is not None:

@@ -13,13 +13,13 @@ from swarmnet.core.orchestrator.modes import REPLICATED, is_job, max_concurrent
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.orchestrator.task_table import find_task, task_ids
-from swarmnet.core.store.calls import call_of, first_applied
+from swarmnet.core.store.calls import Call, call_of, check_same_call
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.keys import missed_key_hint
-from swarmnet.manager.control.paging import list_page
+from swarmnet.manager.control.paging import Position, list_page
 from swarmnet.manager.control.policy import check_nodes_confine, check_rules
 from swarmnet.manager.control.specs.image_digests import Lookup, Resolver
 from swarmnet.manager.control.specs.ports import keep_allocated_ports, resolve_ports
@@ -51,7 +51,9 @@ class ServiceHandlers(HandlerGroup):
         if spec.mesh:
             raise InvalidArgument("only the managers can create the routing mesh service")
         call = call_of(request)
-        image = await self._resolver.for_service(self._store.state, request, types.ServiceSpec())
+        image = Lookup.of(spec)
+        if not self._store.state.applied(call.key):
+            image = await self._resolver.for_service(self._store.state, request, types.ServiceSpec())
 
         def decide(transaction: Transaction) -> control.CreateServiceResponse:
             service_id, exists = self._find_created(
@@ -72,7 +74,9 @@ class ServiceHandlers(HandlerGroup):
                 store_credentials(transaction, service.spec, None, request)
                 record_sent_service(transaction, service.spec, request.spec)
                 transaction.put(service)
-            taken = lookup.service(transaction, service_id).spec
+            if (created := transaction.peek(types.Service, service_id)) is None:  # it was removed since
+                return control.CreateServiceResponse(id=service_id)
+            taken = created.spec
             check_same_credentials(transaction, taken, request, self._store.state.applied(call.key))
             warnings = [*image.warnings(taken), *warnings_of(transaction, taken)]
             return control.CreateServiceResponse(id=service_id, warnings=warnings)
@@ -90,15 +94,19 @@ class ServiceHandlers(HandlerGroup):
         )
 
     async def GetService(self, request: control.GetRequest, context: object) -> control.ServiceView:
-        return self._service_view(lookup.service(self._store.state, request.ref))
+        return self._service_view(lookup.service(self._store.state, lookup.ref_of(request)))
 
     async def ScaleService(
         self, request: control.ScaleServiceRequest, context: object
     ) -> control.ServiceView:
         check_replicas(request.replicas)
+        call, ref = call_of(request), lookup.ref_of(request)
 
         def decide(transaction: Transaction) -> types.Service:
-            service = transaction.edit(lookup.service(transaction, request.ref))
+            if first := self._first_service(call, ref):
+                return first
+            service = transaction.edit(lookup.service(transaction, ref))
+            check_version(service, request.version, f"service {service.spec.name}")
             if service.spec.mode not in REPLICATED:
                 raise InvalidArgument(
                     f"service {service.spec.name} is global: scale can only be used with replicated mode",
@@ -109,25 +117,30 @@ class ServiceHandlers(HandlerGroup):
                 transaction.put(service)
             return service
 
-        return self._service_view(await self._commit_change(decide))
+        return self._service_view(await self._commit_change(decide, call))
+
+    def _first_service(self, call: Call, ref: str) -> types.Service | None:
+        return self._first_result(call, types.Service, lambda state: lookup.service(state, ref))
 
     async def UpdateService(
         self, request: control.UpdateServiceRequest, context: object
     ) -> control.UpdateServiceResponse:
-        call, spec = call_of(request), _spec_from_request(request)
-        before = lookup.service(self._store.state, request.ref).spec
+        call, ref, spec = call_of(request), lookup.ref_of(request), _spec_from_request(request)
+        check_same_call(self._store.state, call)
+        applied = self._first_service(call, ref)
+        before = (applied or lookup.service(self._store.state, ref)).spec
         image = Lookup.of(before)
-        if request.resolve_image or spec.image != before.image:
+        if applied is None and (request.resolve_image or spec.image != before.image):
             image = await self._resolver.for_service(self._store.state, request, before)
         changes: list[str] = []
 
         def decide(transaction: Transaction) -> types.Service:
-            service = transaction.edit(lookup.service(transaction, request.ref))
-            if first := first_applied(self._store.state, call, service):  # a retry of an applied update
-                check_same_credentials(transaction, service.spec, request, first)
+            if service := self._first_service(call, ref):
+                check_same_credentials(transaction, service.spec, request, service.meta.version)
                 if service.HasField("previous_spec"):
                     changes[:] = describe_service_changes(service.previous_spec, service.spec)
             else:
+                service = transaction.edit(lookup.service(transaction, ref))
                 check_version(service, request.version, f"service {service.spec.name}")
                 _check_immutable_fields(service, spec)
                 _resolve_references(transaction, spec)
@@ -157,7 +170,7 @@ class ServiceHandlers(HandlerGroup):
         changes: list[str] = []
 
         def decide(transaction: Transaction) -> types.Service:
-            service = transaction.edit(lookup.service(transaction, request.ref))
+            service = transaction.edit(lookup.service(transaction, lookup.ref_of(request)))
             check_version(service, request.version, f"service {service.spec.name}")
             if is_job(service.spec):
                 raise FailedPrecondition(
@@ -186,7 +199,8 @@ class ServiceHandlers(HandlerGroup):
 
     async def RemoveService(self, request: control.GetRequest, context: object) -> control.RemoveResponse:
         def decide(transaction: Transaction) -> control.RemoveResponse:
-            service = lookup.service(transaction, request.ref)
+            service = lookup.service(transaction, lookup.ref_of(request))
+            check_version(service, request.version, f"service {service.spec.name}")
             transaction.remove(service)
             return control.RemoveResponse(id=service.meta.id)
 
@@ -196,8 +210,10 @@ class ServiceHandlers(HandlerGroup):
         self, request: control.ListTasksRequest, context: object
     ) -> control.ListTasksResponse:
         state = self._store.state
-        services = dict.fromkeys(lookup.service(state, ref).meta.id for ref in request.services)
-        nodes = {lookup.node(state, ref).meta.id for ref in request.nodes}
+        services = dict.fromkeys(
+            lookup.service(state, ref).meta.id for ref in lookup.refs(request.services, exact=request.exact)
+        )
+        nodes = {lookup.node(state, ref).meta.id for ref in lookup.refs(request.nodes, exact=request.exact)}
         of_services = [id_ for each in services for id_ in state.get_index(Placement).tasks_of(each)]
 
         def get(id_: str) -> control.ListTasksResponse | None:
@@ -207,11 +223,16 @@ class ServiceHandlers(HandlerGroup):
             hint = missed_key_hint(state, task) or self._context.hint(task)
             return control.ListTasksResponse(tasks=[task], hints={id_: hint} if hint else {})
 
+        def order(id_: str) -> Position:
+            task = find_task(state, id_) or types.Task()
+            group = list(services).index(task.service_id) if task.service_id in services else 0
+            return group + (state.get(types.Task, id_) is None), task.meta.created_at.ToNanoseconds()
+
         ids = of_services if services else task_ids(state)
-        return await list_page(request, control.ListTasksResponse, ids, get)
+        return await list_page(request, control.ListTasksResponse, ids, get, order)
 
     async def GetTask(self, request: control.GetRequest, context: object) -> types.Task:
-        return lookup.task(self._store.state, request.ref)
+        return lookup.task(self._store.state, lookup.ref_of(request))
 
     def _service_view(self, service: types.Service) -> control.ServiceView:
         view = _view(self._store.state, service)

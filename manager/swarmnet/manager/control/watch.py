@@ -87,4 +87,6 @@ class WatchHandlers(HandlerGroup):
             export_service(out.service)
         elif out.HasField("network"):
             export_network(out.network)
+        elif out.node.role == types.ROLE_MANAGER and out.node.state != types.NODE_STATE_DOWN:
+            out.node.state = types.NODE_STATE_READY
         return out

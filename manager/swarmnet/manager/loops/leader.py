@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Final, Protocol
 
 import structlog
@@ -13,7 +14,7 @@ from swarmnet.core.errors import NotLeader
 from swarmnet.core.schema import ENDPOINT_KINDS
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.daemon.tracing import TRACING
-from swarmnet.manager.cluster import cluster_version, root_rotation
+from swarmnet.manager.cluster import cluster_version, contact, root_rotation
 from swarmnet.manager.cluster.role_manager import RoleManager
 from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.dispatcher.service import DispatcherService
@@ -51,7 +52,11 @@ class Leader:
         roles: RoleManager,
         versions: cluster_version.VersionMonitor,
         clock: Callable[[], float] = time.time,
+        *,
+        callers: root_rotation.Callers | None = None,
+        managers: contact.Managers | None = None,
     ) -> None:
+        self._callers, self._managers = callers, managers
         self._roles = roles
         self._versions = versions
         self._store = store
@@ -83,6 +88,7 @@ class Leader:
             "keymanager", self._store, (*keymanager.KINDS, *ENDPOINT_KINDS), keys.plan, self._clock
         )
         self._dispatcher.acks.on_change = key_loop.wake
+        rotate_root = partial(root_rotation.plan, callers=self._callers)
         planned = (
             Loop("orchestrator", self._store, orchestrator.KINDS, Orchestrator().plan, self._clock),
             Loop("allocator", self._store, allocator.KINDS, allocator.Allocator().plan, self._clock),
@@ -92,12 +98,16 @@ class Leader:
             Loop(
                 "network MTU", self._store, (*mtu.KINDS, *ENDPOINT_KINDS), mtu.NetworkMtus().plan, self._clock
             ),
-            Loop("root rotation", self._store, root_rotation.KINDS, root_rotation.plan, self._clock),
+            Loop("root rotation", self._store, root_rotation.KINDS, rotate_root, self._clock),
             Loop("cluster version", self._store, cluster_version.KINDS, self._versions.plan, self._clock),
         )
-        return (*planned, key_loop, self._roles, *self._dispatcher.begin(), *self._tracers())
+        return (*planned, key_loop, self._roles, *self._dispatcher.begin(), *self._optional())
 
-    def _tracers(self) -> Iterator[Runner]:
+    def _optional(self) -> Iterator[Runner]:
+        if self._managers is not None:
+            yield Loop(
+                "manager states", self._store, (), contact.ManagerStates(self._managers).plan, self._clock
+            )
         if TRACING.tracer is not None:
             from swarmnet.manager.network.rotation_spans import RotationSpans
 

@@ -87,8 +87,11 @@ class Swarm(Protocol):
         state.
         """
 
-    def serving(self, service: str) -> AbstractContextManager[None]:
-        """Return a streaming rpc's context, which raises Unauthenticated once the caller is removed."""
+    def serving(self, path: str) -> AbstractContextManager[None]:
+        """Return a streaming rpc's context, which raises once the caller is removed or the majority lost."""
+
+    def has_majority(self) -> bool:
+        """Report whether this manager leads or hears a leader, or did so within an election's time."""
 
 
 class Gateway(grpc.GenericRpcHandler):

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError, Message
 from swarmnet.core.errors import Internal, SwarmnetError
 from swarmnet.core.status import RENEW, Refusal, refusal_of
 from swarmnet.host.daemon.tracing import TRACING
-from swarmnet.manager.server.admission import Admit, PeerContext, service_of
+from swarmnet.manager.server.admission import Admit, PeerContext
 from swarmnet.manager.server.forward import is_from_leader
 from swarmnet.manager.server.identity import Caller, UnlistedKey, current_caller, set_caller
 from swarmnet.manager.server.quotas import Quotas, Release, nothing_to_release
@@ -43,7 +43,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
     Any exception other than SwarmnetError is a bug: it is logged, and the client gets no details. `refused`
     counts errors by reason. `note` is called with those raised here rather than by the leader. `should_renew`
     decides whether the response asks the caller to renew its certificate. `serving` wraps each stream, and
-    raises once its caller loses access.
+    raises once the stream must end.
     """
 
     def __init__(
@@ -52,10 +52,10 @@ class Interceptor(grpc.aio.ServerInterceptor):
         refused: Counter[str] | None = None,
         should_renew: Callable[[Caller, PeerContext], bool] = lambda *_: False,
         note: Note = lambda error, context: None,
-        serving: Serving = lambda service: nullcontext(),
+        serving: Serving = lambda path: nullcontext(),
     ) -> None:
         self._admit = admit
-        self._should_renew = should_renew
+        self.should_renew = should_renew
         self._refused: Counter[str] = Counter() if refused is None else refused
         self._note = note
         self._serving = serving
@@ -145,7 +145,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         if inspect.isawaitable(responses):  # the handler writes to the context itself
             await responses
             return
-        with self._serving(service_of(path)):  # also covers writes that block on a slow reader
+        with self._serving(path):  # also covers writes that block on a slow reader
             async with aclosing(responses):
                 async for response in responses:
                     await stream.write(response)
@@ -153,7 +153,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
     async def _admit_call(self, path: str, context: Context) -> None:
         caller = await self.admit(path, context)
         set_caller(caller)
-        if self._should_renew(caller, context):
+        if self.should_renew(caller, context):
             context.set_trailing_metadata(((RENEW, "1"),))
 
     async def _admit_stream(self, path: str, request: Any, context: Context, *, client_streams: bool) -> None:

@@ -301,6 +301,7 @@ class _Stream:
 
     async def _write(self) -> None:
         while (message := await self._outbox.take()) is not None:
+            message.renew = self._interceptor.should_renew(current_caller(), self._context)
             await self._context.write(message.SerializeToString())
             self._unwritten -= len(message.answers)
             self._release(len(message.answers))

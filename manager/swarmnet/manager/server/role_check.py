@@ -1,7 +1,8 @@
 """Checks that a caller still has the role in its certificate, which outlives removals and role changes.
 
 A call is checked when it arrives. A stream is also ended as soon as its caller loses access. So are the
-streams that a removed or demoted manager forwarded, since it could otherwise keep reading them.
+streams that a removed or demoted manager forwarded, since it could otherwise keep reading them. The streams
+that follow the state end when this manager loses the majority, since they would stay open and empty.
 """
 
 from __future__ import annotations
@@ -9,16 +10,20 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import FailedPrecondition, PermissionDenied, Unauthenticated
+from swarmnet.core.errors import FailedPrecondition, NoLeader, PermissionDenied, Unauthenticated
 from swarmnet.core.identity.clients import CLIENT_KINDS, is_client_accepted, known_client
 from swarmnet.core.store.state import Event, State
 from swarmnet.host.aio.cancellation import Cancellable
 from swarmnet.manager.cluster.roles import wanted_role
+from swarmnet.manager.server.admission import service_of
 from swarmnet.manager.server.identity import NODE_ROLES, Caller, current_caller
-from swarmnet.manager.server.server import AUTHORITY, DISPATCHER
+from swarmnet.manager.server.server import AUTHORITY, CONTROL, DISPATCHER
 from swarmnet.manager.store import Store
+
+_FOLLOWING: Final = frozenset(f"/{CONTROL}/{each}" for each in ("Watch", "Events", "ServiceLogs"))
 
 
 def check_recognized(state: State, members: Container[str], caller: Caller, service: str) -> None:
@@ -108,7 +113,7 @@ def _is_newly_demoted(node: types.Node) -> bool:
 @dataclass(eq=False, slots=True)
 class _Stream:
     caller: Caller
-    service: str
+    path: str
     work: Cancellable
 
 
@@ -121,17 +126,27 @@ class OpenStreams:
         self._open: set[_Stream] = set()
 
     @contextmanager
-    def serving(self, service: str) -> Iterator[None]:
+    def serving(self, path: str) -> Iterator[None]:
         """Track a stream of the current caller and task. Raise Unauthenticated in it if the caller loses
         access.
         """
         with Cancellable() as work:
-            stream = _Stream(current_caller(), service, work)
+            stream = _Stream(current_caller(), path, work)
             self._open.add(stream)
             try:
                 yield
             finally:
                 self._open.discard(stream)
+
+    def callers(self) -> set[str]:
+        """Return the IDs of the nodes and clients that have a stream open."""
+        return {each.caller.node_id for each in self._open}
+
+    def end_following(self) -> None:
+        """End the streams that follow the swarm's state, with NoLeader."""
+        for stream in self._open:
+            if stream.path in _FOLLOWING:
+                stream.work.end(NoLeader(hint="Continue on another manager."))
 
     async def run(self, store: Store) -> None:
         """Recheck the streams that each change of a node or client affects. Never returns."""
@@ -147,7 +162,7 @@ class OpenStreams:
 
     def _end_if_refused(self, stream: _Stream) -> None:
         try:
-            self._check(stream.caller, stream.service)
+            self._check(stream.caller, service_of(stream.path))
         except Unauthenticated as error:
             stream.work.end(error)
 

@@ -6,6 +6,7 @@ import os
 import resource
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +29,7 @@ from swarmnet.manager.server.admission import (
 from swarmnet.manager.server.client_certificates import renewal_due
 from swarmnet.manager.server.connection_limits import MAX_CONNECTIONS_PER_ADDRESS
 from swarmnet.manager.server.forward import Gateway, Swarm
+from swarmnet.manager.server.health import Health
 from swarmnet.manager.server.identity import Caller
 from swarmnet.manager.server.interceptor import Interceptor, Note
 from swarmnet.manager.server.pipeline import PipelineHandler, Pipelines
@@ -89,7 +91,7 @@ async def make_nodes_server(
     """
     admit = _with_membership_check(nodes_admission(cluster_id), gateway, mark_authenticated)
     interceptor = Interceptor(
-        admit, refused, renewal_due(credentials), note, lambda service: gateway().serving(service)
+        admit, refused, renewal_due(credentials), note, lambda path: gateway().serving(path)
     )
     reflected, bound = (CONTROL, DISPATCHER, AUTHORITY, RAFT), (_connection_limit(_NODES_SHARE),)
     server = await _server(interceptor, gateway, pipelines, AT_NODES, reflected, bound=bound)
@@ -139,8 +141,12 @@ async def make_socket_server(
     path: Path, gateway: Callable[[], Swarm], pipelines: Pipelines
 ) -> grpc.aio.Server:
     """Create the server on a unix socket that only root can open. The caller adds Local and starts it."""
+
+    def serving(rpc: str) -> AbstractContextManager[None]:
+        return gateway().serving(rpc) if service_of(rpc) == CONTROL else nullcontext()
+
     server = await _server(
-        Interceptor(admit_local), gateway, pipelines, AT_SOCKET, (CONTROL, AUTHORITY, LOCAL)
+        Interceptor(admit_local, serving=serving), gateway, pipelines, AT_SOCKET, (CONTROL, AUTHORITY, LOCAL)
     )
     before = os.umask(0o177)
     try:
@@ -165,7 +171,7 @@ async def _server(
         interceptors=(interceptor,),
         options=_options(*bound),
     )
-    state = health.aio.HealthServicer()
+    state = Health(swarm)
     for name in ("", *reflected):
         await state.set(name, health_pb2.HealthCheckResponse.SERVING)
     health_pb2_grpc.add_HealthServicer_to_server(state, server)

@@ -25,13 +25,14 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cswarmnet/api/v1/backup.proto\x12\x0fswarmnet.api.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xbd\x01\n\x0c\x42\x61\x63kupHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0c\n\x04salt\x18\x02 \x01(\x0c\x12\r\n\x05index\x18\x03 \x01(\x04\x12.\n\ncreated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08software\x18\x05 \x01(\t\x12\x11\n\tkey_check\x18\x06 \x01(\x0c\x12\x0e\n\x06random\x18\x07 \x01(\x0c\x12\x17\n\x0f\x63luster_version\x18\x64 \x01(\rb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cswarmnet/api/v1/backup.proto\x12\x0fswarmnet.api.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xbd\x01\n\x0c\x42\x61\x63kupHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0c\n\x04salt\x18\x02 \x01(\x0c\x12\r\n\x05index\x18\x03 \x01(\x04\x12.\n\ncreated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08software\x18\x05 \x01(\t\x12\x11\n\tkey_check\x18\x06 \x01(\x0c\x12\x0e\n\x06random\x18\x07 \x01(\x0c\x12\x17\n\x0f\x63luster_version\x18\x64 \x01(\rB\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'swarmnet.api.v1.backup_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\025swarmnet/api/v1;apiv1'
   _globals['_BACKUPHEADER']._serialized_start=83
   _globals['_BACKUPHEADER']._serialized_end=272
 # @@protoc_insertion_point(module_scope)

@@ -188,16 +188,20 @@ class PipelineResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ANSWERS_FIELD_NUMBER: _builtins.int
+    RENEW_FIELD_NUMBER: _builtins.int
+    renew: _builtins.bool
+    """the same request as the trailer swarmnet-renew. Since 0.5.0."""
     @_builtins.property
     def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PipelineAnswer]: ...
     def __init__(
         self,
         *,
         answers: _abc.Iterable[Global___PipelineAnswer] | None = ...,
+        renew: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "renew", b"renew"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -239,22 +243,26 @@ class GetRequest(_message.Message):
     REF_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     """ID, name or unique ID prefix"""
     force: _builtins.bool
     """unused"""
     version: _builtins.int
-    """only for RollbackService: the expected Meta.version; 0 = any"""
+    """for removals and RollbackService: the expected Meta.version; 0 = any"""
+    exact: _builtins.bool
+    """match only a whole ID or name, never an ID prefix. Since 0.5.0."""
     def __init__(
         self,
         *,
         ref: _builtins.str = ...,
         force: _builtins.bool = ...,
         version: _builtins.int = ...,
+        exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "ref", b"ref", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "force", b"force", "ref", b"ref", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -266,8 +274,8 @@ class ListRequest(_message.Message):
 
     If `page_size` is set, a page holds at most that many objects and about 1 MiB. While the response has a
     `next_page_token`, repeat the request with it as `page_token`. Every object that exists throughout the
-    listing appears in a page. The call fails with ABORTED (reason CONFLICT) if too many objects were removed
-    between pages; start again from the first page.
+    listing appears in a page, whatever is removed meanwhile. If all objects around a page's end are removed, an
+    earlier one may appear again. A malformed token is INVALID_ARGUMENT.
 
     Without `page_size`, one response holds everything. The call fails with RESOURCE_EXHAUSTED if it would
     exceed 32 MiB.
@@ -276,24 +284,28 @@ class ListRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMES_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    exact: _builtins.bool
+    """as in GetRequest"""
     page_size: _builtins.int
     page_token: _builtins.str
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """IDs or names; empty = all"""
+        """IDs, names or unique ID prefixes; empty = all"""
 
     def __init__(
         self,
         *,
         names: _abc.Iterable[_builtins.str] | None = ...,
+        exact: _builtins.bool = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "names", b"names", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -385,6 +397,7 @@ class UpdateClusterRequest(_message.Message):
     ROTATE_UNLOCK_KEY_FIELD_NUMBER: _builtins.int
     TASK_HISTORY_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     encrypt_by_default: _builtins.bool
     """encrypt new networks unless they set encrypted=false"""
     autolock: _builtins.bool
@@ -394,6 +407,8 @@ class UpdateClusterRequest(_message.Message):
     """finished tasks to keep per slot or node; 0 to 100"""
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
+    request_id: _builtins.str
+    """as in UpdateConfigRequest. Since 0.5.0."""
     @_builtins.property
     def key_rotation_period(self) -> _duration_pb2.Duration:
         """1 min to 30 days"""
@@ -432,10 +447,11 @@ class UpdateClusterRequest(_message.Message):
         rotate_unlock_key: _builtins.bool = ...,
         task_history: _builtins.int | None = ...,
         version: _builtins.int = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_autolock", b"_autolock", "_encrypt_by_default", b"_encrypt_by_default", "_task_history", b"_task_history", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "encrypt_by_default", b"encrypt_by_default", "heartbeat_period", b"heartbeat_period", "key_rotation_deadline", b"key_rotation_deadline", "key_rotation_period", b"key_rotation_period", "reconnect_limit", b"reconnect_limit", "retire_grace", b"retire_grace", "task_history", b"task_history"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_autolock", b"_autolock", "_encrypt_by_default", b"_encrypt_by_default", "_task_history", b"_task_history", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "encrypt_by_default", b"encrypt_by_default", "heartbeat_period", b"heartbeat_period", "key_rotation_deadline", b"key_rotation_deadline", "key_rotation_period", b"key_rotation_period", "reconnect_limit", b"reconnect_limit", "retire_grace", b"retire_grace", "rotate_unlock_key", b"rotate_unlock_key", "task_history", b"task_history", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_autolock", b"_autolock", "_encrypt_by_default", b"_encrypt_by_default", "_task_history", b"_task_history", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "encrypt_by_default", b"encrypt_by_default", "heartbeat_period", b"heartbeat_period", "key_rotation_deadline", b"key_rotation_deadline", "key_rotation_period", b"key_rotation_period", "reconnect_limit", b"reconnect_limit", "request_id", b"request_id", "retire_grace", b"retire_grace", "rotate_unlock_key", b"rotate_unlock_key", "task_history", b"task_history", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__autolock: _TypeAlias = _typing.Literal["autolock"]  # noqa: Y015
     _WhichOneofArgType__autolock: _TypeAlias = _typing.Literal["_autolock", b"_autolock"]  # noqa: Y015
@@ -723,25 +739,29 @@ class ListNodesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMES_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    exact: _builtins.bool
+    """as in GetRequest"""
     page_size: _builtins.int
     """paging works as in ListRequest"""
     page_token: _builtins.str
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """IDs or hostnames; empty = all"""
+        """IDs, hostnames or unique ID prefixes; empty = all"""
 
     def __init__(
         self,
         *,
         names: _abc.Iterable[_builtins.str] | None = ...,
+        exact: _builtins.bool = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "names", b"names", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -838,6 +858,7 @@ class UpdateNodeRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     ACCEPT_NAME_FIELD_NUMBER: _builtins.int
     ACCEPT_CERTIFICATE_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     availability: _types_pb2.Availability.ValueType
     role: _types_pb2.Role.ValueType
@@ -854,6 +875,8 @@ class UpdateNodeRequest(_message.Message):
     """accept that the node shares its hostname with another worker (clears Node.name_taken)"""
     accept_certificate: _builtins.bool
     """clear Node.listed_keys, so that the next certificate that the node reports is trusted"""
+    exact: _builtins.bool
+    """as in GetRequest"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """labels to add or overwrite"""
@@ -873,10 +896,11 @@ class UpdateNodeRequest(_message.Message):
         force: _builtins.bool = ...,
         accept_name: _builtins.bool = ...,
         accept_certificate: _builtins.bool = ...,
+        exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_availability", b"_availability", "_role", b"_role", "availability", b"availability", "role", b"role"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_availability", b"_availability", "_role", b"_role", "accept_certificate", b"accept_certificate", "accept_name", b"accept_name", "availability", b"availability", "force", b"force", "labels", b"labels", "ref", b"ref", "remove_labels", b"remove_labels", "request_id", b"request_id", "role", b"role", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_availability", b"_availability", "_role", b"_role", "accept_certificate", b"accept_certificate", "accept_name", b"accept_name", "availability", b"availability", "exact", b"exact", "force", b"force", "labels", b"labels", "ref", b"ref", "remove_labels", b"remove_labels", "request_id", b"request_id", "role", b"role", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__availability: _TypeAlias = _typing.Literal["availability"]  # noqa: Y015
     _WhichOneofArgType__availability: _TypeAlias = _typing.Literal["_availability", b"_availability"]  # noqa: Y015
@@ -895,17 +919,25 @@ class RemoveNodeRequest(_message.Message):
 
     REF_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     force: _builtins.bool
+    exact: _builtins.bool
+    """as in GetRequest"""
+    version: _builtins.int
+    """the expected Meta.version; 0 = any. Since 0.5.0."""
     def __init__(
         self,
         *,
         ref: _builtins.str = ...,
         force: _builtins.bool = ...,
+        exact: _builtins.bool = ...,
+        version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "ref", b"ref"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "force", b"force", "ref", b"ref", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1140,6 +1172,8 @@ class UpdateNetworkRequest(_message.Message):
     POLICY_FIELD_NUMBER: _builtins.int
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
     MTU_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
@@ -1149,6 +1183,10 @@ class UpdateNetworkRequest(_message.Message):
     """The rules for connections to attached containers, as in the label swarmnet.allow-from; unset = unchanged."""
     mtu: _builtins.int
     """in bytes; 0 = automatic, unset = unchanged. Needs cluster version 0.4."""
+    exact: _builtins.bool
+    """as in GetRequest"""
+    request_id: _builtins.str
+    """as in UpdateConfigRequest. Since 0.5.0."""
     def __init__(
         self,
         *,
@@ -1157,10 +1195,12 @@ class UpdateNetworkRequest(_message.Message):
         policy: _builtins.str = ...,
         allow_from: _builtins.str | None = ...,
         mtu: _builtins.int | None = ...,
+        exact: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "_mtu", b"_mtu", "allow_from", b"allow_from", "mtu", b"mtu"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "_mtu", b"_mtu", "allow_from", b"allow_from", "mtu", b"mtu", "policy", b"policy", "ref", b"ref", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "_mtu", b"_mtu", "allow_from", b"allow_from", "exact", b"exact", "mtu", b"mtu", "policy", b"policy", "ref", b"ref", "request_id", b"request_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__allow_from: _TypeAlias = _typing.Literal["allow_from"]  # noqa: Y015
     _WhichOneofArgType__allow_from: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from"]  # noqa: Y015
@@ -1680,11 +1720,14 @@ class UpdateConfigRequest(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
     request_id: _builtins.str
     """as in CreateNetworkRequest; a retry of an applied update succeeds even if `version` is now stale"""
+    exact: _builtins.bool
+    """as in GetRequest"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -1694,10 +1737,11 @@ class UpdateConfigRequest(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         version: _builtins.int = ...,
         request_id: _builtins.str = ...,
+        exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "ref", b"ref", "request_id", b"request_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "labels", b"labels", "ref", b"ref", "request_id", b"request_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1852,6 +1896,7 @@ class UpdateSecretRequest(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
@@ -1859,6 +1904,8 @@ class UpdateSecretRequest(_message.Message):
     """as in UpdateConfigRequest"""
     data: _builtins.bytes
     """if set, must equal the secret's current data"""
+    exact: _builtins.bool
+    """as in GetRequest"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -1869,10 +1916,11 @@ class UpdateSecretRequest(_message.Message):
         version: _builtins.int = ...,
         request_id: _builtins.str = ...,
         data: _builtins.bytes | None = ...,
+        exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_data", b"_data", "data", b"data"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_data", b"_data", "data", b"data", "labels", b"labels", "ref", b"ref", "request_id", b"request_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_data", b"_data", "data", b"data", "exact", b"exact", "labels", b"labels", "ref", b"ref", "request_id", b"request_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__data: _TypeAlias = _typing.Literal["data"]  # noqa: Y015
     _WhichOneofArgType__data: _TypeAlias = _typing.Literal["_data", b"_data"]  # noqa: Y015
@@ -2063,6 +2111,7 @@ class UpdateServiceRequest(_message.Message):
     REGISTRY_AUTH_FIELD_NUMBER: _builtins.int
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     RESOLVE_IMAGE_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
@@ -2072,6 +2121,8 @@ class UpdateServiceRequest(_message.Message):
     """as in CreateServiceRequest"""
     resolve_image: _builtins.bool
     """look up the digest of the image's tag again, even if the image is unchanged"""
+    exact: _builtins.bool
+    """as in GetRequest"""
     @_builtins.property
     def spec(self) -> _types_pb2.ServiceSpec: ...
     @_builtins.property
@@ -2088,10 +2139,11 @@ class UpdateServiceRequest(_message.Message):
         registry_auth: _types_pb2.RegistryAuth | None = ...,
         as_given: _builtins.bytes = ...,
         resolve_image: _builtins.bool = ...,
+        exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["registry_auth", b"registry_auth", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "ref", b"ref", "registry_auth", b"registry_auth", "request_id", b"request_id", "resolve_image", b"resolve_image", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "exact", b"exact", "ref", b"ref", "registry_auth", b"registry_auth", "request_id", b"request_id", "resolve_image", b"resolve_image", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2196,17 +2248,29 @@ class ScaleServiceRequest(_message.Message):
 
     REF_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     replicas: _builtins.int
+    exact: _builtins.bool
+    """as in GetRequest"""
+    version: _builtins.int
+    """the expected Meta.version; 0 = any. Since 0.5.0."""
+    request_id: _builtins.str
+    """as in UpdateConfigRequest. Since 0.5.0."""
     def __init__(
         self,
         *,
         ref: _builtins.str = ...,
         replicas: _builtins.int = ...,
+        exact: _builtins.bool = ...,
+        version: _builtins.int = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ref", b"ref", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "ref", b"ref", "replicas", b"replicas", "request_id", b"request_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2220,9 +2284,12 @@ class ListTasksRequest(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """paging works as in ListRequest"""
     page_token: _builtins.str
+    exact: _builtins.bool
+    """as in GetRequest"""
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """IDs or names; empty = all"""
@@ -2238,10 +2305,11 @@ class ListTasksRequest(_message.Message):
         nodes: _abc.Iterable[_builtins.str] | None = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "page_size", b"page_size", "page_token", b"page_token", "services", b"services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "nodes", b"nodes", "page_size", b"page_size", "page_token", b"page_token", "services", b"services"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

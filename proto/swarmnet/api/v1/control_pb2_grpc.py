@@ -456,8 +456,8 @@ class ControlServicer:
         change of autolock or of the unlock key within moments, and the others when they return; NodeView.lock
         shows their progress.
 
-        Fails with ABORTED (reason CONFLICT) if `version` is stale, even if an earlier try of this call changed
-        it. Fails with FAILED_PRECONDITION if it rotates the unlock key while autolock is off.
+        Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if it rotates the
+        unlock key while autolock is off.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1048,9 +1048,9 @@ class ControlServicer:
         """Streams changes to objects, starting now or at `after`. The watch is active once the response headers
         arrive. A watch can be resumed on any manager.
 
-        Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if `after` is older than the few thousand changes
-        that managers retain, and with UNAVAILABLE if a running watch misses changes. In both cases, list the
-        objects again and start a new watch.
+        Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if the manager no longer has a change of these kinds
+        after `after`: list the objects again and start a new watch. Ends with UNAVAILABLE if the reader falls behind
+        or the manager loses the majority: resume on any manager.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

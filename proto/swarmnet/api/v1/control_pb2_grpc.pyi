@@ -59,8 +59,8 @@ class ControlStub:
     change of autolock or of the unlock key within moments, and the others when they return; NodeView.lock
     shows their progress.
 
-    Fails with ABORTED (reason CONFLICT) if `version` is stale, even if an earlier try of this call changed
-    it. Fails with FAILED_PRECONDITION if it rotates the unlock key while autolock is off.
+    Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if it rotates the
+    unlock key while autolock is off.
     """
     GetUnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.GetUnlockKeyResponse]
     """Returns the key that unlocks a restarted manager. Fails with FAILED_PRECONDITION if autolock is off."""
@@ -332,9 +332,9 @@ class ControlStub:
     """Streams changes to objects, starting now or at `after`. The watch is active once the response headers
     arrive. A watch can be resumed on any manager.
 
-    Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if `after` is older than the few thousand changes
-    that managers retain, and with UNAVAILABLE if a running watch misses changes. In both cases, list the
-    objects again and start a new watch.
+    Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if the manager no longer has a change of these kinds
+    after `after`: list the objects again and start a new watch. Ends with UNAVAILABLE if the reader falls behind
+    or the manager loses the majority: resume on any manager.
     """
 
 @_typing.type_check_only
@@ -365,8 +365,8 @@ class ControlAsyncStub(ControlStub):
     change of autolock or of the unlock key within moments, and the others when they return; NodeView.lock
     shows their progress.
 
-    Fails with ABORTED (reason CONFLICT) if `version` is stale, even if an earlier try of this call changed
-    it. Fails with FAILED_PRECONDITION if it rotates the unlock key while autolock is off.
+    Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if it rotates the
+    unlock key while autolock is off.
     """
     GetUnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.GetUnlockKeyResponse]  # type: ignore[assignment]
     """Returns the key that unlocks a restarted manager. Fails with FAILED_PRECONDITION if autolock is off."""
@@ -638,9 +638,9 @@ class ControlAsyncStub(ControlStub):
     """Streams changes to objects, starting now or at `after`. The watch is active once the response headers
     arrive. A watch can be resumed on any manager.
 
-    Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if `after` is older than the few thousand changes
-    that managers retain, and with UNAVAILABLE if a running watch misses changes. In both cases, list the
-    objects again and start a new watch.
+    Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if the manager no longer has a change of these kinds
+    after `after`: list the objects again and start a new watch. Ends with UNAVAILABLE if the reader falls behind
+    or the manager loses the majority: resume on any manager.
     """
 
 class ControlServicer(metaclass=_abc_1.ABCMeta):
@@ -680,8 +680,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         change of autolock or of the unlock key within moments, and the others when they return; NodeView.lock
         shows their progress.
 
-        Fails with ABORTED (reason CONFLICT) if `version` is stale, even if an earlier try of this call changed
-        it. Fails with FAILED_PRECONDITION if it rotates the unlock key while autolock is off.
+        Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if it rotates the
+        unlock key while autolock is off.
         """
 
     @_abc_1.abstractmethod
@@ -1385,9 +1385,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         """Streams changes to objects, starting now or at `after`. The watch is active once the response headers
         arrive. A watch can be resumed on any manager.
 
-        Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if `after` is older than the few thousand changes
-        that managers retain, and with UNAVAILABLE if a running watch misses changes. In both cases, list the
-        objects again and start a new watch.
+        Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if the manager no longer has a change of these kinds
+        after `after`: list the objects again and start a new watch. Ends with UNAVAILABLE if the reader falls behind
+        or the manager loses the majority: resume on any manager.
         """
 
 def add_ControlServicer_to_server(servicer: ControlServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -566,6 +566,7 @@ class Cluster(_message.Message):
     UNLISTED_CLIENTS_BEFORE_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
+    ROOT_ISSUES_SINCE_FIELD_NUMBER: _builtins.int
     root_certificate_pem: _builtins.str
     """ECDSA P-256"""
     root_digest: _builtins.str
@@ -637,6 +638,10 @@ class Cluster(_message.Message):
         use. Unset in a new swarm and from the start of a root rotation: no certificate is listed that way.
         """
 
+    @_builtins.property
+    def root_issues_since(self) -> _timestamp_pb2.Timestamp:
+        """when the last completed root rotation began; certificates issued earlier are no longer trusted. Since 0.5.0."""
+
     def __init__(
         self,
         *,
@@ -665,10 +670,11 @@ class Cluster(_message.Message):
         unlisted_clients_before: _timestamp_pb2.Timestamp | None = ...,
         cluster_version: _builtins.int = ...,
         data_path_port: _builtins.int = ...,
+        root_issues_since: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "certificate_lifetime", b"certificate_lifetime", "endpoint_keys", b"endpoint_keys", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "task_history", b"task_history", "unlisted_clients_before", b"unlisted_clients_before"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "certificate_lifetime", b"certificate_lifetime", "endpoint_keys", b"endpoint_keys", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_issues_since", b"root_issues_since", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "task_history", b"task_history", "unlisted_clients_before", b"unlisted_clients_before"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "address_pools", b"address_pools", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "encrypt_by_default", b"encrypt_by_default", "endpoint_keys", b"endpoint_keys", "endpoint_public_key", b"endpoint_public_key", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "last_network_index", b"last_network_index", "last_node_index", b"last_node_index", "lock_generation", b"lock_generation", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_certificate_pem", b"root_certificate_pem", "root_digest", b"root_digest", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "stranded", b"stranded", "subnet_prefix_length", b"subnet_prefix_length", "task_history", b"task_history", "unlisted_clients_before", b"unlisted_clients_before"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "address_pools", b"address_pools", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "encrypt_by_default", b"encrypt_by_default", "endpoint_keys", b"endpoint_keys", "endpoint_public_key", b"endpoint_public_key", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "last_network_index", b"last_network_index", "last_node_index", b"last_node_index", "lock_generation", b"lock_generation", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_certificate_pem", b"root_certificate_pem", "root_digest", b"root_digest", "root_issues_since", b"root_issues_since", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "stranded", b"stranded", "subnet_prefix_length", b"subnet_prefix_length", "task_history", b"task_history", "unlisted_clients_before", b"unlisted_clients_before"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__task_history: _TypeAlias = _typing.Literal["task_history"]  # noqa: Y015
     _WhichOneofArgType__task_history: _TypeAlias = _typing.Literal["_task_history", b"_task_history"]  # noqa: Y015
@@ -802,6 +808,7 @@ class Client(_message.Message):
     MADE_BY_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     LISTED_KEYS_FIELD_NUMBER: _builtins.int
+    LOCKED_OUT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """the CN of its certificates"""
     name: _builtins.str
@@ -812,6 +819,8 @@ class Client(_message.Message):
     """the client or host that created it; empty = created by 0.1.0"""
     removed: _builtins.bool
     """all its certificates are refused"""
+    locked_out: _builtins.bool
+    """in responses: it did not renew during a root rotation. Since 0.5.0."""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp:
         """for a client created by 0.1.0, the time of its first call"""
@@ -840,10 +849,11 @@ class Client(_message.Message):
         made_by: _builtins.str = ...,
         removed: _builtins.bool = ...,
         listed_keys: _abc.Iterable[Global___ListedKey] | None = ...,
+        locked_out: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "renewed_at", b"renewed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "id", b"id", "listed_keys", b"listed_keys", "made_by", b"made_by", "name", b"name", "read_only", b"read_only", "removed", b"removed", "renewed_at", b"renewed_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "id", b"id", "listed_keys", b"listed_keys", "locked_out", b"locked_out", "made_by", b"made_by", "name", b"name", "read_only", b"read_only", "removed", b"removed", "renewed_at", b"renewed_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,13 +26,14 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bswarmnet/api/v1/usage.proto\x12\x0fswarmnet.api.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"!\n\rUsageQuestion\x12\x10\n\x08task_ids\x18\x01 \x03(\t\"6\n\tNodeUsage\x12)\n\x05tasks\x18\x01 \x03(\x0b\x32\x1a.swarmnet.api.v1.TaskUsage\"\x8f\x02\n\tTaskUsage\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08hostname\x18\x03 \x01(\t\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12+\n\x07read_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12&\n\x03\x63pu\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0cmemory_bytes\x18\x07 \x01(\x03\x12\x1a\n\x12memory_limit_bytes\x18\x08 \x01(\x03\x12\x16\n\x0ereceived_bytes\x18\t \x01(\x04\x12\x12\n\nsent_bytes\x18\n \x01(\x04\x12\x0f\n\x07threads\x18\x0b \x01(\rb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bswarmnet/api/v1/usage.proto\x12\x0fswarmnet.api.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"!\n\rUsageQuestion\x12\x10\n\x08task_ids\x18\x01 \x03(\t\"6\n\tNodeUsage\x12)\n\x05tasks\x18\x01 \x03(\x0b\x32\x1a.swarmnet.api.v1.TaskUsage\"\x8f\x02\n\tTaskUsage\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08hostname\x18\x03 \x01(\t\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12+\n\x07read_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12&\n\x03\x63pu\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0cmemory_bytes\x18\x07 \x01(\x03\x12\x1a\n\x12memory_limit_bytes\x18\x08 \x01(\x03\x12\x16\n\x0ereceived_bytes\x18\t \x01(\x04\x12\x12\n\nsent_bytes\x18\n \x01(\x04\x12\x0f\n\x07threads\x18\x0b \x01(\rB\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'swarmnet.api.v1.usage_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\025swarmnet/api/v1;apiv1'
   _globals['_USAGEQUESTION']._serialized_start=113
   _globals['_USAGEQUESTION']._serialized_end=146
   _globals['_NODEUSAGE']._serialized_start=148

@@ -24,13 +24,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dswarmnet/api/v1/volumes.proto\x12\x0fswarmnet.api.v1\"!\n\x0fVolumesQuestion\x12\x0e\n\x06remove\x18\x01 \x01(\t\"7\n\x0bNodeVolumes\x12(\n\x07volumes\x18\x01 \x03(\x0b\x32\x17.swarmnet.api.v1.Volume\"\xe2\x01\n\x06Volume\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x10\n\x08hostname\x18\x03 \x01(\t\x12\x10\n\x08\x65xecutor\x18\x04 \x01(\t\x12\x12\n\nmountpoint\x18\x05 \x01(\t\x12\r\n\x05tasks\x18\x06 \x03(\t\x12\x33\n\x06labels\x18Z \x03(\x0b\x32#.swarmnet.api.v1.Volume.LabelsEntry\x12\x0e\n\x06\x64river\x18[ \x01(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dswarmnet/api/v1/volumes.proto\x12\x0fswarmnet.api.v1\"!\n\x0fVolumesQuestion\x12\x0e\n\x06remove\x18\x01 \x01(\t\"7\n\x0bNodeVolumes\x12(\n\x07volumes\x18\x01 \x03(\x0b\x32\x17.swarmnet.api.v1.Volume\"\xe2\x01\n\x06Volume\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x10\n\x08hostname\x18\x03 \x01(\t\x12\x10\n\x08\x65xecutor\x18\x04 \x01(\t\x12\x12\n\nmountpoint\x18\x05 \x01(\t\x12\r\n\x05tasks\x18\x06 \x03(\t\x12\x33\n\x06labels\x18Z \x03(\x0b\x32#.swarmnet.api.v1.Volume.LabelsEntry\x12\x0e\n\x06\x64river\x18[ \x01(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'swarmnet.api.v1.volumes_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\025swarmnet/api/v1;apiv1'
   _globals['_VOLUME_LABELSENTRY']._loaded_options = None
   _globals['_VOLUME_LABELSENTRY']._serialized_options = b'8\001'
   _globals['_VOLUMESQUESTION']._serialized_start=50

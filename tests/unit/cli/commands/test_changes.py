@@ -292,7 +292,8 @@ def test_scale_reports_each_service_and_each_failure(host: Host) -> None:
     result = host.swarmnet("service", "scale", "--detach", "web=5", "db=2")
     assert (result.status, result.out) == (1, "web scaled to 5\n")
     assert result.err == "Error: no such service: db\nList them.\n"
-    assert fake.requests["ScaleService"][0] == control.ScaleServiceRequest(ref="web", replicas=5)
+    sent = fake.requests["ScaleService"][0]
+    assert sent == control.ScaleServiceRequest(ref="web", replicas=5, request_id=sent.request_id)
 
 
 def test_swarm_update(host: Host) -> None:
@@ -310,7 +311,7 @@ def test_encryption_by_default_is_switched_on_and_off(host: Host, flag: str, val
     fake.answers["UpdateCluster"] = [control.GetClusterResponse()]
     assert host.swarmnet("swarm", "update", flag).out == "Swarm updated.\n"
     (request,) = fake.requests["UpdateCluster"]
-    assert request == control.UpdateClusterRequest(encrypt_by_default=value)
+    assert request == control.UpdateClusterRequest(encrypt_by_default=value, request_id=request.request_id)
 
 
 def test_server_exception_is_reported_without_a_traceback(host: Host) -> None:

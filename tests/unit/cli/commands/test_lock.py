@@ -69,7 +69,8 @@ def test_unlock_key_is_printed_with_instructions(host: Host) -> None:
     rotated = host.swarmnet("swarm", "unlock-key", "--rotate")
     assert "An earlier backup restores" in rotated.err
     assert rotated.out == "Successfully rotated manager unlock key.\n\n" + printed
-    assert fake.requests["UpdateCluster"] == [control.UpdateClusterRequest(rotate_unlock_key=True)]
+    (request,) = fake.requests["UpdateCluster"]
+    assert request == control.UpdateClusterRequest(rotate_unlock_key=True, request_id=request.request_id)
 
 
 def test_no_unlock_key_is_set(host: Host) -> None:
@@ -88,7 +89,8 @@ def test_autolock_option_has_dockers_syntax(host: Host, option: str, sent: bool)
     printed = host.swarmnet("swarm", "update", option).out
     assert printed.startswith("Swarm updated.\n")
     assert (KEY in printed) is sent
-    assert fake.requests["UpdateCluster"] == [control.UpdateClusterRequest(autolock=sent)]
+    (request,) = fake.requests["UpdateCluster"]
+    assert request == control.UpdateClusterRequest(autolock=sent, request_id=request.request_id)
 
 
 def test_a_new_swarm_can_be_autolocked(host: Host) -> None:

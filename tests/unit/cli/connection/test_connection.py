@@ -268,7 +268,7 @@ def test_certificate_problem_is_diagnosed(host: Host, monkeypatch: pytest.Monkey
         "expired": (authority, authority.issue("swarmnet-client", -DAY), "cert.pem expired on 20"),
         "another cluster": (authority, other.issue("swarmnet-client"), "was not issued by the cluster of"),
         "wrong role": (other, other.issue("swarmnet-worker"), "does not have the role"),
-        "wrong root": (other, other.issue("swarmnet-client"), "it is not a manager of the swarm in"),
+        "wrong root": (other, other.issue("swarmnet-client"), "locked out: the manager has another root"),
     }[case]
     _use(host, monkeypatch, root.root_pem(), pair, where)
     result = host.swarmnet("network", "ls")

@@ -70,3 +70,14 @@ def test_large_objects_are_evicted_sooner() -> None:
     kept = history.since(history.begins, WATCHABLE) or ()
     assert 0.9 * KEPT_BYTES < len(kept) * config.ByteSize() < 1.1 * KEPT_BYTES
     assert kept[-1].index == 200
+
+
+def test_only_a_lost_change_of_a_wanted_kind_outdates_a_reader() -> None:
+    history = History([types.Node, types.Task], most=3)
+    for index in range(1, 9):
+        history.add([Event(types.Task, None, types.Task(), index)], 1)
+    history.add([change := Event(types.Node, None, types.Node(), 9)], 1)
+    assert history.since(1, {types.Node}) == [change]
+    assert history.since(1, {types.Node, types.Task}) is None
+    history.restart(20, {types.Node: 9, types.Task: 20})
+    assert (history.since(9, {types.Node}), history.since(8, {types.Node})) == ([], None)

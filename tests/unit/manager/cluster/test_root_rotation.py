@@ -18,10 +18,11 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.certificates import digest_of, is_anchored
+from swarmnet.core.identity.clients import is_locked_out, put_client
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State, Transaction
-from swarmnet.core.text.timestamps import duration
+from swarmnet.core.text.timestamps import duration, stamp
 from swarmnet.host.node.identity import new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.roots import checked_root, issuing, trusted_roots
@@ -81,6 +82,27 @@ def set_issuer(made: Store, name: str, root: Authority) -> None:
     local.edit(
         made.state, types.Node, f"node-{name}", lambda each: setattr(each, "certificate_root", root.digest)
     )
+
+
+@pytest.mark.parametrize(
+    ("connected", "renews", "after_s", "outcome"),
+    [
+        (["k"], False, 59, "waits"),
+        (["k"], False, 60, "locks out"),
+        (["k"], True, 1, "ends"),
+        (["other"], False, 1, "locks out"),
+    ],
+)
+def test_rotation_waits_a_minute_for_a_connected_client(connected, renews, after_s, outcome) -> None:
+    made, now = swarm(), NOW.timestamp()
+    client = types.Client(id="k", renewed_at=stamp(now + (1 if renews else -1)), expires_at=stamp(now + 999))
+    local.commit(made.state, lambda transaction: put_client(transaction, client))
+    begin(made, B)
+    root_rotation.plan(
+        deciding := Transaction(made.state), now + after_s, root_rotation.Callers(lambda: connected)
+    )
+    assert deciding.cluster().HasField("root_rotation") == (outcome == "waits")
+    assert is_locked_out(client, deciding.cluster()) == (outcome == "locks out")
 
 
 def test_rotation_ends_when_every_node_has_rotated_and_drops_the_old_root() -> None:

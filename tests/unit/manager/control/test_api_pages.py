@@ -16,7 +16,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.volumes_pb2 import NodeVolumes, Volume
 from swarmnet.client.control import Control as Calls
 from swarmnet.client.tries import Pages
-from swarmnet.core.errors import Conflict, ResourceExhausted
+from swarmnet.core.errors import Conflict, InvalidArgument, ResourceExhausted
 from swarmnet.manager.control import paging
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.store import Store
@@ -108,8 +108,27 @@ async def test_removals_between_pages_skip_no_remaining_object(swarm: Store, api
     for remaining in first.networks:
         if swarm.state.get(types.Network, remaining.meta.id) is not None:
             remove(swarm.state, types.Network, remaining.meta.id)
-    with pytest.raises(Conflict, match="since the previous page"):
-        await api.ListNetworks(rest, NO_CONTEXT)
+    assert await api.ListNetworks(rest, NO_CONTEXT) == second
+    remove(swarm.state, types.Network, second.networks[0].meta.id)
+    assert (await api.ListNetworks(rest, NO_CONTEXT)).networks == second.networks[1:]
+
+
+async def test_page_continues_by_age_when_all_objects_around_its_start_are_gone(
+    swarm: Store, api: Control
+) -> None:
+    for number in range(20):
+        await api.CreateConfig(control.CreateConfigRequest(name=f"c{number}", data=b"x"), NO_CONTEXT)
+    first = await api.ListConfigs(control.ListRequest(page_size=12), NO_CONTEXT)
+    for number in range(2, 15):
+        await api.RemoveConfig(control.GetRequest(ref=f"c{number}"), NO_CONTEXT)
+    rest = await api.ListConfigs(control.ListRequest(page_token=first.next_page_token), NO_CONTEXT)
+    assert [each.name for each in rest.configs] == [f"c{number}" for number in range(15, 20)]
+
+
+@pytest.mark.parametrize("token", ["not a token", "~1~x~y", ","])
+async def test_malformed_page_token_is_invalid(api: Control, token: str) -> None:
+    with pytest.raises(InvalidArgument, match="malformed"):
+        await api.ListNetworks(control.ListRequest(page_token=token), NO_CONTEXT)
 
 
 @pytest.mark.parametrize(("name", "request_", "field"), LISTS)

@@ -39,6 +39,9 @@ CALLS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "UpdateSecret": ({"ref": "old", "labels": {"a": "1"}}, {"labels": {"a": "2"}}),
     "UpdateService": ({"ref": "old", "spec": spec("old", env=["A=1"])}, {"spec": spec("old", env=["A=2"])}),
     "UpdateNode": ({"ref": "w1", "labels": {"a": "1"}}, {"ref": "w2"}),
+    "ScaleService": ({"ref": "old", "replicas": 2}, {"replicas": 3}),
+    "UpdateNetwork": ({"ref": "front", "policy": "off"}, {"ref": "plain"}),
+    "UpdateCluster": ({"task_history": 7}, {"task_history": 8}),
     "RotateRootCertificate": ({}, {"certificate_lifetime": {"seconds": 86400}}),
     "NoteRefusals": ({"refusals": [{"count": 1}]}, {"refusals": [{"count": 2}]}),
 }
@@ -77,6 +80,7 @@ async def upgrading() -> Store:
     private = store.ClusterSecrets(root_key_pem=root.key_pem.reveal())
     local.edit(made.state, types.Cluster, "cluster", lambda cluster: cluster.MergeFrom(public))
     local.edit(made.state, store.ClusterSecrets, "cluster", lambda held: held.MergeFrom(private))
+    local.edit(made.state, types.Network, "net-front", lambda each: each.options.update(policy="learn"))
     await call(made, "CreateConfig", "", name="old")
     await call(made, "CreateSecret", "", name="old")
     await call(made, "CreateService", "", spec=spec("old"))

@@ -78,6 +78,7 @@ def test_missed_changes_queue_all_ids(how: str) -> None:
         fixture.state = restored
     elif how == "too much happened":
         nodes = (types.Node(meta=types.Meta(id=str(number))) for number in range(history.KEPT_CHANGES + 1))
+        local.edit(fixture.state, types.Network, "net-b", lambda each: setattr(each, "name", "c"))
         local.put(fixture.state, *nodes)
     else:
         local.edit(fixture.state, types.Network, "net-b", lambda each: setattr(each, "name", "all"))

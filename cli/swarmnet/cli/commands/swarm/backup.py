@@ -18,7 +18,6 @@ import click
 
 from swarmnet.api.v1 import control_pb2, local_pb2
 from swarmnet.cli.commands.swarm.key_files import MAX_KEY_FILE_BYTES, find_key
-from swarmnet.cli.connection.contexts import create_private
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import rfc3339
@@ -30,6 +29,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.hostport import host_of
 from swarmnet.core.text.saved_text import first_line
 from swarmnet.host.daemon.manual import page
+from swarmnet.host.system.private_files import create_private
 
 _PIECE_BYTES: Final = 1024 * 1024
 _MAX_PASSPHRASE_BYTES: Final = 4096

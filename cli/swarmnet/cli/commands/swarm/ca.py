@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import shlex
 import sys
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.swarm.credentials import warn_of_locked_out
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import duration_option
@@ -17,7 +19,7 @@ from swarmnet.cli.output.printing import echo, first_few
 from swarmnet.cli.output.progress import follow, newer_of
 from swarmnet.cli.parsing.arguments import FILE, read_text
 from swarmnet.cli.parsing.groups import DockerCommand
-from swarmnet.core.errors import Conflict, InvalidArgument
+from swarmnet.core.errors import Conflict, InvalidArgument, SwarmnetError
 from swarmnet.core.text.saved_text import unindented
 
 if TYPE_CHECKING:
@@ -55,8 +57,9 @@ def ca(
 
     During a rotation the old root cross-signs the new one. Once every node has a new certificate, the old
     root is no longer trusted and the join tokens change. The rotation waits for nodes that are down; remove
-    them with `swarmnet node rm` if they will not return. Afterwards, make a new backup: workers do not trust
-    the root in an earlier one.
+    them with `swarmnet node rm` if they will not return. It waits up to a minute for connected clients to
+    renew, and names the clients that it locks out. Afterwards, make a new backup: workers do not trust the
+    root in an earlier one.
 
     \b
     Example:
@@ -87,6 +90,14 @@ def ca(
         echo("Operation continuing in background.\nUse `swarmnet swarm ca` to check progress.", err=True)
         raise
     _print_root(session.manager)
+    warn_of_locked_out(_clients(session.manager))
+
+
+def _clients(manager: Manager) -> Sequence[types.Client]:
+    try:
+        return manager.ListClients(control_pb2.ListClientsRequest()).clients
+    except SwarmnetError:  # 0.1.0 keeps no list, and the rotation does not depend on it
+        return ()
 
 
 def _reject_rotation_options(given: list[str]) -> None:
@@ -129,6 +140,7 @@ class RootRotation:
         self._desired = _desired_digest(cluster)
         self._cluster = cluster
         self._nodes: dict[str, types.Node] = {}
+        self._has_clients = False
 
     def load(self, manager: Manager) -> None:
         request = control_pb2.GetClusterRequest()
@@ -136,6 +148,7 @@ class RootRotation:
         listing = control_pb2.ListNodesRequest()
         views = manager.ListNodes(listing).nodes
         self._nodes = {view.node.meta.id: view.node for view in views}
+        self._has_clients = any(not each.removed for each in _clients(manager))
 
     def apply_event(self, event: control_pb2.WatchEvent) -> None:
         if event.HasField("cluster"):
@@ -172,6 +185,8 @@ class RootRotation:
         late = sorted(_node_label(each) for each in nodes if not self._has_new_certificate(each))
         if late:
             lines.append(f"  waiting for: {first_few(late, _MAX_NAMES)}")
+        elif self._has_clients and self._cluster.HasField("root_rotation"):
+            lines.append("  waiting for: connected clients, for up to a minute")
         return lines
 
     def _has_new_certificate(self, node: types.Node) -> bool:

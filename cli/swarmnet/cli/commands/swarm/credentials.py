@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from collections.abc import Iterable
 from typing import Final
 
 import click
@@ -90,7 +91,7 @@ def create(session: Session, folder: str, name: str, read_only: bool) -> None:
 @list_options("name, id, access, status")
 @click.pass_obj
 def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
-    """List clients with valid certificates.
+    """List clients whose certificates have not expired.
 
     Use --filter status=removed to list removed clients whose certificates have not yet expired.
 
@@ -99,7 +100,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
       swarmnet swarm credentials ls
     """
     del no_trunc  # never truncate: removing an unlisted client needs its full ID
-    status = "removed" if "status=removed" in filters else "valid"
+    removed = "status=removed" in filters
     matches = Filter(
         filters,
         {
@@ -110,8 +111,18 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
         },
     )
     clients = session.manager.ListClients(control_pb2.ListClientsRequest()).clients
-    found = sorted((each for each in clients if _status(each) == status), key=lambda each: each.name)
+    found = sorted((each for each in clients if each.removed == removed), key=lambda each: each.name)
     _CLIENTS.print([_row(each) for each in found if matches(each)], format_=format_, quiet=quiet)
+    warn_of_locked_out(each for each in found if matches(each))
+
+
+def warn_of_locked_out(clients: Iterable[types.Client]) -> None:
+    if names := sorted(each.name for each in clients if each.locked_out):
+        echo(
+            f"Warning: the root rotation locked out these clients, which did not renew: {', '.join(names)}\n"
+            "Remove each with `swarmnet swarm credentials rm NAME`, and create new credentials for it.",
+            err=True,
+        )
 
 
 @credentials.command()
@@ -145,7 +156,7 @@ def _access(client: types.Client) -> str:
 
 
 def _status(client: types.Client) -> str:
-    return "removed" if client.removed else "valid"
+    return "removed" if client.removed else "locked-out" if client.locked_out else "valid"
 
 
 def _row(client: types.Client) -> Row:

@@ -103,14 +103,14 @@ def check_empty(network: types.Network, endpoints: Mapping[str, shared.SharedEnd
         )
 
 
-def find(networks: Iterable[types.Network], ref: str) -> types.Network:
-    """Return the network with that name, id or unique id prefix.
+def find(networks: Iterable[types.Network], ref: str, *, is_exact: bool = False) -> types.Network:
+    """Return the network with that name or id, or unless `is_exact` with that unique id prefix.
 
     Raise NotFound if there is none, or InvalidArgument if the prefix is ambiguous.
     """
     known = list(networks)
     exact = [each for each in known if ref in (each.name, each.meta.id)]
-    matches = exact or [each for each in known if ref and each.meta.id.startswith(ref)]
+    matches = exact or [each for each in known if ref and not is_exact and each.meta.id.startswith(ref)]
     if len(matches) > 1:
         raise InvalidArgument(f"network {ref} is ambiguous", hint="Use more of the id, or the name.")
     if not matches:

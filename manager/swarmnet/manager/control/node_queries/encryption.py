@@ -17,7 +17,7 @@ from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.tunnel_totals import sums_in
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
-from swarmnet.manager.control.paging import check_size, join_parts, select_node_page
+from swarmnet.manager.control.paging import by_id, check_size, join_parts, select_node_page
 from swarmnet.manager.loops.slices import in_slices
 
 _TUNNEL_BYTES: Final = 120
@@ -39,7 +39,7 @@ class EncryptionHandlers(HandlerGroup):
         networks = [self._find_encrypted(ref) for ref in request.networks] or self._all_encrypted()
         sizes, questions = await self._questions(networks, summed=request.summed)
         nodes = sorted(sizes)
-        page, next_token = select_node_page(request, nodes, [sizes[each] for each in nodes])
+        page, next_token = select_node_page(request, nodes, [sizes[each] for each in nodes], by_id)
         answers: dict[str, dispatcher.Answer] = {}
         for question, holders in questions:
             targets = [each for each in page if each in holders]

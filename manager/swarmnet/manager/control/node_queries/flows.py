@@ -38,7 +38,7 @@ class _Subject(NamedTuple):
 
 class FlowHandlers(HandlerGroup):
     async def ListFlows(self, request: control.GetRequest, context: object) -> control.ListFlowsResponse:
-        network = lookup.network(self._store.state, request.ref)
+        network = lookup.network(self._store.state, lookup.ref_of(request))
         response = await self._gather_flows(subject := self._of_network(network))
         if subject.mode is Mode.OFF:
             response.warnings.append(f"only egress flows are listed: the policy of {network.name} is off")
@@ -47,7 +47,9 @@ class FlowHandlers(HandlerGroup):
     async def ListServiceFlows(
         self, request: control.GetRequest, context: object
     ) -> control.ListFlowsResponse:
-        return await self._gather_flows(_of_service(lookup.service(self._store.state, request.ref)))
+        return await self._gather_flows(
+            _of_service(lookup.service(self._store.state, lookup.ref_of(request)))
+        )
 
     async def ClearFlows(
         self, request: control.ClearFlowsRequest, context: object

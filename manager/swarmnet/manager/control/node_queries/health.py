@@ -16,7 +16,7 @@ from swarmnet.core.text.timestamps import duration, seconds
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.incomplete_tasks import incomplete_tasks
-from swarmnet.manager.control.paging import check_size, join_parts, select_node_page
+from swarmnet.manager.control.paging import by_creation, check_size, join_parts, select_node_page
 from swarmnet.manager.loops.slices import in_slices
 
 _MEMBER_BYTES: Final = 80
@@ -32,7 +32,9 @@ class HealthHandlers(HandlerGroup):
         """Query one page of workers. Each response lists all gossip members, so it grows with the swarm."""
         workers = {n.meta.id: n for n in self._store.state.all(types.Node) if n.role == types.ROLE_WORKER}
         sizes = [_MEMBER_BYTES * len(workers)] * len(workers)
-        page, next_token = select_node_page(request, list(workers), sizes)
+        page, next_token = select_node_page(
+            request, list(workers), sizes, by_creation(self._store.state, types.Node)
+        )
         parts = [control.GetHealthResponse(next_page_token=next_token).SerializeToString()]
         async for result in in_slices(await asyncio.gather(*(self._health_of(workers[id_]) for id_ in page))):
             parts.append(control.GetHealthResponse(nodes=[result]).SerializeToString())

@@ -16,6 +16,7 @@ from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import (
+    Conflict,
     FailedPrecondition,
     InvalidArgument,
     OutcomeUnknown,
@@ -87,17 +88,22 @@ class StoreModeService:
 
     async def list_networks(self, request: control.ListRequest) -> control.ListNetworksResponse:
         known = (await self._registry.networks()).networks
-        named = [changes.find(known, ref) for ref in request.names]
+        named = [changes.find(known, ref, is_exact=request.exact) for ref in request.names]
         return control.ListNetworksResponse(networks=named or known)
 
     async def get_network(self, request: control.GetRequest) -> types.Network:
-        return changes.find((await self._registry.networks()).networks, request.ref)
+        return changes.find((await self._registry.networks()).networks, request.ref, is_exact=request.exact)
 
     async def remove_network(self, request: control.GetRequest) -> control.RemoveResponse:
         """Remove a network, first marking it so that no endpoint joins. Raise InUse and unmark it if it has
         any.
         """
-        network = changes.find((await self._registry.networks()).networks, request.ref)
+        network = await self.get_network(request)
+        if request.version not in (0, network.meta.version):
+            raise Conflict(
+                f"network {network.name} is at version {network.meta.version}, not {request.version}",
+                hint="It was replaced. Read it again, then retry.",
+            )
         await self._registry.change_networks(
             lambda found: changes.with_leaving_mark(found, network, leaving=True)
         )

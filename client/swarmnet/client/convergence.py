@@ -1,0 +1,194 @@
+"""Progress of a service towards its desired number of running tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, Protocol, Self, TypeAlias
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.client.control import BlockingCall
+from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, NotFound
+from swarmnet.core.orchestrator.modes import REPLICATED, is_job
+from swarmnet.core.orchestrator.restarts import may_restart
+from swarmnet.core.orchestrator.task_display import state_name, task_name
+
+SCHEDULING_S: Final = 1.0
+"""The time in which the managers create a new global service's tasks, if any node is eligible."""
+_PAUSED: Final = (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_PAUSED)
+_IN_PROGRESS: Final = (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED)
+Place: TypeAlias = tuple[int, str]
+"""A task's position in its service: (slot, "") or, for a global service, (0, node ID)."""
+
+
+class Reader(Protocol):
+    """The part of a blocking client that reads a service."""
+
+    @property
+    def GetService(self) -> BlockingCall[control_pb2.GetRequest, control_pb2.ServiceView]: ...  # noqa: N802
+    @property
+    def ListTasks(self) -> BlockingCall[control_pb2.ListTasksRequest, control_pb2.ListTasksResponse]: ...  # noqa: N802
+
+
+class Convergence:
+    """Progress of a service. It is done when every slot has a running task and there are no extra tasks.
+
+    With `update`, the rolling update must also have finished, or the rollback if `back` is set. `done` raises
+    FailedPrecondition if the update pauses or rolls back, or if a task will not be restarted.
+    """
+
+    kinds = (control_pb2.OBJECT_KIND_SERVICE, control_pb2.OBJECT_KIND_TASK)
+
+    def __init__(self, service_id: str, *, update: bool = False, back: bool = False) -> None:
+        self.service_id = service_id
+        self.watched, self._back = update, back
+        """`watched` is true during a rolling update, in which the managers monitor new tasks themselves."""
+        self._service = types.Service()
+        self._requested: types.ServiceSpec | None = None
+        self._desired = 0
+        self._tasks: dict[str, types.Task] = {}
+        self._reason = ""
+        """The managers' reason for rolling the service back."""
+        self._consistent = True
+        """False in the middle of a transaction's events, when a task may be gone before its successor
+        appears.
+        """
+
+    @classmethod
+    def of_update(cls, service: types.Service) -> Self:
+        """Track a service as returned by UpdateService.
+
+        A change that replaces no tasks starts no rolling update, so an earlier update's result is ignored.
+        """
+        state = service.update_status.state
+        back = state == types.UPDATE_STATE_ROLLBACK_STARTED
+        convergence = cls(service.meta.id, update=state in (*_IN_PROGRESS, *_PAUSED), back=back)
+        convergence._requested = service.spec
+        return convergence
+
+    @property
+    def service(self) -> types.Service:
+        return self._service
+
+    def requests(self) -> tuple[control_pb2.GetRequest, control_pb2.ListTasksRequest]:
+        """Return the requests for the service and the tasks that `take` needs."""
+        return control_pb2.GetRequest(ref=self.service_id), control_pb2.ListTasksRequest(
+            services=[self.service_id]
+        )
+
+    def load(self, manager: Reader) -> None:
+        view, tasks = self.requests()
+        self.take(manager.GetService(view), manager.ListTasks(tasks).tasks)
+
+    def take(self, view: control_pb2.ServiceView, tasks: Iterable[types.Task]) -> None:
+        self._service, self._desired = view.service, view.desired + view.completed
+        self._tasks = {task.meta.id: task for task in tasks}
+        self._consistent = True
+
+    def apply_event(self, event: control_pb2.WatchEvent) -> None:
+        self._consistent = event.index > 0
+        removed = event.action == control_pb2.WatchEvent.REMOVED
+        if event.HasField("service") and event.service.meta.id == self.service_id:
+            if removed:
+                raise NotFound(f"service {self._service.spec.name} was removed")
+            if event.service.meta.version >= self._service.meta.version:  # an event can be older than a read
+                self._service = event.service
+        elif event.HasField("task") and event.task.service_id == self.service_id:
+            if removed:
+                self._tasks.pop(event.task.meta.id, None)
+            elif event.task.meta.version >= self._tasks.get(event.task.meta.id, event.task).meta.version:
+                self._tasks[event.task.meta.id] = event.task
+
+    def may_get_tasks(self) -> bool:
+        """Report whether the service is done only because it is global and has no task yet."""
+        return self._service.spec.mode not in REPLICATED and not self._tasks and self.done()
+
+    def overdue(self) -> DeadlineExceeded:
+        name, running = self._service.spec.name, sum(map(self._is_converged, self._places().values()))
+        return DeadlineExceeded(
+            f"service {name or self.service_id} has only {running} of {self._wanted()} tasks ready",
+            hint=f"Run `swarmnet service ps {self.service_id}` to see why.",
+        )
+
+    def done(self) -> bool:
+        if not self._consistent:
+            return False
+        if self.watched and self._is_updating():
+            return False
+        places = self._places()
+        self._check_restartable(places.values())
+        return len(places) == self._wanted() == sum(map(self._is_converged, places.values()))
+
+    def _check_restartable(self, tasks: Iterable[types.Task]) -> None:
+        """Raise FailedPrecondition if a task has ended and its restart policy allows no restart."""
+        for task in tasks:
+            if task.state < types.TASK_STATE_COMPLETE or self._is_converged(task):
+                continue
+            same_place = [each for each in self._tasks.values() if place_of(each) == place_of(task)]
+            if not may_restart(task, same_place, self._service.spec.restart):
+                name, why = self._service.spec.name, task.message or state_name(task.state).lower()
+                raise FailedPrecondition(
+                    f"task {task_name(name, task.slot, task.node_id)} will not be restarted: {why}",
+                    hint=f"Run `swarmnet service logs {name}` to see its output, and "
+                    f"`swarmnet service update --force {name}` to restart it.",
+                )
+
+    def _is_updating(self) -> bool:
+        status, name = self._service.update_status, self._service.spec.name
+        if status.state in _PAUSED:
+            what = "rollback" if status.state == types.UPDATE_STATE_ROLLBACK_PAUSED else "update"
+            raise FailedPrecondition(
+                f"service {what} paused: {status.message}{self._undone()}",
+                hint=f"Run `swarmnet service ps {name}` to see why. Resume with `swarmnet service update "
+                f"{name}`, "
+                f"or revert with `swarmnet service rollback {name}`.",
+            )
+        if status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED and not self._back:
+            raise FailedPrecondition(
+                f"service rolled back: {self._reason or status.message}{self._undone()}",
+                hint=f"Run `swarmnet service ps {name}` to see why.",
+            )
+        if status.state == types.UPDATE_STATE_ROLLBACK_STARTED:
+            self._reason = status.message
+        return status.state in _IN_PROGRESS
+
+    def _undone(self) -> str:
+        """Return the changes of access that an automatic rollback made, as the end of a message."""
+        from swarmnet.core.orchestrator.access_changes import describe_service_changes
+
+        spec = self._service.spec
+        changes = describe_service_changes(self._requested or spec, spec, rollback=True)
+        return "".join(f"; {each}" for each in changes)
+
+    def _places(self) -> dict[Place, types.Task]:
+        """Return the newest task that should run in each slot, or on each node for a global service."""
+        live = [task for task in self._tasks.values() if task.desired_state == types.TASK_STATE_RUNNING]
+        if self.watched or is_job(self._service.spec):
+            live = [task for task in live if task.spec_version == self._service.spec_version]
+        return {place_of(task): task for task in sorted(live, key=age_of)}
+
+    def _is_converged(self, task: types.Task) -> bool:
+        """Report whether the task has completed and needs no restart, or is running and not a job's."""
+        done, spec = task.state == types.TASK_STATE_COMPLETE, self._service.spec
+        if is_job(spec):
+            return done
+        return is_running(task) or (done and spec.restart.condition != types.RESTART_CONDITION_ANY)
+
+    def _wanted(self) -> int:
+        if self._service.spec.mode in REPLICATED:
+            return self._service.spec.replicas
+        if self.watched and self._service.update_status.state not in _IN_PROGRESS:
+            return len(self._places())  # the remaining outdated tasks are on paused nodes
+        return max(self._desired, len(self._places()))
+
+
+def is_running(task: types.Task) -> bool:
+    return task.state == types.TASK_STATE_RUNNING
+
+
+def place_of(task: types.Task) -> Place:
+    return (task.slot, "" if task.slot else task.node_id)
+
+
+def age_of(task: types.Task) -> tuple[int, int]:
+    return (task.meta.created_at.ToNanoseconds(), task.meta.version)
