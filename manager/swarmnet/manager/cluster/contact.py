@@ -23,7 +23,7 @@ class Managers(Protocol):
 
 
 class Majority:
-    """Whether this manager is with the majority. `on_lost` is called repeatedly while it is not."""
+    """Whether this manager is with the majority. `on_lost` is called when that ends."""
 
     def __init__(self, managers: Managers, on_lost: Callable[[], None]) -> None:
         self._managers, self._on_lost = managers, on_lost
@@ -36,7 +36,7 @@ class Majority:
     async def run(self) -> None:
         while True:
             self._polls_left = round(_ELECTION_S / _POLL_S) if self._hears_leader() else self._polls_left - 1
-            if not self.is_reached():
+            if self._polls_left == 0:
                 self._on_lost()
             await asyncio.sleep(_POLL_S)
 
