@@ -75,7 +75,7 @@ _TIMEOUTS: Final = {
     "worker.orchestrator.process.private_watch": "EXECUTION_TIMEOUT_S",
     "worker.orchestrator.process.shims": "_TIMEOUT_S KILL_MARGIN_S",
     "worker.plugins.client": "_ANSWER_S",
-    "worker.plugins.docker_networks": "_NAME_TIMEOUT_S",
+    "worker.plugins.docker_networks": "_GATEWAY_TIMEOUT_S _NAME_TIMEOUT_S",
     "worker.session.exec_sessions": "NODE_QUERY_TIMEOUT_S",
     "worker.session.hops": "_TIMEOUT_S",
     "worker.session.node_queries": "NODE_QUERY_TIMEOUT_S",

@@ -111,3 +111,26 @@ async def test_refusal_names_a_network_that_is_still_being_created() -> None:
     with pytest.raises(SwarmScoped, match=r"swarm-scoped network \(front\)"):
         await mirrors.attachable_id("new")
     await creating
+
+
+async def test_second_container_waits_until_the_gateway_network_is_complete(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The bridge appears before the engine has stored its network, and would then try to create another."""
+    engine: Any = SlowEngine()
+
+    def index_of(_: str) -> int:
+        if not engine.begun.is_set():
+            raise OSError
+        return 7
+
+    monkeypatch.setattr("socket.if_nametoindex", index_of)
+    mirrors = Mirrors(engine, "swarm")
+    mirrors.want([types.Network(meta=types.Meta(id="id"), name="front", attachable=True)])
+    first = asyncio.create_task(mirrors.prepare_gateway_bridge("id"))
+    await engine.begun.wait()
+    second = asyncio.create_task(mirrors.prepare_gateway_bridge("id"))
+    await asyncio.sleep(0)
+    assert not second.done()
+    engine.over.set()
+    await asyncio.gather(first, second)

@@ -41,6 +41,7 @@ _GATEWAY_NETWORK: Final = {
     },
 }
 """The network as the engine creates it."""
+_GATEWAY_TIMEOUT_S: Final = 30.0
 _NAME_TIMEOUT_S: Final = 2.0
 """How long a call waits to learn a network's name. The engine may hold the network's lock meanwhile."""
 
@@ -59,7 +60,7 @@ class Mirrors:
         self._names: dict[str, str] = {}
         """The mirrors' names by the engine's ids."""
         self._subnets: dict[str, set[str]] = {}
-        self._lock = asyncio.Lock()
+        self._lock, self._gateway_lock = asyncio.Lock(), asyncio.Lock()
         self._errors: dict[str, str] = {}
         self._outdated: dict[str, FailedPrecondition] = {}
         """The refusal for each removed swarm network whose mirror is still in use, by the network's id."""
@@ -111,8 +112,13 @@ class Mirrors:
     async def prepare_gateway_bridge(self, network_id: str) -> None:
         """Have the engine create its gateway bridge, if a container on the network may first need it.
 
-        The engine would do that only after Join, too late for the container's egress restrictions.
+        The engine would do that only after Join, too late for the container's egress restrictions. Every
+        caller waits for the end of the creation, or the engine's own attempt would conflict with it.
         """
+        async with self._gateway_lock:
+            await self._create_gateway_bridge(network_id)
+
+    async def _create_gateway_bridge(self, network_id: str) -> None:
         with suppress(OSError):
             socket.if_nametoindex(GATEWAY_BRIDGE)
             return
@@ -121,7 +127,7 @@ class Mirrors:
         )
         if not all(each["Internal"] for each in requests):
             with suppress(DockerError, ClientError, TimeoutError):
-                await asyncio.wait_for(self._engine.networks.create(_GATEWAY_NETWORK), _NAME_TIMEOUT_S)
+                await asyncio.wait_for(self._engine.networks.create(_GATEWAY_NETWORK), _GATEWAY_TIMEOUT_S)
 
     async def _describe(self, mirror: dict[str, Any]) -> FailedPrecondition:
         names: list[str] = []
