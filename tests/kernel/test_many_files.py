@@ -98,3 +98,30 @@ def test_signal_reaches_the_event_loop_when_the_main_thread_cannot_take_it() -> 
         check=False,
     )
     assert (done.stdout, done.stderr) == ("15\n", "")
+
+
+_PINNED_SCRIPT: Final = """
+import os, socket, threading
+from swarmnet.host.system.libc import CLONE_NEWNET, unshare
+from swarmnet.worker.network.firewall import tables
+from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
+
+closed = threading.Event()
+
+class Noting(Netlink):
+    def close(self):
+        print(os.readlink("/proc/thread-self/ns/net") == os.readlink("/proc/self/ns/net"))
+        closed.set()
+
+def work():
+    unshare(CLONE_NEWNET)
+    tables.close_later(Noting(NETLINK_NETFILTER))
+
+threading.Thread(target=work).start()
+closed.wait()
+"""
+
+
+def test_closing_thread_does_not_keep_its_first_callers_namespace_alive() -> None:
+    done = subprocess.run([sys.executable, "-c", _PINNED_SCRIPT], capture_output=True, text=True, check=False)
+    assert done.stdout == "True\n", done.stderr

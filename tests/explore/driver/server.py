@@ -7,6 +7,7 @@ The datagram `crash` ends it. Tasks get this text as an argument, since they can
 import os
 import select
 import socket
+import struct
 import sys
 
 listeners, datagrams, clients = [], [], {}
@@ -34,6 +35,9 @@ def serve(sock):
 
 for port in map(int, sys.argv[1:]):
     listeners.append(socket.create_server(("::", port), family=10, dualstack_ipv6=True, backlog=999))
+    if os.environ["SWARMNET_TASK_ID"].startswith("d") and "-" in os.environ["SWARMNET_TASK_ID"]:
+        # Unanswered FINs would keep a Docker container's namespace; see `Episode._release_namespaces`.
+        listeners[-1].setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     datagrams.append(socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
     datagrams[-1].bind(("::", port))
 while True:
