@@ -6,7 +6,17 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from tests.explore.actions.action import Action, Dice
-from tests.explore.model.state import CONTAINERS, PORT_KEYS, Container, Fault, Kind, Model, PortKey, require
+from tests.explore.model.state import (
+    CONTAINERS,
+    DOCKER_CONTAINERS,
+    PORT_KEYS,
+    Container,
+    Fault,
+    Kind,
+    Model,
+    PortKey,
+    require,
+)
 
 if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
@@ -37,7 +47,7 @@ class Connect(Action):
 
 def ending(name: str) -> str:
     """Return the line that ends a container of either kind."""
-    return f"container end {name}" if name in CONTAINERS else f"docker rm {name}"
+    return f"docker rm {name}" if name in DOCKER_CONTAINERS else f"container end {name}"
 
 
 def require_new_lease(model: Model, name: str, host: str, network: str) -> None:

@@ -235,7 +235,7 @@ class Model:
         return [each for each in self.containers if each in DOCKER_CONTAINERS]
 
     def cni_containers(self) -> list[str]:
-        return [each for each in self.containers if each in CONTAINERS]
+        return [each for each in self.containers if each not in DOCKER_CONTAINERS]
 
     def address(self, host: str) -> str:
         return self.moved.get(host, host_address(host))
