@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from tests.explore.actions.action import Action, Dice
 from tests.explore.actions.services import _store
-from tests.explore.model.state import Model, require
+from tests.explore.model.state import EngineState, Model, require
 
 if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
@@ -50,7 +50,7 @@ class RemoveFiles(Action):
         yield f"{self.verb} {dice.pick(model.files)}"
 
     def expect(self, model: Model, name: str) -> None:
-        require(not model.faults and name in model.files)
+        require(not model.faults and model.engine is EngineState.UP and name in model.files)
         require(all(each.files != name for each in model.services.values()))
         model.files.remove(name)
         model.previous = {key: each for key, each in model.previous.items() if each.files != name}

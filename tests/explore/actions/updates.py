@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from tests.explore.actions.action import Action, Dice
 from tests.explore.actions.services import _store
-from tests.explore.model.state import Kind, Model, require
+from tests.explore.model.state import EngineState, Kind, Model, require
 
 if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
@@ -26,6 +26,7 @@ _OUTCOMES: Final = {"pause": "paused", "rollback": "rollback_completed"}
 def _require_tasks_on_sound_workers(model: Model, name: str) -> None:
     require(name in model.services and model.task_count(model.services[name]))
     require(all((each.kind, each.daemon) == (Kind.STOPPED, "manager") for each in model.faults))
+    require(model.engine is EngineState.UP)  # the action waits for the whole swarm to settle
 
 
 class BreakService(Action):
