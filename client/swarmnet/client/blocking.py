@@ -359,8 +359,9 @@ def _is_ready(channel: grpc.Channel) -> bool | None:
     """
     import grpc
 
+    call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/swarmnet.Connection/Test")
     try:
-        channel.unary_unary("/swarmnet.Connection/Test")(b"", timeout=_CONNECT_S)
+        call(b"", timeout=_CONNECT_S)
     except grpc.RpcError as error:
         code = cast("RpcFailure", error).code().name
         return None if code == "DEADLINE_EXCEEDED" else code != "UNAVAILABLE"
