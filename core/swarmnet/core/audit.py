@@ -15,6 +15,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.encrypting import progress_word
 from swarmnet.core.network.entitlement import entitled, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
@@ -293,6 +294,8 @@ def _network_changed(old: types.Network, new: types.Network) -> Mapping[str, str
     old_rules, new_rules = old.options.get(policy.RULES_OPTION, ""), new.options.get(policy.RULES_OPTION, "")
     if old_rules != new_rules:
         attributes |= {"allow-from.old": old_rules, "allow-from.new": new_rules}
+    if (was := progress_word(old)) != (is_now := progress_word(new)):
+        attributes |= {"encryption.old": was, "encryption.new": is_now}
     if old.mtu != new.mtu:
         attributes |= {"mtu.old": str(old.mtu), "mtu.new": str(new.mtu)}
     if old.path_mtu != new.path_mtu:

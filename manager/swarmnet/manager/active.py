@@ -45,6 +45,7 @@ from swarmnet.manager.lag import LoopLag
 from swarmnet.manager.loops.leader import Leader
 from swarmnet.manager.loops.leadership import Leadership
 from swarmnet.manager.metrics import RaftReading, Reading, read_swarm
+from swarmnet.manager.network.steps import awaited_nodes
 from swarmnet.manager.raft.member import Joined
 from swarmnet.manager.raft.node import RaftNode
 from swarmnet.manager.raft.storage import directory as storage
@@ -173,6 +174,7 @@ class ActiveManager:
             partial(disk.room, self._settings.state_dir),
             self._dispatcher.hints.of,
             self._security.key_exchange,
+            partial(awaited_nodes, self.store.state, acks),
         )
         issuer = Issuer(self.store, self.peers.addresses)
         return {

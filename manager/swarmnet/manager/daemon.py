@@ -54,6 +54,7 @@ from swarmnet.manager.cluster.recovery import (
     force_new_cluster,
     restore_swarm,
     unconfirmed_workers,
+    unencrypted_networks,
 )
 from swarmnet.manager.cluster.role_change import RoleChange, RoleChangeFile
 from swarmnet.manager.metrics import Reading
@@ -367,6 +368,7 @@ class Daemon:
                 removed=removed,
                 address=self._settings.bootstrap_address,
                 unconfirmed=unconfirmed_workers(active.store.state),
+                unencrypted=unencrypted_networks(active.store.state),
             )
 
     async def join(self, request: local_pb2.JoinRequest) -> local_pb2.JoinResponse:

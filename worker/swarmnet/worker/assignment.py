@@ -111,6 +111,7 @@ def split_assignment(
         down=frozenset(peer.node_id for each in assignment.networks for peer in each.peers if peer.down),
         mtu_exempt=_mtu_exempt(assignment),
         vxlan_port=assignment.data_path_port or PLAIN_VXLAN_PORT,
+        has_steps=assignment.cluster_version >= Feature.NETWORK_STEPS.since,
     )
     tasks = TaskAssignment(
         {

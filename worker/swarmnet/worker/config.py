@@ -106,6 +106,11 @@ class Config:
         return self.state_dir / "retired-epochs.json"
 
     @property
+    def switched_networks(self) -> Path:
+        """The record of the networks that this node must never send in plaintext again."""
+        return self.state_dir / "switched-networks.json"
+
+    @property
     def epoch_pair_keys(self) -> Path:
         """The directory of this worker's X25519 private keys, one for each network key that is in use."""
         return self.run_dir / "epoch-pair-keys"

@@ -248,6 +248,7 @@ class Membership:
             file.unlink(missing_ok=True)
         if not comes_back:
             self._config.retired_epochs.unlink(missing_ok=True)
+            self._config.switched_networks.unlink(missing_ok=True)
         try:
             await self._datapath.remove_all(comes_back=comes_back)
         finally:

@@ -130,6 +130,7 @@ class Runtime:
             discovery,
             endpoints_file=config.endpoints,
             retired_file=config.retired_epochs,
+            switched_file=config.switched_networks,
             encap=config.data_path_udp,
             pair_key=pair_key,
             pair_keys_dir=config.epoch_pair_keys,

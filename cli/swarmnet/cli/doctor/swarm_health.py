@@ -20,6 +20,7 @@ from swarmnet.core.compat.version import describe_node, format_version, nodes_be
 from swarmnet.core.identity.key_exchange import HYBRID, is_post_quantum
 from swarmnet.core.limits import QUIC_MTU, RECONNECT_LIMIT_S
 from swarmnet.core.network import conditions
+from swarmnet.core.network.encrypting import describe_unfinished, needs_esp
 from swarmnet.core.network.networks import OPEN_EGRESS, has_open_egress
 from swarmnet.core.orchestrator.task_display import NETWORK_INCOMPLETE
 from swarmnet.core.text.timestamps import seconds
@@ -80,6 +81,7 @@ def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
         yield from _taken_names(swarm)
         yield from _full_disks(swarm)
         yield _kernels(swarm)
+        yield from _unfinished_encryption(swarm)
         yield _keys(swarm, now_s)
         yield _services(swarm)
         yield from _task_hints(swarm)
@@ -221,7 +223,7 @@ def _kernels(swarm: Swarm) -> Finding:
     lacking = [each for each in ready if not each.capabilities.esp]
     able = f"{len(ready) - len(lacking)} of {len(ready)} workers can encrypt"
     count = f"{able}, {pluralize(encrypted, 'encrypted network')}"
-    if not lacking or not encrypted:
+    if not lacking or not any(map(needs_esp, swarm.networks)):
         return Finding("encryption", count)
     why, _, remedy = lacking[0].capabilities.esp_reason.partition("\n")
     names = ", ".join(each.hostname for each in lacking)
@@ -231,6 +233,16 @@ def _kernels(swarm: Swarm) -> Finding:
         "warning",
         remedy or "Run `swarmnet doctor` on that host.",
     )
+
+
+def _unfinished_encryption(swarm: Swarm) -> Iterator[Finding]:
+    """Yield a warning for each network that is being encrypted, or a problem if a worker has missed that."""
+    for network in swarm.networks:
+        if network.HasField("encrypting"):
+            message, fix = describe_unfinished(network)
+            yield Finding(
+                "plaintext", message, "problem" if network.encrypting.missed_node_ids else "warning", fix
+            )
 
 
 def _keys(swarm: Swarm, now_s: float) -> Finding:

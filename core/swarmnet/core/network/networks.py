@@ -186,4 +186,9 @@ def is_as_requested(network: types.Network, request: control.CreateNetworkReques
 def set_index(network: types.Network, index: int, data_path_port: int = 0) -> None:
     """Set the network's index, and the VNI and UDP port that follow from it."""
     network.index, network.vni = index, FIRST_VNI + index
-    network.port = ENCRYPTED_PORT_FIRST + index if network.encrypted else data_path_port or PLAIN_VXLAN_PORT
+    network.port = encrypted_port(network) if network.encrypted else data_path_port or PLAIN_VXLAN_PORT
+
+
+def encrypted_port(network: types.Network) -> int:
+    """Return the UDP port of the VXLAN packets within a network's ESP."""
+    return ENCRYPTED_PORT_FIRST + network.index

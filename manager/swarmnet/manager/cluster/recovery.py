@@ -24,6 +24,7 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.clients import remove_all_clients
 from swarmnet.core.identity.listed_keys import mark_keys_stale
 from swarmnet.core.ids import make_id
+from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Applied, State, Transaction
@@ -267,6 +268,11 @@ def revoke_credentials_and_workers(transaction: Transaction) -> None:
 def unconfirmed_workers(state: State) -> list[str]:
     """Return the hostnames of the workers that an operator has yet to confirm after a restore."""
     return sorted(node.hostname for node in state.all(types.Node) if node.unconfirmed)
+
+
+def unencrypted_networks(state: State) -> list[str]:
+    """Return the names of the networks that may have been encrypted after the backup."""
+    return sorted(each.name for each in state.all(types.Network) if not needs_esp(each))
 
 
 def _write_log(

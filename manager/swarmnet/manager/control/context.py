@@ -97,6 +97,8 @@ class ControlContext:
     """Returns the node's diagnosis of why a running task may not respond, or an empty string."""
     key_exchange: Callable[[], str] = lambda: ""
     """Returns the TLS key exchange group that this manager's Raft transport prefers."""
+    awaited: Callable[[types.Network], list[types.AwaitedNode]] = lambda network: []
+    """Returns the nodes that a network's encryption waits for."""
 
 
 B = TypeVar("B", bound=Callable[..., object])
@@ -207,6 +209,14 @@ class HandlerGroup:
             state, transaction, call, kind, matches=matches, random16=secrets.token_bytes(16)
         )
         return id_, exists or bool(state.applied(call.key))
+
+    def _with_awaited(self, network: types.Network) -> types.Network:
+        """Return a copy of a network that lists the nodes that its encryption waits for."""
+        copy = types.Network()
+        copy.CopyFrom(network)
+        if network.HasField("encrypting"):
+            copy.encrypting.awaited.extend(self._context.awaited(network))
+        return copy
 
     def _cluster_subject(self) -> tuple[str, str]:
         """Return the cluster's (ID, name) pair for use as an event's subject."""

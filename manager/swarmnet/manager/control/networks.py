@@ -78,7 +78,7 @@ class NetworkHandlers(HandlerGroup):
         self, request: control.ListRequest, context: object
     ) -> control.ListNetworksResponse:
         def describe(network: types.Network) -> control.ListNetworksResponse:
-            response = control.ListNetworksResponse(networks=[network])
+            response = control.ListNetworksResponse(networks=[self._with_awaited(network)])
             export_network(response.networks[0])
             return response
 
@@ -87,8 +87,7 @@ class NetworkHandlers(HandlerGroup):
         )
 
     async def GetNetwork(self, request: control.GetRequest, context: object) -> types.Network:
-        network = types.Network()
-        network.CopyFrom(lookup.network(self._store.state, lookup.ref_of(request)))
+        network = self._with_awaited(lookup.network(self._store.state, lookup.ref_of(request)))
         export_network(network)
         return network
 

@@ -15,24 +15,28 @@ from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.policy_check import check_connection
 from swarmnet.manager.control.specs.releases import check_managers_of_network, require_feature
 from swarmnet.manager.control.specs.sent_specs import export_network
+from swarmnet.manager.network import steps
 
 
 class PolicyHandlers(HandlerGroup):
     async def UpdateNetwork(self, request: control.UpdateNetworkRequest, context: object) -> types.Network:
         has_rules, has_mtu = request.HasField("allow_from"), request.HasField("mtu")
-        keeps_mode = (has_rules or has_mtu) and not request.policy
+        keeps_mode = (has_rules or has_mtu or request.HasField("encrypted")) and not request.policy
         mode = None if keeps_mode else policy.mode_of({policy.OPTION: request.policy})
         call, ref = call_of(request), lookup.ref_of(request)
 
         def decide(transaction: Transaction) -> types.Network:
             if first := self._first_result(call, types.Network, lambda state: lookup.network(state, ref)):
                 return first
-            network = transaction.edit(lookup.network(transaction, ref))
+            stored, now = lookup.network(transaction, ref), seconds(self._store.now())
+            network, former = transaction.edit(stored), types.Network()
+            former.CopyFrom(stored)
             check_version(network, request.version, f"network {network.name}")
             before = dict(network.options)
             if mode is not None and policy.mode_of(before) is not mode:
@@ -44,7 +48,10 @@ class PolicyHandlers(HandlerGroup):
             if has_mtu:
                 require_feature(transaction, Feature.NETWORK_MTU)
                 set_mtu(network, request.mtu)
-            if dict(network.options) != before:
+                steps.change_mtu_in_steps(transaction, network, former, now)
+            if request.HasField("encrypted"):
+                _set_encrypted(transaction, network, now, is_wanted=request.encrypted)
+            if network != former:
                 check_policy_applies(network)
                 check_managers_of_network(transaction, network)
                 if mode not in (None, policy.Mode.OFF):
@@ -61,6 +68,14 @@ class PolicyHandlers(HandlerGroup):
         self, request: control.CheckPolicyRequest, context: object
     ) -> control.CheckPolicyResponse:
         return check_connection(self._store.state, request)
+
+
+def _set_encrypted(transaction: Transaction, network: types.Network, now: float, *, is_wanted: bool) -> None:
+    if not is_wanted:
+        steps.cancel_encryption(network)
+    elif not network.encrypted:
+        require_feature(transaction, Feature.NETWORK_STEPS)
+        steps.request_encryption(transaction, network, now)
 
 
 def _check_nodes_enforce(transaction: Transaction, network: types.Network) -> None:

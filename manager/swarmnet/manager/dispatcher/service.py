@@ -58,6 +58,7 @@ from swarmnet.manager.dispatcher.uplink import Uplink
 from swarmnet.manager.loops.loop import Batch, Loop
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import rekey_for_worker, request_limited_rotation
+from swarmnet.manager.network.steps import LEFT
 from swarmnet.manager.orchestrator import leases
 from swarmnet.manager.orchestrator.tasks import is_ended
 from swarmnet.manager.server.identity import current_caller
@@ -350,7 +351,7 @@ def _leave(transaction: Transaction, node_id: str, leave: dispatcher.Leave, now:
     if node is not None:
         changed = transaction.edit(node)
         changed.state = types.NODE_STATE_DOWN
-        changed.message = "it left the swarm"
+        changed.message = LEFT
         transaction.put(changed)
         request_limited_rotation(transaction, (GOSSIP_SCOPE,), "node left", now)
 

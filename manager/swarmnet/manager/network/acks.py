@@ -11,9 +11,10 @@ from typing import Final, TypeVar
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.limits import MAX_LIVE_EPOCHS, MAX_NETWORKS
+from swarmnet.core.limits import MAX_LIVE_EPOCHS, MAX_NETWORKS, MAX_NODES
 from swarmnet.core.network.entitlement import holders
 from swarmnet.core.network.keys import rotation
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES
 from swarmnet.core.network.keys.rotation import Ack
 from swarmnet.core.store.state import State
@@ -32,10 +33,16 @@ def _ack(report: dispatcher.ScopeReport) -> Ack:
     """Convert a worker's key report for one scope to an Ack of bounded size, whatever the worker sent."""
     if len(report.installed) > MAX_LIVE_EPOCHS:
         return _INVALID
-    error = report.error[: rotation.MAX_ERROR_CHARS]
-    return _shared_ack(
-        frozenset(report.installed), report.sending, report.exhausted, error, report.retired, report.absent
+    error, obstacle = report.error[: rotation.MAX_ERROR_CHARS], report.obstacle[: rotation.MAX_ERROR_CHARS]
+    of_keys = (
+        frozenset(report.installed),
+        report.sending,
+        report.exhausted,
+        error,
+        report.retired,
+        report.absent,
     )
+    return _shared_ack(*of_keys, report.step, frozenset(report.heard[:MAX_NODES]), obstacle, report.switched)
 
 
 class PairKeyOffers:
@@ -148,6 +155,10 @@ class Acknowledgements:
         """Return the workers' current acknowledgements of a scope's keys, by node id."""
         return self._reports.get(scope_id, _NONE)
 
+    def has_reported(self, node_id: str) -> bool:
+        """Report whether the node's report is of an assignment. A worker that has just started has none."""
+        return GOSSIP_SCOPE in self._scopes.get(node_id, ())
+
     def changed(self) -> set[str]:
         """Return the key scopes whose acks changed since the last call. Only the key manager calls this."""
         found, self._changed = self._changed, set()
@@ -172,7 +183,8 @@ class Acknowledgements:
         return tuple(sorted(rotation.waiting_for(scope, waited_on, self.of(scope_id))))
 
     def _mark_changed(self, scope_id: str, node_id: str, latest: Ack = _NO_ACK) -> None:
-        if latest.exhausted or latest.retired or self._decisive.get(scope_id, node_id) == node_id:
+        is_request = latest.exhausted or latest.retired or latest.switched
+        if is_request or self._decisive.get(scope_id, node_id) == node_id:
             self._changed.add(scope_id)
 
     def _drop(self, scope_id: str, node_id: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Iterable, Mapping
 from heapq import nsmallest
@@ -30,10 +31,11 @@ from swarmnet.manager.loops.loop import BATCH_BYTES, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.acks import Acknowledgements, is_up, up
 from swarmnet.manager.network.epoch_pair_keys import Publisher, first_table
+from swarmnet.manager.network.steps import NetworkSteps
 
 log = structlog.get_logger()
 
-KINDS = (types.Cluster, types.Node, types.KeyScope)
+KINDS = (types.Cluster, types.Node, types.KeyScope, types.Network)
 """The kinds that the key manager reads. Its loop must also wake when the endpoint index changes."""
 _CHANGED_PER_PASS: Final = 16
 """The most scopes that one pass changes. A pass blocks the leader's event loop."""
@@ -174,6 +176,7 @@ class KeyManager:
         self._queue = WorkQueue(*KINDS, concerned=_concerned, everything=_all_scopes)
         self._timers = ScopeTimers()
         self._publisher = Publisher(acks)
+        self._steps = NetworkSteps(acks)
         self._deadline_s = 0.0
         self._endpoints_version = 0
 
@@ -205,22 +208,24 @@ class KeyManager:
     def _advance(
         self, transaction: Transaction, scope_id: str, now: float, terms: Terms, batch: Batch
     ) -> None:
-        """Take every step of the scope's key rotation that is possible now."""
-        waited_on = up(holders(transaction, scope_id))
+        """Take every step of the scope's key rotation that is possible now, and one of its network."""
+        waited_on = up(nodes := holders(transaction, scope_id))
         reports = self._acks.of(scope_id)
         before = transaction.peek(store.ScopeSecrets, scope_id)
         retry_at = self._publisher.publish(transaction, scope_id, waited_on, now)
-        taken = 0
+        taken, stepped = 0, self._steps.advance(transaction, scope_id, nodes, now, terms.deadline_s)
+        if isinstance(stepped, types.Network):
+            batch.add(stepped)
         while (scope := transaction.peek(types.KeyScope, scope_id)) is not None:
             step = rotation.advance(scope, waited_on, reports, now, terms, timers=self._timers.of(scope))
             if step.scope is None:
-                self._acks.expect(scope_id, step.decisive)
+                self._acks.expect(scope_id, step.decisive if stepped == math.inf else None)
                 if not taken:
                     self._timers.note(scope, step.timers)
                 if (held := transaction.peek(store.ScopeSecrets, scope_id)) is not before:
                     batch.add(held or scope)
-                elif not taken:
-                    self._queue.settle(scope_id, min(step.wake_at, retry_at))
+                elif not taken and isinstance(stepped, float):
+                    self._queue.settle(scope_id, min(step.wake_at, retry_at, stepped))
                 return
             if step.cause:
                 log.warning(
@@ -235,10 +240,13 @@ class KeyManager:
 
 
 def _concerned(change: Event, transaction: Transaction) -> Iterable[str] | None:
-    """Return the ids of the scopes that a change of the cluster, a scope or a node affects; None for all."""
+    """Return the ids of the scopes that a change affects; None for all."""
     match change.old, change.new:
         case types.Cluster() as old, types.Cluster() as new:
-            return () if terms_of(old) == terms_of(new) else None
+            is_same = terms_of(old) == terms_of(new) and old.cluster_version == new.cluster_version
+            return () if is_same else None
+        case types.Network() as old, types.Network() as new if old.step != new.step:
+            return (new.meta.id,)
         case (_, types.KeyScope() as scope) | (types.KeyScope() as scope, None):
             return (scope.meta.id,)
         case (types.Node() | None) as old, (types.Node() | None) as new if _rights(old) != _rights(new):

@@ -18,11 +18,13 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.limits import MAX_CONDITIONS_OF_A_KIND, QUIC_MTU
 from swarmnet.core.network.datapath.layout import largest_mtu, smallest_mtu
+from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.entitlement import holders, may_hold_networks
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
+from swarmnet.manager.network.steps import change_mtu_in_steps
 
 KINDS: Final = (types.Cluster, types.Node, types.Network)
 """The kinds that the loop follows. It must also wake when the endpoint index changes."""
@@ -74,6 +76,7 @@ class NetworkMtus:
             return
         changed = transaction.edit(network)
         changed.path_mtu, changed.narrow_node_ids[:] = mtu, narrow
+        change_mtu_in_steps(transaction, changed, network, now)
         transaction.put(changed)
         batch.add(changed)
 
@@ -92,7 +95,7 @@ def _fit(network: types.Network, nodes: Collection[types.Node], *, exempts: bool
     """
     live = {each.meta.id: each for each in nodes if each.state != types.NODE_STATE_DOWN}
     version = 6 if any(":" in each.data_path_address for each in nodes) else 4
-    leaves = cache(partial(largest_mtu, ip_version=version, encrypted=network.encrypted))
+    leaves = cache(partial(largest_mtu, ip_version=version, encrypted=needs_esp(network)))
     least = smallest_mtu(each.cidr for each in network.subnets)
     encap = any(each.data_path_udp for each in nodes)
     # Workers leave room for the fallback to any peer, and all must arrive at the same MTU.
@@ -107,7 +110,11 @@ def _fit(network: types.Network, nodes: Collection[types.Node], *, exempts: bool
         return _Fit()
     paths = [each for each in _between(members, types.CONDITION_KIND_NARROW_PATH) if counts(each[1].mtu)]
     fits = leaves(min(chain(interfaces.values(), (each.mtu for _, each in paths))), encap=in_udp)
-    if fits >= leaves(max(interfaces.values()), encap=encap):
+    # With steps, a worker's interfaces follow only its own option for ESP in UDP, and not its peers'.
+    own = (
+        leaves(mtu, encap=live[id_].data_path_udp if exempts else encap) for id_, mtu in interfaces.items()
+    )
+    if fits >= max(own):
         return _Fit()
     if not exempts or network.mtu or fits >= QUIC_MTU:
         return _Fit(max(fits, least))
@@ -149,8 +156,9 @@ def _concerned(event: Event, transaction: Transaction) -> Iterable[str] | None:
     match event.old, event.new:
         case types.Cluster() as before, types.Cluster() as after:
             return () if before.cluster_version == after.cluster_version else None
-        case types.Network() as earlier, types.Network() as later if earlier.mtu != later.mtu:
-            return (later.meta.id,)
+        case types.Network() as earlier, types.Network() as later:
+            is_same = (earlier.mtu, needs_esp(earlier)) == (later.mtu, needs_esp(later))
+            return () if is_same else (later.meta.id,)
     if event.kind is not types.Node:
         return ()
     old, new = cast("types.Node | None", event.old), cast("types.Node | None", event.new)

@@ -10,6 +10,7 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network import policy
+from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.enforcement import egress
 from swarmnet.core.orchestrator import generic_resources, service_egress
 from swarmnet.core.orchestrator.attached import is_external
@@ -60,7 +61,7 @@ class Requirements:
         reserved = spec.reservations
         return cls(
             task,
-            any(each.encrypted for each in networks),
+            any(map(needs_esp, networks)),
             any(policy.mode_of(each.options) is not policy.Mode.OFF for each in networks),
             constraints,
             usage,

@@ -1174,11 +1174,12 @@ class UpdateNetworkRequest(_message.Message):
     MTU_FIELD_NUMBER: _builtins.int
     EXACT_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
     policy: _builtins.str
-    """"off", "learn" or "enforce"; may be empty if allow_from or mtu is set"""
+    """"off", "learn" or "enforce"; may be empty if another field is set"""
     allow_from: _builtins.str
     """The rules for connections to attached containers, as in the label swarmnet.allow-from; unset = unchanged."""
     mtu: _builtins.int
@@ -1187,6 +1188,11 @@ class UpdateNetworkRequest(_message.Message):
     """as in GetRequest"""
     request_id: _builtins.str
     """as in UpdateConfigRequest. Since 0.5.0."""
+    encrypted: _builtins.bool
+    """True starts to encrypt the network, which is done once Network.encrypted is true. False cancels that.
+    FAILED_PRECONDITION below cluster version 0.5, if a node on the network cannot encrypt it, or if it is too late
+    to cancel.
+    """
     def __init__(
         self,
         *,
@@ -1197,17 +1203,22 @@ class UpdateNetworkRequest(_message.Message):
         mtu: _builtins.int | None = ...,
         exact: _builtins.bool = ...,
         request_id: _builtins.str = ...,
+        encrypted: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "_mtu", b"_mtu", "allow_from", b"allow_from", "mtu", b"mtu"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "_encrypted", b"_encrypted", "_mtu", b"_mtu", "allow_from", b"allow_from", "encrypted", b"encrypted", "mtu", b"mtu"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "_mtu", b"_mtu", "allow_from", b"allow_from", "exact", b"exact", "mtu", b"mtu", "policy", b"policy", "ref", b"ref", "request_id", b"request_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from", "_encrypted", b"_encrypted", "_mtu", b"_mtu", "allow_from", b"allow_from", "encrypted", b"encrypted", "exact", b"exact", "mtu", b"mtu", "policy", b"policy", "ref", b"ref", "request_id", b"request_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__allow_from: _TypeAlias = _typing.Literal["allow_from"]  # noqa: Y015
     _WhichOneofArgType__allow_from: _TypeAlias = _typing.Literal["_allow_from", b"_allow_from"]  # noqa: Y015
+    _WhichOneofReturnType__encrypted: _TypeAlias = _typing.Literal["encrypted"]  # noqa: Y015
+    _WhichOneofArgType__encrypted: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted"]  # noqa: Y015
     _WhichOneofReturnType__mtu: _TypeAlias = _typing.Literal["mtu"]  # noqa: Y015
     _WhichOneofArgType__mtu: _TypeAlias = _typing.Literal["_mtu", b"_mtu"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__allow_from) -> _WhichOneofReturnType__allow_from | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__encrypted) -> _WhichOneofReturnType__encrypted | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__mtu) -> _WhichOneofReturnType__mtu | None: ...
 

@@ -604,8 +604,8 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def UpdateNetwork(self, request, context):
-        """Sets a network's options "policy", "allow-from" and "mtu", without restarting tasks. A service's rules are in
-        ServiceSpec.allow_from.
+        """Sets a network's options "policy", "allow-from", "mtu" and "encrypted", without restarting tasks. A service's
+        rules are in ServiceSpec.allow_from.
 
         Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
         version 0.3 or if a node on the network cannot enforce policy.

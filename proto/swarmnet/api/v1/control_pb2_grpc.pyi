@@ -127,8 +127,8 @@ class ControlStub:
     GetNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Network]
     """Returns one network, as in ListNetworks."""
     UpdateNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateNetworkRequest, _types_pb2.Network]
-    """Sets a network's options "policy", "allow-from" and "mtu", without restarting tasks. A service's rules are in
-    ServiceSpec.allow_from.
+    """Sets a network's options "policy", "allow-from", "mtu" and "encrypted", without restarting tasks. A service's
+    rules are in ServiceSpec.allow_from.
 
     Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
     version 0.3 or if a node on the network cannot enforce policy.
@@ -433,8 +433,8 @@ class ControlAsyncStub(ControlStub):
     GetNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Network]  # type: ignore[assignment]
     """Returns one network, as in ListNetworks."""
     UpdateNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateNetworkRequest, _types_pb2.Network]  # type: ignore[assignment]
-    """Sets a network's options "policy", "allow-from" and "mtu", without restarting tasks. A service's rules are in
-    ServiceSpec.allow_from.
+    """Sets a network's options "policy", "allow-from", "mtu" and "encrypted", without restarting tasks. A service's
+    rules are in ServiceSpec.allow_from.
 
     Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
     version 0.3 or if a node on the network cannot enforce policy.
@@ -856,8 +856,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.UpdateNetworkRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_types_pb2.Network, _abc.Awaitable[_types_pb2.Network]]:
-        """Sets a network's options "policy", "allow-from" and "mtu", without restarting tasks. A service's rules are in
-        ServiceSpec.allow_from.
+        """Sets a network's options "policy", "allow-from", "mtu" and "encrypted", without restarting tasks. A service's
+        rules are in ServiceSpec.allow_from.
 
         Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
         version 0.3 or if a node on the network cannot enforce policy.

@@ -577,6 +577,10 @@ class ScopeReport(_message.Message):
     SPARE_PAIR_KEY_FIELD_NUMBER: _builtins.int
     UNPUBLISHED_PAIR_KEYS_FIELD_NUMBER: _builtins.int
     ABSENT_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    HEARD_FIELD_NUMBER: _builtins.int
+    OBSTACLE_FIELD_NUMBER: _builtins.int
+    SWITCHED_FIELD_NUMBER: _builtins.int
     scope: _builtins.str
     sending: _builtins.int
     """epoch used to send; 0 = none"""
@@ -590,6 +594,14 @@ class ScopeReport(_message.Message):
     """X25519 public key for the next epoch of an encrypted network"""
     absent: _builtins.bool
     """`error` keeps the network's devices from existing here, so a rotation has no traffic to wait for; since 0.4.0"""
+    step: _builtins.int
+    """Changes of a running network. Since 0.5.0.
+    the Network.step that is in the kernel
+    """
+    obstacle: _builtins.str
+    """before the switch: why this node cannot switch"""
+    switched: _builtins.bool
+    """it refuses to send plaintext again, although its assignment says so"""
     @_builtins.property
     def installed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """epochs that can be received"""
@@ -597,6 +609,10 @@ class ScopeReport(_message.Message):
     @_builtins.property
     def unpublished_pair_keys(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
         """epoch -> this node's public key, where EpochKey.pair_keys lacks it"""
+
+    @_builtins.property
+    def heard(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """before the switch: the indices of the peers whose probes arrive in ESP"""
 
     def __init__(
         self,
@@ -610,10 +626,14 @@ class ScopeReport(_message.Message):
         spare_pair_key: _builtins.bytes = ...,
         unpublished_pair_keys: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
         absent: _builtins.bool = ...,
+        step: _builtins.int = ...,
+        heard: _abc.Iterable[_builtins.int] | None = ...,
+        obstacle: _builtins.str = ...,
+        switched: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "error", b"error", "exhausted", b"exhausted", "installed", b"installed", "retired", b"retired", "scope", b"scope", "sending", b"sending", "spare_pair_key", b"spare_pair_key", "unpublished_pair_keys", b"unpublished_pair_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "error", b"error", "exhausted", b"exhausted", "heard", b"heard", "installed", b"installed", "obstacle", b"obstacle", "retired", b"retired", "scope", b"scope", "sending", b"sending", "spare_pair_key", b"spare_pair_key", "step", b"step", "switched", b"switched", "unpublished_pair_keys", b"unpublished_pair_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

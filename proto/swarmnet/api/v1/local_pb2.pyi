@@ -324,6 +324,7 @@ class RestoreResponse(_message.Message):
     REMOVED_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    UNENCRYPTED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     cluster_id: _builtins.str
     index: _builtins.int
@@ -342,6 +343,10 @@ class RestoreResponse(_message.Message):
     def unconfirmed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """hostnames of the workers that await confirmation"""
 
+    @_builtins.property
+    def unencrypted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """names of the networks that the backup has without encryption"""
+
     def __init__(
         self,
         *,
@@ -352,10 +357,11 @@ class RestoreResponse(_message.Message):
         removed: _abc.Iterable[_builtins.str] | None = ...,
         address: _builtins.str = ...,
         unconfirmed: _abc.Iterable[_builtins.str] | None = ...,
+        unencrypted: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "created_at", b"created_at", "index", b"index", "node_id", b"node_id", "removed", b"removed", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "created_at", b"created_at", "index", b"index", "node_id", b"node_id", "removed", b"removed", "unconfirmed", b"unconfirmed", "unencrypted", b"unencrypted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1337,10 +1337,15 @@ class Network(_message.Message):
     NARROW_NODE_IDS_FIELD_NUMBER: _builtins.int
     INGRESS_FIELD_NUMBER: _builtins.int
     SENT_SPEC_FIELD_NUMBER: _builtins.int
+    ENCRYPTING_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_AT_FIELD_NUMBER: _builtins.int
+    FORMER_MTUS_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     """"overlay" """
     encrypted: _builtins.bool
+    """false while `encrypting` is set"""
     index: _builtins.int
     """12 bits, part of SPIs; 0 = not allocated"""
     vni: _builtins.int
@@ -1357,6 +1362,8 @@ class Network(_message.Message):
     """the MTU that fits all its nodes' paths; 0 if no node's interface allows more"""
     ingress: _builtins.bool
     """the network of the routing mesh; carries published ports and has no DNS names"""
+    step: _builtins.int
+    """rises with each step that the nodes must acknowledge"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -1376,6 +1383,20 @@ class Network(_message.Message):
     @_builtins.property
     def sent_spec(self) -> Global___NetworkSpec:
         """the spec as the client sent it; unset in the same cases as in Service"""
+
+    @_builtins.property
+    def encrypting(self) -> Global___Encrypting:
+        """Changes of a running network (core/network/steps.py). Since 0.5.0.
+        set from UpdateNetwork's `encrypted` until no node can send plaintext
+        """
+
+    @_builtins.property
+    def encrypted_at(self) -> _timestamp_pb2.Timestamp:
+        """when that ended; unset if it was created encrypted"""
+
+    @_builtins.property
+    def former_mtus(self) -> _containers.RepeatedCompositeFieldContainer[Global___MtuSetting]:
+        """the settings that nodes may still use while the MTU changes"""
 
     def __init__(
         self,
@@ -1398,14 +1419,105 @@ class Network(_message.Message):
         narrow_node_ids: _abc.Iterable[_builtins.str] | None = ...,
         ingress: _builtins.bool = ...,
         sent_spec: Global___NetworkSpec | None = ...,
+        encrypting: Global___Encrypting | None = ...,
+        encrypted_at: _timestamp_pb2.Timestamp | None = ...,
+        former_mtus: _abc.Iterable[Global___MtuSetting] | None = ...,
+        step: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "sent_spec", b"sent_spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["encrypted_at", b"encrypted_at", "encrypting", b"encrypting", "meta", b"meta", "sent_spec", b"sent_spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable", b"attachable", "driver", b"driver", "encrypted", b"encrypted", "index", b"index", "ingress", b"ingress", "internal", b"internal", "labels", b"labels", "meta", b"meta", "mtu", b"mtu", "name", b"name", "narrow_node_ids", b"narrow_node_ids", "options", b"options", "path_mtu", b"path_mtu", "port", b"port", "scope", b"scope", "sent_spec", b"sent_spec", "subnets", b"subnets", "vni", b"vni"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable", b"attachable", "driver", b"driver", "encrypted", b"encrypted", "encrypted_at", b"encrypted_at", "encrypting", b"encrypting", "former_mtus", b"former_mtus", "index", b"index", "ingress", b"ingress", "internal", b"internal", "labels", b"labels", "meta", b"meta", "mtu", b"mtu", "name", b"name", "narrow_node_ids", b"narrow_node_ids", "options", b"options", "path_mtu", b"path_mtu", "port", b"port", "scope", b"scope", "sent_spec", b"sent_spec", "step", b"step", "subnets", b"subnets", "vni", b"vni"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Network: _TypeAlias = Network  # noqa: Y015
+
+@_typing.final
+class Encrypting(_message.Message):
+    """The progress of encrypting a running network."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PHASE_FIELD_NUMBER: _builtins.int
+    MISSED_NODE_IDS_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
+    phase: Global___RotationPhase.ValueType
+    """PREPARE: nodes send plaintext, and it can be cancelled. SWITCH: they send ESP. RETIRE: they stop accepting
+    plaintext. STABLE: only the missed nodes remain.
+    """
+    @_builtins.property
+    def missed_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """in STABLE: the workers that may still send and accept plaintext"""
+
+    @_builtins.property
+    def awaited(self) -> _containers.RepeatedCompositeFieldContainer[Global___AwaitedNode]:
+        """only from GetNetwork and ListNetworks"""
+
+    def __init__(
+        self,
+        *,
+        phase: Global___RotationPhase.ValueType = ...,
+        missed_node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        awaited: _abc.Iterable[Global___AwaitedNode] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "missed_node_ids", b"missed_node_ids", "phase", b"phase"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Encrypting: _TypeAlias = Encrypting  # noqa: Y015
+
+@_typing.final
+class AwaitedNode(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    DOWN_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    hostname: _builtins.str
+    reason: _builtins.str
+    down: _builtins.bool
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        hostname: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        down: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["down", b"down", "hostname", b"hostname", "node_id", b"node_id", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AwaitedNode: _TypeAlias = AwaitedNode  # noqa: Y015
+
+@_typing.final
+class MtuSetting(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MTU_FIELD_NUMBER: _builtins.int
+    PATH_MTU_FIELD_NUMBER: _builtins.int
+    mtu: _builtins.int
+    """as in Network"""
+    path_mtu: _builtins.int
+    def __init__(
+        self,
+        *,
+        mtu: _builtins.int = ...,
+        path_mtu: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mtu", b"mtu", "path_mtu", b"path_mtu"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MtuSetting: _TypeAlias = MtuSetting  # noqa: Y015
 
 @_typing.final
 class NetworkSpec(_message.Message):

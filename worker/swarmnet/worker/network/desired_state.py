@@ -7,9 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.access import Access, access_of
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
-from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox, LocalEndpoint
+from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox, LocalEndpoint, PlainTunnel
+from swarmnet.core.network.encrypting import Stage, stage_of
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.keys.epochs import Epochs
+from swarmnet.core.network.networks import encrypted_port
 from swarmnet.worker.network.groups import NetworkGroups
 from swarmnet.worker.network.interface import AssignedNetwork, NetworkAssignment, Sandbox
 
@@ -28,13 +30,15 @@ def desired_networks(
     for id_, assigned in assignment.networks.items():
         network = assigned.network
         mesh = (each.mac for each in remote[id_] if service_mark(each.id) in assignment.mesh_marks)
+        stage, former = stage_of(network), ((each.mtu, each.path_mtu) for each in network.former_mtus)
+        is_both = stage in (Stage.PREPARED, Stage.SWITCHED)
         networks.append(
             DesiredNetwork(
                 id=id_,
                 index=network.index,
                 vni=network.vni,
-                port=network.port,
-                encrypted=network.encrypted,
+                port=encrypted_port(network) if network.HasField("encrypting") else network.port,
+                encrypted=stage is not Stage.PLAIN,
                 subnets=tuple(each.cidr for each in network.subnets),
                 peers=assigned.peers,
                 epochs=keys.get(id_, Epochs(id_, ())),
@@ -44,6 +48,9 @@ def desired_networks(
                 virtuals=groups[id_].virtuals,
                 mesh=frozenset(mesh) if network.ingress else None,
                 policy=assigned.policy,
+                plain=PlainTunnel(network.port, sends=stage is Stage.PREPARED) if is_both else None,
+                agreed=((network.mtu, network.path_mtu), *former) if assignment.has_steps else (),
+                step=network.step,
             )
         )
     return tuple(networks)

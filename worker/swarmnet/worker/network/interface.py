@@ -119,6 +119,8 @@ class NetworkAssignment:
     """The ids of the peers whose paths do not limit an automatic MTU."""
     vxlan_port: int = PLAIN_VXLAN_PORT
     """The UDP port of unencrypted networks, including those that this node is not on."""
+    has_steps: bool = False
+    """True if the managers change a network's MTU in steps."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,12 +14,13 @@ from typing import Final, Protocol
 
 import structlog
 
-from swarmnet.api.v1.dispatcher_pb2 import NodeNotice
+from swarmnet.api.v1.dispatcher_pb2 import KeyReport, NodeNotice
 from swarmnet.api.v1.types_pb2 import CONDITION_KIND_TUNNEL_FAILED, Network, NodeCondition
 from swarmnet.core.errors import SwarmnetError, one_line
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.dns_names import View, Zone
+from swarmnet.core.network.encrypting import Stage, needs_esp, stage_of
 from swarmnet.core.network.endpoints import Endpoint, number_of, signed_names
 from swarmnet.core.network.gossip.members import Rumor
 from swarmnet.core.network.keys.epochs import Epochs
@@ -44,6 +45,7 @@ from swarmnet.worker.network.interface import (
 from swarmnet.worker.network.keys.epoch_pair_keys import EpochPairKeys
 from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
 from swarmnet.worker.network.keys.scopes import key_report
+from swarmnet.worker.network.keys.switched_networks import SwitchedNetworks
 from swarmnet.worker.network.nat.clients import has_had_clients
 from swarmnet.worker.network.paths.prober import Prober
 
@@ -197,6 +199,7 @@ class NetworkReconciler:
         *,
         endpoints_file: Path,
         retired_file: Path | None = None,
+        switched_file: Path | None = None,
         encap: bool = False,
         pair_key: PairKey | None = None,
         pair_keys_dir: Path | None = None,
@@ -216,6 +219,7 @@ class NetworkReconciler:
         self._on_key_dropped = on_key_dropped
         self._check_fit = check_fit
         self._retired = RetiredEpochs(retired_file)
+        self._switched = SwitchedNetworks(switched_file)
         self._epoch_pair_keys = EpochPairKeys(pair_keys_dir, pair_key)
         self._remote = remote_endpoints.load(endpoints_file)
         self._announcer = _Announcer(discovery, self._remote.versions)
@@ -244,6 +248,8 @@ class NetworkReconciler:
         `now` is the event loop's time at the start of the pass. Work that is due later is left to the next.
         """
         self._zones_outdated = False
+        # The managers wait for probes also where this node is further than they know.
+        greeted, assignment = _preparing(assignment), await self._switched.admit(assignment)
         sandboxes = tuple(replace(e, serving=False) if e.id in self._disconnected else e for e in sandboxes)
         if self._moved is not None:
             (self._address, discovery), self._moved = self._moved, None
@@ -274,7 +280,9 @@ class NetworkReconciler:
             vxlan_port=assignment.vxlan_port,
         )
         if self._prober is not None:
-            desired = self._prober.adjust(desired, assignment.probed, assignment.down, assignment.mtu_exempt)
+            desired = self._prober.adjust(
+                desired, assignment.probed, assignment.down, assignment.mtu_exempt, greeted
+            )
         report, error = await self._programmer.apply(desired, assignment, sandboxes, now)
         if self._prober is not None:
             self._prober.applied(desired, report, self._announcer.discovery.members)
@@ -340,7 +348,8 @@ class NetworkReconciler:
             for each in sandbox.endpoints
             if each.network_id in held or not (sandbox.foreign and sandbox.id in self._connected)
         }
-        keys = self._epoch_pair_keys.assign(assignment, keys, in_use)
+        # A network that is being prepared gets new pair keys, and so shares none with a cancelled attempt.
+        keys = self._epoch_pair_keys.assign(assignment, keys, in_use - _preparing(assignment))
         self._announcer.set_keys(keys, assignment.gossip)
         if held.keys() - keys.keys():
             self._on_key_dropped()
@@ -414,26 +423,40 @@ class NetworkReconciler:
     ) -> NetworkStatus:
         keys = key_report(
             self._announcer.keys,
-            {id_ for id_, each in assignment.networks.items() if each.network.encrypted},
+            {id_ for id_, each in assignment.networks.items() if needs_esp(each.network)},
             report.networks,
             self._announcer.discovery.installed,
             assignment.key_errors,
             retired=self._retired.refused,
         )
         self._epoch_pair_keys.add_to(keys)
+        self._add_steps(keys, report)
         statuses = {each.id: self._sandbox_status(assignment, each, report, error) for each in sandboxes}
         self._namespaces.keep_only(statuses)
         failures = {id_: each.error for id_, each in report.networks.items() if each.error}
         failures |= {id_: each.error or error for id_, each in statuses.items() if each.error or error}
-        summary = error or _summarize(assignment, report, self._retired.error)
+        summary = error or _summarize(assignment, report, self._retired.error or self._switched.error)
         unserved = {id_: why for id_, each in report.networks.items() for why in each.unserved.values()}
         return NetworkStatus(statuses, keys, summary, failures, unserved)
+
+    def _add_steps(self, keys: KeyReport, report: Report) -> None:
+        """Add to a key report how far this node is in changing each network (core/network/steps.py)."""
+        heard = self._prober.greetings.heard if self._prober is not None else {}
+        for scope in keys.scopes:
+            if (network := report.networks.get(scope.scope)) is not None:
+                scope.step, scope.obstacle = network.step, one_line(network.obstacle)
+                scope.heard.extend(sorted(heard.get(scope.scope, ())))
+                scope.switched = scope.scope in self._switched.refused
 
     def _sandbox_status(
         self, assignment: NetworkAssignment, sandbox: Sandbox, report: Report, pass_error: str
     ) -> SandboxStatus:
         error = _sandbox_error(assignment, sandbox, report, pass_error)
-        unpublished = self._epoch_pair_keys.unpublished
+        unpublished = {
+            id_
+            for id_ in self._epoch_pair_keys.unpublished.keys() & assignment.networks.keys()
+            if stage_of(assignment.networks[id_].network) is not Stage.PREPARED
+        }
         ready = not error and not any(each.network_id in unpublished for each in sandbox.endpoints)
         namespace = self._namespaces.of(sandbox.id, sandbox.id)
         has_clients = sandbox.id in self._with_clients_to_move
@@ -447,6 +470,11 @@ class NetworkReconciler:
         }
         working = frozenset(id_ for id_, each in errors.items() if not each and id_ not in unpublished)
         return SandboxStatus(namespace, error, ready, has_clients, errors, working)
+
+
+def _preparing(assignment: NetworkAssignment) -> frozenset[str]:
+    """Return the ids of the networks that are being encrypted, and still send plaintext."""
+    return frozenset(id_ for id_, e in assignment.networks.items() if stage_of(e.network) is Stage.PREPARED)
 
 
 def _summarize(assignment: NetworkAssignment, report: Report, disk_error: str) -> str:

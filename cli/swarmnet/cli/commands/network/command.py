@@ -36,6 +36,7 @@ from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH, STACK_LABEL
 from swarmnet.core.limits import MAX_TASK_MTU, MIN_TASK_MTU, NETWORK_REMOVAL_S
+from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.host_routes import reported_routes
 from swarmnet.core.network.ipam import check_families, check_scope, match_options
 from swarmnet.core.network.policy import Mode, attached_rules, mode_of, parse_rule, to_label
@@ -187,6 +188,15 @@ def create(
     metavar="BYTES",
     help=f"Set the tasks' MTU, {MIN_TASK_MTU} to {MAX_TASK_MTU}; 0 follows the narrowest path.",
 )
+@click.option(
+    "-o",
+    "--opt",
+    "options",
+    multiple=True,
+    metavar="encrypted[=false]",
+    help="Encrypt the network, or with =false cancel that before the nodes switch.",
+)
+@click.option("-d", "--detach", is_flag=True, help="Exit immediately instead of waiting for the encryption.")
 @click.pass_obj
 def update(
     session: Session,
@@ -196,24 +206,34 @@ def update(
     policy: str | None,
     added: tuple[str, ...],
     removed: tuple[str, ...],
+    options: tuple[str, ...],
+    detach: bool,
 ) -> None:
-    """Change a network's policy or MTU, without restarting tasks.
+    """Encrypt a network, or change its policy or MTU, without restarting tasks.
+
+    Encryption cannot be turned off again.
 
     \b
     Example:
+      swarmnet network update --opt encrypted back
       swarmnet network update --policy learn back
     """
+    from swarmnet.cli.commands.network.encrypting import check_leader_can_encrypt, wait_until_encrypted
+
     if mtu and not MIN_TASK_MTU <= mtu <= MAX_TASK_MTU:
         raise InvalidArgument(
             f"the MTU of network {ref} cannot be {mtu}",
             hint=f"Give a number of bytes from {MIN_TASK_MTU} to {MAX_TASK_MTU}, or 0 for an automatic MTU.",
         )
     request = control_pb2.UpdateNetworkRequest(ref=ref, policy=policy or "", mtu=mtu)
+    if options:
+        request.encrypted = _wants_encryption(parse_pairs(options, "--opt"))
+        check_leader_can_encrypt(session.manager)
     if added or removed:
         found = session.manager.GetNetwork(control_pb2.GetRequest(ref=ref))
         request.version, request.allow_from = found.meta.version, _changed_rules(found, added, removed)
-    elif not policy and mtu is None:
-        raise click.UsageError("Give --mtu, --policy, --allow-from-add or --allow-from-rm.")
+    elif not (policy or options) and mtu is None:
+        raise click.UsageError("Give --opt encrypted, --mtu, --policy, --allow-from-add or --allow-from-rm.")
     updated = session.manager.UpdateNetwork(request)
     if mtu is not None and updated.mtu != mtu:  # 0.3.0 ignores the field
         raise FailedPrecondition(
@@ -231,6 +251,19 @@ def update(
     _warn_about_plain_policy(updated)
     if policy or added or removed:
         confirm_policy(session.manager, networks=[updated.meta.id])
+    if updated.HasField("encrypting") and request.encrypted and not detach:
+        wait_until_encrypted(session.manager, [updated.meta.id])
+
+
+def _wants_encryption(options: Mapping[str, str]) -> bool:
+    from swarmnet.core.network.networks import ENCRYPTED, is_encrypted
+
+    if others := sorted(options.keys() - {ENCRYPTED}):
+        raise InvalidArgument(
+            f"--opt cannot change the option {others[0]}",
+            hint=f"It takes only `{ENCRYPTED}`. Use --mtu, --policy and --allow-from-add for those options.",
+        )
+    return is_encrypted(options, by_default=False)
 
 
 def _warn_about_interfaces(session: Session, network: types.Network) -> None:
@@ -241,7 +274,7 @@ def _warn_about_interfaces(session: Session, network: types.Network) -> None:
     for node in (each.node for each in session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes):
         if node.state != types.NODE_STATE_DOWN and (underlay := node.capabilities.underlay_mtu):
             version = 6 if ":" in node.data_path_address else 4
-            fits = largest_mtu(underlay, version, encrypted=network.encrypted, encap=node.data_path_udp)
+            fits = largest_mtu(underlay, version, encrypted=needs_esp(network), encap=node.data_path_udp)
             if fits < network.mtu:
                 small[node.hostname] = fits
     if small:
@@ -272,7 +305,7 @@ def _warn_about_rules(network: types.Network | control_pb2.CreateNetworkRequest)
 
 
 def _warn_about_plain_policy(network: types.Network) -> None:
-    if mode_of(network.options) is Mode.ENFORCE and not network.encrypted:
+    if mode_of(network.options) is Mode.ENFORCE and not needs_esp(network):
         echo(
             f"Warning: network {network.name} is not encrypted, so its policy restricts tasks but not hosts, "
             "which can forge packets.",

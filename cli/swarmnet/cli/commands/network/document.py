@@ -9,6 +9,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.output.durations import rfc3339
 from swarmnet.cli.output.printing import sorted_map
 from swarmnet.core.docker.networks import container_document, network_document
+from swarmnet.core.network.encrypting import progress_word
 
 
 def document(network: types.Network, containers: dict[str, Any]) -> Mapping[str, Any]:
@@ -25,6 +26,15 @@ def document(network: types.Network, containers: dict[str, Any]) -> Mapping[str,
         "PathMTU": network.path_mtu,
         "Options": sorted_map(network.options),
         "Labels": sorted_map(network.labels),
+        **({"Encrypting": _encrypting(network)} if network.HasField("encrypting") else {}),
+    }
+
+
+def _encrypting(network: types.Network) -> dict[str, Any]:
+    awaited = network.encrypting.awaited
+    return {
+        "Phase": progress_word(network),
+        "WaitingFor": [{"NodeID": e.node_id, "Hostname": e.hostname, "Reason": e.reason} for e in awaited],
     }
 
 

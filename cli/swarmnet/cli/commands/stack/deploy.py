@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network.confirmation import confirm_policy
+from swarmnet.cli.commands.network.encrypting import check_leader_can_encrypt, wait_until_encrypted
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo
@@ -24,11 +25,14 @@ from swarmnet.core.errors import InvalidArgument, NotAManager, NotFound, NotSupp
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.limits import NETWORK_REMOVAL_S, PIPELINE_CALL_BYTES
 from swarmnet.core.network import policy
+from swarmnet.core.network.networks import is_encrypted
 from swarmnet.core.orchestrator.access_changes import describe_network_changes
 
 _LIST_ALL: Final = control.ListRequest()
 _CHECK_TIMEOUT_S: Final = 300.0
 """The time for checking a stack, during which the managers may look up each image in its registry."""
+_ENCRYPTION_S: Final = 120.0
+"""The wait for existing networks to be encrypted. It continues after the deploy has given up."""
 _LARGE_BLOB_BYTES: Final = 1024
 _MAX_CHECKED_CHANGES: Final = 2048
 """The managers' limit for one CheckChanges call."""
@@ -64,6 +68,7 @@ class Deployment:
         self._blob_bytes = 0
         self._changed_services: list[str] = []
         self._changed_networks: list[str] = []
+        self._encrypted_networks: list[str] = []
 
     def run(self) -> dict[str, Convergence]:
         """Check all changes, then make them. Return the progress of each service, by name."""
@@ -78,6 +83,8 @@ class Deployment:
             echo(f"Warning: {warning}", err=True)
         for step in first:
             self._apply(step)
+        if self._encrypted_networks:  # first, because the file's services may rely on it
+            wait_until_encrypted(self._manager, self._encrypted_networks, _ENCRYPTION_S)
         progress = {
             step.request.spec.name: _convergence(self._apply(step))
             for step in self._services(known, list(service_requests(self._plan, self._blob_ids())))
@@ -119,7 +126,9 @@ class Deployment:
         for warning in getattr(response, "warnings", ()):
             if warning not in self._obsolete_warnings and warning not in self._warnings:
                 echo(f"Warning: {warning}", err=True)
-        if step.kind == "update_network":
+        if step.kind == "update_network" and step.request.encrypted:
+            self._encrypted_networks.append(response.meta.id)
+        elif step.kind == "update_network":
             self._changed_networks.append(step.request.ref)
         elif step.kind == "update_service" and response.service.access_changes:
             self._changed_services.append(step.request.ref)
@@ -147,6 +156,10 @@ class Deployment:
                 yield _Step("create_network", request, f"Creating network {request.name}")
                 continue
             self._warnings += compare_network(request, network, self._plan.name)
+            if is_encrypted(request.options, by_default=False) and not network.encrypted:
+                check_leader_can_encrypt(self._manager)
+                update = control.UpdateNetworkRequest(ref=network.name, encrypted=True)
+                yield _Step("update_network", update, f"Encrypting network {network.name}")
             mode = request.options.get(policy.OPTION)
             if mode and mode != policy.mode_of(network.options):
                 if policy.mode_of(network.options) is policy.Mode.ENFORCE:

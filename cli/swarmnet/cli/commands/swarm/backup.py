@@ -112,6 +112,12 @@ def restore(session: Session, path: str, passphrase_file: str, *, keep_workers: 
             "each one that was not removed since the backup, run:\n"
             "  swarmnet node update --availability active WORKER"
         )
+    if answer.unencrypted:
+        echo(
+            f"- Networks that are not encrypted in this backup: {', '.join(answer.unencrypted)}. If one was "
+            "encrypted since, its workers encrypt it again when they reconnect. On new workers it would be "
+            "plaintext, so first run:\n  swarmnet network update --opt encrypted --detach NETWORK"
+        )
     host = shlex.quote(host_of(answer.address))
     echo(
         "- Workers reconnect automatically if this manager has a previous manager's address. Otherwise run "

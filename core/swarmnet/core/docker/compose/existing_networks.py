@@ -1,4 +1,4 @@
-"""Comparison of a stack file's networks with those that exist already, whose settings are immutable."""
+"""Comparison of a stack file's networks with those that exist already, most of whose settings are fixed."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network import policy
+from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.networks import build_network, has_open_egress, is_encrypted
 
-_PROTECTIONS: Final = {"encrypted": True, "internal": True, "open-egress": False}
+_PROTECTIONS: Final = {"internal": True, "open-egress": False}
 """The network settings that affect security, each with its safer value."""
 
 
@@ -21,9 +22,10 @@ def compare_network(
 ) -> Iterator[str]:
     """Yield a warning for each setting in which an existing network differs from its definition.
 
-    Raise FailedPrecondition if only the definition is encrypted, internal or without open egress.
+    Raise FailedPrecondition if only the definition is internal or without open egress. If only the definition
+    is encrypted, the caller must encrypt the network.
     """
-    encrypted = is_encrypted(request.options, by_default=network.encrypted)
+    encrypted = needs_esp(network) and is_encrypted(request.options, by_default=True)
     wanted = _settings(build_network(request, "", (), encrypted=encrypted, scope="swarm"))
     for key, actual in _settings(network).items():
         if wanted[key] == actual or (key == "ipam" and not request.subnets):
@@ -48,7 +50,7 @@ def compare_network(
 
 def _settings(network: types.Network) -> dict[str, object]:
     return {
-        "encrypted": network.encrypted,
+        "encrypted": needs_esp(network),
         "internal": network.internal,
         "open-egress": has_open_egress(network.options),
         "attachable": network.attachable,

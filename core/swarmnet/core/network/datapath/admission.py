@@ -7,7 +7,8 @@ A refusal stops what is new, and removes nothing that exists:
     sandbox      left out             stays, with each interface that it can still have
 
 The one exception is an encrypted network that nothing keeps from sending plaintext. Its devices are removed,
-and its sandboxes are connected again when the cause has ended.
+and its sandboxes are connected again when the cause has ended. A network that has yet to switch to ESP stays
+plain instead, and reports an obstacle to the switch.
 """
 
 from __future__ import annotations
@@ -20,12 +21,14 @@ from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
     DesiredSandbox,
+    Fallback,
+    needs_encap,
     network_name,
     sandbox_name,
     tunnel_name,
 )
 from swarmnet.core.network.datapath.egress import EGRESS, EgressPool, exhausted, is_open, without_address
-from swarmnet.core.network.datapath.layout import Layout, mtu_refusal
+from swarmnet.core.network.datapath.layout import Layout, largest_mtu, mtu_refusal, smallest_mtu
 from swarmnet.core.network.datapath.xfrm import guards
 
 NAMESPACE_LOST: Final = "its network namespace was deleted"
@@ -96,6 +99,31 @@ def admit(desired: Desired, host: Host, actual: Layout) -> Admission:
     )
     admitted = replace(desired, networks=tuple(networks), sandboxes=tuple(kept if no_egress else sandboxes))
     return Admission(admitted, no_egress | errors | _offline(desired, host), held, frozenset(lost))
+
+
+def encryption_refusals(desired: Desired, host: Host, actual: Layout) -> dict[str, str]:
+    """Return why this host cannot prepare to encrypt a network, by ID. Such a network is `kept_plain`."""
+    preparing = (each for each in desired.networks if each.is_preparing)
+    return {e.id: why for e in preparing if (why := _network_refusal(desired, e, host, actual))}
+
+
+def kept_plain(desired: Desired, network_ids: Container[str]) -> Desired:
+    """Return `desired` with these networks as they were before their encryption began."""
+    return replace(
+        desired, networks=tuple(e.forms()[-1] if e.id in network_ids else e for e in desired.networks)
+    )
+
+
+def mtu_obstacle(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> str:
+    """Return why a network's full-size packets would be lost in ESP, or "". Only an automatic MTU adapts."""
+    encap = needs_encap(desired, network) or any(each.fallback is Fallback.SENDING for each in network.peers)
+    narrowest = min([underlay_mtu, *(each.path_mtu for each in network.peers if each.path_mtu)])
+    fits = largest_mtu(narrowest, 6 if ":" in desired.address else 4, encrypted=True, encap=encap)
+    if fits < (least := smallest_mtu(network.subnets)):
+        return f"its paths would leave an MTU of {fits}, but tasks need {least}; raise the underlay's MTU"
+    if fits < network.mtu:
+        return f"its paths would leave an MTU of {fits}; run `swarmnet network update` with `--mtu 0`"
+    return ""
 
 
 def _network_refusal(desired: Desired, network: DesiredNetwork, host: Host, actual: Layout) -> str:

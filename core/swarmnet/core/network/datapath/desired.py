@@ -130,6 +130,14 @@ class DesiredSandbox:
 
 
 @dataclass(frozen=True, slots=True)
+class PlainTunnel:
+    """The plain tunnel that a network still has while it is being encrypted. `sends` until the switch."""
+
+    port: int
+    sends: bool
+
+
+@dataclass(frozen=True, slots=True)
 class DesiredNetwork:
     """A network on which this node has endpoints. `port` is the UDP port of its VXLAN packets.
 
@@ -138,6 +146,9 @@ class DesiredNetwork:
     mtu         the MTU of its endpoints in bytes; 0 for the largest that the underlay allows
     path_mtu    the managers' limit on an automatic MTU, or 0
     mesh        the MACs of other nodes' routing mesh endpoints; None except on the ingress network
+    plain       the second tunnel of an `encrypted` network that still accepts plaintext
+    agreed      the (mtu, path_mtu) that any node may be using; empty if managers do not change them in steps
+    step        the number to acknowledge once all this is in the kernel (steps.py)
     """
 
     id: str
@@ -154,6 +165,20 @@ class DesiredNetwork:
     mesh: frozenset[str] | None = None
     policy: NetworkPolicy | None = None
     path_mtu: int = 0
+    plain: PlainTunnel | None = None
+    agreed: tuple[tuple[int, int], ...] = ()
+    step: int = 0
+
+    @property
+    def is_preparing(self) -> bool:
+        """True if it is being encrypted, and still sends plaintext."""
+        return self.plain is not None and self.plain.sends
+
+    def forms(self) -> tuple[DesiredNetwork, ...]:
+        """Return the network once for each of its tunnels, the plain one last."""
+        if self.plain is None:
+            return (self,)
+        return self, replace(self, encrypted=False, port=self.plain.port, plain=None)
 
 
 @dataclass(frozen=True, slots=True)

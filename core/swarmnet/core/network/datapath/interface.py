@@ -38,6 +38,8 @@ class Interface:
     """True if the runtime moves it into the namespace, renames it and configures it."""
     udp_ports: tuple[int, ...] = ()
     """The sandbox's ports whose replies leave by this interface, whatever the default route is."""
+    route_mtu: int = 0
+    """In any namespace: the MTU of its routes, if it must send smaller packets than it accepts, or else 0."""
 
 
 @lru_cache(1024)

@@ -4,6 +4,9 @@ Each network has a namespace `sn-<id>` with a bridge `br0` and a VXLAN device `v
 namespace `t-<id>` with eth0, eth1, ..., whose peers are ports of the networks' bridges, named after the
 sandbox. The last interface may lead to the egress bridge in the host's namespace (egress.py).
 
+A network that is encrypted while it runs gets a second VXLAN device, `vx1`, and later loses the first. The
+name stays, because Linux 6.1 cannot rename a device that is up.
+
 An endpoint's MTU (`endpoint_mtu`) is chosen so that no tunnel packet is fragmented:
 
     plain       IP 20 | UDP 8 | VXLAN 8 | Ethernet 14 | packet                               = packet + 50
@@ -17,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from functools import lru_cache, partial
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from itertools import chain
@@ -54,6 +58,7 @@ from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import subnet_of
 
 VXLAN: Final = "vx0"
+VXLAN_NAMES: Final = (VXLAN, "vx1")
 _IP_BYTES: Final = {4: 20, 6: 40}
 _VXLAN_BYTES: Final = 8 + 8 + 14
 _ESP_OUTSIDE_BYTES: Final = 8 + 8 + 16
@@ -72,6 +77,8 @@ class NetworkLinks:
     Encrypted networks have no UDP `checksum`: ESP already authenticates the packet, and the checksum would
     not survive NAT. They are also `bound`: a MAC is accepted only from its own node. That needs ESP, because
     on a plain network any host can forge a node's address.
+
+    `plain_port` is that of a further, plain device, or 0. `has_second_name` means that a device may be `vx1`.
     """
 
     vni: int
@@ -80,6 +87,19 @@ class NetworkLinks:
     mtu: int
     checksum: bool = True
     bound: bool = False
+    plain_port: int = 0
+    has_second_name: bool = field(default=False, compare=False)
+    is_ingress: bool = field(default=False, compare=False)
+
+
+class Via(Enum):
+    """The VXLAN device to which a network's bridge sends a MAC."""
+
+    MAIN = auto()
+    PLAIN = auto()
+    """The plain one of two."""
+    INCOMPLETE = auto()
+    """One of two, while the other lacks the endpoint's entries."""
 
 
 class Forward(NamedTuple):
@@ -88,6 +108,7 @@ class Forward(NamedTuple):
     ip: str
     mac: str
     vtep: str
+    via: Via = Via.MAIN
 
 
 @dataclass(slots=True)
@@ -189,6 +210,20 @@ def network_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) ->
     return max(smallest_mtu(network.subnets), fits)
 
 
+def interface_mtus(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> tuple[int, int]:
+    """Return the MTU of a network's interfaces on this node, and that of their routes if lower, or else 0.
+
+    The interfaces accept whatever another node may send. So they follow only the managers, who wait for all
+    nodes (steps.py), while the routes follow this node's own paths at once.
+    """
+    settings = network.agreed or ((network.mtu, network.path_mtu),)
+    forms = [replace(e, mtu=mtu, path_mtu=path_mtu) for e in network.forms() for mtu, path_mtu in settings]
+    sent = [network_mtu(desired, each, underlay_mtu) for each in forms]
+    alone = (network_mtu(desired, replace(each, peers=()), underlay_mtu) for each in forms)
+    accepted = max(alone if network.agreed else sent)
+    return accepted, min(sent) if min(sent) < accepted else 0
+
+
 def layout(desired: Desired, underlay_mtu: int, pool: EgressPool | None = None) -> Layout:
     """Return the kernel objects that implement `desired`. `pool` is required if a sandbox has egress.
 
@@ -225,9 +260,10 @@ class LayoutCache:
 
     def _make(self, desired: Desired, underlay_mtu: int, pool: EgressPool | None) -> Layout:
         wanted = Layout(policies={each.id: each for each in shortcuts(desired)})
+        route_mtus: dict[str, int] = {}
         for network in desired.networks:
             name = network_name(network.id)
-            mtu = network_mtu(desired, network, underlay_mtu)
+            mtu, route_mtus[name] = interface_mtus(desired, network, underlay_mtu)
             wanted.networks[name] = NetworkLinks(
                 network.vni,
                 network.port,
@@ -235,9 +271,15 @@ class LayoutCache:
                 mtu,
                 checksum=not network.encrypted,
                 bound=network.encrypted,
+                plain_port=network.plain.port if network.plain else 0,
+                is_ingress=network.mesh is not None,
             )
             own = frozenset(_own_addresses(desired.sandboxes, network.id))
             wanted.forwards[name] = self._forwards[network.id].of(network, own)
+            if network.is_preparing:
+                wanted.forwards[name] = {
+                    ip: e._replace(via=Via.PLAIN) for ip, e in wanted.forwards[name].items()
+                }
             if network.mesh is not None:
                 wanted.filters[name] = _ingress_filters(desired.sandboxes, network.id, network.mesh)
             if network.encrypted:
@@ -245,7 +287,8 @@ class LayoutCache:
                 wanted.sas |= {sa.id: sa for sa in made}
                 wanted.policies |= {policy.id: policy for policy in policies(desired, network)}
         subnets = {each.id: each.subnets for each in desired.networks}
-        local = self._sandboxes.of("", desired.sandboxes, subnets, wanted.networks, pool, underlay_mtu)
+        mtus = {name: (each.mtu, route_mtus[name]) for name, each in wanted.networks.items()}
+        local = self._sandboxes.of("", desired.sandboxes, subnets, mtus, pool, underlay_mtu)
         wanted.sandboxes, wanted.egress = dict(local.sandboxes), local.egress
         wanted.balancers = self._balancers(desired, wanted.sandboxes)
         return wanted
@@ -290,12 +333,12 @@ def _return_path(sandbox: DesiredSandbox, links: Collection[Interface], ingress:
 def _lay_out_sandboxes(
     sandboxes: Collection[DesiredSandbox],
     subnets: Mapping[str, tuple[str, ...]],
-    links: Mapping[str, NetworkLinks],
+    mtus: Mapping[str, tuple[int, int]],
     pool: EgressPool | None,
     underlay_mtu: int,
 ) -> Layout:
     """Return a layout with only the sandboxes' interfaces and the egress bridge."""
-    wanted = Layout(sandboxes={sandbox_name(each.id): interfaces(each, subnets, links) for each in sandboxes})
+    wanted = Layout(sandboxes={sandbox_name(each.id): interfaces(each, subnets, mtus) for each in sandboxes})
     if any(sandbox.egress for sandbox in sandboxes):
         assert pool is not None, "a sandbox has egress, but there is no egress pool"
         _add_egress(wanted, sandboxes, pool, underlay_mtu)
@@ -339,9 +382,12 @@ def _add_egress(wanted: Layout, sandboxes: Iterable[DesiredSandbox], pool: Egres
 
 
 def interfaces(
-    sandbox: DesiredSandbox, subnets: Mapping[str, tuple[str, ...]], links: Mapping[str, NetworkLinks]
+    sandbox: DesiredSandbox, subnets: Mapping[str, tuple[str, ...]], mtus: Mapping[str, tuple[int, int]]
 ) -> tuple[Interface, ...]:
-    """Return a sandbox's interfaces in order. One that is unplugged or on an unknown network has MTU 0."""
+    """Return a sandbox's interfaces in order. One that is unplugged or on an unknown network has MTU 0.
+
+    `mtus` has the result of `interface_mtus` by network name.
+    """
     joined = []
     for endpoint in (*sandbox.endpoints, *sandbox.unplugged):
         name = network_name(endpoint.network_id)
@@ -350,8 +396,8 @@ def interfaces(
         routes = tuple(
             sorted({e for e in subnets.get(endpoint.network_id, ()) if (":" in e) in versions} - own)
         )
-        mtu = links[name].mtu if name in links and endpoint not in sandbox.unplugged else 0
-        interface = Interface(name, endpoint.addresses, endpoint.mac, mtu, routes)
+        mtu, route_mtu = mtus[name] if name in mtus and endpoint not in sandbox.unplugged else (0, 0)
+        interface = Interface(name, endpoint.addresses, endpoint.mac, mtu, routes, route_mtu=route_mtu)
         if sandbox.foreign:
             link = spare_name(endpoint.id or sandbox.id) if endpoint.is_spare else endpoint.interface
             interface = replace(interface, name=link, is_spare=endpoint.is_spare)

@@ -75,6 +75,14 @@ class ResizeNetwork:
 
 
 @dataclass(frozen=True, slots=True)
+class ChangeTunnels:
+    """A step that adds or removes one of a network's two VXLAN devices, while the other carries traffic."""
+
+    network: str
+    links: NetworkLinks
+
+
+@dataclass(frozen=True, slots=True)
 class RemoveNetwork:
     network: str
 
@@ -154,6 +162,7 @@ Step = (
     | DropSa
     | BuildNetwork
     | ResizeNetwork
+    | ChangeTunnels
     | RemoveNetwork
     | PutForward
     | DropForward
@@ -206,7 +215,8 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
             yield ResizeNetwork(network, links)
         else:
             rebuilt.add(network)
-            yield BuildNetwork(network, links)
+            is_kept = network in actual.networks and _share_a_tunnel(actual.networks[network], links)
+            yield ChangeTunnels(network, links) if is_kept else BuildNetwork(network, links)
     # Before the forwarding entries, which admit frames from a new mesh sandbox.
     yield from (step for step in _filters(wanted, actual, rebuilt) if step.link == VXLAN)
     for network, after in wanted.forwards.items():
@@ -226,6 +236,15 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
     yield from (Balance(sandbox, each) for sandbox, each in _new(wanted.balancers, kept))
 
 
+def _share_a_tunnel(one: NetworkLinks, other: NetworkLinks) -> bool:
+    """Report whether either network has two VXLAN devices, and the other has one of them."""
+    shared = {one.port, one.plain_port} & {other.port, other.plain_port} - {0}
+    return bool((one.plain_port or other.plain_port) and shared) and (one.vni, one.local) == (
+        other.vni,
+        other.local,
+    )
+
+
 def _filters(wanted: Layout, actual: Layout, rebuilt: Collection[str]) -> Iterator[PutFilter]:
     """Yield steps that install the BPF filters that differ from the kernel's, or whose link was `rebuilt`."""
     for network, filters in wanted.filters.items():
@@ -238,7 +257,7 @@ def _filters(wanted: Layout, actual: Layout, rebuilt: Collection[str]) -> Iterat
 def _only_mtu_differs(before: tuple[Interface, ...], after: tuple[Interface, ...]) -> bool:
     """Report whether two lists of interfaces are connected, and differ only in their MTUs."""
     return len(before) == len(after) and all(
-        old.mtu and new.mtu and replace(old, mtu=new.mtu) == new
+        old.mtu and new.mtu and replace(old, mtu=new.mtu, route_mtu=new.route_mtu) == new
         for old, new in zip(before, after, strict=True)
     )
 

@@ -32,6 +32,9 @@ TABLE_NAME: Final = "swarmnet-policy"
 _TABLE: Final = f"bridge {TABLE_NAME}"
 REMOVE: Final = (f"add table {_TABLE}", f"delete table {_TABLE}")
 
+_TUNNEL: Final = '"vx*"'
+"""Matches each of VXLAN_NAMES, and no sandbox's port."""
+
 VERDICTS: Final = ("allowed", "denied", "would_deny")
 """The names of the sets that record flows, and of the counters of their packets."""
 REFUSED: Final = "refused"
@@ -62,10 +65,14 @@ _MEMBER_SETS: Final = (
 
 
 class Member(NamedTuple):
-    """The owner of a MAC. `sandbox` is the name of its sandbox if it is local, and empty otherwise."""
+    """The owner of a MAC. `sandbox` is the name of its sandbox if it is local, and empty otherwise.
+
+    The frames of a remote one arrive at the VXLAN devices named `tunnels`.
+    """
 
     identity: int
     sandbox: str = ""
+    tunnels: tuple[str, ...] = (VXLAN,)
 
 
 class Severed(NamedTuple):
@@ -169,14 +176,15 @@ def change_members(removed: Mapping[str, Member], added: Mapping[str, Member]) -
     """Yield nft commands that delete and add the map elements that tie MACs to identities and sandboxes."""
     for verb, members in (("delete", removed), ("add", added)):
         elements = defaultdict(list)
-        for mac, (identity, sandbox) in members.items():
+        for mac, (identity, sandbox, tunnels) in members.items():
             values = {"sources": str(identity), "destinations": _classid(identity)}
             if sandbox:
                 values |= {"udp_from": f"jump from_{sandbox}", "udp_to": f"jump to_{sandbox}"}
             for name, value in values.items():
                 # Before Linux 5.18, the bridge accepts a MAC from any port.
-                key = f'"{sandbox or VXLAN}" . {mac}' if name == "sources" else mac
-                elements[name].append(f"{key} : {value}" if verb == "add" else key)
+                ports = (sandbox,) if sandbox else tunnels
+                for key in [f'"{each}" . {mac}' for each in ports] if name == "sources" else [mac]:
+                    elements[name].append(f"{key} : {value}" if verb == "add" else key)
         yield from _change_elements(verb, elements)
 
 
@@ -324,7 +332,7 @@ def _udp_chains(
     request, answer = (f"ether {a}addr . ether {b}addr . udp {a}port . udp {b}port" for a, b in ("ds", "sd"))
     client = "ether daddr . udp dport"
     ambiguous = [""] if learning else [each.match() for each in ranges]  # the rules to come are unknown
-    note = [f"oifname != {VXLAN} {each} update @asked {{ {request} }}" for each in ambiguous]
+    note = [f"oifname != {_TUNNEL} {each} update @asked {{ {request} }}" for each in ambiguous]
     refresh = [f"{each} update @asked {{ {answer} }} goto deliver" for each in matches]
     return {
         "check_udp": [
@@ -332,7 +340,7 @@ def _udp_chains(
             *[f"{answer} @asked goto udp_answer"] * bool(ambiguous),
             *(f"{each.match()} goto allow_udp" for each in requests),
             f"udp sport < {FIRST_EPHEMERAL_PORT} {client} @adopted jump udp_adopted",
-            "goto learn_udp" if learning else f"oifname {VXLAN} jump udp_reply",
+            "goto learn_udp" if learning else f"oifname {_TUNNEL} jump udp_reply",
             "goto deny",
         ],
         "udp_reply": ["goto deliver"] if learning else allowed_replies,
@@ -353,7 +361,7 @@ def _udp_chains(
         ],
         # The reply will have the server's identity in its mark, so the request is stored that way.
         "remember": [
-            f"iifname {VXLAN} return",
+            f"iifname {_TUNNEL} return",
             "meta mark set 0 meta mark set oifname . ether daddr map @sources",
             "ether saddr vmap @udp_from",
             f"meta mark set 0 {_SET_SOURCE}",
@@ -403,7 +411,7 @@ def _verdict_chains(mode: Mode) -> dict[str, list[str]]:
         for suffix, port in (("", "th dport"), ("_portless", "th dport & 0")):
             flow = f"meta mark . meta priority . meta l4proto . {port}"
             rules[chain + suffix] = [
-                *([] if action == "drop" else [f"oifname {VXLAN} {_CLEAR} accept"]),
+                *([] if action == "drop" else [f"oifname {_TUNNEL} {_CLEAR} accept"]),
                 f"counter name {name} update @{name} {{ {flow} counter }} {action}",
                 f"counter name {SKIPPED} {action}",
             ]

@@ -19,7 +19,7 @@ from swarmnet.core.network.datapath.desired import (
     network_name,
     sandbox_name,
 )
-from swarmnet.core.network.datapath.layout import Forward, Layout
+from swarmnet.core.network.datapath.layout import VXLAN, VXLAN_NAMES, Layout
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.enforcement import ruleset
 from swarmnet.core.network.enforcement.rules import UNKNOWN_IDENTITY, Key, NetworkPolicy, Rules, changed_marks
@@ -56,6 +56,7 @@ class PolicyTable:
         self._local: dict[str, tuple[str, str]] = {}
         """The IDs of each local endpoint and its sandbox, by MAC."""
         self._members: dict[str, Member] = {}
+        self._tunnels: tuple[str, ...] = (VXLAN,)
         self._pending: set[str] = set()
         """The MACs whose owner may have changed, or has no identity yet."""
 
@@ -74,6 +75,10 @@ class PolicyTable:
         commands = list(self._update_policy(network.policy))
         self._update_owners(network, sandboxes)
         name = network_name(network.id)
+        has_second = network.plain or (name in actual.networks and actual.networks[name].has_second_name)
+        if (tunnels := VXLAN_NAMES if has_second else (VXLAN,)) != self._tunnels:
+            self._tunnels = tunnels
+            self._pending.update(self._remote)
         members = {mac: self._member(mac, name, wanted, actual) for mac in self._pending}
         self._pending = {
             mac
@@ -198,11 +203,10 @@ class PolicyTable:
             interfaces = actual.sandboxes.get(member.sandbox, ())
             is_bound = any((each.network, each.mac) == (network, mac) for each in interfaces)
         elif (endpoint := self._remote.get(mac)) and self._is_running(endpoint):
-            member = Member(self.rules.identity_of(endpoint.id))
-            forward = Forward(str(endpoint.ip), mac, self._vteps.get(endpoint.node_id, ""))
-            is_bound = all(
-                each.forwards.get(network, {}).get(forward.ip) == forward for each in (wanted, actual)
-            )
+            member = Member(self.rules.identity_of(endpoint.id), tunnels=self._tunnels)
+            ip, vtep = str(endpoint.ip), self._vteps.get(endpoint.node_id, "")
+            forwards = (each.forwards.get(network, {}).get(ip) for each in (wanted, actual))
+            is_bound = all(each and (each.mac, each.vtep) == (mac, vtep) for each in forwards)
         else:
             return None
         return member if member.identity and is_bound else None

@@ -67,6 +67,11 @@ class Ack:
     """The holder cannot set up the network, so it has no traffic to lose. An error with nothing `installed`
     does not imply that: the SAs of only one peer may be missing.
     """
+    step: int = 0
+    """This and the following fields are for changes of the network (steps.py), and as in ScopeReport."""
+    heard: frozenset[int] = frozenset()
+    obstacle: str = ""
+    switched: bool = False
 
 
 FINAL_WAIT_S: Final = 60.0

@@ -54,6 +54,11 @@ def tag(pair_secret: SecretBytes | None, sender: str, receiver: str, *, encrypte
     return hmac.digest(b"" if pair_secret is None else pair_secret.reveal(), label, "sha256")[:TAG_BYTES]
 
 
+def greeting(pair_secret: SecretBytes | None, sender: str, receiver: str, network_id: str) -> bytes:
+    """Return the payload that shows that one network's encrypted tunnel delivers. It starts with its tag."""
+    return tag(pair_secret, sender, f"{receiver} {network_id}", encrypted=True).ljust(PAYLOAD_BYTES, b"\0")
+
+
 def headers(vni: int, node_index: int) -> bytes:
     """Return the VXLAN and Ethernet headers of a node's probes on a network."""
     return _HEAD.pack(0x08000000, vni << 8, GROUP_MAC, _SOURCE_PREFIX, node_index, ETHERTYPE)

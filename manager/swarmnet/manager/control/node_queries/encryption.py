@@ -13,6 +13,7 @@ from swarmnet.api.v1 import encryption_pb2 as encryption
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import MAX_MESSAGE_BYTES
+from swarmnet.core.network.encrypting import describe_unfinished
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.tunnel_totals import sums_in
 from swarmnet.manager.control import lookup
@@ -103,10 +104,13 @@ class EncryptionHandlers(HandlerGroup):
 
     def _find_encrypted(self, ref: str) -> types.Network:
         network = lookup.network(self._store.state, ref)
+        if network.HasField("encrypting"):
+            message, fix = describe_unfinished(self._with_awaited(network))
+            raise FailedPrecondition(message, hint=fix)
         if not network.encrypted:
             raise FailedPrecondition(
                 f"network {network.name} is not encrypted",
-                hint="Encryption is chosen at creation: `swarmnet network create --opt encrypted NAME`.",
+                hint=f"To encrypt it, run `swarmnet network update --opt encrypted {network.name}`.",
             )
         return network
 

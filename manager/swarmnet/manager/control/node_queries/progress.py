@@ -13,6 +13,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import one_line
 from swarmnet.core.ids import NO_SERVICE
 from swarmnet.core.network.index import EndpointIndex
+from swarmnet.core.network.keys.rotation import STABLE
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State
 from swarmnet.manager.control.node_queries.expected_endpoints import ExpectedEndpoints, Lacks
@@ -84,6 +85,8 @@ class _Worker:
     """The version of each network's snapshot in the open question."""
     lacks: dict[tuple[str, int], Lacks] = field(default_factory=dict)
     """The last result for each network and version of its snapshot."""
+    changing: list[str] = field(default_factory=list)
+    """The networks that had further steps to come when the open question was asked."""
 
 
 class AppliedProgress(KernelProgress):
@@ -114,6 +117,10 @@ class AppliedProgress(KernelProgress):
     def question(self, node_id: str) -> dispatcher.AppliedQuestion:
         worker = self._workers[node_id]
         worker.asked = {id_: self._expected[id_].version for id_ in self._open_networks(worker)}
+        networks = filter(None, (self._state.get(types.Network, id_) for id_ in sorted(worker.networks)))
+        worker.changing = [
+            each.name for each in networks if each.former_mtus or each.encrypting.phase != STABLE
+        ]
         # Release 0.4.0 ignores `everything`, so the ids are listed in any case.
         return dispatcher.AppliedQuestion(
             everything=self._scope.everything,
@@ -135,7 +142,7 @@ class AppliedProgress(KernelProgress):
                 return f"it has not reported the state of task {', '.join(sorted(worker.unreported))}"
             self.read_endpoints(node_id)
         found = {each.network_id: each for each in answer.applied.differences}
-        problems: list[str] = []
+        problems = [f"the encryption or MTU of network {each} is still changing" for each in worker.changing]
         for network_id, version in sorted(worker.asked.items()):
             if (expected := self._expected[network_id]).version == version:
                 differences = found.get(network_id, dispatcher.EndpointDifferences())

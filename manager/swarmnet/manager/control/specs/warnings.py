@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.networks import ENCRYPTED, OPEN_EGRESS
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.orchestrator.references import name_entry, services_using
@@ -69,7 +70,7 @@ def _esp_warnings(
     transaction: Transaction, spec: types.ServiceSpec, networks: Sequence[types.Network]
 ) -> list[str]:
     """Return a warning for each encrypted network in the spec if no worker's kernel supports ESP."""
-    encrypted = [each for each in networks if each.encrypted]
+    encrypted = [each for each in networks if needs_esp(each)]
     workers = [each for each in transaction.scan(types.Node) if each.role == types.ROLE_WORKER]
     if not encrypted or any(each.capabilities.esp for each in workers):
         return []

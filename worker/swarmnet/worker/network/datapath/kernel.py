@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from itertools import groupby
 from typing import Any, Final
 
@@ -14,6 +15,7 @@ from swarmnet.core.network.datapath.plan import (
     BuildEgress,
     BuildNetwork,
     BuildSandbox,
+    ChangeTunnels,
     DropForward,
     DropPolicy,
     DropSa,
@@ -133,7 +135,7 @@ class Kernel:
 
     def _execute_one(self, step: Any, outcome: Outcome) -> None:
         match step:
-            case BuildNetwork() | ResizeNetwork() | RemoveNetwork():
+            case BuildNetwork() | ResizeNetwork() | ChangeTunnels() | RemoveNetwork():
                 self._network_step(step, outcome)
             case PutFilter():
                 self._put_filter(step, outcome)
@@ -169,7 +171,9 @@ class Kernel:
                 self._links.put_filter(step.network, step.link, step.code)
                 outcome.actual.filters.setdefault(step.network, {})[step.link] = step.code
 
-    def _network_step(self, step: BuildNetwork | ResizeNetwork | RemoveNetwork, outcome: Outcome) -> None:
+    def _network_step(
+        self, step: BuildNetwork | ResizeNetwork | ChangeTunnels | RemoveNetwork, outcome: Outcome
+    ) -> None:
         name, actual = step.network, outcome.actual
         with outcome.recording_errors(name, "network"):
             if isinstance(step, RemoveNetwork):
@@ -179,10 +183,15 @@ class Kernel:
                 actual.filters.pop(name, None)
             elif isinstance(step, ResizeNetwork):
                 self._links.resize_network(name, step.links.mtu)
-                actual.networks[name] = step.links
-            elif name not in outcome.failures:
+                actual.networks[name] = replace(actual.networks[name], mtu=step.links.mtu)
+            elif name in outcome.failures:
+                return
+            elif isinstance(step, ChangeTunnels):
+                self._links.change_tunnels(name, step.links)
+                actual.networks[name] = replace(step.links, has_second_name=True)
+            else:
                 self._links.build_network(name, step.links)
-                actual.networks[name] = step.links
+                actual.networks[name] = replace(step.links, has_second_name=bool(step.links.plain_port))
                 actual.forwards[name] = {}
 
     def _egress_step(self, step: BuildEgress | RemoveEgress, outcome: Outcome) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from types import MappingProxyType
 
 from swarmnet.core.network.datapath.desired import (
     Desired,
@@ -33,7 +34,7 @@ class NetworkReport:
     `installed` lists the epochs whose SAs are all present. `sending` is the epoch that all policies use, or
     0. `exhausted` means that the current key should be rotated. `absent` means that `error` keeps the
     network's devices from existing, so that it has no traffic here. `unserved` has the error of each peer
-    whose tunnel alone has failed.
+    whose tunnel alone has failed. `step` and `obstacle` are as in ScopeReport.
     """
 
     installed: tuple[int, ...] = ()
@@ -42,6 +43,8 @@ class NetworkReport:
     exhausted: bool = False
     absent: bool = False
     unserved: Mapping[Peer, str] = field(default_factory=dict)
+    step: int = 0
+    obstacle: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,12 +129,15 @@ def report(
     actual: Layout,
     failures: Mapping[str, str],
     exhausted: frozenset[str],
+    *,
+    obstacles: Mapping[str, str] = MappingProxyType({}),
 ) -> dict[str, NetworkReport]:
     """Return each network's installed key epochs and error, by network ID.
 
-    `failures` is keyed by namespace name. `exhausted` has the IDs of the networks that need a new key.
+    `failures` is keyed by namespace name. `exhausted` has the IDs of the networks that need a new key,
+    and `obstacles` is keyed by ID too.
     """
-    reports = {}
+    reports, behind = {}, _behind(wanted, actual) if failures else set()
     for network in desired.networks:
         name = network_name(network.id)
         tunnels = ((each, tunnel_name(name, each.address)) for each in network.peers if failures)
@@ -145,8 +151,28 @@ def report(
             network.id in exhausted,
             name in failures and name not in actual.networks,
             unserved,
+            0 if name in behind else network.step,
+            obstacles.get(network.id, ""),
         )
     return reports
+
+
+def _behind(wanted: Layout, actual: Layout) -> set[str]:
+    """Return the names of the networks whose existing devices or MTUs are not as wanted.
+
+    Other failures must not hold up a change of the network.
+    """
+    behind = {
+        name
+        for name, links in actual.networks.items()
+        if links != wanted.networks.get(name)
+        or (links.plain_port and actual.forwards[name] != wanted.forwards[name])
+    }
+    for name, interfaces in wanted.sandboxes.items():
+        mtus = {each.network: (each.mtu, each.route_mtu) for each in interfaces}
+        present = (each for each in actual.sandboxes.get(name, ()) if each.mtu and each.network in mtus)
+        behind.update(each.network for each in present if (each.mtu, each.route_mtu) != mtus[each.network])
+    return behind
 
 
 def _without_cut_peers(

@@ -21,7 +21,14 @@ import structlog
 
 from swarmnet.api.v1.flows_pb2 import FlowsQuestion, NodeFlows
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
-from swarmnet.core.network.datapath.admission import Admission, Host, admit
+from swarmnet.core.network.datapath.admission import (
+    Admission,
+    Host,
+    admit,
+    encryption_refusals,
+    kept_plain,
+    mtu_obstacle,
+)
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
@@ -243,11 +250,20 @@ class Writer:
         if resources.address_refusal and not resources.underlay_mtu:  # nothing can be laid out
             self._restore_guards(desired)
             return all_failed(desired, resources.address_refusal)
-        admission = admit(desired, resources, self._cached_layout())
-        wanted = self._layouts.of(admission.desired, resources.underlay_mtu, resources.pool)
         is_first = self._programmed is None
         self.egress_rules.release(desired.sandboxes)
-        failures = self._converge(wanted, admission)
+        obstacles = encryption_refusals(desired, resources, self._cached_layout())
+        while True:
+            desired = kept_plain(desired, obstacles) if obstacles else desired
+            admission = admit(desired, resources, self._cached_layout())
+            wanted = self._layouts.of(admission.desired, resources.underlay_mtu, resources.pool)
+            failures = self._converge(wanted, admission)
+            preparing = {network_name(each.id): each for each in desired.networks if each.is_preparing}
+            # A failed preparation would keep new endpoints from the plain network, so it is undone.
+            if not (failed := {e.id: failures[name] for name, e in preparing.items() if name in failures}):
+                break
+            obstacles |= failed
+        obstacles |= {e.id: mtu_obstacle(desired, e, resources.underlay_mtu) for e in preparing.values()}
         # Without a stop record, a first difference may be the work of a killed worker or a previous release.
         repairs = Repairs() if is_first and not self._follows_stop else self._repairs
         if (is_first or restoring) and self._restore_settings(repairs, host) and failures:
@@ -258,7 +274,7 @@ class Writer:
         if restoring:
             self._tables.repair()
         errors = {**self._tables.failures(), **failures, **admission.errors}
-        return self._report(desired, wanted, errors, admission.lost)
+        return self._report(desired, wanted, errors, admission.lost, obstacles)
 
     def capture_dns(self, name: str, is_wanted: bool) -> None:
         if self.namespaces.exists(name):  # or else its tables went with its name
@@ -349,14 +365,21 @@ class Writer:
         return self._actual
 
     def _report(
-        self, desired: Desired, wanted: Layout, failures: dict[str, str], gone: frozenset[str]
+        self,
+        desired: Desired,
+        wanted: Layout,
+        failures: dict[str, str],
+        gone: frozenset[str],
+        obstacles: Mapping[str, str],
     ) -> Report:
         release_gil()
         current = {each.id: each.epochs.current.number for each in desired.networks if each.epochs.current}
         used_up, lost = self.ipsec.scopes_to_rekey(
             [sa for sa in wanted.sas.values() if current.get(sa.scope) == sa.epoch]
         )
-        networks = report(desired, wanted, self._cached_layout(), failures, used_up | lost)
+        networks = report(
+            desired, wanted, self._cached_layout(), failures, used_up | lost, obstacles=obstacles
+        )
         names = {sandbox_name(sandbox.id): sandbox.id for sandbox in desired.sandboxes}
         bridge = self._cached_layout().egress
         failed = (each for each in desired.sandboxes if failures and sandbox_name(each.id) in failures)

@@ -22,6 +22,7 @@ from urllib.parse import quote
 import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
@@ -64,10 +65,10 @@ class EpochPairKeys:
     ) -> dict[str, Epochs]:
         """Return `keys` with this worker's X25519 key added to each epoch. Erase those of all other epochs.
 
-        `in_use` holds the ids of the networks that already carry traffic on this node.
+        `in_use` holds the ids of the networks that already send ESP on this node.
         """
         enabled = self._boot and assignment.epoch_pair_keys
-        encrypted = {id_ for id_, each in assignment.networks.items() if each.network.encrypted}
+        encrypted = {id_ for id_, each in assignment.networks.items() if needs_esp(each.network)}
         networks = encrypted & keys.keys() if enabled else set()
         self._keep_only(networks)
         self.unpublished = {}

@@ -94,6 +94,13 @@ class StoreModeService:
     async def get_network(self, request: control.GetRequest) -> types.Network:
         return changes.find((await self._registry.networks()).networks, request.ref, is_exact=request.exact)
 
+    async def update_network(self, request: control.UpdateNetworkRequest) -> types.Network:
+        raise FailedPrecondition(
+            f"cannot update network {request.ref}: a network in a cluster store cannot be encrypted or "
+            "changed while it runs, because that needs a swarm's managers",
+            hint="Create a new network with these options, and move the containers to it.",
+        )
+
     async def remove_network(self, request: control.GetRequest) -> control.RemoveResponse:
         """Remove a network, first marking it so that no endpoint joins. Raise InUse and unmark it if it has
         any.
@@ -222,6 +229,7 @@ def network_rpcs(service: Callable[[], StoreModeService]) -> grpc.GenericRpcHand
             "RotateKeys": _rpc(control.RotateKeysRequest, lambda r: service().rotate_keys(r)),
             "Watch": _stream(control.WatchRequest, lambda r: service().watch(r)),
             "RemoveNetwork": _rpc(control.GetRequest, lambda r: service().remove_network(r)),
+            "UpdateNetwork": _rpc(control.UpdateNetworkRequest, lambda r: service().update_network(r)),
         },
     )
 

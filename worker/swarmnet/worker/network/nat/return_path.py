@@ -22,7 +22,7 @@ from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.firewall.model import version_of
 from swarmnet.host.system import bpf
 from swarmnet.worker.network.datapath.settings import Setting, sysctls
-from swarmnet.worker.network.netlink import entries
+from swarmnet.worker.network.netlink import entries, route_mtu
 from swarmnet.worker.network.netlink import netlink as nl
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Message, Netlink, attribute, packed, u32
@@ -179,7 +179,8 @@ def _routing(path: ReturnPath, cidr: str, link: int) -> Iterator[Message]:
 
     yield entries.new_arp(link, gateway, return_path.GATEWAY_MAC)
     route = _HEADER.pack(family, 0, 0, 0, _TABLE, _STATIC, 0, _UNICAST, _ON_LINK) + u32(_LINK, link)
-    yield Message(_NEW_ROUTE, route + attribute(_GATEWAY, packed(gateway)), nl.CREATE | nl.REPLACE)
+    route += attribute(_GATEWAY, packed(gateway)) + route_mtu.metrics(path.ingress.route_mtu)
+    yield Message(_NEW_ROUTE, route, nl.CREATE | nl.REPLACE)
     for subnet in (ip_network(e, strict=False) for e in (*path.ingress.addresses, *path.ingress.routes)):
         first = subnet.network_address
         if subnet.version == version_of(cidr):

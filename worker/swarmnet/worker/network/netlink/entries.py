@@ -71,14 +71,14 @@ def delete_arp(index: int, ip: str) -> Message:
     return Message(_DELETE, _head(family_of(ip), index, 0, 0) + _ip_of(ip))
 
 
-def new_remote_mac(index: int, mac: str, vtep: str) -> Message:
-    """Return the message that forwards a MAC to `vtep`, in both the VXLAN device and its bridge."""
-    body = _head(_AF_BRIDGE, index, _STATIC, _SELF | _TO_MASTER)
+def new_remote_mac(index: int, mac: str, vtep: str, *, in_bridge: bool = True) -> Message:
+    """Return the message that forwards a MAC to `vtep` in a VXLAN device, and to the device in its bridge."""
+    body = _head(_AF_BRIDGE, index, _STATIC, _SELF | _TO_MASTER * in_bridge)
     return Message(_NEW, body + _mac_of(mac) + _ip_of(vtep), CREATE | REPLACE)
 
 
-def delete_remote_mac(index: int, mac: str) -> Message:
-    return Message(_DELETE, _head(_AF_BRIDGE, index, 0, _SELF | _TO_MASTER) + _mac_of(mac))
+def delete_remote_mac(index: int, mac: str, *, in_bridge: bool = True) -> Message:
+    return Message(_DELETE, _head(_AF_BRIDGE, index, 0, _SELF | _TO_MASTER * in_bridge) + _mac_of(mac))
 
 
 def delete_mac(entry: Neighbour) -> Message:

@@ -277,21 +277,21 @@ def set_master(index: int, bridge: int) -> Message:
     return Message(SET_LINK, _IFINFOMSG.pack(index, 0, 0) + u32(_MASTER, bridge))
 
 
-def set_port(index: int, *, isolated: bool = False) -> Message:
-    """Return the message that restricts a bridge port to the MACs with a static entry at it.
+def set_port(index: int, *, isolated: bool = False, locked: bool = True) -> Message:
+    """Return the message that restricts a bridge port, if `locked`, to the MACs with a static entry at it.
 
     So no container can take over another's MAC or receive its unicast frames. No frame passes between two
     `isolated` ports. Linux before 5.18 silently accepts any source MAC; check `Link.locked`.
     """
-    body = bytearray(_port_options(isolated=isolated))
+    body = bytearray(_port_options(isolated=isolated, locked=locked))
     body[_INDEX] = index.to_bytes(4, sys.byteorder)
     return Message(SET_LINK, bytes(body))
 
 
 @cache
-def _port_options(*, isolated: bool) -> bytes:
+def _port_options(*, isolated: bool, locked: bool) -> bytes:
     port = _nested("IFLA_BRPORT_", LEARNING=0, UNICAST_FLOOD=0, ISOLATED=int(isolated))
-    port["attrs"].append((_LOCKED, 1))
+    port["attrs"].append((_LOCKED, int(locked)))
     link = _link_message(family=_AF_BRIDGE)
     link["attrs"].append(("IFLA_PROTINFO", port, _NESTED))
     return _message(SET_LINK, link).body

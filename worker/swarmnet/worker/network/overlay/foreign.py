@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 import json
 import os
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, fields, replace
 from hashlib import sha256
@@ -27,6 +27,7 @@ from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.host.system.files import replace_file
+from swarmnet.worker.network.netlink import route_mtu
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, NetlinkError
 from swarmnet.worker.network.overlay.carrier import wait_for_carriers
@@ -175,7 +176,7 @@ class ForeignLinks:
             if port.netlink is not bridge:
                 self._move(port, network, sandbox)
             self._bridges.reattach(sandbox, wanted, others)
-            old = record.configured.get(network) or replace(wanted, mtu=_SPARE_MTU)
+            old = record.configured.get(network) or replace(wanted, mtu=_SPARE_MTU, route_mtu=0)
         if (inner := self._inner_end(sandbox, wanted)) is not None:
             self._configure(sandbox, inner, old, wanted)
         elif network not in record.configured:
@@ -199,10 +200,8 @@ class ForeignLinks:
         if len(new.gateways) < len(old.gateways) or len(new.addresses) < len(old.addresses):
             self._namespaces.disable_ipv6(sandbox, [inner.link.name])  # which deletes its IPv6 routes
         messages = [rt.new_address(index, each) for each in added]
-        if new.mtu != old.mtu:
-            if inner.link.mtu != min(old.mtu, limits.get(new.network, old.mtu)):
-                limits[new.network] = inner.link.mtu
-            messages.append(rt.set_mtu(index, min(new.mtu, limits.get(new.network, new.mtu))))
+        if (new.mtu, new.route_mtu) != (old.mtu, old.route_mtu):
+            _resize(inner, old, new, limits)
         if not old.addresses:
             messages += rt.set_up(_LOOPBACK), rt.set_up(index)
         if inner.link.up or not old.addresses:
@@ -211,6 +210,8 @@ class ForeignLinks:
                 messages += default_routes(index, gateway)
         if messages:
             inner.netlink.execute(*messages)
+        if new.route_mtu:  # also for the routes that were just added
+            _limit_routes(inner, new, limits)
 
     def _inner_end(self, sandbox: str, interface: Interface) -> _End | None:
         """Return the container's end of an interface, under whatever name. A spare may be on its way."""
@@ -279,6 +280,25 @@ class ForeignLinks:
 
     def _file(self, sandbox: str) -> Path:
         return self._namespaces.path(sandbox).with_suffix(".links")
+
+
+def _resize(inner: _End, old: Interface, new: Interface, limits: dict[str, int]) -> None:
+    """Change the MTU of a container's interface and routes, and note in `limits` one that it has chosen."""
+    link, ours = inner.link, (old.mtu, old.route_mtu, new.mtu)
+    if link.mtu not in (min(each, limits.get(new.network, each)) for each in ours):
+        limits[new.network] = link.mtu
+    # The runtime has yet to add the routes of a spare that is down, and they will have no limit.
+    mtu = new.mtu if link.up else new.route_mtu or new.mtu
+    if interim := min(new.route_mtu, link.mtu):  # first, as for other sandboxes (links.py)
+        route_mtu.limit(inner.netlink, link.index, interim, old.route_mtu)
+    inner.netlink.execute(rt.set_mtu(link.index, min(mtu, limits.get(new.network, mtu))))
+    if interim or old.route_mtu:
+        _limit_routes(inner, new, limits, former=interim or old.route_mtu)
+
+
+def _limit_routes(inner: _End, wanted: Interface, limits: Mapping[str, int], former: int = 0) -> None:
+    mtu = min(wanted.route_mtu, limits.get(wanted.network, wanted.route_mtu))
+    route_mtu.limit(inner.netlink, inner.link.index, mtu, former)
 
 
 def _is_same_link(old: Interface, new: Interface) -> bool:

@@ -7,6 +7,8 @@ No port learns MACs. Each has a static entry, at vx0 with its node or at its san
 only there. On kernels without locked bridge ports, a BPF program enforces that. The port filter drops frames
 whose IP address does not match their MAC (core/network/datapath/frames.py).
 
+While a network is being encrypted, it has two VXLAN devices (tunnels.py).
+
 The egress bridge, sn-egress, is in the underlay's namespace and has the same kind of ports. The
 interfaces in other runtimes' namespaces are in foreign.py.
 """
@@ -27,13 +29,14 @@ import structlog
 from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ENCRYPTED_PORT_LAST
 from swarmnet.core.network.datapath.egress import EGRESS, Gateway, blocked_subnets
 from swarmnet.core.network.datapath.interface import Interface, neighbour_subnets
-from swarmnet.core.network.datapath.layout import VXLAN, Forward, Layout, NetworkLinks
+from swarmnet.core.network.datapath.layout import VXLAN, VXLAN_NAMES, Forward, Layout, NetworkLinks
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.datapath.settings import ModuleSysctls, Setting, sysctls
 from swarmnet.worker.network.nat import egress
-from swarmnet.worker.network.netlink import entries
+from swarmnet.worker.network.netlink import entries, route_mtu
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Message, Netlink, NetlinkError, family_of
+from swarmnet.worker.network.overlay import tunnels
 from swarmnet.worker.network.overlay.carrier import wait_for_carriers
 from swarmnet.worker.network.overlay.classifiers import (
     Direction,
@@ -55,11 +58,7 @@ SANDBOX_PREFIX: Final = "t-"
 BRIDGE: Final = "br0"
 _BYPASS_NETFILTER: Final = {f"bridge/bridge-nf-call-{family}tables": 0 for family in ("ip", "ip6", "arp")}
 """br_netfilter costs bridged frames a tenth of their CPU time. At boot, dockerd loads it after the worker."""
-_NETWORK_SYSCTLS: Final = {
-    f"ipv6/conf/{VXLAN}/accept_ra": 0,
-    f"ipv6/conf/{VXLAN}/addr_gen_mode": 1,
-    f"ipv6/conf/{VXLAN}/disable_ipv6": 0,
-}
+_VXLAN_SYSCTLS: Final = {"accept_ra": 0, "addr_gen_mode": 1, "disable_ipv6": 0}
 _NO_LOCKED_PORTS: Final = "this kernel cannot lock a bridge's ports to addresses; Linux 5.18 and later can"
 
 
@@ -128,39 +127,77 @@ class Links:
         with self._namespaces.entered(name):
             self._bypass.apply(name)
         netlink = self._namespaces.netlink(name)
-        if (vxlan := rt.find_link(netlink, VXLAN)) is not None:
-            netlink.execute(rt.delete_link(vxlan.index))
+        netlink.execute(*(rt.delete_link(each.index) for each in tunnels.find(netlink)))
         if rt.find_link(netlink, BRIDGE) is None:
             netlink.execute(rt.new_bridge(BRIDGE, wanted.mtu))
-        self._new_vxlan(name, wanted)
-        self._answer_neighbour_discovery(name)
-        port, bridge = _index(netlink, VXLAN), _index(netlink, BRIDGE)
+        bridge = _index(netlink, BRIDGE)
+        for link, each in zip(VXLAN_NAMES, tunnels.wanted_devices(wanted), strict=False):
+            self._add_vxlan(name, link, each, tunnels.port_options(wanted))
+        netlink.execute(rt.set_up(bridge))
+        self._warn_if_unlocked(name, wanted)
+
+    def change_tunnels(self, name: str, wanted: NetworkLinks) -> None:
+        """Give a network exactly the wanted VXLAN devices, without disturbing those that it has already."""
+        netlink, options = self._namespaces.netlink(name), tunnels.port_options(wanted)
+        present, devices = rt.list_links(netlink), tunnels.wanted_devices(wanted)
+        working = tunnels.working(present, _index(netlink, BRIDGE))
+        found = {replace(tunnels.settings_of(each), mtu=wanted.mtu): each for each in working}
+        kept = [found[each] for each in devices if each in found]
+        for port in (each for each in present.values() if each.kind == "veth"):
+            _guard_delivery(netlink, port.index)  # an earlier release's filter is on the first device
+        ingress_filter = read_filter(netlink, working[0].index, Direction.IN) if working else b""
+        netlink.execute(
+            *(rt.delete_link(e.index) for e in tunnels.find(netlink) if e.name not in _names(kept))
+        )
+        netlink.execute(*(rt.set_port(each.index, **options) for each in kept))
+        free = (each for each in VXLAN_NAMES if each not in _names(kept))
+        for each in devices:
+            if each not in found:
+                self._add_vxlan(name, next(free), each, options, ingress_filter)
+        self.resize_network(name, wanted.mtu)
+        self._warn_if_unlocked(name, wanted)
+
+    def _add_vxlan(
+        self,
+        name: str,
+        link: str,
+        wanted: NetworkLinks,
+        options: Mapping[str, bool],
+        ingress_filter: bytes = b"",
+    ) -> None:
+        """Add a VXLAN device to a network's bridge. It comes up last, so an unfinished one passes nothing."""
+        netlink = self._namespaces.netlink(name)
+        self._new_vxlan(name, link, wanted)
+        self._answer_neighbour_discovery(name, [link])
+        port, bridge = _index(netlink, link), _index(netlink, BRIDGE)
         if wanted.bound and self._splits_batches is not False:
             netlink.execute(rt.split_batches(port, split=True))
+        if ingress_filter:
+            put_filter(netlink, port, Direction.IN, ingress_filter)
         try:
-            netlink.execute(
-                rt.set_master(port, bridge), rt.set_port(port), rt.set_up(port), rt.set_up(bridge)
-            )
+            netlink.execute(rt.set_master(port, bridge), rt.set_port(port, **options), rt.set_up(port))
         except NetlinkError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
             needed = f"another process is using UDP port {wanted.port}, which this network needs"
             raise NetlinkError(errno.EADDRINUSE, f"{needed}: find it with `ss -lnup`") from None
-        if wanted.bound and not _link(netlink, VXLAN).locked:
+
+    def _warn_if_unlocked(self, name: str, wanted: NetworkLinks) -> None:
+        if wanted.bound and not wanted.plain_port and not tunnels.require(self.socket_at(name))[0].locked:
             log.warning(
                 "a hostile node could spoof the addresses of local containers",
                 network=name,
                 reason=_NO_LOCKED_PORTS,
             )
 
-    def _new_vxlan(self, name: str, wanted: NetworkLinks) -> None:
+    def _new_vxlan(self, name: str, link: str, wanted: NetworkLinks) -> None:
         """Create a network's VXLAN device from the underlay's namespace, so that its UDP socket stays
         there."""
         descriptor = self._namespaces.open(name)
         try:
             self._underlay.execute(
                 rt.new_vxlan(
-                    VXLAN,
+                    link,
                     descriptor,
                     vni=wanted.vni,
                     local=wanted.local,
@@ -180,7 +217,7 @@ class Links:
         self._splits_batches = None
         for name in self.names(NETWORK_PREFIX):
             try:
-                vxlan = _link(self.socket_at(name), VXLAN)
+                vxlan = tunnels.require(self.socket_at(name))[0]
             except OSError:  # a damaged network gets the setting when it is repaired
                 continue
             if ENCRYPTED_PORT_FIRST <= vxlan.port <= ENCRYPTED_PORT_LAST and vxlan.splits_batches != split:
@@ -188,13 +225,14 @@ class Links:
         self._splits_batches = split
 
     def resize_network(self, name: str, mtu: int) -> None:
-        indices = [self._index(name, link) for link in (VXLAN, BRIDGE)]
-        self._namespaces.netlink(name).execute(*(rt.set_mtu(index, mtu) for index in indices))
-        self._answer_neighbour_discovery(name)  # an MTU below 1280 has reset the IPv6 sysctls
+        devices = tunnels.require(netlink := self._namespaces.netlink(name))
+        indices = [*(each.index for each in devices), _index(netlink, BRIDGE)]
+        netlink.execute(*(rt.set_mtu(index, mtu) for index in indices))
+        self._answer_neighbour_discovery(name, _names(devices))  # an MTU below 1280 has reset the sysctls
 
-    def _answer_neighbour_discovery(self, name: str) -> None:
+    def _answer_neighbour_discovery(self, name: str, links: Iterable[str]) -> None:
         with suppress(FileNotFoundError):  # a kernel without IPv6, or an MTU too small for it
-            self._namespaces.enable_ipv6(name, [VXLAN])
+            self._namespaces.enable_ipv6(name, links)
 
     def remove_network(self, name: str) -> None:
         """Remove a network. Its devices are deleted first, because a mount may keep the namespace alive."""
@@ -202,43 +240,36 @@ class Links:
         for sandbox in filter(self._namespaces.is_adopted, rt.list_links(netlink)):
             self._foreign.park(sandbox, name)
         present = rt.list_links(netlink)
-        own = [link for link in present.values() if link.name in (VXLAN, BRIDGE) or link.kind == "veth"]
+        own = [e for e in present.values() if e.name in (*VXLAN_NAMES, BRIDGE) or e.kind == "veth"]
         netlink.execute(*(rt.delete_link(link.index) for link in own))
         self._namespaces.remove(name)
         self._bypass.forget(name)
 
     def put_forwards(self, name: str, forwards: Sequence[Forward]) -> list[NetlinkError | None]:
-        """Add forwarding entries, each MAC before its ARP entry. Return None or the error for each."""
-        index = self._index(name, VXLAN)
-        return self._pairs(
-            name,
-            [
-                (
-                    entries.new_remote_mac(index, forward.mac, forward.vtep),
-                    entries.new_arp(index, forward.ip, forward.mac),
-                )
-                for forward in forwards
-            ],
-        )
+        """Add or move forwarding entries. Return None or the error for each."""
+        devices = tunnels.require(self.socket_at(name))
+        answers = self._batch(name, [list(tunnels.put_forward(devices, each)) for each in forwards])
+        return [next(filter(None, each), None) for each in answers]
 
     def drop_forwards(self, name: str, forwards: Sequence[Forward]) -> list[NetlinkError | None]:
         """Delete forwarding entries. Return None or the error for each; a missing entry is no error."""
-        index = self._index(name, VXLAN)
-        answers = self._pairs(
-            name,
-            [
-                (entries.delete_arp(index, forward.ip), entries.delete_remote_mac(index, forward.mac))
-                for forward in forwards
-            ],
-        )
-        return [None if answer is not None and answer.missing else answer for answer in answers]
+        devices = tunnels.require(self.socket_at(name))
+        answers = self._batch(name, [list(tunnels.drop_forward(devices, each)) for each in forwards])
+        return [next((e for e in each if e is not None and not e.missing), None) for each in answers]
 
     def put_filter(self, name: str, link: str, code: bytes) -> None:
-        _put_ingress_filter(self.socket_at(name), link, self._index(name, link), code)
+        """Install an ingress network's BPF filter on its VXLAN devices, or on a port, which is isolated."""
+        netlink = self.socket_at(name)
+        if link == VXLAN:
+            for each in tunnels.require(netlink):
+                put_filter(netlink, each.index, Direction.IN, code)
+        else:
+            put_filter(netlink, index := _index(netlink, link), Direction.OUT, code)
+            netlink.execute(rt.set_port(index, isolated=True))
 
-    def _pairs(self, name: str, pairs: Sequence[tuple[Message, Message]]) -> list[NetlinkError | None]:
-        answers = self._namespaces.netlink(name).batch([message for pair in pairs for message in pair])
-        return [first or second for first, second in zip(answers[::2], answers[1::2], strict=True)]
+    def _batch(self, name: str, groups: Sequence[Sequence[Message]]) -> list[list[NetlinkError | None]]:
+        answers = iter(self._namespaces.netlink(name).batch([message for each in groups for message in each]))
+        return [[next(answers) for _ in each] for each in groups]
 
     def _index(self, name: str, link: str) -> int:
         return _index(self.socket_at(name), link)
@@ -278,6 +309,9 @@ class Links:
             ipv6 = [link for link, each in named.items() if any(":" in a for a in each.addresses)]
             self._namespaces.enable_ipv6(name, ipv6)
             self._address(netlink, named)
+            for link, each in named.items():
+                if each.route_mtu:
+                    route_mtu.limit(netlink, _index(netlink, link), each.route_mtu)
             wait_for_carriers(name, self._links_of(name, named, ipv6))
         finally:
             self._namespaces.release(name)
@@ -295,13 +329,7 @@ class Links:
         if is_egress:
             guard_setting(netlink, port, Guard(blocked_subnets(others), interface.mac, bridge)).restore()
         else:
-            if not port_is_guarded(netlink, port, Direction.OUT):
-                guard_port(
-                    netlink,
-                    port,
-                    Direction.OUT,
-                    replaced=min(programs(netlink, port, Direction.OUT), default=0),
-                )
+            _guard_delivery(netlink, port)
             if not self._binds_ports(netlink):
                 guard_setting(netlink, port, Guard(owner=interface.mac)).restore()
         netlink.execute(
@@ -335,7 +363,7 @@ class Links:
 
     def _binds_ports(self, netlink: Netlink) -> bool:
         """Report whether this kernel supports locked bridge ports. A positive result is cached."""
-        self._binds = self._binds or _link(netlink, VXLAN).locked
+        self._binds = self._binds or tunnels.require(netlink)[0].locked
         return self._binds
 
     @staticmethod
@@ -372,13 +400,21 @@ class Links:
             yield self._namespaces.netlink(sandbox), link
 
     def resize_sandbox(self, name: str, interfaces: Sequence[Interface]) -> None:
-        """Set the MTU on both ends of each of a sandbox's interfaces, the inner ends last."""
+        """Set the MTU on both ends of each of a sandbox's interfaces, the inner ends last, and of its routes.
+
+        A limit on the routes comes first and goes last, so that no packet is larger than the old or new one.
+        """
+        present = rt.list_links(netlink := self._namespaces.netlink(name))
+        links = [(present[link], each) for link, each in _named(interfaces).items()]
+        for link, each in links:
+            if each.route_mtu:
+                route_mtu.limit(netlink, link.index, min(each.route_mtu, link.mtu))
         for interface in interfaces:
             port = self._index(interface.network, name)
             self.socket_at(interface.network).execute(rt.set_mtu(port, interface.mtu))
-        present = rt.list_links(netlink := self._namespaces.netlink(name))
-        named = _named(interfaces)
-        netlink.execute(*(rt.set_mtu(present[link].index, each.mtu) for link, each in named.items()))
+        netlink.execute(*(rt.set_mtu(link.index, each.mtu) for link, each in links))
+        for link, each in links:
+            route_mtu.limit(netlink, link.index, each.route_mtu)
         self._namespaces.release(name)
 
     def remove_sandbox(self, name: str) -> None:
@@ -402,7 +438,7 @@ class Links:
         """Return a sandbox's interfaces in order, up to the first one that is incomplete."""
         if self._namespaces.is_adopted(name):
             return self._foreign.read(name, partial(_has_port, networks, name))
-        present, addresses, routes = self._namespaces.cached(name, _read_namespace)
+        present, addresses, routes, limits = self._namespaces.cached(name, _read_namespace)
         interfaces: list[Interface] = []
         while (link := present.get(f"eth{len(interfaces)}")) is not None and link.up:
             network = next((key for key, state in networks.items() if _joined(state, name, link)), None)
@@ -411,9 +447,8 @@ class Links:
             own_routes = [each for each in routes if each.index == link.index]
             subnets = tuple(sorted(each.to for each in own_routes if each.to))
             gateways = tuple(each.gateway for each in own_routes if each.gateway)
-            interfaces.append(
-                Interface(network, tuple(addresses[link.index]), link.mac, link.mtu, subnets, gateways)
-            )
+            own, limit = tuple(addresses[link.index]), limits.get(link.index, 0)
+            interfaces.append(Interface(network, own, link.mac, link.mtu, subnets, gateways, route_mtu=limit))
         return tuple(interfaces)
 
     # Settings
@@ -423,17 +458,15 @@ class Links:
         state = self._namespaces.cached(name, _read_network, neighbours=True)
         if state.links is None:
             return
-        netlink, mtu, vxlan = self.socket_at(name), layout.networks[name].mtu, state.present[VXLAN]
-        yield from _port_settings(netlink, vxlan, mtu, isolated=False)
-        yield Setting("port lock", True, vxlan.locked, _sender(netlink, rt.set_port, vxlan.index))
-        reset_ageing = _sender(netlink, rt.reset_ageing, vxlan.index)
-        yield Setting("VXLAN ageing", rt.AGEING_S, vxlan.ageing_s, reset_ageing)
-        if layout.networks[name].bound:
-            split = self._splits_batches is not False
-            resize = _sender(netlink, partial(rt.split_batches, split=split), vxlan.index)
-            # Read again, because the kernel announces no change of this setting.
-            yield Setting("VXLAN batch size", split, _link(netlink, VXLAN).splits_batches, resize)
-        owners = {vxlan.index: {vxlan.mac}}
+        netlink, links = self.socket_at(name), layout.networks[name]
+        mtu, devices = links.mtu, tunnels.working(state.present, state.present[BRIDGE].index)
+        for each in devices:
+            yield from self._vxlan_settings(netlink, each, links)
+        unfinished = [e.index for e in state.present.values() if e.name in VXLAN_NAMES and e not in devices]
+        yield Setting(
+            "VXLAN devices", [], unfinished, lambda: netlink.execute(*map(rt.delete_link, unfinished))
+        )
+        owners = {each.index: {each.mac} for each in devices}
         for port, interface in _attached(name, layout, state.present):
             isolated = port.name in layout.filters.get(name, ())
             owners[port.index] = {port.mac, interface.mac}  # the bridge adds the port's own MAC
@@ -448,7 +481,22 @@ class Links:
         yield from _bridge_settings(netlink, state.present[BRIDGE], mtu)
         with self._namespaces.entered(name):
             yield from self._bypass.settings(name)
-            yield from sysctls(_NETWORK_SYSCTLS)
+            for each in devices:
+                yield from sysctls({f"ipv6/conf/{each.name}/{key}": n for key, n in _VXLAN_SYSCTLS.items()})
+
+    def _vxlan_settings(self, netlink: Netlink, vxlan: rt.Link, links: NetworkLinks) -> Iterator[Setting]:
+        options = tunnels.port_options(links)
+        yield from _port_settings(netlink, vxlan, links.mtu, **options)
+        lock = _sender(netlink, partial(rt.set_port, **options), vxlan.index)
+        yield Setting("port lock", options["locked"], vxlan.locked, lock)
+        yield Setting(
+            "VXLAN ageing", rt.AGEING_S, vxlan.ageing_s, _sender(netlink, rt.reset_ageing, vxlan.index)
+        )
+        if vxlan.learning:
+            split = self._splits_batches is not False
+            resize = _sender(netlink, partial(rt.split_batches, split=split), vxlan.index)
+            # Read again, because the kernel announces no change of this setting.
+            yield Setting("VXLAN batch size", split, _link(netlink, vxlan.name).splits_batches, resize)
 
     def egress_settings(self, layout: Layout, address: str) -> Iterator[Setting]:
         """Yield the options, filters and routes of the egress bridge. `address` is the data-path address."""
@@ -470,7 +518,7 @@ class Links:
         """Yield a sandbox's loopback link and the routes to its own subnets."""
         if self._namespaces.is_adopted(name):  # they are the container's
             return
-        present, _, _ = self._namespaces.cached(name, _read_namespace)
+        present, *_ = self._namespaces.cached(name, _read_namespace)
         routes = self._namespaces.cached(name, rt.list_prefix_routes)
 
         def send(encode: Callable[..., Message], *arguments: object) -> None:
@@ -494,6 +542,18 @@ class Links:
 
 def _named(interfaces: Sequence[Interface]) -> dict[str, Interface]:
     return {f"eth{position}": each for position, each in enumerate(interfaces)}
+
+
+def _names(links: Iterable[rt.Link]) -> list[str]:
+    return [each.name for each in links]
+
+
+def _guard_delivery(netlink: Netlink, port: int) -> None:
+    """Install the port filter on what a port delivers, unless it is there."""
+    if not port_is_guarded(netlink, port, Direction.OUT):
+        guard_port(
+            netlink, port, Direction.OUT, replaced=min(programs(netlink, port, Direction.OUT), default=0)
+        )
 
 
 def _drop_interfaces(netlink: Netlink) -> None:
@@ -523,40 +583,42 @@ def _bridge_settings(netlink: Netlink, bridge: rt.Link, mtu: int) -> Iterator[Se
     yield Setting("bridge options", False, bridge.snooping, _sender(netlink, rt.stop_snooping, bridge.index))
 
 
-def _port_settings(netlink: Netlink, port: rt.Link, mtu: int, *, isolated: bool) -> Iterator[Setting]:
+def _port_settings(
+    netlink: Netlink, port: rt.Link, mtu: int, *, isolated: bool, locked: bool = True
+) -> Iterator[Setting]:
+    options = partial(rt.set_port, port.index, isolated=isolated, locked=locked)
     yield Setting(
         "port options",
         (mtu, isolated, False),
         (port.mtu, port.isolated, port.learns_or_floods),
-        lambda: netlink.execute(rt.set_mtu(port.index, mtu), rt.set_port(port.index, isolated=isolated)),
+        lambda: netlink.execute(rt.set_mtu(port.index, mtu), options()),
     )
 
 
 def _read_network(netlink: Netlink) -> NetworkState:
     present = rt.list_links(netlink)
-    bridge, vxlan = present.get(BRIDGE), present.get(VXLAN)
-    macs = entries.list_macs(netlink)
-    whole = bridge and vxlan and bridge.up and vxlan.up and vxlan.proxy and vxlan.master == bridge.index
-    if not (bridge and vxlan and whole):
+    bridge, macs = present.get(BRIDGE), entries.list_macs(netlink)
+    if not (bridge and bridge.up and (devices := tunnels.working(present, bridge.index))):
         return NetworkState(None, {}, {})
-    links = NetworkLinks(vxlan.vni, vxlan.port, vxlan.local, vxlan.mtu, vxlan.checksum, vxlan.learning)
     at_ports = _macs_at_ports(macs)
     ports = {
         sandbox: port
         for sandbox, port in _ports(present, bridge, at_ports).items()
-        if _is_guarded(netlink, port, vxlan)
+        if _is_guarded(netlink, port, devices[-1])
     }
-    vteps = {each.mac: each.ip for each in macs if each.link == vxlan.index and not each.master and each.ip}
-    forwards = _forwards(entries.list_arp(netlink), vteps, at_ports[vxlan.index], vxlan.index)
-    remote = {(vxlan.index, each.mac) for each in forwards.values()}
+    forwards = tunnels.read_forwards(devices, entries.list_arp(netlink), macs, at_ports)
+    remote = {(device.index, each.mac) for device in devices for each in forwards.values()}
     others = [e for e in macs if e.static and (e.master or e.ip) and (e.link, e.mac) not in remote]
-    return NetworkState(links, forwards, ports, _read_ingress_filters(netlink, present), present, others)
+    filters = _read_ingress_filters(netlink, present, devices)
+    return NetworkState(tunnels.links_of(devices), forwards, ports, filters, present, others)
 
 
-def _read_namespace(netlink: Netlink) -> tuple[dict[str, rt.Link], dict[int, list[str]], list[rt.Route]]:
-    """Return a namespace's links by name, its addresses by link index, and its routes."""
+def _read_namespace(
+    netlink: Netlink,
+) -> tuple[dict[str, rt.Link], dict[int, list[str]], list[rt.Route], dict[int, int]]:
+    """Return a namespace's links by name, its addresses by link index, its routes, and their MTUs by link."""
     addresses = _by_link((each.index, each.address) for each in rt.list_addresses(netlink))
-    return rt.list_links(netlink), addresses, rt.list_routes(netlink)
+    return rt.list_links(netlink), addresses, rt.list_routes(netlink), route_mtu.read_limits(netlink)
 
 
 def _link(netlink: Netlink, name: str) -> rt.Link:
@@ -623,34 +685,13 @@ def _macs_at_ports(macs: Iterable[entries.Neighbour]) -> defaultdict[int, set[st
     return ports
 
 
-def _forwards(
-    arp: Iterable[entries.Neighbour], vteps: Mapping[str, str], at_bridge: set[str], vxlan: int
-) -> dict[str, Forward]:
-    """Return each remote endpoint's IP, MAC and VTEP, from the VXLAN device's static ARP entries, by IP.
-
-    `vtep` is "" if a forwarding entry is missing.
-    """
-    return {
-        neighbour.ip: Forward(
-            neighbour.ip, neighbour.mac, vteps.get(neighbour.mac, "") if neighbour.mac in at_bridge else ""
-        )
-        for neighbour in arp
-        if neighbour.link == vxlan and neighbour.static
-    }
-
-
-def _put_ingress_filter(netlink: Netlink, link: str, index: int, code: bytes) -> None:
-    """Install an ingress network's BPF filter on its VXLAN device, or on a bridge port, which is isolated."""
-    if link == VXLAN:
-        put_filter(netlink, index, Direction.IN, code)
-    else:
-        put_filter(netlink, index, Direction.OUT, code)
-        netlink.execute(rt.set_port(index, isolated=True))
-
-
-def _read_ingress_filters(netlink: Netlink, links: Mapping[str, rt.Link]) -> dict[str, bytes]:
+def _read_ingress_filters(
+    netlink: Netlink, links: Mapping[str, rt.Link], devices: Sequence[rt.Link]
+) -> dict[str, bytes]:
     """Return the ingress network's BPF filters by link name. The result is empty for other networks."""
-    if not (tunnel := read_filter(netlink, links[VXLAN].index, Direction.IN)):
+    codes = {read_filter(netlink, each.index, Direction.IN) for each in devices}
+    if not any(codes):
         return {}
-    isolated = (link for link in links.values() if link.isolated)
-    return {VXLAN: tunnel} | {link.name: read_filter(netlink, link.index, Direction.OUT) for link in isolated}
+    tunnel = {VXLAN: codes.pop()} if len(codes) == 1 else {}
+    isolated = (link for link in links.values() if link.isolated and link.kind == "veth")
+    return tunnel | {link.name: read_filter(netlink, link.index, Direction.OUT) for link in isolated}

@@ -28,7 +28,8 @@ from swarmnet.core.network.paths.path import BLOCKED_TICKS, TICK_S, Path
 from swarmnet.core.network.paths.probe import TAG_BYTES, decode, tag
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.datapath.report import Report
-from swarmnet.worker.network.paths.sockets import ProbeSockets
+from swarmnet.worker.network.paths.greetings import Greetings
+from swarmnet.worker.network.paths.sockets import Device, ProbeSockets
 from swarmnet.worker.network.paths.tunnel import Carrier, Tunnel, blocked, carrier_of, condition
 
 log = structlog.get_logger()
@@ -77,9 +78,10 @@ class Prober:
         self._tunnels: dict[tuple[Peer, bool], Tunnel] = {}
         self._by_tag: dict[bytes, Tunnel] = {}
         self._peers: dict[str, Peer] = {}
-        self._networks: set[str] = set()
-        self._carriers: dict[str, Carrier] = {}
-        self._listening: frozenset[str] = frozenset()
+        self._networks: set[Device] = set()
+        self._carriers: dict[Device, Carrier] = {}
+        self._listening: frozenset[Device] = frozenset()
+        self.greetings = Greetings()
         self._members: Callable[[], Iterable[Rumor]] = tuple
         self._absent: dict[str, int] = {}
         """The number of ticks for which each peer has not been a live member."""
@@ -104,15 +106,18 @@ class Prober:
         probed: frozenset[str],
         down: frozenset[str],
         mtu_exempt: frozenset[str] = frozenset(),
+        greeted: frozenset[str] = frozenset(),
     ) -> Desired:
         """Return `desired` with the gossip port, and each peer's fallback and path MTU.
 
-        The sets are NetworkAssignment's.
+        `greeted` has the IDs of the networks that wait for greetings. The other sets are NetworkAssignment's.
         """
         self._address, self._down = desired.address, down
-        if (inputs := (probed, [(each.id, each.peers) for each in desired.networks])) != self._inputs:
-            self._inputs = inputs
-            self._set_tunnels(without_stale_peers(desired), probed)
+        inputs = probed, greeted, [(each.id, each.port, each.plain, each.peers) for each in desired.networks]
+        if inputs != self._inputs:
+            self._inputs, distinct = inputs, without_stale_peers(desired)
+            self.greetings.set_networks(distinct, greeted)
+            self._set_tunnels(distinct, probed)
         for tunnel in self._tunnels.values():
             tunnel.requested = tunnel.path.fallback
         networks = desired.networks
@@ -122,11 +127,13 @@ class Prober:
 
     def applied(self, desired: Desired, report: Report, members: Callable[[], Iterable[Rumor]]) -> None:
         """Take the outcome of applying what `adjust` returned, and the source of the current member list."""
-        carriers, usable = {}, self._networks - report.lost_keys
-        for network in desired.networks:
-            state = report.networks.get(network.id) if network.id in usable else None
-            if state is not None and not state.absent and (state.sending or not network.encrypted):
-                carriers[network.id] = carrier_of(desired, network, state.sending)
+        carriers = {}
+        for network in (form for each in desired.networks for form in each.forms()):
+            device, state = Device(network.id, network.port), report.networks.get(network.id)
+            if state is None or state.absent or device not in self._networks:
+                continue
+            if not network.encrypted or (state.sending and network.id not in report.lost_keys):
+                carriers[device] = carrier_of(desired, network, state.sending)
         changed = carriers != self._carriers or any(
             e.applied is not e.requested for e in self._tunnels.values()
         )
@@ -153,6 +160,11 @@ class Prober:
         for payload in self._sockets.receive():
             if (sender := self._by_tag.get(payload[:TAG_BYTES])) and (probe := decode(payload)):
                 sender.path.receive(probe)
+            else:
+                self.greetings.receive(payload, self._ticks)
+        usable = {device: each for device, each in self._carriers.items() if device in self._listening}
+        if self.greetings.tick(self._ticks, usable, self._sockets):
+            self._wake()
         self._read_members()
         changed |= self._count_absences()
         changed |= self._update_unreachable()
@@ -167,11 +179,14 @@ class Prober:
             self._publish()
 
     def _set_tunnels(self, desired: Desired, probed: frozenset[str]) -> None:
-        shared: dict[tuple[Peer, bool], list[str]] = {}
-        for network in sorted(desired.networks, key=lambda each: each.index):
+        shared: dict[tuple[Peer, bool], list[Device]] = {}
+        forms = (form for each in desired.networks for form in each.forms())
+        # A network that is being prepared comes last, because a peer may lack its encrypted tunnel.
+        for network in sorted(forms, key=lambda each: (each.is_preparing, each.index)):
+            device = Device(network.id, network.port)
             for peer in network.peers:
                 if peer.node_id in probed:
-                    shared.setdefault((peer, network.encrypted), []).append(network.id)
+                    shared.setdefault((peer, network.encrypted), []).append(device)
         removed = (each for key, each in self._tunnels.items() if key not in shared)
         self._was_blocked |= dict.fromkeys(self._blocked(removed), self._ticks + _REMEMBER_TICKS)
         self._tunnels = {key: self._tunnels.get(key) or self._new_tunnel(desired, *key) for key in shared}
@@ -179,7 +194,8 @@ class Prober:
             tunnel.networks = shared[key][:_NETWORKS_PER_TUNNEL]
         self._by_tag = {each.peer_tag: each for each in self._tunnels.values()}
         self._peers = {peer.node_id: peer for peer, _ in shared}
-        self._networks = {id_ for each in self._tunnels.values() for id_ in each.networks}
+        self._networks = {device for each in self._tunnels.values() for device in each.networks}
+        self._networks |= self.greetings.devices
         self._update_results()
         self._outdated.set()
 
@@ -205,7 +221,13 @@ class Prober:
         return [each.name for each in tunnels if each.path.blocked and each.peer.node_id not in explained]
 
     def _with_results(self, network: DesiredNetwork, mtu_exempt: frozenset[str]) -> DesiredNetwork:
-        results = ((each, self._results.get((each.node_id, network.encrypted))) for each in network.peers)
+        def result_of(node_id: str) -> tuple[Fallback, int] | None:
+            own = self._results.get((node_id, network.encrypted))
+            if network.plain is None or (plain := self._results.get((node_id, False))) is None:
+                return own
+            return (own[0], own[1] or plain[1]) if own else plain  # the new tunnel has yet to measure it
+
+        results = ((each, result_of(each.node_id)) for each in network.peers)
         peers = (
             replace(each, fallback=got[0], path_mtu=0 if each.node_id in mtu_exempt else got[1])
             if got

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import select
 import socket
 from collections.abc import Callable, Collection, Iterable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import structlog
 
 from swarmnet.core.network.datapath import frames as bpf
-from swarmnet.core.network.datapath.layout import VXLAN
 from swarmnet.core.network.datapath.xfrm import ANY, ANY_V6, Action, Direction, Policy
 from swarmnet.core.network.paths.probe import ETHERTYPE, PAYLOAD_BYTES
 from swarmnet.host.system.socket_filter import attach_filter
 from swarmnet.worker.network.gossip.datagrams import PMTUDISC_PROBE, never_fragment
 from swarmnet.worker.network.ipsec.xfrm import put_policy
-from swarmnet.worker.network.netlink.netlink import family_of
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, family_of
+from swarmnet.worker.network.overlay import tunnels
 from swarmnet.worker.network.overlay.namespaces import in_namespace_at
 
 log = structlog.get_logger()
@@ -41,39 +42,47 @@ class Sender(NamedTuple):
     spi: int = 0
 
 
+class Device(NamedTuple):
+    """One of a network's VXLAN devices."""
+
+    network_id: str
+    port: int
+
+
 class ProbeSockets:
     """Sends and receives probes. `namespace_of` returns the path of a network's namespace, given its ID."""
 
     def __init__(self, namespace_of: Callable[[str], Path]) -> None:
         self._namespace_of = namespace_of
         self._senders: dict[Sender, socket.socket] = {}
-        self._receivers: dict[str, tuple[socket.socket, int]] = {}
-        """Each network's socket and the inode of its namespace."""
+        self._receivers: dict[Device, tuple[socket.socket, int]] = {}
+        """Each device's socket and the inode of its namespace."""
         self._by_descriptor: dict[int, socket.socket] = {}
         self._broken: set[socket.socket] = set()
         self._poll = select.poll()
         self._last_error = ""
 
-    async def listen(self, networks: Collection[str]) -> frozenset[str]:
-        """Receive on exactly these networks, and return those on which that is possible."""
+    async def listen(self, devices: Collection[Device]) -> frozenset[Device]:
+        """Receive on exactly these devices, and return those on which that is possible."""
         stale = []
-        for id_, (receiver, inode) in list(self._receivers.items()):
+        for device, (receiver, inode) in list(self._receivers.items()):
             # A socket would keep an unmounted namespace, and with it the VNI, in use.
-            if id_ not in networks or receiver in self._broken or inode != self._inode(id_):
-                del self._receivers[id_], self._by_descriptor[receiver.fileno()]
+            if device not in devices or receiver in self._broken or inode != self._inode(device.network_id):
+                del self._receivers[device], self._by_descriptor[receiver.fileno()]
                 self._poll.unregister(receiver)
                 stale.append(receiver)
         self._broken.clear()
         if stale:
             await asyncio.to_thread(_close_all, stale)  # each waits for an RCU grace period
-        for id_ in networks:
-            if id_ not in self._receivers and (inode := self._inode(id_)):
+        for device in list(devices):
+            if device not in self._receivers and (inode := self._inode(device.network_id)):
                 try:
-                    receiver = await asyncio.to_thread(_open_receiver, self._namespace_of(id_))
+                    namespace = self._namespace_of(device.network_id)
+                    receiver = await asyncio.to_thread(_open_receiver, namespace, device.port)
                 except OSError as error:
                     self._warn(error)
                     continue
-                self._receivers[id_], self._by_descriptor[receiver.fileno()] = (receiver, inode), receiver
+                self._receivers[device], self._by_descriptor[receiver.fileno()] = (receiver, inode), receiver
                 self._poll.register(receiver, select.POLLIN)
         return frozenset(self._receivers)
 
@@ -127,12 +136,16 @@ def _close_all(sockets: Iterable[socket.socket]) -> None:
         each.close()
 
 
-def _open_receiver(namespace: Path) -> socket.socket:
+def _open_receiver(namespace: Path, port: int) -> socket.socket:
     with in_namespace_at(str(namespace)), ExitStack() as on_error:
+        with closing(Netlink(NETLINK_ROUTE)) as netlink:
+            name = next((each.name for each in tunnels.find(netlink) if each.port == port), None)
+        if name is None:
+            raise OSError(errno.ENODEV, f"there is no VXLAN device with port {port}")
         sock = on_error.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM))
         sock.setblocking(False)
         _enlarge(sock, socket.SO_RCVBUF, _SO_RCVBUFFORCE)
-        sock.bind((VXLAN, ETHERTYPE))
+        sock.bind((name, ETHERTYPE))
         on_error.pop_all()
         return sock
 

@@ -12,7 +12,7 @@ from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Fall
 from swarmnet.core.network.keys.derivation import spi
 from swarmnet.core.network.paths import probe as wire
 from swarmnet.core.network.paths.path import Path
-from swarmnet.worker.network.paths.sockets import ProbeSockets, Sender
+from swarmnet.worker.network.paths.sockets import Device, ProbeSockets, Sender
 
 
 class Carrier(NamedTuple):
@@ -44,7 +44,7 @@ class Tunnel:
     path: Path
     own_tag: bytes
     peer_tag: bytes
-    networks: list[str] = field(default_factory=list)
+    networks: list[Device] = field(default_factory=list)
     carriers: list[Carrier] = field(default_factory=list)
     """Those of `networks` that work on this host."""
     requested: Fallback = Fallback.NONE

@@ -1,0 +1,101 @@
+"""The request to encrypt a running network, and the wait for it."""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.connection.manager import Manager
+from swarmnet.cli.output.printing import echo
+from swarmnet.cli.output.progress import RETRY_DELAYS_S, Screen
+from swarmnet.core.compat.version import V0_5
+from swarmnet.core.errors import FailedPrecondition, NotAManager, OutcomeUnknown, Unavailable
+from swarmnet.core.network.encrypting import describe_awaited, describe_unfinished, needs_esp, progress_word
+
+_POLL_S: Final = 0.25
+"""The nodes that a step waits for are not in the replicated state, so a watch would not show them."""
+_QUIET_S: Final = 3.0
+"""The time that a step usually takes. Only then are the nodes named that it waits for."""
+_STEPS: Final = {
+    "prepare": "prepare: every node installs the keys, and probes its peers through ESP",
+    "switch": "switch: every node sends ESP",
+    "retire": "retire: every node stops accepting plaintext",
+    "incomplete": "incomplete: some workers may have missed the change",
+    "on": "done: no node sends or accepts plaintext",
+}
+
+
+class _Progress:
+    def __init__(self) -> None:
+        self._networks: Sequence[types.Network] = ()
+        self._began: dict[tuple[str, str], float] = {}
+
+    def update(self, networks: Sequence[types.Network]) -> None:
+        self._networks = networks
+        for each in networks:
+            self._began.setdefault((each.meta.id, progress_word(each)), time.monotonic())
+
+    def lines(self, *, bars: bool) -> list[str]:
+        del bars
+        lines = [f"{each.name}: {_STEPS[progress_word(each)]}" for each in self._networks]
+        for network in self._networks:
+            if time.monotonic() >= self._began[network.meta.id, progress_word(network)] + _QUIET_S:
+                lines += (f"{network.name}: waiting: {each}" for each in describe_awaited(network))
+        return lines
+
+
+def check_leader_can_encrypt(manager: Manager) -> None:
+    """Raise FailedPrecondition if the leader may be older than 0.5.0, and so ignore a request to encrypt."""
+    with suppress(NotAManager):  # a cluster store gives its own refusal
+        if manager.GetCluster(control.GetClusterRequest()).cluster.cluster_version < V0_5:
+            raise FailedPrecondition(
+                "encrypting a running network needs release 0.5.0 or later on every node",
+                hint="Run `swarmnet doctor` to find the older nodes, and upgrade or remove them.",
+            )
+
+
+def wait_until_encrypted(manager: Manager, network_ids: Sequence[str], limit_s: float = math.inf) -> None:
+    """Show the progress of the networks until they are encrypted.
+
+    Raise FailedPrecondition if that is cancelled, waits only for workers that are down, or takes `limit_s`.
+    """
+    screen, progress, ends_at = Screen(sys.stdout, wraps=True), _Progress(), time.monotonic() + limit_s
+    try:
+        while True:
+            networks = [_read(manager, each) for each in network_ids]
+            if cancelled := [each.name for each in networks if not needs_esp(each)]:
+                raise FailedPrecondition(
+                    f"the encryption of network {cancelled[0]} was cancelled", hint="See `swarmnet events`."
+                )
+            progress.update(networks)
+            screen.show(progress)
+            if not (unfinished := [each for each in networks if not each.encrypted]):
+                return
+            if time.monotonic() >= ends_at or all(map(_waits_for_down_nodes, unfinished)):
+                message, fix = describe_unfinished(unfinished[0])
+                raise FailedPrecondition(message, hint=fix)
+            time.sleep(_POLL_S)
+    except KeyboardInterrupt:
+        echo("Encryption continuing in background.\nUse `swarmnet status` to check progress.", err=True)
+        raise
+
+
+def _waits_for_down_nodes(network: types.Network) -> bool:
+    return any(each.down for each in network.encrypting.awaited)
+
+
+def _read(manager: Manager, network_id: str) -> types.Network:
+    request = control.GetRequest(ref=network_id)
+    for delay_s in RETRY_DELAYS_S:
+        try:
+            return manager.GetNetwork(request)
+        except (Unavailable, OutcomeUnknown):
+            time.sleep(delay_s)
+            manager.leave()
+    return manager.GetNetwork(request)
