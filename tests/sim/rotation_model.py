@@ -1,6 +1,7 @@
-"""Check rotation.pml with spin: the protocol has its properties, and each seeded fault violates one.
+"""Check the models with spin: each protocol has its properties, and each seeded fault violates one.
 
-Arguments are switches for one other search: python -m tests.sim.rotation_model -DUNTIMED -DROTATIONS=3
+Arguments are switches for one other search of rotation.pml:
+python -m tests.sim.rotation_model -DUNTIMED -DROTATIONS=3
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 MODEL: Final = Path(__file__).with_name("rotation.pml")
+ENCRYPTING: Final = MODEL.with_name("encrypting.pml")
 _TIMED: Final = "-DROTATIONS=1"
 _UNTIMED: Final = "-DUNTIMED -DROTATIONS=2"
 _SEARCHES: Final = {
@@ -24,13 +26,20 @@ _SEARCHES: Final = {
     f"{_UNTIMED} -DFENCE": "stays_local",
 }
 """The switches of each search, and the property that it has to find violated."""
+_ENCRYPTING_SEARCHES: Final = {
+    "": "",
+    "-DWITHOUT_PROBES": "receivable",
+    "-DRETIRE_EARLY": "receivable",
+    "-DFORGET_DOWN": "no_plaintext",
+    "-DOBEY_RESTORE": "never_back",
+}
 
 
-def _verify(*switches: str, optimize: str) -> tuple[str, int]:
+def _verify(model: Path, *switches: str, optimize: str) -> tuple[str, int]:
     """Return the violated property, or an empty string, and the number of states searched."""
     with tempfile.TemporaryDirectory() as folder:
         for command in (
-            ["spin", "-a", *switches, str(MODEL)],
+            ["spin", "-a", *switches, str(model)],
             ["gcc", optimize, "-w", "-DSAFETY", "-DNOREDUCE", "-DNOFAIR", "-o", "pan", "pan.c"],
             ["./pan", "-m100000", "-w22", "-n"],
         ):
@@ -44,12 +53,13 @@ def _verify(*switches: str, optimize: str) -> tuple[str, int]:
 
 
 def main() -> None:
-    searches = {" ".join(sys.argv[1:]): ""} if sys.argv[1:] else _SEARCHES
-    for switches, expected in searches.items():
-        violated, states = _verify(*switches.split(), optimize="-O0" if expected else "-O1")
-        print(f"{MODEL.name} {switches}: violates {violated or 'nothing'} ({states} states)", flush=True)
-        if violated != expected:
-            sys.exit(f"expected to violate {expected or 'nothing'}")
+    models = {MODEL: _SEARCHES, ENCRYPTING: _ENCRYPTING_SEARCHES}
+    for model, searches in ({MODEL: {" ".join(sys.argv[1:]): ""}} if sys.argv[1:] else models).items():
+        for switches, expected in searches.items():
+            violated, states = _verify(model, *switches.split(), optimize="-O0" if expected else "-O1")
+            print(f"{model.name} {switches}: violates {violated or 'nothing'} ({states} states)", flush=True)
+            if violated != expected:
+                sys.exit(f"expected to violate {expected or 'nothing'}")
 
 
 if __name__ == "__main__":

@@ -147,6 +147,7 @@ class Narrow(_LinkFault):
     def expect(self, model: Model, host: str, mtu: str) -> None:
         require(all(each.host != host or each.kind not in _LINK_FAULTS[1:] for each in model.faults))
         model.faults.append(Fault(Kind.NARROWED, host, mtu=int(mtu)))
+        model.changes.narrowed = True
 
     def perform(self, swarm: Swarm, host: str, mtu: str) -> None:
         swarm.shell(host, f"ip link set eth0 mtu {mtu}")

@@ -19,7 +19,7 @@ class CreateNetwork(Action):
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         name = dice.pick(set(NETWORKS) - set(model.networks))
         words = _draw_addresses(dice, model, name[1])
-        words += ["--opt=encrypted"] * (model.setup.esp and dice.chance(0.8))
+        words += ["--opt=encrypted"] * (model.setup.esp and dice.chance(0.5))
         words += ["--attachable"] * (dice.chance(0.7) or model.setup.engine)
         words += ["--internal"] if dice.chance(0.3) else ["--opt=open-egress"] * dice.chance(0.2)
         words += [f"--opt=policy={dice.pick(['learn', 'enforce', 'enforce'])}"] * dice.chance(0.6, "policy")
@@ -54,7 +54,7 @@ def draw_ingress(dice: Dice, model: Model) -> Iterator[str]:
     """Yield the creation of the ingress network, or with ESP sometimes leave it to the first port."""
     if not model.setup.esp or dice.chance(0.5):
         subnets = ["--subnet=10.59.0.0/26", "--subnet=fd00:59::/64"][: dice.randint(0, 1 + dice.uses("ipv6"))]
-        encryption = "--opt=encrypted" if model.setup.esp else "--opt=encrypted=false"
+        encryption = "--opt=encrypted" if model.setup.esp and dice.chance(0.4) else "--opt=encrypted=false"
         yield " ".join(["network create ingress --ingress", encryption, *subnets])
 
 
@@ -95,6 +95,27 @@ class UpdateNetwork(Action):
             else:
                 require(network.attachable)
                 rules.edit(network.allow_from, option, value)
+
+
+class EncryptNetwork(Action):
+    """`network encrypt NETWORK [--detach]` encrypts a running network. With `--detach`, faults can follow."""
+
+    verb, weight = "network encrypt", 6
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        networks = {**model.networks, "ingress": model.ingress}
+        name = dice.pick(name for name, each in networks.items() if each and not each.encrypted)
+        yield f"{self.verb} {name}" + " --detach" * bool(model.faults or dice.chance(0.7))
+
+    def expect(self, model: Model, name: str, detach: str = "") -> None:
+        require(network := model.ingress if name == "ingress" else model.networks.get(name))
+        require(model.setup.esp and not network.encrypted and (detach or not model.faults))
+        require(not model.changes.narrowed)  # the manual refuses a host whose MTU is too small
+        network.encrypted = True
+
+    def perform(self, swarm: Swarm, name: str, *detach: str) -> dict[str, int]:
+        swarm.command("network", "update", "--opt=encrypted", *detach, name)
+        return {"encryptions": 1}
 
 
 class RemoveNetwork(Action):

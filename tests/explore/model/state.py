@@ -208,6 +208,8 @@ class Changes:
     restarting: bool = False
     """True if Docker's containers may be coming back by their restart policy."""
     engine_was_down: bool = False
+    narrowed: bool = False
+    """True if a worker's MTU was lowered, which the managers may believe for a while."""
 
 
 @dataclass
