@@ -23,6 +23,7 @@ from swarmnet.cli.commands.service.options import (
     update_options,
 )
 from swarmnet.cli.commands.service.show import find_service, inspect, ls, ps
+from swarmnet.cli.connection.conflicts import retry_on_conflict
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import act_on_each, collect_results, echo, exit_on_errors
 from swarmnet.cli.output.progress import follow
@@ -162,7 +163,7 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
             )
         _roll_back(session, name, detach=detach, quiet=quiet)
         return
-    changed = session.manager.UpdateService(_update_request(session, name, given))
+    changed = retry_on_conflict(lambda: session.manager.UpdateService(_update_request(session, name, given)))
     echo(name)
     view = changed.service
     _warn(each for each in changed.warnings if not is_addition(each, view.service.spec.name))
