@@ -37,8 +37,8 @@ def test_model_and_plans_use_no_code_of_the_product():
 
 def test_seeds_use_every_action_and_their_plans_survive_as_text():
     drawn = [plans.draw(seed, Setup(1 + 2 * (seed % 2), esp=seed % 5 == 0), 12) for seed in range(30)]
-    drawn.append(plans.draw(0, Setup(3, worker_count=5, soak=True), 40))
-    drawn += [plans.draw(seed, Setup(engine=True), 12) for seed in range(5)]
+    drawn += [plans.draw(seed, Setup(3, worker_count=5, soak=True), 40) for seed in range(3)]
+    drawn += [plans.draw(seed, Setup(engine=True), 12) for seed in range(12)]
     assert {plans.split(line)[0].verb for each in drawn for line in each.lines if line != CHECK} == {*ACTIONS}
     assert Plan.parse(str(drawn[0]).replace("\n", "  # a remark\r\n")) == drawn[0]
     assert plans.draw(0, Setup(esp=True), 12) == drawn[0]

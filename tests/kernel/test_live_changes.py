@@ -56,7 +56,7 @@ class Watched:
             answers = []
             for message in messages:
                 answers += batch(netlink, [message])
-                if message.type in _WRITES:
+                if message.type in _WRITES and netlink._socket.proto == socket.NETLINK_ROUTE:
                     traffic.exchange()
                     self.writes_left -= 1
                     if self.writes_left == 0:
@@ -205,6 +205,7 @@ def test_worker_may_be_killed_after_any_change(network: Network, monkeypatch: py
             kills += 1
             host.restart()
         watched.writes_left = -1
+        host.run(host.datapath.reconcile())  # reports what the last start has finished as a repair
         network.step(fields)
     assert (kills > 10, network.wire()) == (True, (False, True, set()))
 

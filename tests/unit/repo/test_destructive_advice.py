@@ -109,6 +109,7 @@ REVIEWED: Final = {
     ("cli/commands/swarm/command.py", "--force-new-cluster"): "The option itself.",
     # Workers, which hold no cluster state
     ("cli/doctor/swarm_health.py", "Run `swarmnet info` on that host"): "A worker is down.",
+    ("core/network/encrypting.py", "Start that worker."): "The same.",
     (
         "manager/control/nodes.py",
         "Run `swarmnet swarm leave` on it first, or",

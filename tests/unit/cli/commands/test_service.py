@@ -13,6 +13,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.service.publishing import change_ports
 from swarmnet.cli.commands.service.view import task_rows
+from swarmnet.core.errors import Conflict
 from swarmnet.core.text.timestamps import duration
 
 WEB = "s" * 25
@@ -75,6 +76,14 @@ def test_update_changes_only_the_given_fields(host: Host) -> None:
     wanted = service(env=["A=3"], networks=["id-new"], labels={"b": "2"}, command=["sleep", "6 0"]).spec
     wanted.image, wanted.force_update, wanted.replicas = "img:2", 1, 4
     assert spec == wanted
+
+
+def test_update_is_applied_to_the_newer_service_after_a_conflict(host: Host) -> None:
+    fake = with_service(host, service(env=["A=1"]))
+    fake.answers["GetService"].append(control.ServiceView(service=service(env=["B=2"])))
+    fake.answers["UpdateService"].insert(0, Conflict("update out of sequence"))
+    assert host.swarmnet("service", "update", "-d", "--env-add", "C=3", "web").status == 0
+    assert [each.spec.env for each in fake.requests["UpdateService"]] == [["A=1", "C=3"], ["B=2", "C=3"]]
 
 
 def test_update_replaces_mounts_and_secrets_by_target(host: Host) -> None:

@@ -149,7 +149,7 @@ def test_invalid_stack_file_changes_nothing(
             "in use by service 'shop_a'",
         ),
         ("secrets: {key: {file: key", "secrets: {key: {file: stack.yml", "only updates to Labels"),
-        ('"false"', '"yes"', "network shop_back exists and differs from the file in `encrypted`"),
+        ('"false"', '"yes"', "encrypting a running network needs release 0.5.0"),
         ("{back: {", "{back: {internal: true, ", "`internal`"),
         ("{back: {", "{back: {external: true, name: host, ", "local to each host"),
     ],

@@ -40,8 +40,11 @@ PUBLIC = {
     "Secret": "meta name labels template_driver",
     "Network": (
         "meta name driver encrypted subnets index vni port options labels internal attachable scope mtu "
-        "path_mtu narrow_node_ids ingress sent_spec"
+        "path_mtu narrow_node_ids ingress sent_spec encrypting encrypted_at former_mtus step"
     ),
+    "Encrypting": "phase missed_node_ids awaited",
+    "AwaitedNode": "node_id hostname reason down",
+    "MtuSetting": "mtu path_mtu",
     "RestartPolicy": "condition delay max_attempts window",
     "UpdatePolicy": "parallelism delay failure_action monitor max_failure_ratio order",
     "Resources": "nano_cpus memory_bytes pids generic swap_bytes swappiness",

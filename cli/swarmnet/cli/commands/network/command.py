@@ -16,6 +16,7 @@ from swarmnet.cli.commands.network import cluster_store as shared
 from swarmnet.cli.commands.network.configure import configure
 from swarmnet.cli.commands.network.confirmation import confirm_policy
 from swarmnet.cli.commands.network.flows import flows
+from swarmnet.cli.connection.conflicts import retry_on_conflict
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import rfc3339
 from swarmnet.cli.output.printing import (
@@ -229,12 +230,16 @@ def update(
     if options:
         request.encrypted = _wants_encryption(parse_pairs(options, "--opt"))
         check_leader_can_encrypt(session.manager)
-    if added or removed:
-        found = session.manager.GetNetwork(control_pb2.GetRequest(ref=ref))
-        request.version, request.allow_from = found.meta.version, _changed_rules(found, added, removed)
-    elif not (policy or options) and mtu is None:
+    if not (policy or options or added or removed) and mtu is None:
         raise click.UsageError("Give --opt encrypted, --mtu, --policy, --allow-from-add or --allow-from-rm.")
-    updated = session.manager.UpdateNetwork(request)
+
+    def edit() -> types.Network:
+        if added or removed:
+            found = session.manager.GetNetwork(control_pb2.GetRequest(ref=ref))
+            request.version, request.allow_from = found.meta.version, _changed_rules(found, added, removed)
+        return session.manager.UpdateNetwork(request)
+
+    updated = retry_on_conflict(edit)
     if mtu is not None and updated.mtu != mtu:  # 0.3.0 ignores the field
         raise FailedPrecondition(
             f"network {updated.name} was updated except for its MTU, which this manager cannot change",

@@ -334,6 +334,7 @@ class Writer:
             retried, failures = failures, self._kernel.execute(steps, actual, owners, enforce) | omitted
             if drift:  # a step that fails until the kernel is reread has met drift too
                 failed = self._failures.keys() | (retried.keys() & failures)
+                failed |= {name for name, of in wanted.sandboxes.items() for e in of if e.network in failed}
                 self._repairs.add_steps(drift, steps, owners, set(map(without_peer, failed)))
             self._programmed = wanted
             self._actual = actual if not failures else None

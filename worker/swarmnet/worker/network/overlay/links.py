@@ -462,10 +462,6 @@ class Links:
         mtu, devices = links.mtu, tunnels.working(state.present, state.present[BRIDGE].index)
         for each in devices:
             yield from self._vxlan_settings(netlink, each, links)
-        unfinished = [e.index for e in state.present.values() if e.name in VXLAN_NAMES and e not in devices]
-        yield Setting(
-            "VXLAN devices", [], unfinished, lambda: netlink.execute(*map(rt.delete_link, unfinished))
-        )
         owners = {each.index: {each.mac} for each in devices}
         for port, interface in _attached(name, layout, state.present):
             isolated = port.name in layout.filters.get(name, ())
@@ -610,7 +606,7 @@ def _read_network(netlink: Netlink) -> NetworkState:
     remote = {(device.index, each.mac) for device in devices for each in forwards.values()}
     others = [e for e in macs if e.static and (e.master or e.ip) and (e.link, e.mac) not in remote]
     filters = _read_ingress_filters(netlink, present, devices)
-    return NetworkState(tunnels.links_of(devices), forwards, ports, filters, present, others)
+    return NetworkState(tunnels.links_of(devices, present), forwards, ports, filters, present, others)
 
 
 def _read_namespace(

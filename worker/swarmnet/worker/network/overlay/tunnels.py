@@ -23,8 +23,8 @@ def find(netlink: Netlink) -> list[rt.Link]:
 
 
 def require(netlink: Netlink) -> list[rt.Link]:
-    """Return a network's VXLAN devices that are on its bridge. Raise NetlinkError if there is none."""
-    if not (found := [each for each in find(netlink) if each.master]):
+    """Return a network's VXLAN devices that are up on its bridge. Raise NetlinkError if there is none."""
+    if not (found := [each for each in find(netlink) if each.up and each.master]):
         raise NetlinkError(errno.ENODEV, f"there is no link {VXLAN}")
     return found
 
@@ -53,11 +53,14 @@ def settings_of(device: rt.Link) -> NetworkLinks:
     return NetworkLinks(device.vni, device.port, device.local, device.mtu, device.checksum, device.learning)
 
 
-def links_of(devices: Sequence[rt.Link]) -> NetworkLinks:
-    """Return the settings of a network's working devices. Two that disagree equal no desired state."""
-    links = replace(settings_of(devices[0]), has_second_name=any(each.name != VXLAN for each in devices))
+def links_of(devices: Sequence[rt.Link], present: Mapping[str, rt.Link]) -> NetworkLinks:
+    """Return the settings of a network's working `devices`, given all its links.
+
+    They equal no desired state if the second device is unfinished, or disagrees with the first.
+    """
+    links = replace(settings_of(devices[0]), has_second_name=VXLAN_NAMES[1] in present)
     if len(devices) == 1:
-        return links
+        return replace(links, plain_port=-1) if present.keys() >= {*VXLAN_NAMES} else links
     links = replace(links, plain_port=devices[1].port)
     return links if wanted_devices(links)[0] == settings_of(devices[1]) else replace(links, plain_port=-1)
 

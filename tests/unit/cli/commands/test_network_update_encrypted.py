@@ -1,0 +1,66 @@
+"""`network update --opt encrypted` succeeds only once the network is encrypted."""
+
+import pytest
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_4, V0_5
+
+
+def network(phase, **awaited):
+    encrypting = {"phase": f"ROTATION_PHASE_{phase}", "awaited": [awaited] if awaited else []}
+    return types.Network(name="net", encrypting=encrypting)
+
+
+@pytest.fixture
+def manager(host, monkeypatch):
+    for name in ("_POLL_S", "_QUIET_S"):
+        monkeypatch.setattr(f"swarmnet.cli.commands.network.encrypting.{name}", 0)
+    made = host.manager()
+    made.answers["GetCluster"] = [control.GetClusterResponse(cluster={"cluster_version": V0_5})]
+    made.answers["UpdateNetwork"] = [network("PREPARE")]
+    return made
+
+
+def encrypt(host, *more):
+    return host.swarmnet("network", "update", "--opt", "encrypted", *more, "net")
+
+
+def test_each_phase_is_shown_with_the_nodes_that_it_waits_for(host, manager):
+    waiting = network("PREPARE", hostname="w1", reason="is slow")
+    manager.answers["GetNetwork"] = [waiting, network("SWITCH"), types.Network(name="net", encrypted=True)]
+    result = encrypt(host)
+    steps = [each.split(": ")[1] for each in result.out.splitlines()[1:]]
+    assert (result.status, steps) == (0, ["prepare", "waiting", "switch", "done"])
+    assert "net: waiting: w1 is slow" in result.out
+
+
+@pytest.mark.parametrize(
+    ("found", "message"),
+    [
+        (
+            network("STABLE", node_id="id3", hostname="w3", reason="is down", down=True),
+            "swarmnet node rm id3",
+        ),
+        (types.Network(name="net"), "was cancelled"),
+    ],
+)
+def test_it_fails_if_the_network_is_not_encrypted_in_the_end(host, manager, found, message):
+    manager.answers["GetNetwork"] = [found]
+    result = encrypt(host)
+    assert (result.status, message in result.err) == (1, True)
+
+
+def test_detach_does_not_wait(host, manager):
+    assert (encrypt(host, "--detach").out, manager.requests["GetNetwork"]) == ("net\n", [])
+    assert [each.encrypted for each in manager.requests["UpdateNetwork"]] == [True]
+
+
+@pytest.mark.parametrize(
+    ("version", "more", "message"),
+    [(V0_4, (), "needs release 0.5.0"), (V0_5, ("-o", "mtu=1400"), "cannot change the option mtu")],
+)
+def test_nothing_is_sent_that_would_be_ignored(host, manager, version, more, message):
+    manager.answers["GetCluster"] = [control.GetClusterResponse(cluster={"cluster_version": version})]
+    result = encrypt(host, *more)
+    assert (result.status, message in result.err, manager.requests["UpdateNetwork"]) == (1, True, [])
