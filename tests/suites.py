@@ -40,6 +40,7 @@ _SMOKES: Final = "bench/test_smoke.py::test_smoke_run_prints_all_figures_and_jud
 _NIGHTLY_FAULTS: Final = "chaos/test_chaos.py drills soak/test_soak.py"  # explore, and the Raft simulation
 _NIGHTLY_ESP: Final = " ".join(
     (
+        "e2e/test_encrypting.py",  # kernel/test_live_changes.py, and explore
         "e2e/test_local_faults.py",  # kernel/test_repair.py, and the full disks of unit/worker
         "e2e/test_cluster_store_keys.py",  # test_cluster_store.py and test_encrypted_swarm.py
         # The plain variant of the first, and tests/kernel

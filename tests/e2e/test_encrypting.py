@@ -13,14 +13,12 @@ from tests.kernel.traffic import MARKER, Traffic
 from tests.waiting import eventually
 
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
+from swarmnet.core.limits import ENCRYPTED_PORT_FIRST
 from swarmnet.lab import running
 from swarmnet.worker.network.overlay.namespaces import in_namespace_at
 
 pytestmark = [pytest.mark.kernel, pytest.mark.timeout(1800)]
-BLOCK = "table inet {} {{ chain c {{ type filter hook input priority -400; {}; }}; }}"
-GREETINGS = "udp dport 20000-24095 @th,304,64 0 @th,368,64 0 drop"
-"""Drops the decrypted frames that have only zeros after their tag (docs/wire-formats.md)."""
-ESP, ESP_IN_UDP = "meta l4proto esp drop", "udp dport 4500 drop"
+ESP, ESP_IN_UDP = "-p esp", "-p udp --dport 4500"
 STACK = """
 services:
   web: {image: host, command: sleep infinity, networks: [net], deploy: {mode: global}}
@@ -39,7 +37,7 @@ def lab(tmp_path_factory):
 def swarm(lab):
     made = PatientSwarm(lab)
     made.clear()
-    made.ask("swarm update --dispatcher-heartbeat 600s")  # a restart must not count as a failure
+    made.ask("swarm update --dispatcher-heartbeat 60s")  # a restart must not count as a failure
     eventually(lambda: made.shorten_retire_grace() is None, ignoring=(OutcomeUnknown, Unavailable))
     return made
 
@@ -94,12 +92,19 @@ def status(swarm):
 
 
 @contextmanager
-def blocked(lab, host, rule, table="provider"):
-    lab.run(host, ["nft", BLOCK.format(table, rule)]).check_returncode()
+def blocked(lab, host, match):
+    """Drop the matching packets that arrive at a host, also after their decryption."""
+
+    def change(verb):
+        lab.run(
+            host, f"iptables-legacy -w -t mangle {verb} PREROUTING {match} -j DROP".split()
+        ).check_returncode()
+
+    change("-I")
     try:
         yield
     finally:
-        lab.run(host, ["nft", f"delete table inet {table}"]).check_returncode()
+        change("-D")
 
 
 def create_web(swarm, network_options="", service_options=""):
@@ -116,7 +121,10 @@ def identities(swarm):
 def test_nothing_is_lost_with_daemons_killed_in_each_phase(swarm):
     """One worker holds up each phase, while w2 and the manager are killed."""
     lab = swarm.lab
+    swarm.ask("network create --opt encrypted other")  # it carries the path probes, so there is no fallback
+    swarm.ask("service create -q --name other --mode global --network other host sleep infinity")
     create_web(swarm, "--opt policy=enforce", "--allow-from web:7100-7200 --allow-from web:7100-7200/udp")
+    port = ENCRYPTED_PORT_FIRST + inspect(swarm, "net")["Index"]
 
     def kill_daemons(phase, holder):
         for host in ("w2", "m1"):
@@ -129,8 +137,7 @@ def test_nothing_is_lost_with_daemons_killed_in_each_phase(swarm):
         before = identities(swarm)
         assert sends_plaintext(lab, traffic)
         with traffic.flowing():
-            # The path probes must pass, or the fallback would lower the MTU, which is a further step.
-            with blocked(lab, "w1", GREETINGS):
+            with blocked(lab, "w1", f"-p udp --dport {port}"):
                 swarm.ask("network update --opt encrypted --detach net")
                 kill_daemons("prepare", "w1")
                 lab.partition(["w3"], ["managers"])
@@ -157,7 +164,7 @@ def test_switch_waits_for_a_blocked_port_and_then_uses_the_fallback(swarm):
     create_web(swarm)
     with traffic_of(swarm, "web") as traffic, blocked(lab, "w1", ESP):
         with traffic.flowing():
-            with blocked(lab, "w1", ESP_IN_UDP, table="second"):
+            with blocked(lab, "w1", ESP_IN_UDP):
                 swarm.ask("network update --opt encrypted --detach net")
                 wait_for(swarm, "net", "prepare", "w1")
                 assert "w1 receives neither IP protocol 50 (ESP) nor UDP port 4500 from w" in status(swarm)

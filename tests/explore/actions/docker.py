@@ -151,6 +151,11 @@ class _EngineFault(_Docker):
 class KillEngine(_EngineFault):
     verb, weight = "engine kill", 6
 
+    def expect(self, model: Model) -> None:
+        # Docker loses a container whose restart it has not recorded yet (docs/docker.md).
+        require(model.setup.live_restore or not model.changes.restarting)
+        super().expect(model)
+
     def perform(self, swarm: Swarm) -> None:
         swarm.docker.engine.kill()
 
