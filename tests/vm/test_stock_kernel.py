@@ -23,17 +23,13 @@ FLUSH_XFRM_STATES = "ip xfrm state flush"
 
 
 @contextmanager
-def lossless(swarm: Swarm) -> Iterator[None]:
-    """Assert that the block loses no ping between the VMs' tasks, leaks no plaintext and replaces no task."""
-    first, second = swarm.probes()
-    tasks = swarm.task_pids()
-    ping = first.ping(second, "-i 0.1")
+def pinging(first: Probe, second: Probe, options: str = "") -> Iterator[None]:
+    """Assert that the block loses no ping from one task to the other."""
+    ping = first.ping(second, f"-i 0.1 {options}")
     first.vm.run(f"systemd-run --quiet --collect --unit stream -p StandardOutput=truncate:/run/stream {ping}")
     try:
         first.vm.until("grep -q 'bytes from' /run/stream")
-        with swarm.wire.capture() as frames:
-            yield
-            swarm.wait_until_healthy()
+        yield
         replies = "grep -c 'bytes from' /run/stream"
         first.vm.until(f"[ $({replies}) -gt {int(first.vm.run(replies)) + 20} ]")
     finally:
@@ -42,6 +38,15 @@ def lossless(swarm: Swarm) -> Iterator[None]:
     answered = set(map(int, listed.split()))
     print(f"{len(answered)} of {max(answered)} pings answered")
     assert set(range(1, max(answered))) - answered == set()
+
+
+@contextmanager
+def lossless(swarm: Swarm) -> Iterator[None]:
+    """Assert that the block loses no ping between the VMs' tasks, leaks no plaintext and replaces no task."""
+    probes, tasks = swarm.probes(), swarm.task_pids()
+    with pinging(*probes), swarm.wire.capture() as frames:
+        yield
+        swarm.wait_until_healthy()
     assert not any(map(is_plaintext, frames))
     assert swarm.task_pids() == tasks
 
@@ -116,6 +121,23 @@ def test_a_key_rotation_loses_nothing(swarm: Swarm) -> None:
     with lossless(swarm):
         swarm.vm1.run(f"swarmnet key rotate --network {NETWORK}")
     assert set(swarm.vm2.run(spis).split()) - set(before)
+
+
+def test_encrypting_a_running_network_loses_nothing(swarm: Swarm) -> None:
+    swarm.vm1.run("swarmnet network create --subnet 10.99.0.0/24 --opt policy=enforce late")
+    create = "swarmnet service create --quiet --name late --mode global --network late --allow-from late"
+    swarm.vm1.run(f"{create} host sleep 7777")
+    address = "nsenter --target $pid --net ip -o address show to 10.99.0.0/24 | grep -Po 'inet \\K[0-9.]+'"
+    found = (vm.until(f"pid=$(pgrep -xf 'sleep 7777'); echo $pid; {address}").split() for vm in swarm.vms)
+    first, second = (Probe(vm, int(pid), ip) for vm, (pid, ip) in zip(swarm.vms, found, strict=True))
+    first.vm.until(first.ping(second, "-c 1 -W 5"))
+    with pinging(first, second, "-s 1422"):
+        swarm.vm1.run("swarmnet network update --opt encrypted late")
+    with swarm.wire.capture() as frames:
+        first.vm.run(first.ping(second, "-c 3 -i 0.2 -W 20"))
+    assert (any(map(is_esp, frames)), any(MARKER in each for each in frames)) == (True, False)
+    swarm.vm1.run("swarmnet service rm late")
+    swarm.vm1.until("swarmnet network rm late")
 
 
 def test_restarts_of_the_daemons_lose_nothing(swarm: Swarm) -> None:
