@@ -167,7 +167,7 @@ def test_switch_waits_for_a_blocked_port_and_then_uses_the_fallback(swarm):
             with blocked(lab, "w1", ESP_IN_UDP):
                 swarm.ask("network update --opt encrypted --detach net")
                 wait_for(swarm, "net", "prepare", "w1")
-                assert "w1 receives neither IP protocol 50 (ESP) nor UDP port 4500 from w" in status(swarm)
+                assert "w1 has no probe yet from w" in status(swarm)
                 swarm.ask("network update --opt encrypted=false net")
                 swarm.ask("node wait --timeout 300s")
                 assert lab.run("w1", ["ip", "xfrm", "state"]).stdout == ""

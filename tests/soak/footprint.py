@@ -66,7 +66,8 @@ def _of_host(lab: Lab, host: Host) -> Iterator[tuple[str, int]]:
     yield "links, routes and neighbours", _lines(lab, host, _LINKS)
     yield "mounts", len(Path("/proc", str(host.pid), "mountinfo").read_text().splitlines())
     files = [*_files(lab.run_dir(host.name)), *_files(Path(f"/proc/{host.pid}/root{STATE_DIR}"))]
-    yield "files and folders", len(files)
+    # A worker keeps the flows of its last 256 former networks, one file for each.
+    yield "files and folders", sum(each.parent.name != "flows" for each in files)
     if host.kind == "manager":
         yield STATE, sum(_size(each) for each in files) // _MIB
 

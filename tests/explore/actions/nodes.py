@@ -70,5 +70,5 @@ class TransferLeadership(Action):
     def draw(self, _dice: Dice, _model: Model) -> Iterator[str]:
         yield self.verb
 
-    def expect(self, model: Model) -> None:
+    def expect(self, model: Model, *_host: str) -> None:
         require(model.setup.managers > 1 and not model.faults)

@@ -56,8 +56,9 @@ def set_mtu(network: types.Network, mtu: int) -> None:
     """Set a network's MTU and its option, or with 0 remove both. Raise InvalidArgument if out of range."""
     smallest = MIN_TASK_MTU_V6 if any(":" in each.cidr for each in network.subnets) else MIN_TASK_MTU
     if mtu and not smallest <= mtu <= MAX_TASK_MTU:
+        kind = "network" if smallest == MIN_TASK_MTU else "IPv6 network"
         raise InvalidArgument(
-            f"the MTU of network {network.name} cannot be {mtu}",
+            f"the MTU of {kind} {network.name} cannot be {mtu}",
             hint=f"Give a number of bytes from {smallest} to {MAX_TASK_MTU}, or 0 for an automatic MTU.",
         )
     network.mtu = mtu

@@ -41,6 +41,7 @@ from swarmnet.core.network.networks import ENCRYPTED, encrypted_port
 from swarmnet.core.text.timestamps import stamp
 
 _MAX_FORMER_MTUS: Final = 16
+_MAX_NAMED: Final = 3
 _NO_ACK: Final = Ack()
 
 
@@ -94,10 +95,11 @@ def awaited(network: types.Network, up: Mapping[str, types.Node], acks: Mapping[
     by_index = {each.index: each for each in present}
     for node in present:
         if unheard := sorted(by_index.keys() - acks[node.meta.id].heard - {node.index}):
-            peer, more = by_index[unheard[0]], f" and {len(unheard) - 1} more" if unheard[1:] else ""
+            peers = (by_index[each] for each in unheard[:_MAX_NAMED])
+            names = ", ".join(f"{each.hostname} ({each.data_path_address})" for each in peers)
+            more = f" and {len(unheard) - _MAX_NAMED} more" if unheard[_MAX_NAMED:] else ""
             reasons[node.meta.id] = (
-                f"receives neither IP protocol 50 (ESP) nor UDP port {ESP_IN_UDP_PORT} "
-                f"from {peer.hostname} ({peer.data_path_address}){more}"
+                f"has no probe yet from {names}{more}, in IP protocol 50 (ESP) or UDP port {ESP_IN_UDP_PORT}"
             )
     return reasons
 

@@ -147,7 +147,8 @@ def _check_node(node: types.Node, network: types.Network) -> None:
     if fits < network.mtu:
         raise FailedPrecondition(
             f"{refused}, and ESP would leave its tasks an MTU of {fits}, but the network sets {network.mtu}",
-            hint=f"Add `--mtu 0` for an automatic MTU, or `--mtu {fits}`.",
+            hint=f"First run `swarmnet network update --mtu 0 {network.name}` for an automatic MTU, or give "
+            f"at most {fits}. If a stack file sets `mtu`, change it too.",
         )
 
 

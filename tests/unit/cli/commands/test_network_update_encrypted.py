@@ -1,6 +1,7 @@
 """`network update --opt encrypted` succeeds only once the network is encrypted."""
 
 import pytest
+from tests.timeouts import NEVER_S
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -49,6 +50,12 @@ def test_it_fails_if_the_network_is_not_encrypted_in_the_end(host, manager, foun
     manager.answers["GetNetwork"] = [found]
     result = encrypt(host)
     assert (result.status, message in result.err) == (1, True)
+
+
+def test_a_cause_that_does_not_last_is_not_shown(host, manager, monkeypatch):
+    monkeypatch.setattr("swarmnet.cli.commands.network.encrypting._QUIET_S", NEVER_S)
+    manager.answers["GetNetwork"] = [network("PREPARE", reason="is slow"), types.Network(encrypted=True)]
+    assert "is slow" not in encrypt(host).out
 
 
 def test_detach_does_not_wait(host, manager):

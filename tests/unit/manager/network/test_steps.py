@@ -51,7 +51,7 @@ async def test_each_phase_waits_for_every_node_without_a_deadline(swarm):
 @pytest.mark.parametrize(
     ("reported", "reason"),
     [
-        ({"heard": []}, "receives neither IP protocol 50 (ESP) nor UDP port 4500 from w1 (192.0.2.1)"),
+        ({"heard": []}, "has no probe yet from w1 (192.0.2.1), in IP protocol 50 (ESP) or UDP port 4500"),
         ({"obstacle": "no ESP"}, "cannot encrypt: no ESP"),
         ({"step": 1, "error": "disk full"}, "has not applied this step: disk full"),
     ],

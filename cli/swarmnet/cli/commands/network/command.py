@@ -256,7 +256,9 @@ def update(
     _warn_about_plain_policy(updated)
     if policy or added or removed:
         confirm_policy(session.manager, networks=[updated.meta.id])
-    if updated.HasField("encrypting") and request.encrypted and not detach:
+    if options and not request.encrypted:
+        echo(f"Network {updated.name} stays unencrypted.", err=True)
+    elif options and not detach:
         wait_until_encrypted(session.manager, [updated.meta.id])
 
 

@@ -20,8 +20,8 @@ from swarmnet.core.network.encrypting import describe_awaited, describe_unfinish
 
 _POLL_S: Final = 0.25
 """The nodes that a step waits for are not in the replicated state, so a watch would not show them."""
-_QUIET_S: Final = 3.0
-"""The time that a step usually takes. Only then are the nodes named that it waits for."""
+_QUIET_S: Final = 12.0
+"""The time for which a cause must last to be shown. Falling back to ESP in UDP takes most of it."""
 _STEPS: Final = {
     "prepare": "prepare: every node installs the keys, and probes its peers through ESP",
     "switch": "switch: every node sends ESP",
@@ -34,20 +34,18 @@ _STEPS: Final = {
 class _Progress:
     def __init__(self) -> None:
         self._networks: Sequence[types.Network] = ()
-        self._began: dict[tuple[str, str], float] = {}
+        self._since: dict[tuple[str, str, str], float] = {}
+        """When each cause began, by network, phase and text."""
 
     def update(self, networks: Sequence[types.Network]) -> None:
-        self._networks = networks
-        for each in networks:
-            self._began.setdefault((each.meta.id, progress_word(each)), time.monotonic())
+        causes = ((e.name, progress_word(e), text) for e in networks for text in describe_awaited(e))
+        self._networks, self._since = networks, {e: self._since.get(e, time.monotonic()) for e in causes}
 
     def lines(self, *, bars: bool) -> list[str]:
         del bars
-        lines = [f"{each.name}: {_STEPS[progress_word(each)]}" for each in self._networks]
-        for network in self._networks:
-            if time.monotonic() >= self._began[network.meta.id, progress_word(network)] + _QUIET_S:
-                lines += (f"{network.name}: waiting: {each}" for each in describe_awaited(network))
-        return lines
+        lasting = (cause for cause, since in self._since.items() if time.monotonic() >= since + _QUIET_S)
+        steps = (f"{each.name}: {_STEPS[progress_word(each)]}" for each in self._networks)
+        return [*steps, *(f"{name}: waiting: {text}" for name, _, text in lasting)]
 
 
 def check_leader_can_encrypt(manager: Manager) -> None:
