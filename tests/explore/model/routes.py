@@ -200,6 +200,8 @@ def _to_outside(_model: Model, placement: Placement) -> Iterator[Route]:
 def _to_ports(model: Model, placement: Placement) -> Iterator[Route]:
     for key, host in product(PORT_KEYS, model.setup.workers):
         name, options = model.publisher(key)
+        if name in model.containers and model.containers[name].host == host and host not in model.with_keys():
+            continue  # the port answers, but the container is on no network, and so not in the placement
         in_mesh = options is not None and not options.host_mode
         holders = placement.of(name) if name and host in model.with_keys() else ()
         servers = tuple(each for each in holders if in_mesh or each.host == host)
