@@ -219,7 +219,7 @@ def update(
       swarmnet network update --opt encrypted back
       swarmnet network update --policy learn back
     """
-    from swarmnet.cli.commands.network.encrypting import check_leader_can_encrypt, wait_until_encrypted
+    from swarmnet.cli.commands.network.encrypting import check_leader_can_encrypt
 
     if mtu and not MIN_TASK_MTU <= mtu <= MAX_TASK_MTU:
         raise InvalidArgument(
@@ -256,10 +256,17 @@ def update(
     _warn_about_plain_policy(updated)
     if policy or added or removed:
         confirm_policy(session.manager, networks=[updated.meta.id])
-    if options and not request.encrypted:
-        echo(f"Network {updated.name} stays unencrypted.", err=True)
-    elif options and not detach:
-        wait_until_encrypted(session.manager, [updated.meta.id])
+    if options and not (request.encrypted and detach):
+        _follow_encryption(session, updated)
+
+
+def _follow_encryption(session: Session, network: types.Network) -> None:
+    from swarmnet.cli.commands.network.encrypting import wait_until_encrypted
+
+    if needs_esp(network):
+        wait_until_encrypted(session.manager, [network.meta.id])
+    else:
+        echo(f"Network {network.name} stays unencrypted.", err=True)
 
 
 def _wants_encryption(options: Mapping[str, str]) -> bool:
