@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -53,7 +54,7 @@ class StoredImages:
         self._swarm.ask("image prune")
         pruned = [name.partition("@")[0] for name, _ in self._images - self._listed()]
         if pruned != [f"{_REGISTRY}/removed"]:
-            raise ExperimentError(f"image prune removed {pruned}")
+            raise ExperimentError(f"image prune removed {pruned} of {sorted(self._images)}")
         for name in self._tasks:
             self._check_files(name)
         for name in (*self._tasks, "idle"):
@@ -77,4 +78,12 @@ class StoredImages:
         return {row["ID"] for row in self._swarm.running_tasks(name)}
 
     def _listed(self) -> set[tuple[str, str]]:
-        return {(row["Name"], row["ID"]) for row in self._swarm.rows("image ls")}
+        """Return the stored images. `image ls` only warns if a slow worker does not answer in time."""
+        rows: list[Mapping[str, str]] = []
+
+        def is_answered() -> bool:
+            rows[:] = self._swarm.rows("image ls")
+            return any(row["Name"].startswith("loaded") for row in rows)
+
+        eventually(is_answered, f"{_HOST} lists its images", _TIMEOUT_S)
+        return {(row["Name"], row["ID"]) for row in rows}
