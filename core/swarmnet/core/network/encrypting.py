@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final
@@ -71,7 +72,9 @@ def describe_unfinished(network: types.Network) -> tuple[str, str]:
         cancel = f"swarmnet network update --opt encrypted=false {network.name}"
         fix = f"Its traffic continues in plaintext. Correct any cause, or cancel with `{cancel}`."
     elif down := [each.node_id for each in network.encrypting.awaited if each.down]:
-        fix = f"Start that worker. If its host is off for good, run `swarmnet node rm {down[0]}`."
+        fix = (
+            f"Start that worker. If its host is off for good, run `swarmnet node rm {shlex.quote(down[0])}`."
+        )
     else:
         fix = "Wait. If a node stays listed, run `swarmnet doctor` on its host."
     return f"{message}: {causes}" if causes else message, fix
