@@ -118,7 +118,7 @@ def test_root_rotation_breaks_no_stream(swarm: Swarm, tmp_path: Path) -> None:
 
     status, _, error = run_remote(swarm, tmp_path / "kept", "node ls")
     assert status == 1
-    assert "root certificate may have been rotated" in error or "root certificate has been rotated" in error
+    assert "this client is locked out" in error
     assert "`swarmnet swarm credentials create DIR` on a manager to create new files" in error
 
 
