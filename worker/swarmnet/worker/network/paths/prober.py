@@ -6,6 +6,7 @@ import asyncio
 import json
 import pathlib
 import secrets
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -24,7 +25,8 @@ from swarmnet.core.network.datapath.desired import (
     without_stale_peers,
 )
 from swarmnet.core.network.gossip.members import Rumor, State
-from swarmnet.core.network.paths.path import BLOCKED_TICKS, TICK_S, Path
+from swarmnet.core.network.paths.path import TICK_S, Path
+from swarmnet.core.network.paths.peer import PeerPath, Presence
 from swarmnet.core.network.paths.probe import TAG_BYTES, decode, tag
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.datapath.report import Report
@@ -38,10 +40,6 @@ _NETWORKS_PER_TUNNEL: Final = 2
 """One carries the probes. The other is tried if they are lost, since the first may be broken on the peer."""
 _SOCKET_CHECK_TICKS: Final = 2
 _MTU_CHECK_TICKS: Final = 10
-_RESTART_TICKS: Final = 10
-"""The time that a restarted worker gets between its first gossip and its first probe."""
-_REMEMBER_TICKS: Final = 120
-"""The time for which a removed tunnel stays blocked. An update of a service removes tunnels briefly."""
 _MAX_PACKET_BYTES: Final = 65535
 
 _Saved = dict[str, tuple[int, int, int]]
@@ -71,30 +69,19 @@ class Prober:
         self._may_fall_back, self._gossip_port = may_fall_back, gossip_port
         self._wake, self._report, self._notify = wake, report, notify
         self._mtu, self._saved, self._saved_blocked = _load(file)
-        self._was_blocked = dict.fromkeys(self._saved_blocked, _REMEMBER_TICKS)
-        """The tick until which each absent tunnel starts as blocked, by name."""
+        self._peers = defaultdict[str, PeerPath](PeerPath)
+        for name in self._saved_blocked:
+            self._peers[name.partition(" ")[0]].remember_block(name)
         self._address = ""
         self._inputs: object = None
         self._tunnels: dict[tuple[Peer, bool], Tunnel] = {}
         self._by_tag: dict[bytes, Tunnel] = {}
-        self._peers: dict[str, Peer] = {}
         self._networks: set[Device] = set()
         self._carriers: dict[Device, Carrier] = {}
         self._listening: frozenset[Device] = frozenset()
         self.greetings = Greetings()
         self._members: Callable[[], Iterable[Rumor]] = tuple
-        self._absent: dict[str, int] = {}
-        """The number of ticks for which each peer has not been a live member."""
-        self._boots: dict[str, int] = {}
-        """The ID of each live member's process."""
-        self._last_boots: dict[str, int] = {}
-        self._restarting: dict[str, int] = {}
-        """The tick until which each restarted peer may still be starting."""
         self._down: frozenset[str] = frozenset()
-        self._excused: dict[str, int] = {}
-        """The tick until which silence is no fault of the path, for each peer that is or was down."""
-        self._unreachable: dict[str, int] = {}
-        """The tick until which silence may be due to a lost link, for each peer that gossip has lost too."""
         self._results: dict[tuple[str, bool], tuple[Fallback, int]] = {}
         self._conditions: dict[bytes, types.NodeCondition] = {}
         self._ticks = 0
@@ -147,7 +134,7 @@ class Prober:
         """Probe until cancelled."""
         with closing(self._sockets):
             while True:
-                if not (self._tunnels or self._was_blocked):
+                if not self._peers:
                     await self._outdated.wait()
                 await self.tick()
                 await asyncio.sleep(TICK_S)
@@ -155,7 +142,6 @@ class Prober:
     async def tick(self) -> None:
         """Read the probes that have arrived, send those that are due, and publish any changes."""
         self._ticks += 1
-        self._was_blocked = {name: until for name, until in self._was_blocked.items() if until > self._ticks}
         changed = await self._refresh()
         for payload in self._sockets.receive():
             if (sender := self._by_tag.get(payload[:TAG_BYTES])) and (probe := decode(payload)):
@@ -165,13 +151,10 @@ class Prober:
         usable = {device: each for device, each in self._carriers.items() if device in self._listening}
         if self.greetings.tick(self._ticks, usable, self._sockets):
             self._wake()
-        self._read_members()
-        changed |= self._count_absences()
-        changed |= self._update_unreachable()
-        mtu, absent = self._mtu, self._absent | self._restarting
+        changed |= self._follow_peers()
         for tunnel in self._tunnels.values():
-            path = tunnel.path
-            if mtu and tunnel.carriers and (probes := path.tick(mtu, tunnel.peer.node_id not in absent)):
+            path, is_running = tunnel.path, self._peers[tunnel.peer.node_id].presence is Presence.RUNNING
+            if self._mtu and tunnel.carriers and (probes := path.tick(self._mtu, is_running)):
                 tunnel.send(probes, self._sockets)
             if (state := (path.blocked, path.fallback, path.search.limit, path.peer_mtu)) != tunnel.published:
                 tunnel.published, changed = state, True
@@ -187,13 +170,12 @@ class Prober:
             for peer in network.peers:
                 if peer.node_id in probed:
                     shared.setdefault((peer, network.encrypted), []).append(device)
-        removed = (each for key, each in self._tunnels.items() if key not in shared)
-        self._was_blocked |= dict.fromkeys(self._blocked(removed), self._ticks + _REMEMBER_TICKS)
+        for gone in (each for key, each in self._tunnels.items() if key not in shared):
+            self._peers[gone.peer.node_id].remove(gone.name)
         self._tunnels = {key: self._tunnels.get(key) or self._new_tunnel(desired, *key) for key in shared}
         for key, tunnel in self._tunnels.items():
             tunnel.networks = shared[key][:_NETWORKS_PER_TUNNEL]
         self._by_tag = {each.peer_tag: each for each in self._tunnels.values()}
-        self._peers = {peer.node_id: peer for peer, _ in shared}
         self._networks = {device for each in self._tunnels.values() for device in each.networks}
         self._networks |= self.greetings.devices
         self._update_results()
@@ -211,14 +193,8 @@ class Prober:
         tunnel = Tunnel(peer, encrypted, encap, path, own_tag, peer_tag)
         fallback, path.search.limit, path.peer_mtu = self._saved.get(tunnel.name, (0, 0, 0))
         path.fallback = Fallback(fallback) if falls_back else Fallback.NONE
-        if self._was_blocked.pop(tunnel.name, 0):
-            path.assume_blocked()
+        self._peers[peer.node_id].add(tunnel.name, path)
         return tunnel
-
-    def _blocked(self, tunnels: Iterable[Tunnel]) -> list[str]:
-        """Return the names of the tunnels that are silent although their peer is up and reachable."""
-        explained = self._excused.keys() | self._unreachable.keys()
-        return [each.name for each in tunnels if each.path.blocked and each.peer.node_id not in explained]
 
     def _with_results(self, network: DesiredNetwork, mtu_exempt: frozenset[str]) -> DesiredNetwork:
         def result_of(node_id: str) -> tuple[Fallback, int] | None:
@@ -256,32 +232,17 @@ class Prober:
         self._sockets.keep_senders(senders)
         return True
 
-    def _read_members(self) -> None:
-        alive, last = State.ALIVE, self._last_boots
+    def _follow_peers(self) -> bool:
+        """Advance each peer's record, and report whether a condition may have changed."""
+        alive, changed = State.ALIVE, False
         boots = {each.node_id: each.boot for each in self._members() if each.state is alive}
-        self._restarting = {id_: until for id_, until in self._restarting.items() if until > self._ticks}
-        if boots != self._boots:
-            restarted = (id_ for id_, boot in boots.items() if last.get(id_, boot) != boot)
-            self._restarting |= dict.fromkeys(restarted, self._ticks + _RESTART_TICKS)
-            self._boots = boots
-            self._last_boots = {id_: boot for id_, boot in last.items() if id_ in self._peers} | boots
-
-    def _count_absences(self) -> bool:
-        """Count a tick for each peer that is not a live member. Report whether a condition may change."""
-        before, absent = self._absent, self._peers.keys() - self._boots.keys()
-        self._absent = {id_: before.get(id_, 0) + 1 for id_ in absent}
-        excused, down = self._excused, self._down if self._gossip_port else absent
-        self._excused = {id_: until for id_, until in excused.items() if until > self._ticks}
-        self._excused |= dict.fromkeys(down, self._ticks + BLOCKED_TICKS)
-        changed = absent != before.keys() or excused.keys() != self._excused.keys()
-        return changed or BLOCKED_TICKS in self._absent.values()
-
-    def _update_unreachable(self) -> bool:
-        """Track the peers that have been absent for longer than a restart takes. Report any change."""
-        before, lost = self._unreachable, (id_ for id_, n in self._absent.items() if n > _RESTART_TICKS)
-        self._unreachable = {id_: until for id_, until in before.items() if until > self._ticks}
-        self._unreachable |= dict.fromkeys(lost, self._ticks + BLOCKED_TICKS)
-        return before.keys() != self._unreachable.keys()
+        down = self._down if self._gossip_port else {e.node_id for e, _ in self._tunnels} - boots.keys()
+        for id_ in self._peers.keys() | down:
+            record = self._peers[id_]
+            changed |= record.tick(boots.get(id_), is_down=id_ in down)
+            if record.is_idle:
+                del self._peers[id_]
+        return changed
 
     def _update_results(self) -> bool:
         before, self._results = self._results, {}
@@ -298,17 +259,16 @@ class Prober:
         if before.keys() == self._conditions.keys():
             return
         self._report(list(self._conditions.values()))
-        ended = (
-            e for key, e in before.items() if key not in self._conditions and e.peer_node_id in self._peers
-        )
+        peers = {peer.node_id for peer, _ in self._tunnels}
+        ended = (e for key, e in before.items() if key not in self._conditions and e.peer_node_id in peers)
         began = (e for key, e in self._conditions.items() if key not in before)
         self._notify([*(_notice(each, "ended: ") for each in ended), *map(_notice, began)])
 
     def _observe(self) -> Iterator[types.NodeCondition]:
         for tunnel in self._tunnels.values():
-            yield from tunnel.conditions(expects_probes=tunnel.peer.node_id not in self._excused)
-        for id_, peer in self._peers.items():
-            if id_ not in self._excused and self._absent.get(id_, 0) >= BLOCKED_TICKS:
+            yield from tunnel.conditions(expects_probes=self._peers[tunnel.peer.node_id].reports_silence)
+        for id_, peer in {each.node_id: each for each, _ in self._tunnels}.items():
+            if (record := self._peers[id_]).reports_silence and record.presence is Presence.CUT_OFF:
                 yield blocked(peer, types.TRANSPORT_GOSSIP, self._gossip_port)
             results = (self._results.get((id_, encrypted)) for encrypted in (False, True))
             if mtus := [each[1] for each in results if each and each[1]]:
@@ -321,7 +281,7 @@ class Prober:
             for each in self._tunnels.values()
             if (each.peer.node_id, each.encrypted) in self._results
         }
-        names = self._blocked(self._tunnels.values())
+        names = [name for each in self._peers.values() for name in each.blocked()]
         if (saved, names) != (self._saved, self._saved_blocked):
             self._saved, self._saved_blocked = saved, names
             try:
