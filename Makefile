@@ -109,6 +109,7 @@ Benchmark (prints JSON lines):
   bench-idle-worker       An idle worker with 100 tasks, and the cost of br_netfilter
   bench-keys              Rotation of 1,000 scopes on 200 workers, and of one key on 1,000
   bench-kvstore           Store mode on etcd, ZooKeeper and a Consul test double
+  bench-lanes             Cost per receiving CPU with 8 lanes, compared with none and WireGuard
   bench-logs              Cost of a 10 GB task log to a worker
   bench-loops             Cost of one change to the control loops, at two swarm sizes
   bench-overlays          Cost per byte and round trip, compared with Docker and WireGuard [ARGS=--profile]

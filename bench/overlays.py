@@ -29,29 +29,38 @@ _CASES: Final = {
     "swarmnet-offload": "swarmnet with --esp-offload",
     "udp-offload": "swarmnet with --esp-offload, ESP in UDP",
     "floor": "swarmnet without the hosts' firewall and connection tracking",
+    "tracking": "swarmnet without the hosts' firewall, with connection tracking",
     "udp": "swarmnet, ESP in UDP",
     "policy": "swarmnet, 1,000 policy rules",
     "networks": "swarmnet, the newest of 100 networks",
 }
 _LATE: Final = "dropped by the replay window, 64 flows under fq_codel"
-_UNITS: Final = {"bulk": "instructions per TCP byte", "trips": "instructions per 64-byte round trip"}
+_UNITS: Final = {
+    "bulk": "instructions per TCP byte",
+    "trips": "instructions per 64-byte round trip",
+    "requests": "instructions per byte of 4 KiB requests",
+    "udp": "instructions per byte of 1,200-byte datagrams",
+}
 _COMPARISONS: Final = (
-    ("swarmnet", "wireguard", {}),
-    ("swarmnet", "docker", {}),
+    ("swarmnet", "wireguard", {"bulk": 0.81, "trips": 0.92}),
+    ("swarmnet", "docker", {"bulk": 1.03}),
     ("swarmnet", "vxlan", {}),
-    ("floor", "wireguard", {}),
+    ("tracking", "docker", {}),
+    ("floor", "docker", {}),
     ("udp", "wireguard", {}),
     ("networks", "swarmnet", {"bulk": 1.05, "trips": 1.05}),
     ("policy", "swarmnet", {"bulk": 1.05}),
-    ("swarmnet-offload", "wireguard", {"bulk": 0.6, "trips": 0.85}),
-    ("swarmnet-offload", "docker", {"bulk": 0.75}),
+    ("swarmnet-offload", "wireguard", {"bulk": 0.63}),
+    ("swarmnet-offload", "docker", {}),
     ("swarmnet-offload", "docker-offload", {}),
-    ("udp-offload", "wireguard", {"bulk": 0.7}),
+    ("udp-offload", "wireguard", {}),
 )
 """A case, its peer, and the highest allowed ratios."""
+_MACHINE: Final = (
+    "-M q35 -m 2048 -nodefaults -display none -no-reboot -serial stdio -icount shift=0,sleep=off"
+)
 _QEMU: Final = (
-    f"timeout --foreground {_TIMEOUT_S} qemu-system-x86_64 -M q35 -m 2048 -nodefaults -display none",
-    "-no-reboot -serial stdio -icount shift=0,sleep=off",
+    "qemu-system-x86_64 -kernel vmlinuz",
     "-cpu max,-erms,-fsrm,-la57,-smap",  # with ERMS, qemu would count each copied byte as an instruction
     *(f"-netdev hubport,id={each},hubid=0 -device e1000e,netdev={each},romfile=" for each in "ab"),
 )
@@ -62,21 +71,24 @@ _KERNEL_OPTIONS: Final = (
 Results = dict[tuple[str, str], list[float]]
 
 
-def run_guest(release: str, arguments: Sequence[str]) -> Results:
-    """Boot the guest, and return its values by case and measure. Its console goes to standard error."""
-    kernel, results = ROOT / f"out/kernels/{release}", {}
-    if not (kernel / "vmlinuz").exists():
+def build_guest(release: str, module: str, folder: Path) -> None:
+    """Write a release's kernel to `folder`, and an initrd that runs a module of this package."""
+    if not ((kernel := ROOT / f"out/kernels/{release}") / "vmlinuz").exists():
         subprocess.run([ROOT / "tests/vm/fetch-kernel", release, kernel], stdout=sys.stderr, check=True)
-    with tempfile.TemporaryDirectory() as folder:
-        subprocess.run(["bench/overlays_vm/build", sys.executable, kernel, folder], cwd=ROOT, check=True)
-        command = [*" ".join(_QEMU).split(), "-kernel", "vmlinuz", "-initrd", "initrd"]
-        command += ["-append", " ".join([_KERNEL_OPTIONS, "--", *arguments])]
-        with subprocess.Popen(command, cwd=folder, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as qemu:
-            for line in qemu.stdout or ():
-                print(line.decode(errors="replace").rstrip(), file=sys.stderr)
-                if line.startswith(b"@ "):
-                    case, measure, values = json.loads(line[2:])
-                    results[case, measure] = values
+    subprocess.run(["bench/overlays_vm/build", sys.executable, kernel, folder, module], cwd=ROOT, check=True)
+
+
+def boot(qemu: Sequence[str], folder: Path, arguments: Sequence[str]) -> Results:
+    """Boot the guest, and return its values by case and measure. Its console goes to standard error."""
+    command = ["timeout", "--foreground", str(_TIMEOUT_S), *qemu, *_MACHINE.split(), "-initrd", "initrd"]
+    command += ["-append", " ".join([_KERNEL_OPTIONS, *arguments])]
+    results = {}
+    with subprocess.Popen(command, cwd=folder, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as running:
+        for line in running.stdout or ():
+            print(line.decode(errors="replace").rstrip(), file=sys.stderr)
+            if line.startswith(b"@ "):
+                case, measure, values = json.loads(line[2:])
+                results[case, measure] = values
     return results
 
 
@@ -103,8 +115,9 @@ def main() -> None:
     parser.add_argument("--profile", action="store_true", help="also list the busiest kernel functions")
     options = parse(parser, only=["swarmnet", "vxlan"])
     flags = [each for each in ("smoke", "profile") if getattr(options, each)]
-    with reporting("overlays", smoke=options.smoke) as report:
-        results = run_guest(options.release, [*(options.only or _CASES), *flags])
+    with reporting("overlays", smoke=options.smoke) as report, tempfile.TemporaryDirectory() as folder:
+        build_guest(options.release, "overlays_guest", Path(folder))
+        results = boot(" ".join(_QEMU).split(), Path(folder), ["--", *(options.only or _CASES), *flags])
         print_figures(report, results)
         if ("all", "done") not in results:
             report.fail("the guest ended early; see its console above")

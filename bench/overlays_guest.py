@@ -19,7 +19,11 @@ from bench import overlays_setups as setups
 from bench.overlays_setups import Pair, sh
 
 _SMOKE: Final = "smoke" in sys.argv
-_AMOUNTS: Final = {"bulk": 1 << 16, "trips": 5} if _SMOKE else {"bulk": 3 << 20, "trips": 200}
+_AMOUNTS: Final = (
+    {"bulk": 1 << 16, "trips": 5, "requests": 4096, "udp": 32 * 1200}
+    if _SMOKE
+    else {"bulk": 3 << 20, "trips": 200, "requests": 50 * 4096, "udp": 320 * 1200}
+)
 _SETTLE_S: Final = 5
 """The time for the kernel to finish setting up and tearing down. The guest's clock skips idle time."""
 
@@ -101,12 +105,20 @@ def _without_firewall(pair: Pair) -> None:
     pair.both("nft flush ruleset")
 
 
+def _only_tracking(pair: Pair) -> None:
+    """Keep only the NAT rules, for which the kernel tracks every connection, tunnels included."""
+    setups.swarmnet(pair)
+    pair.both("""nft list tables | while read table family name; do
+        [ $name = nat ] || nft delete table $family $name; done""")
+
+
 CASES: Final[dict[str, Callable[[Pair], None]]] = {
     "vxlan": setups.vxlan,
     "wireguard": setups.wireguard,
     "docker": setups.docker,
     "swarmnet": default_install,
     "floor": _without_firewall,
+    "tracking": _only_tracking,
     "udp": lambda pair: setups.swarmnet(pair, encap=True),
     "policy": lambda pair: setups.swarmnet(pair, rules=10 if _SMOKE else 1000),
     "networks": lambda pair: setups.swarmnet(pair, networks=2 if _SMOKE else 100),
@@ -117,10 +129,14 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
 }
 
 
-def main() -> None:
+def start(driver: str) -> None:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
-    sh("""modprobe -a aesni_intel e1000e
+    sh(f"""modprobe -a aesni_intel {driver}
         for n in 1 2; do ip link set eth$((n - 1)) name nic$n; ethtool -G nic$n rx 1024 tx 1024; done""")
+
+
+def main() -> None:
+    start("e1000e")
     for case, set_up in CASES.items():
         if case in sys.argv:
             with setups.wired_hosts(offload=case.endswith("-offload")) as pair:

@@ -59,7 +59,7 @@ def wired_hosts(*, offload: bool) -> Iterator[Pair]:
         pair.both("ip link set eth0 netns 1 name nic$I")
 
 
-def swarmnet(pair: Pair, *, encap: bool = False, networks: int = 1, rules: int = 0) -> None:
+def swarmnet(pair: Pair, *, encap: bool = False, networks: int = 1, rules: int = 0, lanes: int = 0) -> None:
     """Program the product's data path as a worker does for ordinary tasks, with egress and a virtual IP."""
     tasks = Task("s0", pair.hosts[0], 11), Task("s1", pair.hosts[1], 12)
     policy = make_policy(tasks, make_rules(rules)) if rules else None
@@ -76,6 +76,8 @@ def swarmnet(pair: Pair, *, encap: bool = False, networks: int = 1, rules: int =
             other = replace(used, id=id_, index=used.index + n, vni=used.vni + n, port=used.port + n)
             older.append(replace(other, epochs=keys, subnets=(f"10.1.{n}.0/24",), endpoints=()))
         used = replace(used, virtuals=(VirtualIp(_VIRTUAL_IP, (tasks[1].ip(),)),))
+        peers = tuple(replace(each, lanes=(1 << lanes) - 1) for each in used.peers)
+        used = replace(used, peers=peers, lanes=tuple(range(1000, 1000 + lanes)))
         sandboxes = (replace(task.sandbox, egress=True),)
         report = host.apply(replace(state, encap=encap, networks=(*older, used), sandboxes=sandboxes))
         assert not report.sandboxes, report

@@ -273,6 +273,9 @@ done
 case_ 'esp fallback key' "secret=$secret" "scope=$network" epoch=17 "source=$from" "destination=$to" \
   "pair_secret=$shared" "key_and_salt=$(expand "$secret" 'swarmnet/1 udp esp' 36 "$network" 17 "$from" "$to")" \
   "pair_key_and_salt=$(expand "$secret$shared" 'swarmnet/1 udp esp pair' 36 "$network" 17 "$from" "$to")"
+case_ 'esp lane key' "secret=$secret" "scope=$network" epoch=17 "source=$from" "destination=$to" lane=12 \
+  "pair_secret=$shared" "key_and_salt=$(expand "$secret" 'swarmnet/1 lane esp' 36 "$network" 17 "$from" "$to" 12)" \
+  "pair_key_and_salt=$(expand "$secret$shared" 'swarmnet/1 lane esp pair' 36 "$network" 17 "$from" "$to" 12)"
 for scope in gossip "$network"; do
   out=$(gossip "$secret" "$scope" 17 "$source")
   case_ 'gossip key' "secret=$secret" "scope=$scope" epoch=17 "sender=$source" "key=$out"

@@ -41,6 +41,10 @@ _NIGHTLY_FAULTS: Final = "chaos/test_chaos.py drills soak/test_soak.py"  # explo
 _NIGHTLY_ESP: Final = " ".join(
     (
         "e2e/test_encrypting.py",  # kernel/test_live_changes.py, and explore
+        "e2e/test_lanes.py",  # kernel/test_lanes.py
+        # Its other variant, and unit/core/network/test_nat_causes.py
+        "e2e/test_home_router.py::test_peers_follow_the_port_through_restarts_and_a_new_mapping[udp]",
+        "e2e/test_home_router.py::test_status_names_nat_until_the_worker_advertises_its_public_address",
         "e2e/test_local_faults.py",  # kernel/test_repair.py, and the full disks of unit/worker
         "e2e/test_cluster_store_keys.py",  # test_cluster_store.py and test_encrypted_swarm.py
         # The plain variant of the first, and tests/kernel

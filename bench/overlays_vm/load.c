@@ -1,9 +1,13 @@
 /* Measures the CPU time of the whole guest, which under `qemu -icount shift=0` is its instructions.
  *
- *   load idle SECONDS                                                  per second
- *   load bulk|trips AMOUNT FLOWS NETNS_A NETNS_B ADDRESS_B [SAMPLES]   per TCP byte, or per 64-byte round trip
+ *   load idle SECONDS                                            per second
+ *   load KIND AMOUNT FLOWS NETNS_A NETNS_B ADDRESS_B [SAMPLES]   per byte, or with `trips` per round trip
  *
- * Prints one number for each round. SAMPLES is a file for the kernel's sampled instruction pointers. */
+ * Each request gets a 64-byte reply. A flow's requests are all its bytes at once (bulk), 64 bytes (trips), 4 KiB
+ * (requests), or 32 datagrams of 1,200 bytes (udp).
+ *
+ * Prints one number for each round. SAMPLES is a file for the kernel's sampled instruction pointers. With several
+ * CPUs, clients run on the first and servers on the others, and count.c measures between two marks instead. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <fcntl.h>
@@ -21,9 +25,10 @@
 
 #define MUST(x) do { if (!(x)) { perror(#x); exit(1); } } while (0)
 enum { ROUNDS = 5, SMALL = 64, PORT = 7001, SPIN_INSTRUCTIONS = 256, PAGE = 4096, TIMEOUT_S = 120 };
+enum { MARKED_ROUNDS = 2, REQUEST = 4096, DATAGRAM = 1200, BURST = 32 * DATAGRAM };
 
 static volatile long spins;
-static long request, repeats;
+static long request, repeats, udp, cpus;
 static char buffer[1 << 17];
 static pthread_barrier_t turn;
 
@@ -41,8 +46,8 @@ static long busy_ns(void) {
 }
 
 static void transfer(long fd, long left, int sending) {
-    for (long n; left; left -= n) {
-        n = left < sizeof buffer ? left : sizeof buffer;
+    for (long n, most = udp ? DATAGRAM : sizeof buffer; left; left -= n) {
+        n = left < most ? left : most;
         MUST((n = sending ? write(fd, buffer, n) : read(fd, buffer, n)) > 0);
     }
 }
@@ -65,15 +70,16 @@ static void *call(void *fd) {
     }
 }
 
-static void start(void *(*work)(void *), long argument) {
+static void start(void *(*work)(void *), long argument, int cpu) {
     pthread_t thread;
     MUST(!pthread_create(&thread, 0, work, (void *)argument));
+    MUST(!pthread_setaffinity_np(thread, sizeof(cpu_set_t), &(cpu_set_t){{1L << cpu}}));
 }
 
 static int socket_in(const char *namespace) {
     MUST(!setns(open(namespace, O_RDONLY), CLONE_NEWNET));
-    int fd = socket(AF_INET, SOCK_STREAM, 0);
-    MUST(!setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int)));
+    int fd = socket(AF_INET, udp ? SOCK_DGRAM : SOCK_STREAM, 0);
+    MUST(udp || !setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int)));
     MUST(!setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &(int){1}, sizeof(int)));
     return fd;
 }
@@ -81,14 +87,18 @@ static int socket_in(const char *namespace) {
 static void open_flows(long flows, const char *client, const char *server, const char *address) {
     struct sockaddr_in to = {AF_INET, htons(PORT)};
     int listener = socket_in(server);
-    MUST(!bind(listener, (void *)&to, sizeof to) && !listen(listener, 8));
+    MUST(!bind(listener, (void *)&to, sizeof to) && (udp ? flows == 1 : !listen(listener, 8)));
     to.sin_addr.s_addr = inet_addr(address);
     pthread_barrier_init(&turn, 0, flows + 1);
     for (long i = 0; i < flows; i++) {
         int fd = socket_in(client);
         MUST(!connect(fd, (void *)&to, sizeof to));
-        start(serve, accept(listener, 0, 0));
-        start(call, fd);
+        struct sockaddr from;
+        socklen_t size = sizeof from;
+        if (udp)
+            MUST(write(fd, "", 1) && recvfrom(listener, buffer, 1, 0, &from, &size) && !connect(listener, &from, size));
+        start(serve, udp ? listener : accept(listener, 0, 0), cpus > 1 ? 1 + i % (cpus - 1) : 0);
+        start(call, fd, 0);
     }
 }
 
@@ -111,20 +121,27 @@ static struct perf_event_mmap_page *start_sampling(void) {
 int main(int count, char **arg) {
     long amount = atol(arg[2]);
     alarm(TIMEOUT_S);
-    start(spin, 0);
+    if ((cpus = sysconf(_SC_NPROCESSORS_ONLN)) == 1)
+        start(spin, 0, 0);
     if (!strcmp(arg[1], "idle")) {
         long began = busy_ns();
         sleep(amount);
         printf("%ld\n", (busy_ns() - began) / amount);
         return 0;
     }
-    long flows = atol(arg[3]), bulk = !strcmp(arg[1], "bulk");
-    request = bulk ? amount / flows : SMALL;
-    repeats = bulk ? 1 : amount / flows;
+    long flows = atol(arg[3]), trips = !strcmp(arg[1], "trips");
+    udp = !strcmp(arg[1], "udp");
+    request = trips ? SMALL : udp ? BURST : !strcmp(arg[1], "requests") ? REQUEST : amount / flows;
+    repeats = amount / flows / (trips ? 1 : request);
     open_flows(flows, arg[4], arg[5], arg[6]);
     run_round(); /* opens the congestion window */
+    for (int i = 0; cpus > 1 && i < MARKED_ROUNDS; i++) {
+        asm volatile("nopl 0x00c0ffee(%rax)");
+        run_round();
+        asm volatile("nopl 0x01c0ffee(%rax)");
+    }
     struct perf_event_mmap_page *ring = count > 7 ? start_sampling() : 0;
-    for (int i = 0; i < ROUNDS; i++)
+    for (int i = 0; cpus == 1 && i < ROUNDS; i++)
         printf("%.3f\n", (double)run_round() / amount);
     if (ring)
         fwrite((char *)ring + PAGE, 1, ring->data_head, fopen(arg[7], "w"));

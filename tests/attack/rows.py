@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from tests.attack import attacks, port_sources, stale_state, under_policy
+from tests.attack import attacks, in_lanes, port_sources, stale_state, under_policy
 from tests.attack.row import NOT_MEASURED, Expected, Row
 from tests.attack.testbed import A, B, Net, P, Testbed
 
@@ -219,6 +219,35 @@ IN_UDP: Final = (
         renew=True,
     ),
 )
+IN_LANES: Final = (
+    Row("lanes: captured ESP replayed by every lane", in_lanes.replayed, renew=True),
+    Row("lanes: another lane's key, another network's packets", in_lanes.by_other_keys, renew=True),
+    Row("lanes: plaintext VXLAN, also from their ports", in_lanes.plaintext, renew=True),
+    *(
+        Row(
+            f"lanes: flushed on both ends: {what}",
+            in_lanes.plaintext,
+            sabotage=lambda testbed, what=what: flush(testbed, *_FLUSHES[what]),
+            renew=True,
+            quiet="XFRM" in what,
+        )
+        for what in ("iptables filter", "XFRM policies")
+    ),
+    Row("control: lanes: each lane's own key", in_lanes.by_its_key, Expected.ALL_IN, renew=True),
+)
+BEHIND_ROUTER: Final = (
+    Row(
+        "rewritten port: replayed and changed ESP, which must not move the port",
+        partial(in_lanes.from_a_new_port, is_genuine=False),
+        renew=True,
+    ),
+    Row(
+        "control: rewritten port: genuine ESP, which moves it",
+        partial(in_lanes.from_a_new_port, is_genuine=True),
+        Expected.ALL_IN,
+        renew=True,
+    ),
+)
 PLAIN: Final = (
     Row(
         "plaintext VXLAN, own address",
@@ -334,6 +363,8 @@ GROUPS: Final = (
     POLICY,
     EGRESS_ROWS,
     IN_UDP,
+    IN_LANES,
+    BEHIND_ROUTER,
     PLAIN,
     PORT_SOURCES,
 )

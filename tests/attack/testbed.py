@@ -71,6 +71,10 @@ class Net(NamedTuple):
     def id(self) -> str:
         return self.letter.ljust(25, "n")
 
+    @property
+    def lanes(self) -> tuple[int, ...]:
+        return tuple(range(100 * self.number, 100 * self.number + LANES))
+
     def ip(self, host: int, slot: int = 1) -> str:
         return f"10.0.{self.number}.{10 * host + slot}"
 
@@ -82,6 +86,7 @@ A: Final = Net("a", 1, 4097, 20001, encrypted=True, members=(1, 2))
 B: Final = Net("b", 2, 4098, 20002, encrypted=True, members=(1, 2, 3))
 P: Final = Net("p", 3, 4099, 4789, encrypted=False, members=(1, 2))
 NETS: Final = (A, B, P)
+LANES: Final = 4
 HOSTILE_SLOT: Final = 2
 _SLOTS: Final = {(A, 2): 2}
 
@@ -191,7 +196,9 @@ class Testbed:
         self._numbers: dict[int, int] = {}
         self._epoch = 1
         self._overheard: dict[bytes, bytes] = {}
-        self.encap = False
+        self.encap = self.has_lanes = False
+        self.afterwards: list[Callable[[], None]] = []
+        """The checks that `renew` makes first."""
         self.traffic_sent = 0
         """The number of datagrams that honest tasks have sent."""
 
@@ -305,7 +312,10 @@ class Testbed:
     def _network(self, net: Net, host: Host, live: tuple[tuple[int, Role], ...]) -> DesiredNetwork:
         peers = [each for each in self._hosts(net) if each is not host]
         ends = [(net.ip(each.number, slot), each) for each in peers for slot in slots(net, each.number)]
+        lanes = net.lanes if self.has_lanes and net.encrypted else ()
+        used = (1 << len(lanes)) - 1
         return DesiredNetwork(
+            lanes=lanes,
             id=net.id,
             index=net.number,
             vni=net.vni,
@@ -313,7 +323,7 @@ class Testbed:
             encrypted=net.encrypted,
             subnets=(f"10.0.{net.number}.0/24",),
             peers=tuple(
-                Peer(peer.name, peer.number, peer.address, self.encap, pair_key(peer).public)
+                Peer(peer.name, peer.number, peer.address, self.encap, pair_key(peer).public, lanes=used)
                 for peer in peers
             ),
             epochs=epochs(net.id, [Epoch(self.secret(net, number), role) for number, role in live]),
@@ -332,7 +342,9 @@ class Testbed:
 
     def renew(self) -> None:
         """Reset the testbed after an attack: repair the kernel state and replace all SAs."""
-        self.encap = False
+        while self.afterwards:
+            self.afterwards.pop()()
+        self.encap = self.has_lanes = False
         for host in self.workers:
             host.run(host.datapath.reconcile())
         self.rotate()
@@ -340,8 +352,12 @@ class Testbed:
 
     # Tools for attackers
 
-    def seal(self, net: Net, source: Host, to: Host, epoch: int = 0) -> Seal:
+    def seal(self, net: Net, source: Host, to: Host, epoch: int = 0, lane: int | None = None) -> Seal:
         """Return the SA from one host to another in `epoch`, by default the current one."""
+        if lane is not None:
+            shared = pair_key(source).secret_with(pair_key(to).public)
+            key = esp_key(self.secret(net, self._epoch), source.name, to.name, shared, lane=lane)
+            return Seal(spi(net.lanes[lane], source.number, self._epoch), key)
         return self._seal(net, source, to, pair_key(source).secret_with(pair_key(to).public), epoch)
 
     def guesses(self, net: Net, member: Host, source: Host, to: Host) -> list[Seal]:

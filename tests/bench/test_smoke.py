@@ -26,9 +26,10 @@ FIGURES: Final = {
     "idle_worker": 4,
     "keys": 6,
     "kvstore": 12,
+    "lanes": 4,
     "logs": 6,
     "loops": 4,
-    "overlays": 6,
+    "overlays": 8,
     "policy": 10,
     "probes": 2,
     "raft": 17,
@@ -40,6 +41,7 @@ PUBLIC_NAMES: Final = {"docker_api": "docker-api", "idle_connections": "stranger
 """The `bench` field of the output, where it differs from the module's name."""
 MARKS: Final = {
     "datapath": pytest.mark.kernel,
+    "lanes": pytest.mark.timeout(1200),
     "overlays": pytest.mark.timeout(1200),
 }  # qemu emulates the CPU
 

@@ -47,11 +47,11 @@ def open_in(path, family, kind, protocol=0):
         return socket.socket(family, kind, protocol)
 
 
-def traffic_of(swarm, service):
+def traffic_of(swarm, service, mtu=1450):
     """Return traffic between all tasks of a global service."""
-    eventually(lambda: len(swarm.running_tasks(service)) == 3, "all tasks run")
+    eventually(lambda: len(swarm.running_tasks(service)) == len(swarm.lab.of_kind("worker")), "all tasks run")
     swarm.ask("node wait --timeout 300s")
-    traffic, lab = Traffic(1450), swarm.lab
+    traffic, lab = Traffic(mtu), swarm.lab
     for pair in itertools.permutations(swarm.running_tasks(service), 2):
         paths = (lab.network_namespace(lab.host(each["Node"]), sandbox_namespace(each)) for each in pair)
         traffic.add(*(partial(open_in, each) for each in paths), address(pair[1]))

@@ -58,6 +58,8 @@ class Episode:
     def __init__(self, lab: Lab, plan: plans.Plan) -> None:
         self.swarm = swarm = Swarm(lab, Model(plan.setup))
         outside.start(lab, swarm.server, plan.setup.workers)
+        if plan.setup.router:
+            outside.forward_published_ports(lab, plan.setup.behind_router)
         if plan.setup.engine:
             swarm.docker = Docker(lab, swarm.server, live_restore=plan.setup.live_restore)
         swarm.command("swarm", "update", f"--dispatcher-heartbeat={plan.setup.heartbeat_s}s")
@@ -189,6 +191,7 @@ class Episode:
 
     def result(self) -> dict[str, object]:
         totals = {"probes": self.evidence.prober.sent, "ESP packets": self.evidence.wire.encrypted_packets}
+        totals["packets in lanes"] = self.evidence.wire.lane_packets
         counts = self.evidence.counts + type(self.evidence.counts)(totals)
         return {"failures": list(map(asdict, self.failures)), "performed": self.performed, "counts": counts}
 

@@ -6,7 +6,8 @@
     make explore REPLAY=out/explore/7/shortest.txt  a plan, which may be written by hand
 
 Each seed is an episode in a new lab. Odd seeds have one manager with its own worker, even seeds have three.
-Every fifth has ESP, in user-mode-linux if necessary. CONTRIBUTING.md says how to read a failure.
+Every fifth has ESP, in user-mode-linux if necessary, and every third of those a worker behind a home router.
+CONTRIBUTING.md says how to read a failure.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ def prepare_lab(setup: Setup, folder: Path) -> list[str]:
     lab = ["env", *map("=".join, variables.items()), str(Path(sys.executable).with_name("swarmnet"))]
     lab += ["lab", "run", f"--host={OUTSIDE}", f"--logs={folder}"]
     lab += [f"--kernel={'uml' if setup.emulated else 'host'}", f"--managers={setup.managers}"]
+    lab += ["--layout=home-router"] * setup.router
     is_small = setup.managers == 1
     return [*lab, f"--workers={setup.worker_count - is_small}", *["--with-worker"] * is_small]
 
@@ -121,6 +123,7 @@ def _plans(arguments: argparse.Namespace) -> Iterator[tuple[str, Plan]]:
         esp = {"all": True, "none": False, "some": seed % 5 == 0}[arguments.esp]
         setup = setup_for(managers=1 if seed % 2 else 3, esp=esp and not arguments.engine)
         setup = replace(setup, engine=arguments.engine, live_restore=arguments.engine and seed % 3 == 0)
+        setup = replace(setup, router=setup.esp and seed % 3 == 0)
         yield str(seed), plans.draw(seed, setup, arguments.rounds)
 
 

@@ -37,10 +37,10 @@ from tests.kernel.test_published_ports import publishing
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import ipv4
-from swarmnet.core.limits import ESP_IN_UDP_PORT
+from swarmnet.core.limits import ESP_IN_UDP_PORT, FALLBACK_SOURCE_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired, Fallback
-from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK, FALLBACK_SOURCE_PORT
+from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK
 from swarmnet.core.network.firewall import published_ports
 from swarmnet.core.network.keys.derivation import FALLBACK_BIT
 from swarmnet.core.network.keys.epochs import Epoch

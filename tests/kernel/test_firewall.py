@@ -34,6 +34,7 @@ from swarmnet.core.network.firewall.egress import isolation_rules
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD
 from swarmnet.core.network.firewall.model import RuleSet
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
+from swarmnet.core.network.firewall.quotas import conntrack_quota
 from swarmnet.worker.network.firewall.firewall import (
     Firewall,
     Iptables,
@@ -140,6 +141,16 @@ def test_upgrade_replaces_the_untagged_rules_of_0_1_0(host: Host) -> None:
     host.run(host.datapath.prepare())
     host.apply(publishing(host, HostPort("tcp", 8080, 80)))
     assert sorted(rules(host)) == sorted(ours)
+
+
+def test_upgrade_moves_the_conntrack_quota_out_of_the_way_of_tunnel_packets(host: Host) -> None:
+    host.run(Iptables(conntrack_quota(["172.18.0.0/16"], 65536), "iptables").install())
+    assert "swarmnet-flows" in run(host, "iptables-save")
+    host.restart()
+    host.run(host.datapath.prepare())
+    assert "swarmnet-flows" not in run(host, "iptables-save")
+    hooks = re.findall(r"type \w+ hook", run(host, "nft", "list", "table", "inet", "swarmnet-flows"))
+    assert hooks == ["type nat hook"]
 
 
 def test_externally_removed_rules_are_detected_immediately(host: Host) -> None:

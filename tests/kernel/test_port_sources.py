@@ -25,9 +25,8 @@ from tests.kernel.test_published_ports import (
 )
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.core.limits import ESP_IN_UDP_PORT
+from swarmnet.core.limits import ESP_IN_UDP_PORT, FALLBACK_SOURCE_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
-from swarmnet.core.network.datapath.xfrm import FALLBACK_SOURCE_PORT
 from swarmnet.core.network.firewall.model import RuleSet
 from swarmnet.core.network.port_sources import admits
 from swarmnet.worker.network.firewall import firewall

@@ -23,7 +23,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.status import TRAILER, decode
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
-from swarmnet.manager.server.admission import Rpc, claimed_caller
+from swarmnet.manager.server.admission import Rpc, claimed_caller, source_of
 from swarmnet.manager.server.bootstrap import BootstrapService, Issuer
 from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 from swarmnet.manager.server.local import LocalService
@@ -134,7 +134,7 @@ class Answers:
     ) -> AsyncGenerator[dispatcher_pb2.ManagerMessage, None]:
         self._record_call()
         async for message in requests:
-            hostname = message.hello.hostname
+            hostname = message.hello.hostname or source_of(current_caller(), context)
             yield dispatcher_pb2.ManagerMessage(removed=dispatcher_pb2.Removed(reason=hostname))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
 
 from tests.timeouts import TIMEOUT_S
 
@@ -12,6 +13,9 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.assignment_deltas import Merger
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
+
+LOCAL_PEER = SimpleNamespace(peer=lambda: "ipv4:127.0.0.1:40000")
+"""The gRPC context of a session."""
 
 
 class ObedientWorker:
@@ -80,7 +84,7 @@ class ObedientWorker:
 
     async def _run(self) -> None:
         set_caller(Caller(self.node_id, CallerRole.WORKER))
-        async for message in self._service.Session(self._messages(), None):
+        async for message in self._service.Session(self._messages(), LOCAL_PEER):
             if message.HasField("removed"):
                 self.removed = message.removed.reason
                 continue

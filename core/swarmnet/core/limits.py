@@ -37,6 +37,11 @@ GOSSIP_PORT: Final = 7946
 PLAIN_VXLAN_PORT: Final = 4789
 ESP_IN_UDP_PORT: Final = 4500
 """The port of UDP-encapsulated ESP (RFC 3948), for underlays that pass only UDP."""
+FALLBACK_SOURCE_PORT: Final = 4499
+"""The UDP source port that tells the packets of fallback SAs from an IKE daemon's at port 4500."""
+MAX_LANES: Final = 16
+FIRST_LANE_PORT: Final = 4480
+"""The UDP source port of a network's first lane. NICs spread an aligned range best over their queues."""
 RESOLVER_ADDRESS: Final = "127.0.0.11"
 """The address of the embedded DNS resolver in each task's network namespace, as in docker."""
 RESOLVER_PORT: Final = 61053

@@ -87,7 +87,7 @@ async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) 
         lifetime_s=_lifetime_s(state.cluster()),
         conditions={
             (host, kind_name(each), peer, subject_of(each)): 1
-            async for each, host, peer in in_slices(current(list(state.all(types.Node))))
+            async for each, host, peer, _ in in_slices(current(list(state.all(types.Node))))
         },
     )
 

@@ -20,6 +20,8 @@ class CreateNetwork(Action):
         name = dice.pick(set(NETWORKS) - set(model.networks))
         words = _draw_addresses(dice, model, name[1])
         words += ["--opt=encrypted"] * (model.setup.esp and dice.chance(0.5))
+        if "--opt=encrypted" in words and dice.chance(0.5):
+            words.append(f"--opt=lanes={dice.pick([2, 4, 8])}")
         words += ["--attachable"] * (dice.chance(0.7) or model.setup.engine)
         words += ["--internal"] if dice.chance(0.3) else ["--opt=open-egress"] * dice.chance(0.2)
         words += [f"--opt=policy={dice.pick(['learn', 'enforce', 'enforce'])}"] * dice.chance(0.6, "policy")
@@ -40,8 +42,11 @@ class CreateNetwork(Action):
                     network.policy = mode
                 case ["opt", "mtu", size]:
                     network.mtu = int(size)
+                case ["opt", "lanes", count]:
+                    network.lanes = int(count)
                 case ["internal" | "attachable" as flag, ""] | ["opt", "encrypted" | "open-egress" as flag]:
                     setattr(network, flag.replace("-", "_"), True)
+        require(network.encrypted or not network.lanes)
         if "--ingress" in words:
             require(model.ingress is None)
             model.ingress = network

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import subprocess
 import threading
 from collections.abc import Sequence
 from functools import lru_cache
@@ -18,9 +19,11 @@ from tests.explore.model.state import (
     OUTSIDE,
     OUTSIDE_ADDRESS,
     OUTSIDE_NAME,
+    PORT_KEYS,
     ROTATING_NAME,
     ROTATING_POOL,
     SWARM_PORT,
+    host_address,
 )
 
 from swarmnet.lab import Lab
@@ -36,6 +39,17 @@ def start(lab: Lab, server: Sequence[str], workers: Sequence[str]) -> None:
     (settings := lab.folder / "resolv.conf").write_text(f"nameserver {OUTSIDE_ADDRESS}\n")
     for host in workers:
         lab.run(host, ["mount", "--bind", str(settings), "/etc/resolv.conf"]).check_returncode()
+
+
+def forward_published_ports(lab: Lab, host: str) -> None:
+    """Make a host's router forward the published ports, but not UDP 4500, so that peers must reply."""
+    private = f"192.168.{host_address(host).rpartition('.')[2]}.2"
+    rule = "PREROUTING -i outside -p {} --dport {} -j DNAT --to-destination " + private
+    changes = [f"-A {rule.format(each.protocol, each.number)}" for each in PORT_KEYS]
+    with inside(f"{lab.root()}/run/netns/{host}-router"):
+        for change in (*changes, f"-D {rule.format('udp', 4500)}"):
+            script = f"iptables -w -t nat {change} 2>/dev/null || iptables-legacy -w -t nat {change}"
+            subprocess.run(["sh", "-c", script], check=True)
 
 
 def _serve_dns(sock: socket.socket) -> None:

@@ -15,12 +15,14 @@ _SO_RCVBUFFORCE: Final = 33
 _ESP: Final = 50
 _ESP_IN_UDP_PORT: Final = 4500
 _ENCRYPTED_VXLAN_PORTS: Final = range(20000, 24096)
+_LANE_PORTS: Final = range(4480, 4496)
 _PUBLISHED: Final = {each.number for each in PORT_KEYS}
 
 
 class Wire:
     def __init__(self) -> None:
         self.problems: list[str] = []
+        self.lane_packets = 0
         self._ciphertexts: dict[bytes, bytes] = {}
         """The start of the ciphertext for each sender, receiver, SPI and IV."""
 
@@ -49,8 +51,9 @@ class Wire:
         is_udp = packet[9] == socket.IPPROTO_UDP
         if packet[9] == _ESP:
             self._inspect_esp(ends, payload)
-        elif is_udp and ports[1] == _ESP_IN_UDP_PORT:
+        elif is_udp and _ESP_IN_UDP_PORT in ports and SECRET not in payload:
             self._inspect_esp(ends, payload[8:])
+            self.lane_packets += ports[0] in _LANE_PORTS
         elif packet[9] == socket.IPPROTO_ICMP or not _PUBLISHED.isdisjoint(ports):
             pass  # a client's own leg to a published port is not encrypted, and an error may quote it
         elif SECRET in payload or (is_udp and ports[1] in _ENCRYPTED_VXLAN_PORTS and ports[0] != 53):

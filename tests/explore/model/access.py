@@ -89,6 +89,8 @@ def may_enter(model: Model, publisher: str, port: Port, client: Endpoint, host: 
         return False
     if port.host_ip not in ("any", host_address(host)):
         return False
+    if host == model.setup.behind_router and (client.host == host or port.host_ip != "any"):
+        return False  # the host lacks its public address, and the router does no hairpinning
     if port.source == "any":
         return True
     if client.host == host:  # a task counts as its egress address, which no list has

@@ -150,9 +150,10 @@ class Round:
 
 def mtu_range(steps: Sequence[Step], network: Network, host: str) -> range:
     """Return the MTUs that the network may have on the host after all steps (docs/underlay.md, "MTU")."""
-    headers = 84 if network.encrypted else 50
+    headers = 92 if network.lanes else 84 if network.encrypted else 50
     lowest = highest = network.mtu or UNDERLAY_MTU - headers
-    if network.encrypted and any(not each.daemon for step in steps for each in step.model.faults):
+    has_lost_esp = any(not each.daemon for step in steps for each in step.model.faults)
+    if network.encrypted and not network.lanes and (has_lost_esp or steps[-1].model.setup.router):
         headers += 8  # workers may have fallen back to ESP in UDP
         lowest = min(lowest, UNDERLAY_MTU - headers)
     for fault, later in _recent_narrowings(steps):

@@ -61,6 +61,12 @@ class Setup:
     engine: bool = False
     """True if ENGINE_HOST has a Docker engine."""
     live_restore: bool = False
+    router: bool = False
+    """True for the layout home-router."""
+
+    @property
+    def behind_router(self) -> str:
+        return self.workers[-1] if self.router else ""
 
     @property
     def slowness(self) -> float:
@@ -107,6 +113,7 @@ class Network:
     policy: str = "off"
     allow_from: set[str] = field(default_factory=set)
     mtu: int = 0
+    lanes: int = 0
 
     @property
     def has_ipv6(self) -> bool:

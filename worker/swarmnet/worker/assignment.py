@@ -163,7 +163,14 @@ def split_attachments(assignment: dispatcher.Assignment) -> Attached:
 
 def _network(assigned: dispatcher.AssignedNetwork, services: _Services) -> AssignedNetwork:
     peers = (
-        Peer(each.node_id, each.node_index, each.data_path_address, each.data_path_udp, each.pair_key)
+        Peer(
+            each.node_id,
+            each.node_index,
+            each.data_path_address,
+            each.data_path_udp,
+            each.pair_key,
+            translated=each.data_path_translated,
+        )
         for each in assigned.peers
     )
     policy = policy_of(assigned, services.encoded)

@@ -28,6 +28,7 @@ from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.node.renewal import Renewal
+from swarmnet.host.system import own_address
 from swarmnet.worker import saved_assignment, saved_state
 from swarmnet.worker.assignment import split_attachments
 from swarmnet.worker.attach import records
@@ -55,6 +56,7 @@ from swarmnet.worker.session.stream import Session
 
 log = structlog.get_logger()
 
+_MAX_HOST_ADDRESSES: Final = 256
 _REJECTED_PREFIXES: Final = ("dropped_", "refused_")
 """The name prefixes of gossip's counters of rejected messages."""
 
@@ -107,6 +109,7 @@ class Membership:
         self._address_watch = AddressWatch(config, self._move, self._set_unreachable)
         self.cluster_version = UNKNOWN
         self.data_path_port = 0
+        self.has_lanes = False
         self._unreachable_reason = ""
         """The reason that other nodes cannot reach this one; empty if they can."""
         self._features = list(FEATURES)
@@ -313,11 +316,14 @@ class Membership:
         return node_channel(self._renewal.valid_identity(), address)
 
     def _hello(self) -> dispatcher.Hello:
+        addresses = own_address.addresses()
         return dispatcher.Hello(
             hostname=self._config.hostname,
             gossip_address=self._config.gossip_advertise,
             data_path_address=self._config.data_path_advertise,
             data_path_udp=self._config.data_path_udp,
+            data_path_translated=self._config.data_path_advertise != self._config.data_path,
+            host_addresses=addresses if len(addresses) <= _MAX_HOST_ADDRESSES else (),
             capabilities=self._capabilities(),
             pair_key=self._pair_key.public,
             signing_key=self._pair_key.signing_key,
@@ -392,6 +398,7 @@ class Membership:
     def _on_assignment(self, assignment: dispatcher.Assignment) -> None:
         self.cluster_version = assignment.cluster_version
         self.data_path_port = assignment.data_path_port
+        self.has_lanes = any(each.network.lane_indices for each in assignment.networks)
         attached = split_attachments(assignment)
         if self._config.network_only:  # managers before 0.3.0 ignore the setting
             for each in assignment.tasks:

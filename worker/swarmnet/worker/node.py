@@ -145,7 +145,7 @@ class Worker:
             info.conditions.extend(member.conditions.current)
             info.esp_offload = member.esp_offload
             info.cluster_version = member.cluster_version
-            info.data_path_port = member.data_path_port
+            info.data_path_port, info.has_lanes = member.data_path_port, member.has_lanes
             info.error = self._error or member.last_error
             info.refused.update(member.refused())
             statuses = member.executor.statuses().values()

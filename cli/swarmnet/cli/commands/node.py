@@ -41,6 +41,7 @@ from swarmnet.core.errors import NotAManager, NotSupportedHere
 from swarmnet.core.identity.hosts import NamedNode
 from swarmnet.core.limits import APPLIED_WAIT_S
 from swarmnet.core.network import conditions
+from swarmnet.core.network.nat_causes import NatCauses
 
 NODES: Final = Listing(
     {
@@ -448,7 +449,10 @@ def document(found: NamedNode, root_pem: str = "") -> Mapping[str, Any]:
                 "Fix": advice.fix,
             }
             for each in capabilities.conditions
-            for advice in [conditions.describe(each, node.hostname, others=node.capabilities.conditions)]
+            for nat in [NatCauses([node]).of(each, node, None)]
+            for advice in [
+                conditions.describe(each, node.hostname, "", nat, others=node.capabilities.conditions)
+            ]
         ]
     if role_view.manager_status:
         shown["ManagerStatus"] = {

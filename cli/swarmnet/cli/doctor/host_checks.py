@@ -20,7 +20,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.channels import connect_error
 from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.connection.endpoint import Endpoint
-from swarmnet.cli.doctor import offload, other_firewalls, programs
+from swarmnet.cli.doctor import offload, other_firewalls, programs, receive_hash
 from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding, State, make_finding
 from swarmnet.cli.doctor.quorum import mebibytes
@@ -122,7 +122,10 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
     yield from _old_kernel(running)
     yield _ports(running)
     address = _data_path(infos.get("worker"))
-    yield _mtu(_underlay(address), running, own_address.version_of(address))
+    underlay, version = _underlay(address), own_address.version_of(address)
+    yield _mtu(underlay, running, version)
+    if underlay[0] and "worker" in infos and infos["worker"].has_lanes:
+        yield receive_hash.finding(underlay[0], version)
     yield _clock()
     yield _disk(state_dir)
     if "worker" in running and not is_in_memory(Path(run_dir)):
@@ -146,7 +149,7 @@ def _daemon_errors(
             yield Finding(kind, error.message, "problem", error.hint)
             continue
         infos[kind] = info
-        yield from condition_findings((each, "this host", "") for each in info.conditions)
+        yield from condition_findings((each, "this host", "", None) for each in info.conditions)
         if info.error:
             fix = f"Run `swarmnet monitor --{kind}` on this host for details."
             yield Finding(kind, info.error, "problem", fix)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, Literal, Self, cast, get_args
 
 from swarmnet.cli.lab.instance import COMMAND_TIMEOUT_S, DaemonKind, Host, Instance
+from swarmnet.cli.lab.layouts import behind_routers
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, Unavailable
 
 _START: Final = 'log=$1 pid=$2; shift 2; setsid "$@" </dev/null >>"$log" 2>&1 & echo $! >"$pid"'
@@ -66,7 +67,7 @@ class Daemon:
 
     def start(self, options: Sequence[str]) -> None:
         argv = [f"swarmnet-{self.kind}"]
-        if self.lab.layout == "nat":
+        if self.host in behind_routers(self.lab.layout, self.lab.hosts):
             argv += ["--advertise-addr", self.host.address]
         with _locked(self._pid_file.parent):
             if (state := self.state()) != "stopped":

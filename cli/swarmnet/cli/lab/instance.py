@@ -34,7 +34,7 @@ COMMAND_TIMEOUT_S: Final = 300.0
 
 DaemonKind = Literal["manager", "worker"]
 Kind = Literal["manager", "worker", "bare"]
-Layout = Literal["flat", "no-esp", "two-interfaces", "nat", "mixed-mtu", "ipv6"]
+Layout = Literal["flat", "no-esp", "two-interfaces", "nat", "home-router", "mixed-mtu", "ipv6"]
 
 
 @dataclass(frozen=True, slots=True)

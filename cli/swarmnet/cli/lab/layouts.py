@@ -4,6 +4,7 @@
     no-esp          the bridge silently drops IP protocol 50
     two-interfaces  each host also has eth1 on a public bridge, with the default route
     nat             each host has a private address, which its own router translates one to one
+    home-router     the last worker is behind a router that rewrites ports, and forwards only those it needs
     mixed-mtu       every second host has a smaller MTU
     ipv6            the hosts have no IPv4 address
 
@@ -30,18 +31,30 @@ _SMALL_MTU_BYTES: Final = 1400
 _UNFIT_PROFILES: Final[Mapping[Layout, tuple[str, ...]]] = {
     "two-interfaces": ("docker", "tailscale"),
     "nat": ("docker", "tailscale"),
+    "home-router": ("docker", "tailscale"),
     "ipv6": ("docker", "tailscale", "kubernetes", "ufw"),
 }
 """The profiles that set a default route of their own, or have only IPv4 rules."""
-_TRANSLATE: Final = """
+_LOAD: Final = """
 echo 1 >/proc/sys/net/ipv4/ip_forward
-rules="*nat
--A PREROUTING -i outside -d $1 -j DNAT --to-destination $2
--A POSTROUTING -o outside -s $2 -j SNAT --to-source $1
-COMMIT"
-echo "$rules" | iptables-restore -w 2>/dev/null || echo "$rules" | iptables-legacy-restore -w
+echo "$1" | iptables-restore -w 2>/dev/null || echo "$1" | iptables-legacy-restore -w
 """
-"""Maps the public address $1 to the private address $2. user-mode-linux has NAT only in legacy iptables."""
+"""Makes a router of the rules $1. user-mode-linux has NAT only in legacy iptables."""
+_ONE_TO_ONE: Final = """*nat
+-A PREROUTING -i outside -d {public} -j DNAT --to-destination {private}
+-A POSTROUTING -o outside -s {private} -j SNAT --to-source {public}
+COMMIT"""
+_HOME: Final = """*nat
+-A PREROUTING -i outside -p tcp --dport 7946 -j DNAT --to-destination {private}
+-A PREROUTING -i outside -p udp --dport 7946 -j DNAT --to-destination {private}
+-A PREROUTING -i outside -p udp --dport 4500 -j DNAT --to-destination {private}
+-A PREROUTING -i outside -p udp --dport 4789 -j DNAT --to-destination {private}
+-A POSTROUTING -o outside -s {private} -j SNAT --to-source {public} --random
+COMMIT
+*filter
+-A FORWARD -p 50 -j DROP
+-A INPUT -i outside -p udp -j DROP
+COMMIT"""
 
 
 def address(layout: Layout, number: int) -> str:
@@ -54,6 +67,13 @@ def ports(layout: Layout, host: str) -> dict[str, str]:
     return {UNDERLAY: host} | ({_PUBLIC: f"{host}-1"} if layout == "two-interfaces" else {})
 
 
+def behind_routers(layout: Layout, hosts: Sequence[Host]) -> Sequence[Host]:
+    """Return the hosts whose `address` is that of their router."""
+    if layout == "home-router":
+        return [each for each in hosts if each.kind == "worker"][-1:] or hosts[-1:]
+    return hosts if layout == "nat" else ()
+
+
 def check(layout: Layout, profiles: Iterable[str]) -> None:
     """Raise an error if the layout needs a missing program, or does not go with one of the profiles."""
     for profile in profiles:
@@ -62,7 +82,7 @@ def check(layout: Layout, profiles: Iterable[str]) -> None:
                 f"cannot use --like {profile} with --layout {layout}: it needs the flat IPv4 addresses",
                 hint="Omit one of the two options.",
             )
-    if layout == "nat":
+    if layout in ("nat", "home-router"):
         programs.require("iptables")
 
 
@@ -70,11 +90,10 @@ def build(layout: Layout, hosts: Sequence[Host]) -> None:
     """Create the underlay in the current network namespace, and connect the hosts to it."""
     gateway = address(layout, 1)
     _ip("", "link set lo up", *_bridge(UNDERLAY, gateway))
-    if layout == "nat":
-        for host in hosts:
-            _connect_through_router(host)
-    else:
-        _connect_directly(hosts)
+    translated = behind_routers(layout, hosts)
+    _connect_directly([each for each in hosts if each not in translated])
+    for host in translated:
+        _connect_through_router(host, _ONE_TO_ONE if layout == "nat" else _HOME)
     _add_filter_hooks(host.name for host in hosts)
     match layout:
         case "no-esp":
@@ -120,7 +139,7 @@ def _add_public_network(hosts: Sequence[Host]) -> None:
     _add_filter_hooks(ports("two-interfaces", host.name)[_PUBLIC] for host in hosts)
 
 
-def _connect_through_router(host: Host) -> None:
+def _connect_through_router(host: Host, rules: str) -> None:
     router = f"{host.name}-router"
     gateway, private = (f"192.168.{_number(host)}.{each}" for each in (1, 2))
     _ip("", f"netns add {router}", *_cable(UNDERLAY, host.name, router, "outside"))
@@ -131,7 +150,8 @@ def _connect_through_router(host: Host) -> None:
         *_interface("inside", gateway),
     )
     in_router = ["nsenter", f"--net=/run/netns/{router}"]
-    subprocess.run([*in_router, "sh", "-ec", _TRANSLATE, "sh", host.address, private], check=True)
+    rules = rules.format(public=host.address, private=private)
+    subprocess.run([*in_router, "sh", "-ec", _LOAD, "sh", rules], check=True)
     _ip(host.name, "link set lo up", *_interface("eth0", private), f"route add default via {gateway}")
 
 

@@ -56,6 +56,7 @@ class Feature(Enum):
     EXACT_REQUESTS = V0_5, Needs.MANAGERS, "an exact lookup, or a version for scaling or removing a node"
     MTU_EXEMPTIONS = V0_5, Needs.ALL_NODES, "an automatic MTU ignores drained nodes and unusable paths"
     NETWORK_STEPS = V0_5, Needs.ALL_NODES, "changing a running network's encryption"
+    LANES = V0_5, Needs.MANAGERS, "the network option lanes"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
         self.since = since

@@ -8,6 +8,7 @@ from typing import Final, Literal, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import ESP_IN_UDP_PORT
+from swarmnet.core.network.nat_causes import NatCause, NatCauses
 
 _KINDS: Final = {n: name.removeprefix("CONDITION_KIND_").lower() for name, n in types.ConditionKind.items()}
 _EFFECTS: Final = {
@@ -15,6 +16,16 @@ _EFFECTS: Final = {
     types.TRANSPORT_GOSSIP: "gossip is cut",
 }
 _ENCRYPTED: Final = frozenset({types.TRANSPORT_ESP, types.TRANSPORT_ESP_IN_UDP})
+_WITHOUT_LANES: Final = {
+    "release": ("the peer runs an older release", "Upgrade {peer}."),
+    "nat": ("one of them is behind NAT", "Lanes need addresses that no router translates."),
+    "option": ("one of them has --data-path-encap none", "Restart that worker without the option."),
+    "blocked": (
+        "probes from UDP port {ports} do not arrive",
+        "Allow UDP from these ports of {host} to port 4500 of {peer}.",
+    ),
+}
+"""The reason and the fix for each subject of CONDITION_KIND_LANES_UNUSED."""
 
 
 class Advice(NamedTuple):
@@ -26,18 +37,20 @@ class Advice(NamedTuple):
     fix: str
 
 
-def current(nodes: Iterable[types.Node]) -> Iterator[tuple[types.NodeCondition, str, str]]:
+def current(nodes: Iterable[types.Node]) -> Iterator[tuple[types.NodeCondition, str, str, NatCause | None]]:
     """Yield the ready nodes' conditions with the hostnames of node and peer, unless that peer is down.
 
+    The last item is the NAT that explains a blocked path, if any.
     A path's MTU is not reported as too small if the peer reports that itself.
     """
     ready = {each.meta.id: each for each in nodes if each.state == types.NODE_STATE_READY}
+    nat = NatCauses(ready.values())
     for node in ready.values():
         for each in node.capabilities.conditions:
             if not each.peer_node_id:
-                yield each, node.hostname, ""
+                yield each, node.hostname, "", None
             elif (peer := ready.get(each.peer_node_id)) is not None and not _is_own_fault(peer, each):
-                yield each, node.hostname, peer.hostname
+                yield each, node.hostname, peer.hostname, nat.of(each, node, peer)
 
 
 def _is_own_fault(peer: types.Node, about: types.NodeCondition) -> bool:
@@ -63,7 +76,12 @@ def subject_of(condition: types.NodeCondition) -> str:
 
 
 def describe(
-    condition: types.NodeCondition, host: str, peer: str = "", others: Collection[types.NodeCondition] = ()
+    condition: types.NodeCondition,
+    host: str,
+    peer: str = "",
+    nat: NatCause | None = None,
+    *,
+    others: Collection[types.NodeCondition] = (),
 ) -> Advice:
     """Describe a condition that `host` reports. `peer` is the peer's hostname, if it is known.
 
@@ -73,23 +91,13 @@ def describe(
     what, mtu = subject_of(condition), condition.mtu
     match condition.kind:
         case types.CONDITION_KIND_BLOCKED:
-            effect = _EFFECTS.get(condition.transport, "encrypted networks are cut")
-            fix = f"Allow {what} from {peer} to {host} in the hosts' firewalls and in the provider's."
-            blocked = {
-                e.transport
-                for e in others
-                if (e.kind, e.peer_node_id) == (condition.kind, condition.peer_node_id)
-            }
-            if condition.transport in _ENCRYPTED and _ENCRYPTED.issubset(blocked):
-                fix += f" Either ESP or UDP port {ESP_IN_UDP_PORT} is enough."
-            if types.TRANSPORT_GOSSIP in blocked and len(blocked) > 1:
-                fix = f"Check that swarmnet-worker runs on {peer}: a stopped one looks the same. {fix}"
-            if condition.transport in _ENCRYPTED and any(
-                (e.kind, e.peer_node_id) == (types.CONDITION_KIND_TUNNEL_FAILED, condition.peer_node_id)
-                for e in others
-            ):
-                fix = f"First repair the tunnel that {host} cannot set up."
-            return Advice("paths", f"{what} from {peer} does not reach {host}: {effect}", "problem", fix)
+            return _blocked(condition, host, peer, nat, others)
+        case types.CONDITION_KIND_LANES_UNUSED if what in _WITHOUT_LANES:
+            names = {"host": host, "peer": peer, "ports": condition.subject.partition("\n")[2]}
+            reason, fix = (each.format(**names) for each in _WITHOUT_LANES[what])
+            some = "some " if what == "blocked" else ""
+            message = f"{some}lanes from {host} to {peer} are replaced by the ordinary SA: {reason}"
+            return Advice("lanes", message, "ok", fix)
         case types.CONDITION_KIND_TUNNEL_FAILED:
             fix = condition.subject.partition("\n")[2] or f"Run `swarmnet doctor` on {host}."
             return Advice("tunnels", f"{host} cannot set up its tunnel to {peer}: {what}", "problem", fix)
@@ -99,7 +107,8 @@ def describe(
             return Advice("paths", message, "ok", fix)
         case types.CONDITION_KIND_ESP_IN_UDP:
             message = f"ESP from {host} does not reach {peer}, and is sent in UDP port {ESP_IN_UDP_PORT}"
-            return Advice("paths", message, "ok", f"To save CPU, allow IP protocol 50 from {host} to {peer}.")
+            fix = nat.fix if nat else f"To save CPU, allow IP protocol 50 from {host} to {peer}."
+            return Advice("paths", f"{message}; {nat.reason}" if nat else message, "ok", fix)
         case types.CONDITION_KIND_MTU_TOO_LARGE if condition.subject == "minimum":
             where = f"the path from {host} to {peer}" if peer else f"the underlay of {host}"
             message = f"{where} leaves {mtu} bytes for network {what}, below its minimum MTU"
@@ -122,3 +131,28 @@ def describe(
             fix = "Make the task reuse its connections, or raise the limit: see Quotas in docs/underlay.md."
             return Advice("quotas", f"the {what} quota drops a task's packets on {host}", "warning", fix)
     return Advice("workers", f"{host} reports an unknown condition", "warning", "Upgrade this command.")
+
+
+def _blocked(
+    condition: types.NodeCondition,
+    host: str,
+    peer: str,
+    nat: NatCause | None,
+    others: Collection[types.NodeCondition],
+) -> Advice:
+    what, effect = subject_of(condition), _EFFECTS.get(condition.transport, "encrypted networks are cut")
+    message = f"{what} from {peer} does not reach {host}: {effect}"
+    of_peer = [each for each in others if each.peer_node_id == condition.peer_node_id]
+    if condition.transport in _ENCRYPTED and any(
+        e.kind == types.CONDITION_KIND_TUNNEL_FAILED for e in of_peer
+    ):
+        return Advice("paths", message, "problem", f"First repair the tunnel that {host} cannot set up.")
+    if nat is not None:
+        return Advice("paths", f"{message}; {nat.reason}", "problem", nat.fix)
+    fix = f"Allow {what} from {peer} to {host} in the hosts' firewalls and in the provider's."
+    blocked = {each.transport for each in of_peer if each.kind == condition.kind}
+    if condition.transport in _ENCRYPTED and _ENCRYPTED.issubset(blocked):
+        fix += f" Either ESP or UDP port {ESP_IN_UDP_PORT} is enough."
+    if types.TRANSPORT_GOSSIP in blocked and len(blocked) > 1:
+        fix = f"Check that swarmnet-worker runs on {peer}: a stopped one looks the same. {fix}"
+    return Advice("paths", message, "problem", fix)

@@ -12,6 +12,7 @@ from swarmnet.core.ids import check_name
 from swarmnet.core.limits import (
     ENCRYPTED_PORT_FIRST,
     FIRST_VNI,
+    MAX_LANES,
     MAX_TASK_MTU,
     MIN_TASK_MTU,
     MIN_TASK_MTU_V6,
@@ -21,11 +22,12 @@ from swarmnet.core.network import ipam, policy
 from swarmnet.core.network.addresses import check_subnets
 
 ENCRYPTED: Final = "encrypted"
+LANES: Final = "lanes"
 MTU: Final = "mtu"
 OPEN_EGRESS: Final = "open-egress"
 """The option that lets a network's tasks reach link-local addresses and the swarm's own ports by egress."""
 _DOCKERS_MTU: Final = "com.docker.network.driver.mtu"
-_OPTIONS: Final = (ENCRYPTED, MTU, OPEN_EGRESS, policy.OPTION, policy.RULES_OPTION, _DOCKERS_MTU)
+_OPTIONS: Final = (ENCRYPTED, LANES, MTU, OPEN_EGRESS, policy.OPTION, policy.RULES_OPTION, _DOCKERS_MTU)
 _BOOLEANS: Final = {"": True, "true": True, "false": False}
 
 
@@ -79,6 +81,21 @@ def is_encrypted(options: Mapping[str, str], *, by_default: bool) -> bool:
     return _parse_flag(options, ENCRYPTED, "an encrypted network", "a plain one", default=by_default)
 
 
+def lanes_of(options: Mapping[str, str]) -> int:
+    """Return the number of lanes that the options request, or 0. Raise InvalidArgument for another value.
+
+    >>> lanes_of({}), lanes_of({"lanes": "1"}), lanes_of({"lanes": "8"})
+    (0, 0, 8)
+    """
+    choices = [str(1 << each) for each in range(1, MAX_LANES.bit_length())]
+    if (text := options.get(LANES, "0")) not in ("0", "1", *choices):
+        raise InvalidArgument(
+            f"option {LANES} cannot be {text!r}",
+            hint=f"Give one of {', '.join(choices)}, for example --opt {LANES}=8.",
+        )
+    return int(text) if text in choices else 0
+
+
 def has_open_egress(options: Mapping[str, str]) -> bool:
     """Report whether the options set OPEN_EGRESS. Raise InvalidArgument for a value that is not a boolean."""
     return _parse_flag(options, OPEN_EGRESS, "tasks that reach every address", "others", default=False)
@@ -106,7 +123,21 @@ def check_request(request: control.CreateNetworkRequest) -> None:
     check_options(request.options)
     is_encrypted(request.options, by_default=False)
     has_open_egress(request.options)
+    lanes_of(request.options)
     policy.mode_of(request.options)
+
+
+def check_lanes_apply(network: types.Network) -> None:
+    """Raise InvalidArgument for lanes on a network that is unencrypted, or in a cluster store."""
+    if lanes_of(network.options) and network.scope != "swarm":
+        raise InvalidArgument(
+            "a network in a cluster store cannot have lanes", hint=f"Omit the option {LANES}, or use a swarm."
+        )
+    if lanes_of(network.options) and not network.encrypted:
+        raise InvalidArgument(
+            f"network {network.name} is not encrypted, and only encrypted traffic needs lanes",
+            hint=f"Add `--opt {ENCRYPTED}`, or omit the option {LANES}.",
+        )
 
 
 def check_policy_applies(network: types.Network) -> None:

@@ -102,7 +102,7 @@ class Numbering:
 
     @property
     def networks(self) -> AbstractSet[int]:
-        """The network indices in use."""
+        """The network indices in use, including those of lanes."""
         return self._networks.keys()
 
     @property
@@ -136,10 +136,16 @@ def _destinations(node: types.Node | None) -> tuple[list[str], list[str]]:
 
 
 def _renumber(indices: dict[int, str], old: Numbered | None, new: Numbered | None) -> None:
+    if old is not None:
+        for index in _indices(old):
+            if indices.get(index) == old.meta.id:
+                del indices[index]
     if new is not None:
-        indices[new.index] = new.meta.id
-    if old is not None and (new is None or new.index != old.index) and indices.get(old.index) == old.meta.id:
-        del indices[old.index]
+        indices.update(dict.fromkeys(_indices(new), new.meta.id))
+
+
+def _indices(of: Numbered) -> tuple[int, ...]:
+    return (of.index, *of.lane_indices) if isinstance(of, types.Network) else (of.index,)
 
 
 def _recount(blocks: TakenBlocks, before: Iterable[str], after: Iterable[str]) -> None:

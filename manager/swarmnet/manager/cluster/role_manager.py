@@ -172,7 +172,14 @@ def _apply_membership(node: types.Node, member: Member | None) -> None:
 def _become_manager(node: types.Node) -> None:
     node.role, node.state = types.ROLE_MANAGER, types.NODE_STATE_READY
     node.fenced, node.demoted, node.message = False, False, ""
-    for worker_field in ("data_path_address", "capabilities", "host_manager_id", *_CERTIFICATE_FIELDS):
+    for worker_field in (
+        "data_path_address",
+        "data_path_translated",
+        "nat_address",
+        "capabilities",
+        "host_manager_id",
+        *_CERTIFICATE_FIELDS,
+    ):
         node.ClearField(worker_field)
 
 

@@ -11,7 +11,13 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse
 from swarmnet.core.network.index import EndpointIndex
-from swarmnet.core.network.networks import build_network, check_request, is_as_requested, is_encrypted
+from swarmnet.core.network.networks import (
+    build_network,
+    check_lanes_apply,
+    check_request,
+    is_as_requested,
+    is_encrypted,
+)
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_table import find_task
 from swarmnet.core.store.calls import call_of
@@ -67,6 +73,7 @@ class NetworkHandlers(HandlerGroup):
             by_default = transaction.cluster().encrypt_by_default
             encrypted = is_encrypted(request.options, by_default=by_default)
             network = build_network(request, network_id, existing, encrypted=encrypted, scope="swarm")
+            check_lanes_apply(network)
             check_managers_of_network(transaction, network)
             record_sent_network(transaction, network, request)
             put_network(transaction, network, seconds(self._store.now()))

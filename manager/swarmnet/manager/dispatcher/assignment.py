@@ -445,6 +445,7 @@ def _peer(node: types.Node) -> dispatcher.NetworkPeer:
         node_index=node.index,
         data_path_address=node.data_path_address,
         data_path_udp=node.data_path_udp,
+        data_path_translated=node.data_path_translated,
         pair_key=node.pair_key,
         down=node.state == types.NODE_STATE_DOWN,
         drained=node.availability == types.AVAILABILITY_DRAIN,
@@ -456,7 +457,8 @@ def _as_peer(node: types.Node | None) -> tuple[object, ...] | None:
     if node is None or not may_hold_networks(node):
         return None
     down, drained = node.state == types.NODE_STATE_DOWN, node.availability == types.AVAILABILITY_DRAIN
-    return node.index, node.data_path_address, node.data_path_udp, node.pair_key, down, drained
+    data_path = node.data_path_address, node.data_path_udp, node.data_path_translated
+    return node.index, *data_path, node.pair_key, down, drained
 
 
 def _common(cluster: types.Cluster | None) -> _Common:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 from itertools import chain
 from typing import Final
+from urllib.parse import unquote
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -29,6 +30,8 @@ from swarmnet.manager.dispatcher.liveness import Changes
 
 _LONGEST_HOSTNAME: Final = 253
 _LARGEST_HELLO_BYTES: Final = 64 * 1024
+_SHARED: Final = "Give this worker an address of its own with --data-path-addr"
+_SHARED_NAT: Final = "Several workers behind one NAT address are not supported. Use a VPN"
 
 
 class DataPathAddresses:
@@ -72,7 +75,7 @@ class DataPathAddresses:
         if taken:
             return AlreadyExists(
                 f"data path address {address} is already used by node {other.hostname} ({other_id})",
-                hint="Give this worker an address of its own with --data-path-addr, or remove the other "
+                hint=f"{_SHARED_NAT if other.data_path_translated else _SHARED}, or remove the other "
                 f"node: `swarmnet node rm --force {other_id}`.",
             )
         return InvalidArgument(
@@ -145,9 +148,16 @@ def check_size(description: dispatcher.Hello | types.NodeCapabilities) -> None:
 
 
 def register(
-    transaction: Transaction, node_id: str, hello: dispatcher.Hello, credential: Credential | None = None
+    transaction: Transaction,
+    node_id: str,
+    hello: dispatcher.Hello,
+    credential: Credential | None = None,
+    source: str = "",
 ) -> bool:
-    """Store the description from a worker's registration and mark it ready. Return False if it is unknown."""
+    """Store the description from a worker's registration and mark it ready. Return False if it is unknown.
+
+    `source` is the host in the name of the session's gRPC peer.
+    """
     node = transaction.get(types.Node, node_id)
     if node is None or node.role != types.ROLE_WORKER:
         return False
@@ -158,6 +168,8 @@ def register(
     changed.address = hello.gossip_address
     changed.data_path_address = hello.data_path_address
     changed.data_path_udp = hello.data_path_udp
+    changed.data_path_translated = hello.data_path_translated
+    changed.nat_address = _nat_address(hello, source)
     if gets_first_key(node, hello):
         keep_unpaired(transaction, node_id)
     changed.pair_key = hello.pair_key
@@ -173,6 +185,18 @@ def register(
     if changed != node:
         transaction.put(changed)
     return True
+
+
+def _nat_address(hello: dispatcher.Hello, source: str) -> str:
+    """Return the address that a worker's session comes from, if its host is known not to have it."""
+    if not hello.host_addresses:
+        return ""
+    try:
+        address = ip_address(unquote(source).strip("[]"))
+    except ValueError:
+        return ""
+    address = getattr(address, "ipv4_mapped", None) or address
+    return "" if address.is_loopback or str(address) in hello.host_addresses else str(address)
 
 
 def gets_first_key(node: types.Node | None, hello: dispatcher.Hello) -> bool:

@@ -61,6 +61,7 @@ from swarmnet.manager.network.keymanager import rekey_for_worker, request_limite
 from swarmnet.manager.network.steps import LEFT
 from swarmnet.manager.orchestrator import leases
 from swarmnet.manager.orchestrator.tasks import is_ended
+from swarmnet.manager.server.admission import source_of
 from swarmnet.manager.server.identity import current_caller
 from swarmnet.manager.server.key_check import check_key
 from swarmnet.manager.server.role_check import check_confirmed, check_worker
@@ -172,7 +173,8 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
                 session = WorkerSession(node_id, hello.key_offer, deltas=hello.deltas)
                 await admitted.enter_async_context(self.admission.admit(session, hello))
                 self.acks.forget(node_id)
-                registered = await self._register(node_id, hello, put_back=session.put_back > 0)
+                source = source_of(current_caller(), context)
+                registered = await self._register(node_id, hello, source, put_back=session.put_back > 0)
             if not registered:
                 removed = closing_message(self._store.state.get(types.Node, node_id))
                 yield dispatcher.ManagerMessage(removed=removed)
@@ -199,7 +201,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
             self.admission.record_refusal(node_id, refusal)
             raise
 
-    async def _register(self, node_id: str, hello: dispatcher.Hello, *, put_back: bool) -> bool:
+    async def _register(self, node_id: str, hello: dispatcher.Hello, source: str, *, put_back: bool) -> bool:
         """Commit a worker's registration. Return False if the swarm has no such worker.
 
         `put_back` means that its host was restored from a snapshot, so its keys are rotated.
@@ -216,7 +218,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
                 # Networks beyond the first command's rotate when the worker reports their keys as exhausted.
                 now = seconds(self._store.now())
                 rekey_for_worker(transaction, node_id, "a host was put back to an earlier moment", now)
-            return register(transaction, node_id, hello, caller.credential)
+            return register(transaction, node_id, hello, caller.credential, source)
 
         size_bytes, state = hello.ByteSize(), self._store.state
         if gets_first_key(state.get(types.Node, node_id), hello):

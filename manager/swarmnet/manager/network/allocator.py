@@ -16,23 +16,28 @@ from swarmnet.core.errors import AlreadyExists
 from swarmnet.core.limits import ADDRESS_POOL, MAX_NETWORKS, MAX_NODES, SUBNET_PREFIX_LENGTH
 from swarmnet.core.network.addresses import TakenAddresses, bare, fixed_addresses, next_index, unrouted_subnet
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.core.network.networks import set_index
+from swarmnet.core.network.networks import lanes_of, set_index
 from swarmnet.core.network.numbering import Numbering, TakenBlocks
 from swarmnet.core.store.state import Transaction
 
 
 def allocate_network(transaction: Transaction, network: types.Network) -> None:
-    """Give a new network its index, VNI and port, and a subnet if it has none.
+    """Give a new network its index, VNI, port and lanes' indices, and a subnet if it has none.
 
     Raise ResourceExhausted if no index or subnet is left. Concurrent allocations conflict on the cluster
     object, so one of them is retried.
     """
     cluster, networks = transaction.edit(transaction.cluster()), transaction.put_objects(types.Network)
     numbering = transaction.get_index(Numbering)
-    used = numbering.networks | {each.index for each in networks}
-    cluster.last_network_index = next_index(used, cluster.last_network_index, MAX_NETWORKS, "networks")
+    used = {*numbering.networks, *(index for each in networks for index in (each.index, *each.lane_indices))}
+    indices = []
+    for _ in range(1 + lanes_of(network.options)):
+        cluster.last_network_index = next_index(used, cluster.last_network_index, MAX_NETWORKS, "networks")
+        used.add(cluster.last_network_index)
+        indices.append(cluster.last_network_index)
     transaction.put(cluster)
-    set_index(network, cluster.last_network_index, cluster.data_path_port)
+    set_index(network, indices[0], cluster.data_path_port)
+    network.lane_indices[:] = indices[1:]
     if not network.subnets:
         pools = list(cluster.address_pools) or [ADDRESS_POOL]
         prefix_length = cluster.subnet_prefix_length or SUBNET_PREFIX_LENGTH

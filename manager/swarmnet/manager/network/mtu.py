@@ -97,7 +97,8 @@ def _fit(network: types.Network, nodes: Collection[types.Node], *, exempts: bool
     version = 6 if any(":" in each.data_path_address for each in nodes) else 4
     leaves = cache(partial(largest_mtu, ip_version=version, encrypted=needs_esp(network)))
     least = smallest_mtu(each.cidr for each in network.subnets)
-    encap = any(each.data_path_udp for each in nodes)
+    has_lanes = bool(network.lane_indices)
+    encap = has_lanes or any(each.data_path_udp for each in nodes)
     # Workers leave room for the fallback to any peer, and all must arrive at the same MTU.
     in_udp = encap or any(_between(live, types.CONDITION_KIND_ESP_IN_UDP))
 
@@ -111,8 +112,10 @@ def _fit(network: types.Network, nodes: Collection[types.Node], *, exempts: bool
     paths = [each for each in _between(members, types.CONDITION_KIND_NARROW_PATH) if counts(each[1].mtu)]
     fits = leaves(min(chain(interfaces.values(), (each.mtu for _, each in paths))), encap=in_udp)
     # With steps, a worker's interfaces follow only its own option for ESP in UDP, and not its peers'.
+    # Without steps, some workers may not know lanes, and must be told to leave room for them.
     own = (
-        leaves(mtu, encap=live[id_].data_path_udp if exempts else encap) for id_, mtu in interfaces.items()
+        leaves(mtu, encap=has_lanes or live[id_].data_path_udp if exempts else encap and not has_lanes)
+        for id_, mtu in interfaces.items()
     )
     if fits >= max(own):
         return _Fit()

@@ -27,6 +27,7 @@ from swarmnet.manager.server.identity import Caller, CallerRole
 FORWARDED_NODE: Final = "swarmnet-forwarded-node"
 FORWARDED_ROLE: Final = "swarmnet-forwarded-role"
 FORWARDED_CREDENTIAL: Final = "swarmnet-forwarded-credential"
+FORWARDED_SOURCE: Final = "swarmnet-forwarded-source"
 _SUBJECT: Final = re.compile(
     r"CN=(?P<node>[0-9a-z]{25}),OU=(?P<role>swarmnet-[a-z]+),O=(?P<cluster>[0-9a-z]{25})"
 )
@@ -95,6 +96,13 @@ def admit_local(path: str, context: PeerContext) -> Caller:
 def peer_host(peer: str) -> str:
     """Return the host in a gRPC peer string such as `ipv4:192.0.2.1:55555` or `ipv6:%5B::1%5D:55555`."""
     return peer.partition(":")[2].rpartition(":")[0] or peer
+
+
+def source_of(caller: Caller, context: PeerContext) -> str:
+    """Return the `peer_host` of a stream at the manager that it first reached, or "" if that is unknown."""
+    if caller.via:
+        return str(dict(context.invocation_metadata()).get(FORWARDED_SOURCE, ""))
+    return peer_host(context.peer())
 
 
 def claimed_caller(context: PeerContext) -> Caller | None:

@@ -35,7 +35,15 @@ from swarmnet.core.status import error_in
 from swarmnet.core.store.secrecy import redact
 from swarmnet.host.aio.streams import preserve_status
 from swarmnet.host.daemon.tracing import TRACEPARENT, TRACING
-from swarmnet.manager.server.admission import FORWARDED_CREDENTIAL, FORWARDED_NODE, FORWARDED_ROLE, RPCS, Rpc
+from swarmnet.manager.server.admission import (
+    FORWARDED_CREDENTIAL,
+    FORWARDED_NODE,
+    FORWARDED_ROLE,
+    FORWARDED_SOURCE,
+    RPCS,
+    Rpc,
+    peer_host,
+)
 from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 
 LEADER_WAIT_S: Final = 3.0
@@ -241,7 +249,9 @@ class Gateway(grpc.GenericRpcHandler):
         self, rpc: Rpc, channel: grpc.aio.Channel, request: Any, context: Context
     ) -> AsyncGenerator[object, None]:
         multi: Any = channel.stream_stream if rpc.client_streams else channel.unary_stream
-        call = preserve_status(multi(rpc.path)(None if rpc.client_streams else request, metadata=_metadata()))
+        source = [(FORWARDED_SOURCE, peer_host(context.peer()))] if rpc.path == _SESSION else []
+        metadata = (*_metadata(), *source)
+        call = preserve_status(multi(rpc.path)(None if rpc.client_streams else request, metadata=metadata))
         forwarding = asyncio.create_task(_forward_requests(request, call)) if rpc.client_streams else None
         try:
             with _translating_errors():

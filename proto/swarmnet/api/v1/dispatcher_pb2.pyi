@@ -368,6 +368,8 @@ class Hello(_message.Message):
     LEDGER_FIELD_NUMBER: _builtins.int
     PROOF_FIELD_NUMBER: _builtins.int
     DELTAS_FIELD_NUMBER: _builtins.int
+    DATA_PATH_TRANSLATED_FIELD_NUMBER: _builtins.int
+    HOST_ADDRESSES_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     gossip_address: _builtins.str
     """host:port"""
@@ -393,8 +395,14 @@ class Hello(_message.Message):
     """key_offer, signed with the signing key (core/identity/session_proof.py)"""
     deltas: _builtins.bool
     """the worker understands `delta` and `leaving` in assignments; since 0.4.0"""
+    data_path_translated: _builtins.bool
+    """as in Node; since 0.5.0"""
     @_builtins.property
     def capabilities(self) -> _types_pb2.NodeCapabilities: ...
+    @_builtins.property
+    def host_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """all IP addresses of its host, or none if they are too many; since 0.5.0"""
+
     def __init__(
         self,
         *,
@@ -411,10 +419,12 @@ class Hello(_message.Message):
         ledger: _builtins.int = ...,
         proof: _builtins.bytes = ...,
         deltas: _builtins.bool = ...,
+        data_path_translated: _builtins.bool = ...,
+        host_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "deltas", b"deltas", "gossip_address", b"gossip_address", "hostname", b"hostname", "key_offer", b"key_offer", "ledger", b"ledger", "life", b"life", "pair_key", b"pair_key", "proof", b"proof", "signing_key", b"signing_key", "spoken", b"spoken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "deltas", b"deltas", "gossip_address", b"gossip_address", "host_addresses", b"host_addresses", "hostname", b"hostname", "key_offer", b"key_offer", "ledger", b"ledger", "life", b"life", "pair_key", b"pair_key", "proof", b"proof", "signing_key", b"signing_key", "spoken", b"spoken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1595,6 +1605,7 @@ class NetworkPeer(_message.Message):
     SERVICE_MARKS_FIELD_NUMBER: _builtins.int
     DOWN_FIELD_NUMBER: _builtins.int
     DRAINED_FIELD_NUMBER: _builtins.int
+    DATA_PATH_TRANSLATED_FIELD_NUMBER: _builtins.int
     REMOVED_MARKS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
@@ -1606,6 +1617,8 @@ class NetworkPeer(_message.Message):
     """its worker is down, so it sends no path probes; since 0.4.0"""
     drained: _builtins.bool
     """automatic MTUs do not follow the path to it; since 0.5.0"""
+    data_path_translated: _builtins.bool
+    """as in Node; since 0.5.0"""
     @_builtins.property
     def service_marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """On a network with a policy: the service marks (core/ids.py) of the endpoints that the node has there now.
@@ -1627,11 +1640,12 @@ class NetworkPeer(_message.Message):
         service_marks: _abc.Iterable[_builtins.str] | None = ...,
         down: _builtins.bool = ...,
         drained: _builtins.bool = ...,
+        data_path_translated: _builtins.bool = ...,
         removed_marks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "down", b"down", "drained", b"drained", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key", "removed_marks", b"removed_marks", "service_marks", b"service_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "down", b"down", "drained", b"drained", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key", "removed_marks", b"removed_marks", "service_marks", b"service_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

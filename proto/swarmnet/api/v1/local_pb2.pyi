@@ -77,6 +77,7 @@ class LocalInfo(_message.Message):
     ESP_OFFLOAD_FIELD_NUMBER: _builtins.int
     CONDITIONS_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
+    HAS_LANES_FIELD_NUMBER: _builtins.int
     LOCAL_ADDRESS_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     VERSION_HELD_BY_FIELD_NUMBER: _builtins.int
@@ -106,6 +107,8 @@ class LocalInfo(_message.Message):
     """
     data_path_port: _builtins.int
     """worker: as in Cluster"""
+    has_lanes: _builtins.bool
+    """worker: it is on a network with lanes. Since 0.5.0"""
     local_address: _builtins.str
     """manager: the host:port at which its own host reaches its API"""
     cluster_version: _builtins.int
@@ -147,13 +150,14 @@ class LocalInfo(_message.Message):
         esp_offload: _builtins.str = ...,
         conditions: _abc.Iterable[_types_pb2.NodeCondition] | None = ...,
         data_path_port: _builtins.int = ...,
+        has_lanes: _builtins.bool = ...,
         local_address: _builtins.str = ...,
         cluster_version: _builtins.int = ...,
         version_held_by: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "data_path_port", b"data_path_port", "error", b"error", "esp_offload", b"esp_offload", "local_address", b"local_address", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "data_path_port", b"data_path_port", "error", b"error", "esp_offload", b"esp_offload", "has_lanes", b"has_lanes", "local_address", b"local_address", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -101,6 +101,10 @@ class _ConditionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Conditi
     """the quota `subject` has dropped packets in the last minutes"""
     CONDITION_KIND_TUNNEL_FAILED: _ConditionKind.ValueType  # 7
     """this node cannot set up its tunnel to the peer; `subject` says why. Since 0.5.0"""
+    CONDITION_KIND_LANES_UNUSED: _ConditionKind.ValueType  # 8
+    """Some lanes to the peer are not used. `subject` is "release", "nat", "option" or "blocked"; the last has the
+    lanes' source ports on a second line. Since 0.5.0
+    """
 
 class ConditionKind(_ConditionKind, metaclass=_ConditionKindEnumTypeWrapper): ...
 
@@ -119,6 +123,10 @@ CONDITION_KIND_QUOTA: ConditionKind.ValueType  # 6
 """the quota `subject` has dropped packets in the last minutes"""
 CONDITION_KIND_TUNNEL_FAILED: ConditionKind.ValueType  # 7
 """this node cannot set up its tunnel to the peer; `subject` says why. Since 0.5.0"""
+CONDITION_KIND_LANES_UNUSED: ConditionKind.ValueType  # 8
+"""Some lanes to the peer are not used. `subject` is "release", "nat", "option" or "blocked"; the last has the
+lanes' source ports on a second line. Since 0.5.0
+"""
 Global___ConditionKind: _TypeAlias = ConditionKind  # noqa: Y015
 
 class _Transport:
@@ -1161,6 +1169,8 @@ class Node(_message.Message):
     LISTED_KEYS_FIELD_NUMBER: _builtins.int
     LISTED_KEYS_STALE_FIELD_NUMBER: _builtins.int
     SIGNS_HELLO_FIELD_NUMBER: _builtins.int
+    DATA_PATH_TRANSLATED_FIELD_NUMBER: _builtins.int
+    NAT_ADDRESS_FIELD_NUMBER: _builtins.int
     role: Global___Role.ValueType
     hostname: _builtins.str
     index: _builtins.int
@@ -1215,6 +1225,10 @@ class Node(_message.Message):
     """the state was restored: the node may report a newer certificate"""
     signs_hello: _builtins.bool
     """worker: its last Hello had a proof"""
+    data_path_translated: _builtins.bool
+    """worker: data_path_address is not its host's, but its NAT's. Since 0.5.0"""
+    nat_address: _builtins.str
+    """worker: the source of its session, if its host lacks that address. Since 0.5.0"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -1266,10 +1280,12 @@ class Node(_message.Message):
         listed_keys: _abc.Iterable[Global___ListedKey] | None = ...,
         listed_keys_stale: _builtins.bool = ...,
         signs_hello: _builtins.bool = ...,
+        data_path_translated: _builtins.bool = ...,
+        nat_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "meta", b"meta", "name_taken", b"name_taken", "pair_key", b"pair_key", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1341,6 +1357,7 @@ class Network(_message.Message):
     ENCRYPTED_AT_FIELD_NUMBER: _builtins.int
     FORMER_MTUS_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
+    LANE_INDICES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     """"overlay" """
@@ -1398,6 +1415,10 @@ class Network(_message.Message):
     def former_mtus(self) -> _containers.RepeatedCompositeFieldContainer[Global___MtuSetting]:
         """the settings that nodes may still use while the MTU changes"""
 
+    @_builtins.property
+    def lane_indices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """with the option `lanes`: each lane's index, used as `index` is. Since 0.5.0"""
+
     def __init__(
         self,
         *,
@@ -1423,10 +1444,11 @@ class Network(_message.Message):
         encrypted_at: _timestamp_pb2.Timestamp | None = ...,
         former_mtus: _abc.Iterable[Global___MtuSetting] | None = ...,
         step: _builtins.int = ...,
+        lane_indices: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["encrypted_at", b"encrypted_at", "encrypting", b"encrypting", "meta", b"meta", "sent_spec", b"sent_spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable", b"attachable", "driver", b"driver", "encrypted", b"encrypted", "encrypted_at", b"encrypted_at", "encrypting", b"encrypting", "former_mtus", b"former_mtus", "index", b"index", "ingress", b"ingress", "internal", b"internal", "labels", b"labels", "meta", b"meta", "mtu", b"mtu", "name", b"name", "narrow_node_ids", b"narrow_node_ids", "options", b"options", "path_mtu", b"path_mtu", "port", b"port", "scope", b"scope", "sent_spec", b"sent_spec", "step", b"step", "subnets", b"subnets", "vni", b"vni"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable", b"attachable", "driver", b"driver", "encrypted", b"encrypted", "encrypted_at", b"encrypted_at", "encrypting", b"encrypting", "former_mtus", b"former_mtus", "index", b"index", "ingress", b"ingress", "internal", b"internal", "labels", b"labels", "lane_indices", b"lane_indices", "meta", b"meta", "mtu", b"mtu", "name", b"name", "narrow_node_ids", b"narrow_node_ids", "options", b"options", "path_mtu", b"path_mtu", "port", b"port", "scope", b"scope", "sent_spec", b"sent_spec", "step", b"step", "subnets", b"subnets", "vni", b"vni"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

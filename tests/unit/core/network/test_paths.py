@@ -159,7 +159,7 @@ def test_a_flapping_underlay_is_followed_ever_more_slowly(seed, name, values):
 
 def test_arbitrary_probes_keep_sizes_within_bounds(seed):
     pair = Pair(seed)
-    assert decode(bytes(PAYLOAD_BYTES - 1)) is None
+    assert decode(bytes(PAYLOAD_BYTES - 5)) is None
     path = pair.a.path
     for _ in range(500):
         probe = decode(pair.rng.randbytes(PAYLOAD_BYTES))

@@ -97,6 +97,13 @@ def test_esp_fallback_keys(v: dict[str, Any]) -> None:
         assert made == secret(v, name)
 
 
+@each("esp lane key")
+def test_esp_lane_keys(v: dict[str, Any]) -> None:
+    for name, shared in (("key_and_salt", None), ("pair_key_and_salt", secret(v, "pair_secret"))):
+        made = derivation.esp_key(epoch_of(v), v["source"], v["destination"], shared, lane=int(v["lane"]))
+        assert made == secret(v, name)
+
+
 @each("gossip key")
 def test_gossip_keys(v: dict[str, Any]) -> None:
     assert derivation.gossip_key(epoch_of(v), v["sender"]).reveal().hex() == v["key"]

@@ -64,6 +64,20 @@ REFUSALS: list[tuple[str, Call, type[SwarmnetError], str, str]] = [
         "--opt open-egress=false",
     ),
     (
+        "lanes that are no power of two",
+        create_network(options={"encrypted": "", "lanes": "6"}),
+        InvalidArgument,
+        "option lanes cannot be '6'",
+        "2, 4, 8, 16",
+    ),
+    (
+        "lanes without encryption",
+        create_network(options={"lanes": "8"}),
+        InvalidArgument,
+        "only encrypted traffic needs lanes",
+        "--opt encrypted",
+    ),
+    (
         "option value",
         create_network(options={"encrypted": "no"}),
         InvalidArgument,

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import MANAGERS, Bench, assigned, new_worker, running
-from tests.unit.obedient_worker import ObedientWorker
+from tests.unit.obedient_worker import LOCAL_PEER, ObedientWorker
 from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -257,7 +257,7 @@ async def test_invalid_session_is_refused(bench: Bench, messages: list[dispatche
 
     set_caller(Caller("node-w1", CallerRole.WORKER))
     with pytest.raises(InvalidArgument):
-        async for _ in bench.service.Session(outgoing(), None):
+        async for _ in bench.service.Session(outgoing(), LOCAL_PEER):
             pass
 
 
@@ -278,6 +278,24 @@ def test_node_that_reconnects_while_being_marked_unknown_ends_up_ready() -> None
     assert [node.state for node in state.all(types.Node)] == [types.NODE_STATE_UNKNOWN]
     _commit(state, lambda transaction: liveness.plan(transaction, 5.0))
     assert [(node.state, node.message) for node in state.all(types.Node)] == [(types.NODE_STATE_READY, "")]
+
+
+@pytest.mark.parametrize(
+    ("source", "own", "nat"),
+    [
+        ("203.0.113.7", ["192.0.2.1"], "203.0.113.7"),
+        ("%5B::ffff:203.0.113.7%5D", ["192.0.2.1"], "203.0.113.7"),
+        ("203.0.113.7", ["192.0.2.1", "203.0.113.7"], ""),
+        ("203.0.113.7", [], ""),
+        ("127.0.0.1", ["192.0.2.1"], ""),
+        ("unix:", ["192.0.2.1"], ""),
+    ],
+)
+def test_a_session_from_an_address_that_the_host_lacks_shows_nat(source, own, nat) -> None:
+    hello = dispatcher.Hello(hostname="w1", data_path_address="192.0.2.1", host_addresses=own)
+    local.fill(state := new_state(), new_worker("w1", 1))
+    _commit(state, lambda transaction: register(transaction, "node-w1", hello, None, source))
+    assert [each.nat_address for each in state.all(types.Node)] == [nat]
 
 
 def _encoded(transaction: Transaction) -> bytes:

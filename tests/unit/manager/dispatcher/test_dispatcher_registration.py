@@ -10,7 +10,7 @@ import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import Bench, new_worker, running
-from tests.unit.obedient_worker import ObedientWorker
+from tests.unit.obedient_worker import LOCAL_PEER, ObedientWorker
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -200,7 +200,7 @@ async def test_connection_that_breaks_before_its_hello_records_no_refusal(bench:
 
     async def speak() -> None:
         set_caller(Caller("node-w1", CallerRole.WORKER))
-        async for _ in bench.service.Session(nothing(), None):
+        async for _ in bench.service.Session(nothing(), LOCAL_PEER):
             pass
 
     with pytest.raises(InvalidArgument, match="before its hello"):

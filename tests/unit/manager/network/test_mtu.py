@@ -61,6 +61,16 @@ class Swarm:
         )
 
 
+@pytest.mark.parametrize(("version", "mtu"), [(V0_4, 1408), (V0_5, 0)])
+def test_lanes_lower_the_mtu_for_workers_that_may_not_know_them(version, mtu):
+    swarm = Swarm(version=version)
+    local.edit(swarm.state, types.Network, "net-net", lambda network: network.lane_indices.extend((7, 8)))
+    report(swarm.state, "w1", conditions=[narrow(1000, "w3")])  # makes the loop look again
+    assert swarm.mtu() == mtu
+    report(swarm.state, "w1", underlay_mtu=1400)
+    assert swarm.mtu() == 1308
+
+
 @pytest.mark.parametrize(
     ("reported", "mtu"),
     [

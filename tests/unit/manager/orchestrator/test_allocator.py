@@ -102,6 +102,18 @@ def test_freed_network_index_is_reused_last(monkeypatch: pytest.MonkeyPatch) -> 
         created(state, "e")
 
 
+def test_each_lane_takes_an_index_until_its_network_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmnet.manager.network.allocator.MAX_NETWORKS", 4)
+    local.fill(state := new_state())
+    wide = types.Network(meta={"id": "wide"}, name="wide", encrypted=True, options={"lanes": "2"})
+    local.commit(state, lambda t: (allocate_network(t, wide), t.put(wide)))
+    assert (wide.index, list(wide.lane_indices), created(state, "a").index) == (1, [2, 3], 4)
+    with pytest.raises(ResourceExhausted):
+        created(state, "b")
+    local.remove(state, types.Network, "wide")
+    assert [created(state, each).index for each in "bcd"] == [1, 2, 3]
+
+
 def test_a_node_gets_an_index_of_its_own() -> None:
     state = new_state()
     local.fill(state, local.node("a", 1), local.node("b", 7))

@@ -288,6 +288,15 @@ async def test_session_headers_arrive_before_the_leaders_first_message(pair: Pai
         assert (await call.read()).removed.reason == "one"
 
 
+@pytest.mark.parametrize("at", ["leader_listeners", "follower_listeners"])
+async def test_the_leader_learns_a_sessions_source_which_no_worker_can_choose(pair: Pair, at: str) -> None:
+    async with node_channel(AS_WORKER, getattr(pair, at).nodes) as channel, asyncio.timeout(TIMEOUT_S):
+        claimed = (("swarmnet-forwarded-source", "203.0.113.7"),)
+        call = dispatcher_pb2_grpc.DispatcherStub(channel).Session(metadata=claimed)
+        await call.write(dispatcher_pb2.WorkerMessage(hello=dispatcher_pb2.Hello()))
+        assert (await call.read()).removed.reason == "127.0.0.1"
+
+
 async def test_many_waiting_calls_poll_for_a_leader_less_often(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -51,6 +51,7 @@ def desired_networks(
                 plain=PlainTunnel(network.port, sends=stage is Stage.PREPARED) if is_both else None,
                 agreed=((network.mtu, network.path_mtu), *former) if assignment.has_steps else (),
                 step=network.step,
+                lanes=tuple(network.lane_indices),
             )
         )
     return tuple(networks)

@@ -11,7 +11,7 @@ from typing import Final
 import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, needs_encap
+from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, sends_in_udp
 from swarmnet.core.network.datapath.egress import EGRESS, shadowed
 from swarmnet.core.network.datapath.layout import deliverable_mtu, largest_mtu, smallest_mtu
 from swarmnet.core.network.host_routes import select_routes
@@ -55,7 +55,7 @@ def _unusable_path(desired: Desired, network: DesiredNetwork, name: str) -> Iter
     peer = min((each for each in network.peers if each.path_mtu), key=lambda e: e.path_mtu, default=None)
     if peer is None:
         return
-    version, encap = version_of(desired.address), needs_encap(desired, network)
+    version, encap = version_of(desired.address), sends_in_udp(desired, network)
     mtu = largest_mtu(peer.path_mtu, version, encrypted=network.encrypted, encap=encap)
     if mtu < smallest_mtu(network.subnets):
         yield types.NodeCondition(

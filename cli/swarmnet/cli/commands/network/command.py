@@ -288,7 +288,8 @@ def _warn_about_interfaces(session: Session, network: types.Network) -> None:
     for node in (each.node for each in session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes):
         if node.state != types.NODE_STATE_DOWN and (underlay := node.capabilities.underlay_mtu):
             version = 6 if ":" in node.data_path_address else 4
-            fits = largest_mtu(underlay, version, encrypted=needs_esp(network), encap=node.data_path_udp)
+            in_udp = node.data_path_udp or bool(network.lane_indices)
+            fits = largest_mtu(underlay, version, encrypted=needs_esp(network), encap=in_udp)
             if fits < network.mtu:
                 small[node.hostname] = fits
     if small:

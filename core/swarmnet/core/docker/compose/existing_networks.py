@@ -11,7 +11,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network import policy
 from swarmnet.core.network.encrypting import needs_esp
-from swarmnet.core.network.networks import build_network, has_open_egress, is_encrypted
+from swarmnet.core.network.networks import build_network, has_open_egress, is_encrypted, lanes_of
 
 _PROTECTIONS: Final = {"internal": True, "open-egress": False}
 """The network settings that affect security, each with its safer value."""
@@ -55,6 +55,7 @@ def _settings(network: types.Network) -> dict[str, object]:
         "open-egress": has_open_egress(network.options),
         "attachable": network.attachable,
         "mtu": network.mtu,
+        "lanes": lanes_of(network.options),
         "ipam": {each.cidr: each for each in network.subnets},
         "labels": dict(network.labels),
     }

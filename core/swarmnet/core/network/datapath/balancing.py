@@ -157,6 +157,7 @@ class Flow(NamedTuple):
     reply_source: str
     target: int
     source_port: int = 0
+    source: str = ""
 
 
 def _targets_by_frontend(balancer: Balancer) -> Mapping[object, frozenset[str]]:

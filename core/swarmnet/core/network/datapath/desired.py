@@ -39,6 +39,8 @@ class Peer:
 
     `encap` means that it needs ESP in UDP (RFC 3948) in both directions. `pair_key` is its public pair key,
     if any. `path_mtu` is the largest IP packet that reaches it, or 0 if the path is not known to be narrow.
+    `translated` means that `address` is that of its NAT. `lanes` is the bit mask of the lanes that reach it.
+    `seen_port` is the source of its ESP in UDP and `target_port` the destination, each 0 if it is as usual.
     """
 
     node_id: str
@@ -48,6 +50,10 @@ class Peer:
     pair_key: bytes = b""
     fallback: Fallback = Fallback.NONE
     path_mtu: int = 0
+    translated: bool = False
+    lanes: int = 0
+    seen_port: int = 0
+    target_port: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +155,7 @@ class DesiredNetwork:
     plain       the second tunnel of an `encrypted` network that still accepts plaintext
     agreed      the (mtu, path_mtu) that any node may be using; empty if managers do not change them in steps
     step        the number to acknowledge once all this is in the kernel (steps.py)
+    lanes       for each lane, the index that its SPIs have in place of the network's
     """
 
     id: str
@@ -168,6 +175,7 @@ class DesiredNetwork:
     plain: PlainTunnel | None = None
     agreed: tuple[tuple[int, int], ...] = ()
     step: int = 0
+    lanes: tuple[int, ...] = ()
 
     @property
     def is_preparing(self) -> bool:
@@ -204,6 +212,11 @@ class Desired:
 def needs_encap(desired: Desired, network: DesiredNetwork) -> bool:
     """Report whether this node or any peer on the network asks for ESP in UDP."""
     return desired.encap or any(peer.encap for peer in network.peers)
+
+
+def sends_in_udp(desired: Desired, network: DesiredNetwork) -> bool:
+    """Report whether an option puts some of the network's ESP in UDP, for which its MTU must leave room."""
+    return bool(network.lanes) or needs_encap(desired, network)
 
 
 def without_stale_peers(desired: Desired) -> Desired:

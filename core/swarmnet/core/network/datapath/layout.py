@@ -36,9 +36,9 @@ from swarmnet.core.network.datapath.desired import (
     DesiredNetwork,
     DesiredSandbox,
     Fallback,
-    needs_encap,
     network_name,
     sandbox_name,
+    sends_in_udp,
     spare_name,
 )
 from swarmnet.core.network.datapath.egress import (
@@ -90,6 +90,7 @@ class NetworkLinks:
     plain_port: int = 0
     has_second_name: bool = field(default=False, compare=False)
     is_ingress: bool = field(default=False, compare=False)
+    has_lanes: bool = field(default=False, compare=False)
 
 
 class Via(Enum):
@@ -149,13 +150,13 @@ def deliverable_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int
 
     A path that cannot carry even the network's smallest MTU is ignored: no MTU would repair it.
     """
-    encap, sending = desired.encap, Fallback.SENDING
+    encap, sending = desired.encap or bool(network.lanes), Fallback.SENDING
     for peer in network.peers:
         encap = encap or peer.encap or peer.fallback is sending
     version = 6 if ":" in desired.address else 4
     if paths := {each.path_mtu for each in network.peers if 0 < each.path_mtu < underlay_mtu}:
         fit = partial(largest_mtu, ip_version=version, encrypted=network.encrypted)
-        least, chosen = smallest_mtu(network.subnets), needs_encap(desired, network)
+        least, chosen = smallest_mtu(network.subnets), sends_in_udp(desired, network)
         underlay_mtu = min((each for each in paths if fit(each, encap=chosen) >= least), default=underlay_mtu)
     return largest_mtu(underlay_mtu, version, encrypted=network.encrypted, encap=encap)
 
@@ -182,7 +183,7 @@ def mtu_refusal(desired: Desired, network: DesiredNetwork, underlay_mtu: int) ->
             underlay_mtu,
             encrypted=network.encrypted,
             ip_version=ip_address(desired.address).version,
-            encap=desired.encap,
+            encap=desired.encap or bool(network.lanes),
             least=smallest_mtu(network.subnets),
         )
     except FailedPrecondition as error:
@@ -202,7 +203,7 @@ def network_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) ->
 
     It is the configured one if that fits the interface, or else what all paths carry, down to the floor.
     """
-    version, encap = ip_address(desired.address).version, needs_encap(desired, network)
+    version, encap = ip_address(desired.address).version, sends_in_udp(desired, network)
     largest = largest_mtu(underlay_mtu, version, encrypted=network.encrypted, encap=encap)
     if 0 < network.mtu <= largest:
         return network.mtu
@@ -273,6 +274,7 @@ class LayoutCache:
                 bound=network.encrypted,
                 plain_port=network.plain.port if network.plain else 0,
                 is_ingress=network.mesh is not None,
+                has_lanes=bool(network.lanes),
             )
             own = frozenset(_own_addresses(desired.sandboxes, network.id))
             wanted.forwards[name] = self._forwards[network.id].of(network, own)

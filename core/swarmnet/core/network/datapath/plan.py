@@ -54,6 +54,13 @@ class PutSa:
 
 
 @dataclass(frozen=True, slots=True)
+class MoveSa:
+    """A step that changes the peer's UDP port in an SA, which keeps its key, counter and replay window."""
+
+    sa: Sa
+
+
+@dataclass(frozen=True, slots=True)
 class DropSa:
     sa: Sa
 
@@ -159,6 +166,7 @@ Step = (
     PutPolicy
     | DropPolicy
     | PutSa
+    | MoveSa
     | DropSa
     | BuildNetwork
     | ResizeNetwork
@@ -204,7 +212,10 @@ def _secure(wanted: Layout, actual: Layout, outdated: Mapping[SaId, Sa]) -> Iter
     new = [policy for _, policy in _new(wanted.policies, actual.policies)]
     yield from (PutPolicy(policy) for policy in new if policy.guard)
     yield from (DropSa(sa) for sa in outdated.values())
-    yield from (PutSa(sa, replaces=id_ in actual.sas) for id_, sa in _new(wanted.sas, actual.sas))
+    for id_, sa in _new(wanted.sas, actual.sas):
+        old = actual.sas.get(id_)
+        is_moved = old is not None and replace(old, peer_port=sa.peer_port) == sa
+        yield MoveSa(sa) if is_moved else PutSa(sa, replaces=old is not None)
     yield from (PutPolicy(policy) for policy in new if not policy.guard)
 
 

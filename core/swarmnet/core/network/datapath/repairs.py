@@ -18,6 +18,7 @@ from swarmnet.core.network.datapath.plan import (
     DropForward,
     DropPolicy,
     DropSa,
+    MoveSa,
     PutFilter,
     PutForward,
     PutPolicy,
@@ -32,6 +33,7 @@ from swarmnet.core.network.datapath.plan import (
 
 _DESCRIPTIONS: Final[Mapping[type[Step], str]] = {
     PutSa: "SA reinstalled",
+    MoveSa: "UDP port of an SA restored",
     DropSa: "stray SA removed",
     PutPolicy: "policy reinstalled",
     DropPolicy: "stray policy removed",
@@ -93,7 +95,7 @@ class Repairs:
 def owner_of(step: Step, owners: Mapping[int, str]) -> str:
     """Return the name of the network or sandbox that a step changes. `owners` maps UDP ports to networks."""
     match step:
-        case PutSa() | DropSa():
+        case PutSa() | MoveSa() | DropSa():
             return owners.get(step.sa.port, "")
         case PutPolicy() | DropPolicy():
             return owners.get(step.policy.port, "")

@@ -5,12 +5,16 @@ Each encrypted network has its own UDP destination port, so selectors alone dist
     guard out   any  -> any   udp dport P   block                           no plaintext leaves
     guard in    any  -> any   udp dport P   ESP, reqid = network index      no plaintext enters
     peer out    self -> peer  udp dport P   ESP, SPI of the current epoch   selects the sending key
+    lane out    the same, for the source ports that end in the lane's number
 
 Each peer has an inbound and an outbound SA for every live epoch (previous, current, next). So packets in
 flight stay readable, and switching epochs only changes the SPI in the peer policy.
 
 Where ESP may be blocked, each of these native SAs has a fallback SA beside it: ESP in UDP, with its own key
 and SPI. Switching transports also changes only the peer policy, so no counter or replay window restarts.
+
+A network with lanes has a further pair of SAs in UDP for each lane, each with its own key, SPI and source
+port. A lane has a policy only while it reaches the peer; otherwise its flows match the peer policy.
 
 An SA uses AES-256-GCM in transport mode with extended sequence numbers (RFC 4106, RFC 4303). Its selector
 names both nodes and the port, so it carries only this network's VXLAN between these two nodes.
@@ -19,7 +23,7 @@ names both nodes and the port, so it carries only this network's VXLAN between t
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum
 from hashlib import sha256
 from ipaddress import ip_address
@@ -30,6 +34,7 @@ from swarmnet.core.network.keys.derivation import FALLBACK_BIT, esp_key, spi
 from swarmnet.core.network.keys.epochs import Epoch
 from swarmnet.core.secret import SecretBytes
 
+LANE_PRIORITY: Final = 999
 PEER_PRIORITY: Final = 1000
 GUARD_OUT_PRIORITY: Final = 2000
 GUARD_IN_PRIORITY: Final = 1000
@@ -38,8 +43,6 @@ DECRYPTED_MARK: Final = 0x1074
 """The packet mark that inbound SAs set. It avoids the bits that Kubernetes, Calico and Tailscale act on."""
 MARKED_PORTS: Final = 0x4000
 """As a policy's port: packets with DECRYPTED_MARK to the 8,192 ports from here, which include all of ours."""
-FALLBACK_SOURCE_PORT: Final = 4499
-"""The UDP source port that tells the packets of fallback SAs from an IKE daemon's at port 4500."""
 _CHEAP_GUARDS: Final = 4
 _LABEL: Final = b"swarmnet/1 fingerprint"
 _PAIRS_BETWEEN_PAUSES: Final = 16
@@ -71,9 +74,10 @@ class KeySource(IntEnum):
 class Sa:
     """A security association: one direction between two nodes in one epoch.
 
-    `encap` selects ESP in UDP, which a `fallback` SA sends from its own port. `fingerprint` identifies the
-    key; it is empty for an SA with an unexpected cipher, mode or replay window. The fields from `scope` on
-    are not compared, and are unset in an SA read from the kernel.
+    `encap` selects ESP in UDP, which a `fallback` SA and a `lane` send from their own port. `peer_port` is
+    the peer's UDP port if its router has changed it. `fingerprint` identifies the key; it is empty for an SA
+    with an unexpected cipher, mode or replay window. The fields from `scope` on are not compared, and are
+    unset in an SA read from the kernel.
     """
 
     source: str
@@ -84,6 +88,8 @@ class Sa:
     fingerprint: str
     encap: bool = False
     fallback: bool = False
+    lane: int | None = None
+    peer_port: int = 0
     scope: str = field(default="", compare=False)
     epoch: int = field(default=0, compare=False)
     outbound: bool = field(default=False, compare=False)
@@ -114,13 +120,16 @@ class PolicyId(NamedTuple):
     source: str
     destination: str
     port: int
+    lane: int = 0
+    lanes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Policy:
     """An XFRM policy for UDP packets from `source` to `destination` at `port`.
 
-    0.0.0.0 and :: match any address. An `spi` of 0 allows any SA with the `reqid`.
+    0.0.0.0 and :: match any address. An `spi` of 0 allows any SA with the `reqid`. With `lanes`, it matches
+    only the source ports that leave `lane` when divided by that power of two.
     """
 
     direction: Direction
@@ -131,10 +140,12 @@ class Policy:
     priority: int
     reqid: int = 0
     spi: int = 0
+    lane: int = 0
+    lanes: int = 0
 
     @property
     def id(self) -> PolicyId:
-        return PolicyId(self.direction, self.source, self.destination, self.port)
+        return PolicyId(self.direction, self.source, self.destination, self.port, self.lane, self.lanes)
 
     @property
     def guard(self) -> bool:
@@ -199,18 +210,32 @@ def peer_policy(desired: Desired, network: DesiredNetwork, peer: Peer) -> Policy
     )
 
 
+def lane_policies(desired: Desired, network: DesiredNetwork, ordinary: Policy) -> list[Policy]:
+    """Return the policy that each of the network's lanes would have beside a peer's `ordinary` one."""
+    epoch, count = network.epochs.current, len(network.lanes)
+    assert epoch is not None
+    spis = (spi(index, desired.node_index, epoch.number) for index in network.lanes)
+    return [replace(ordinary, priority=LANE_PRIORITY, spi=e, lane=n, lanes=count) for n, e in enumerate(spis)]
+
+
 def policies(desired: Desired, network: DesiredNetwork) -> list[Policy]:
     """Return all policies of an encrypted network, guards first."""
-    found = (peer_policy(desired, network, peer) for peer in network.peers)
-    return [*guards(desired, network), *(policy for policy in found if policy is not None)]
+    found = list(guards(desired, network))
+    for peer in network.peers:
+        if (policy := peer_policy(desired, network, peer)) is not None:
+            found.append(policy)
+            if peer.lanes:
+                found += (e for e in lane_policies(desired, network, policy) if peer.lanes >> e.lane & 1)
+    return found
 
 
-def outbound_id(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: int) -> SaId:
-    return SaId(peer.address, spi(network.index, desired.node_index, epoch))
+def outbound_id(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: int, index: int = 0) -> SaId:
+    """Return the ID of the native SA to a peer, or of the lane's that has this `index`."""
+    return SaId(peer.address, spi(index or network.index, desired.node_index, epoch))
 
 
-def inbound_id(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: int) -> SaId:
-    return SaId(desired.address, spi(network.index, peer.node_index, epoch))
+def inbound_id(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: int, index: int = 0) -> SaId:
+    return SaId(desired.address, spi(index or network.index, peer.node_index, epoch))
 
 
 def _pair_secret(desired: Desired, peer: Peer, epoch: Epoch) -> SecretBytes | None:
@@ -222,18 +247,26 @@ def _pair_secret(desired: Desired, peer: Peer, epoch: Epoch) -> SecretBytes | No
 
 
 def _pair(
-    desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch, *, fallback: bool
+    desired: Desired,
+    network: DesiredNetwork,
+    peer: Peer,
+    epoch: Epoch,
+    *,
+    fallback: bool = False,
+    lane: int | None = None,
 ) -> Iterator[Sa]:
-    """Yield the native or `fallback` inbound SA from a peer, then the outbound SA to it."""
+    """Yield the native, `fallback` or `lane` inbound SA from a peer, then the outbound SA to it."""
+    of = desired, network, peer, epoch.number, 0 if lane is None else network.lanes[lane]
     ends = (
-        (peer.node_id, desired.node_id, peer.address, inbound_id(desired, network, peer, epoch.number)),
-        (desired.node_id, peer.node_id, desired.address, outbound_id(desired, network, peer, epoch.number)),
+        (peer.node_id, desired.node_id, peer.address, inbound_id(*of), peer.seen_port),
+        (desired.node_id, peer.node_id, desired.address, outbound_id(*of), peer.target_port),
     )
+    follows_port = lane is None and (fallback or desired.encap or peer.encap)
     pair_secret = _pair_secret(desired, peer, epoch)
     own = KeySource.BOOT_KEY if epoch.own_pair_key is None else KeySource.EPOCH_PAIR_KEY
-    for sender, receiver, source, native in ends:
+    for sender, receiver, source, native, peer_port in ends:
         destination, number = native.twin() if fallback else native
-        key = esp_key(epoch.secret, sender, receiver, pair_secret, fallback=fallback)
+        key = esp_key(epoch.secret, sender, receiver, pair_secret, fallback=fallback, lane=lane)
         key_fingerprint = fingerprint(key.reveal())
         yield Sa(
             source,
@@ -242,8 +275,10 @@ def _pair(
             network.index,
             network.port,
             key_fingerprint,
-            encap=fallback or desired.encap or peer.encap,
+            encap=follows_port or lane is not None,
             fallback=fallback,
+            lane=lane,
+            peer_port=peer_port if follows_port else 0,
             scope=epoch.secret.scope,
             epoch=epoch.number,
             outbound=sender == desired.node_id,
@@ -268,10 +303,10 @@ class SaCache:
         self._by_epoch: dict[int, tuple[object, _Pairs]] = {}
 
     def of(self, desired: Desired, network: DesiredNetwork) -> list[Sa]:
-        """Return one inbound and one outbound SA for each peer, live epoch and transport."""
+        """Return one inbound and one outbound SA for each peer, live epoch, transport and lane."""
         ends = (
             *(desired.node_id, desired.node_index, desired.address, desired.encap, desired.pair_key),
-            *(network.id, network.index, network.port),
+            *(network.id, network.index, network.port, network.lanes),
         )
         before = self._by_epoch if ends == self._ends else {}
         self._ends, self._by_epoch = ends, {}
@@ -288,10 +323,12 @@ class SaCache:
             key = peer, epoch.pair_keys.get(peer.node_index), with_fallback
             pair = known.get(key)
             if pair is None:
-                pair = tuple(_pair(desired, network, peer, epoch, fallback=False))
+                pair = tuple(_pair(desired, network, peer, epoch))
                 if with_fallback:
                     pair += tuple(_pair(desired, network, peer, epoch, fallback=True))
-                if len(pairs) % _PAIRS_BETWEEN_PAUSES == 0:
+                for lane in range(len(network.lanes)):
+                    pair += tuple(_pair(desired, network, peer, epoch, lane=lane))
+                if network.lanes or len(pairs) % _PAIRS_BETWEEN_PAUSES == 0:
                     self._pause()
             pairs[key] = pair
         return pairs

@@ -16,6 +16,7 @@ from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.egress import EGRESS, open_ranges
 from swarmnet.core.network.datapath.gate import ADMITTED, MARK_MASK
 from swarmnet.core.network.datapath.ports import DAEMON_PORTS, closed_vxlan_ports
+from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK
 from swarmnet.core.network.firewall.model import SRCNAT, Chain, Not, Rule, RuleSet, SetMark, version_of
 
 METADATA: Final = (
@@ -54,6 +55,15 @@ def isolation_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) 
         Rule(_RESTRICTED, "return", direction="reply"),
         *(Rule(_RESTRICTED, "return", source=each) for each in exempt),
         *_restrict(Rule(_RESTRICTED, "reject")),
+        # Tunnel packets leave first, because comparing a link's name costs more than these matches.
+        Rule(_INPUT, "accept", protocol="esp"),
+        Rule(_INPUT, "accept", mark=DECRYPTED_MARK),
+        Rule(_INPUT, "accept", in_link=Not(EGRESS)),
+        *(
+            Rule(_FINAL, "accept", nft=f"ip protocol 50 ip daddr != {e}")
+            for e in subnets
+            if version_of(e) == 4
+        ),
         *_no_vxlan(vxlan_port),
         _NO_INVALID,
         *(each._replace(action=_RESTRICTED) for each in _FROM_SANDBOX),

@@ -7,7 +7,7 @@ A port with sources is translated only for them, so no flush can open it. Filter
 clients' packets, also in connections that an earlier list admitted. The host's own processes are exempt: they
 can reach every sandbox directly.
 
-A published UDP port 4500 is shared with the fallback to ESP in UDP, whose packets have their own source port.
+A published UDP port 4500 is shared with ESP in UDP, whose packets have their own sources (steered.py).
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from swarmnet.core.limits import ESP_IN_UDP_PORT
+from swarmnet.core.limits import ESP_IN_UDP_PORT, FALLBACK_SOURCE_PORT
 from swarmnet.core.network.datapath.egress import EGRESS, LOOPBACK
 from swarmnet.core.network.datapath.gate import MARK_MASK
 from swarmnet.core.network.datapath.ports import host_subnet
-from swarmnet.core.network.datapath.xfrm import FALLBACK_SOURCE_PORT
+from swarmnet.core.network.datapath.steered import LANE_PORTS, Steered
 from swarmnet.core.network.firewall.model import (
     MANGLE,
     SRCNAT,
@@ -65,13 +65,15 @@ def port_rules(
     before: Sequence[PortForward] = (),
     relayed: Sequence[PortForward] = (),
     tunnel_address: str = "",
+    *,
+    steered: Steered | None = None,
 ) -> RuleSet:
     """Return the rules that publish `forwards`, for the egress `subnets`.
 
     `before` lists the ports that may already be published, by untagged rules of release 0.1.0. `relayed`
     lists those for which the worker accepts IPv6 clients itself. `tunnel_address` is the data path address.
     """
-    fallback = list(_fallback_packets(forwards, tunnel_address))
+    fallback = list(_fallback_packets(forwards, tunnel_address, steered or Steered()))
     # Connections from the host and from its sandboxes are masqueraded so that replies return to the host.
     nat = Chain("postrouting", "nat", SRCNAT)
     rules = (
@@ -93,7 +95,7 @@ def port_rules(
 def with_reply_marks(rule_set: RuleSet, marks: Mapping[str, int]) -> RuleSet:
     """Add rules that mark published ports' replies for routing, by the host address that the client asked.
 
-    They share the prerouting chain of `rule_set`, because tunnel packets would pass any further chain.
+    In iptables they share the prerouting chain of `rule_set`: tunnel packets would pass a further one.
     """
     reply = Rule(Chain("prerouting", "mangle", MANGLE), "", in_link=EGRESS, direction="reply")
     added = (
@@ -102,20 +104,19 @@ def with_reply_marks(rule_set: RuleSet, marks: Mapping[str, int]) -> RuleSet:
     return replace(rule_set, rules=(*rule_set.rules, *added))
 
 
-def _fallback_packets(forwards: Iterable[PortForward], address: str) -> Iterator[Rule]:
-    """Yield the rule that keeps the fallback's packets on the host, if their port is published.
+def _fallback_packets(forwards: Iterable[PortForward], address: str, steered: Steered) -> Iterator[Rule]:
+    """Yield the rules that keep the `steered` packets on the host, if their port is published.
 
-    It translates them to their own destination, which also preempts the DNAT rule of a container's runtime.
+    They translate them to their own destination, which also preempts the DNAT rule of a container's runtime.
     """
     if address and any((each.protocol, each.number) == ("udp", ESP_IN_UDP_PORT) for each in forwards):
-        yield Rule(
-            _EARLY,
-            Dnat((address,), ESP_IN_UDP_PORT),
-            destination=address,
-            protocol="udp",
-            source_port=(FALLBACK_SOURCE_PORT,),
-            port=ESP_IN_UDP_PORT,
-        )
+        to_itself = Dnat((address,), ESP_IN_UDP_PORT)
+        keep = Rule(_EARLY, to_itself, destination=address, protocol="udp", port=ESP_IN_UDP_PORT)
+        yield keep._replace(source_port=(FALLBACK_SOURCE_PORT,))
+        if steered.lanes:  # an iptables rule takes at most 15 ports
+            yield from (keep._replace(source_port=tuple(each)) for each in (LANE_PORTS[:8], LANE_PORTS[8:]))
+        if steered.routers:
+            yield keep._replace(source=steered.routers)
 
 
 def _translations(forwards: Iterable[PortForward]) -> Iterator[Rule]:

@@ -58,7 +58,10 @@ _AFTER_ROUTING: Final = Chain("postrouting", "nat", SRCNAT - 1)
 
 
 def conntrack_quota(subnets: Sequence[str], table_size: int) -> RuleSet:
-    """Return the rules that limit the egress flows of each sandbox, for a conntrack table of that size."""
+    """Return the rules that limit the egress flows of each sandbox, for a conntrack table of that size.
+
+    In nftables they are in a NAT chain, which only the first packet of a flow enters.
+    """
     rules = []
     for subnet in subnets:
         version = version_of(subnet)
@@ -70,7 +73,9 @@ def conntrack_quota(subnets: Sequence[str], table_size: int) -> RuleSet:
             new._replace(source=Not(valid)),
             new._replace(action="counter drop", over_flows=table_size // SHARES),
         ]
-    return RuleSet(CONNTRACK.rule_set, tuple(rules))
+    first = Chain("prerouting", "nat", MANGLE - 1, "first")
+    in_nftables = (each._replace(chain=first, only="nftables") for each in rules)
+    return RuleSet(CONNTRACK.rule_set, (*in_nftables, *(each._replace(only="iptables") for each in rules)))
 
 
 def nat_port_quota(ports: int = _PORTS, privileged_ports: int = 1024 - 600) -> RuleSet:
@@ -113,7 +118,9 @@ def fragment_quota(limits: Mapping[int, Reassembly]) -> RuleSet:
     frames can be padded to any size. Fragments from raw sockets, as ping uses, are rate-limited.
     """
     chain = Chain("prerouting", "mangle", -450)  # before reassembly
-    rules, sets = [Rule(chain, "accept", in_link=Not(EGRESS))], []
+    # Testing the mark first spares tunnel packets the comparison of a link's name.
+    unmarked = f"meta mark != {FROM_PACKET_SOCKET} meta mark != {FROM_RAW_SOCKET}"
+    rules, sets = [Rule(chain, "accept", nft=unmarked), Rule(chain, "accept", in_link=Not(EGRESS))], []
     for version, source, fragment in (
         (4, "ip saddr", "ip frag-off & 0x3fff != 0"),
         (6, "ip6 saddr & ::ffff:ffff", "exthdr frag exists"),  # the port filter checks only these bits

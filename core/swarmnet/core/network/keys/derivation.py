@@ -44,6 +44,8 @@ _LABEL_ESP: Final = b"swarmnet/1 esp"
 _LABEL_PAIR: Final = b"swarmnet/1 esp pair"
 _LABEL_FALLBACK: Final = b"swarmnet/1 udp esp"
 _LABEL_FALLBACK_PAIR: Final = b"swarmnet/1 udp esp pair"
+_LABEL_LANE: Final = b"swarmnet/1 lane esp"
+_LABEL_LANE_PAIR: Final = b"swarmnet/1 lane esp pair"
 _LABEL_GOSSIP: Final = b"swarmnet/1 gossip"
 _LABEL_GOSSIP_PAIR: Final = b"swarmnet/1 gossip pair"
 
@@ -101,14 +103,20 @@ def esp_key(
     pair_secret: SecretBytes | None = None,
     *,
     fallback: bool = False,
+    lane: int | None = None,
 ) -> SecretBytes:
     """Derive the key material of the SA from node id `source` to node id `destination`.
 
     The result has 36 bytes: the AES-256 key, then the 4-byte salt, as the kernel's rfc4106(gcm(aes)) expects.
     Pass `pair_secret` if `epoch.pairs` is true for the two nodes and both have a pair key. The SA for the
-    `fallback` to ESP in UDP counts its own sequence numbers, so it has its own key.
+    `fallback` to ESP in UDP counts its own sequence numbers, so it has its own key, as has each `lane`.
     """
     ends, length = (source, destination), ESP_KEY_BYTES + ESP_SALT_BYTES
+    if lane is not None:
+        label, secret = (
+            (_LABEL_LANE, b"") if pair_secret is None else (_LABEL_LANE_PAIR, pair_secret.reveal())
+        )
+        return SecretBytes(_expand(epoch, label, (*ends, str(lane)), length, secret))
     if pair_secret is None:
         return SecretBytes(_expand(epoch, _LABEL_FALLBACK if fallback else _LABEL_ESP, ends, length))
     label = _LABEL_FALLBACK_PAIR if fallback else _LABEL_PAIR

@@ -17,7 +17,13 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.limits import ADDRESS_POOL, MAX_NETWORKS, SUBNET_PREFIX_LENGTH
 from swarmnet.core.network.addresses import next_index, next_subnet
-from swarmnet.core.network.networks import build_network, check_request, is_encrypted, set_index
+from swarmnet.core.network.networks import (
+    build_network,
+    check_lanes_apply,
+    check_request,
+    is_encrypted,
+    set_index,
+)
 from swarmnet.core.text.timestamps import stamp
 
 
@@ -56,6 +62,7 @@ def with_network(
     """
     encrypted = is_encrypted(request.options, by_default=False)
     network = build_network(request, network_id, stored.networks, encrypted=encrypted, scope="global")
+    check_lanes_apply(network)
     changed = _next_revision(stored)
     used = {each.index for each in stored.networks}
     changed.last_network_index = next_index(used, stored.last_network_index, MAX_NETWORKS, "networks")

@@ -10,10 +10,12 @@ Time is counted in ticks, so a worker that stalls does not blame its peers for t
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmnet.core.network.datapath.desired import Fallback
+from swarmnet.core.network.paths.lanes import Lanes, Offer
 from swarmnet.core.network.paths.mtu_search import MtuSearch
+from swarmnet.core.network.paths.nat_port import NatPort
 from swarmnet.core.network.paths.probe import Probe
 
 TICK_S: Final = 0.5
@@ -33,13 +35,27 @@ _MAX_HOLD_TICKS: Final = 1800
 _MAX_COUNT: Final = 255
 
 
+class Findings(NamedTuple):
+    """What probes have found out about a path that the data path follows. It outlasts a restart."""
+
+    fallback: Fallback = Fallback.NONE
+    limit: int = 0
+    peer_mtu: int = 0
+    lanes: int = 0
+    seen_port: int = 0
+    target_port: int = 0
+
+
 class Path:
     """One end of the plain or the encrypted tunnel to a peer. `seed` is a random number.
 
     `attempt` rises while probes are lost, so that the caller can try another network.
     """
 
-    def __init__(self, *, encrypted: bool, may_fall_back: bool, ipv6: bool, seed: int) -> None:
+    def __init__(
+        self, *, encrypted: bool, may_fall_back: bool, ipv6: bool, seed: int, offer: Offer = Offer.READY
+    ) -> None:
+        self.lanes, self.port = Lanes(offer), NatPort()
         self.fallback = Fallback.NONE
         self.search = MtuSearch(1280 if ipv6 else 576, 4 if encrypted else 1, seed % 0xFFFF + 1)
         self.peer_mtu = 0
@@ -54,7 +70,7 @@ class Path:
         self._has_heard = self._was_blocked = False
         self._udp_only = self._heard_trial = self._heard_size = 0
         self._peer_silence = 0
-        self._peer_fallen_back = False
+        self._peer_fallen_back = self._peer_hears = False
         self._doubt = 0
         """The number of consecutive ticks in which a live peer's probes, or ours to it, were late."""
         self._lost_at = self._needed_at = self._returned_at = 0
@@ -65,12 +81,28 @@ class Path:
         mtu = min(self.search.limit or self.peer_mtu, self.peer_mtu)
         return mtu if mtu < interface_mtu else 0
 
+    @property
+    def findings(self) -> Findings:
+        port = self.port
+        return Findings(
+            self.fallback, self.search.limit, self.peer_mtu, self.lanes.used, port.seen, port.target
+        )
+
+    def resume(self, found: Findings) -> None:
+        """Continue from the findings of a previous process."""
+        fallback, self.search.limit, self.peer_mtu, self.lanes.used, self.port.seen, self.port.target = found
+        self.fallback = fallback if self._may_fall_back else Fallback.NONE
+
     def assume_blocked(self) -> None:
         """Count as blocked until a probe arrives, because the tunnel that this one replaces was blocked."""
         self.blocked = self._was_blocked = True
 
     def receive(self, probe: Probe) -> None:
         now = self._now
+        if probe.lane:
+            if self.lanes.hear(now, probe.lane - 1):
+                self._send_at = now
+            return
         if probe.trial != self._heard_trial:
             self._heard_trial, self._heard_size = probe.trial, 0
         if probe.size:
@@ -87,6 +119,8 @@ class Path:
             self._send_at = now
         self.peer_mtu = max(probe.interface_mtu, self.search.floor)
         self._peer_silence, self._peer_fallen_back = probe.silence, probe.fallen_back
+        self._peer_hears = min(probe.silence, probe.udp_silence) < self._late
+        self.lanes.answer(now, probe.offer, probe.lanes_heard)
         self.search.answer(now, probe.heard_trial, probe.heard_size)
         if self.fallback is not Fallback.NONE:
             self._choose_transport(probe)
@@ -104,6 +138,9 @@ class Path:
             or self.fallback is not Fallback.NONE
         ):
             self._assess(late, alive)
+        if self.port.seen:
+            is_quiet = now - max(self._heard_at, self._udp_heard_at) >= self._late
+            self.port.tick(is_unheard=alive and (is_quiet or not self._peer_hears))
         search = self.search
         # One direction can begin to fail long after the other.
         fresh = self._doubt > 0 and (self._doubt <= _URGENT_TICKS or self._late <= silence <= _URGENT_TICKS)
@@ -126,9 +163,13 @@ class Path:
             self._heard_trial,
             self._heard_size,
             0,
+            0,
+            self.lanes.offer,
+            self.lanes.heard(now) if self.lanes.count else 0,
         )
         both = self.fallback is not Fallback.NONE and (self._doubt or sending or self._peer_fallen_back)
         small = [probe._replace(in_udp=True), probe] if both else [probe]
+        small += (probe._replace(lane=each + 1) for each in self.lanes.take_due(now))
         return [probe._replace(in_udp=sending, size=each) for each in sizes] + small if sizes else small
 
     def _assess(self, late: bool, alive: bool) -> None:

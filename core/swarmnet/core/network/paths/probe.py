@@ -13,8 +13,9 @@ GROUP_MAC: Final = bytes.fromhex("0180c200000e")
 ETHERTYPE: Final = 0x88B5
 TAG_BYTES: Final = 8
 _HEAD: Final = struct.Struct("!II6sHIH")
-_BODY: Final = struct.Struct("!???BBBHHHHH")
+_BODY: Final = struct.Struct("!???BBBHHHHHBBH")
 PAYLOAD_BYTES: Final = TAG_BYTES + _BODY.size
+_BYTES_OF_0_4: Final = PAYLOAD_BYTES - 4
 _SOURCE_PREFIX: Final = 0x0253
 """Not the endpoints' prefix, so that a probe's source MAC is never an endpoint's."""
 
@@ -33,6 +34,9 @@ class Probe(NamedTuple):
     heard_trial     the receiver's latest `trial` that the sender knows of
     heard_size      the largest `size` that arrived in that trial
     size            the size of the outer IP packet if this probe is padded, otherwise 0
+    lane            the number of the lane that it travels through, plus 1; otherwise 0
+    offer           whether the sender takes lanes (lanes.Offer)
+    lanes_heard     the bit mask of the lanes on which the sender hears the receiver
     """
 
     in_udp: bool
@@ -46,6 +50,9 @@ class Probe(NamedTuple):
     heard_trial: int
     heard_size: int
     size: int
+    lane: int = 0
+    offer: int = 0
+    lanes_heard: int = 0
 
 
 def tag(pair_secret: SecretBytes | None, sender: str, receiver: str, *, encrypted: bool) -> bytes:
@@ -76,4 +83,6 @@ def encode(probe: Probe) -> bytes:
 
 def decode(payload: bytes) -> Probe | None:
     """Parse a frame's payload, which starts with the tag. Return None if it is too short."""
-    return Probe(*_BODY.unpack_from(payload, TAG_BYTES)) if len(payload) >= PAYLOAD_BYTES else None
+    if len(payload) < _BYTES_OF_0_4:
+        return None
+    return Probe(*_BODY.unpack_from(payload.ljust(PAYLOAD_BYTES, b"\0"), TAG_BYTES))

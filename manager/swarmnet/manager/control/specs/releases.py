@@ -12,6 +12,7 @@ from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network import policy
 from swarmnet.core.network.extra_hosts import HOST_GATEWAY
 from swarmnet.core.network.ipam import allocatable_range
+from swarmnet.core.network.networks import lanes_of
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.node_features import required_features
@@ -80,6 +81,8 @@ def check_managers_of_network(transaction: Transaction, network: types.Network) 
     if policy.mode_of(network.options) is not policy.Mode.OFF or policy.RULES_OPTION in network.options:
         require_feature(transaction, Feature.NETWORK_POLICY)
     _check_sources(transaction, policy.attached_rules(network))
+    if lanes_of(network.options):
+        require_feature(transaction, Feature.LANES)
     if any(
         allocatable_range(each) != allocatable_range(types.Subnet(cidr=each.cidr)) for each in network.subnets
     ):

@@ -19,6 +19,7 @@ from swarmnet.core.network.datapath.plan import (
     DropForward,
     DropPolicy,
     DropSa,
+    MoveSa,
     PutFilter,
     PutForward,
     PutPolicy,
@@ -119,6 +120,8 @@ class Kernel:
                 self._ipsec.drop_policies([step.policy for step in group], outcome)
             case PutSa():
                 self._ipsec.put_sas(group, outcome)
+            case MoveSa():
+                self._ipsec.move_sas([step.sa for step in group], outcome)
             case DropSa():
                 self._ipsec.drop_sas([step.sa for step in group], outcome)
             case PutForward(network):

@@ -21,6 +21,7 @@ from swarmnet.core.network.datapath.xfrm import (
     guards,
     has_fallback,
     inbound_id,
+    lane_policies,
     outbound_id,
     peer_policy,
 )
@@ -97,6 +98,8 @@ def installed(desired: Desired, network: DesiredNetwork, wanted: Layout, actual:
         ids = [inbound_id(desired, network, peer, number), outbound_id(desired, network, peer, number)]
         if has_fallback(desired, network, peer, number):
             ids += [each.twin() for each in ids]
+        for index in network.lanes:
+            ids += [id_of(desired, network, peer, number, index) for id_of in (inbound_id, outbound_id)]
         return all(map(is_installed, ids))
 
     numbers = network.epochs.numbers()
@@ -115,11 +118,15 @@ def sending(desired: Desired, network: DesiredNetwork, actual: Layout, received:
         for fallback in (True, False)
         for number in received
     }
+    by_spi |= {spi(index, desired.node_index, n): n for index in network.lanes for n in received}
     used = set()
     for peer in network.peers:
         policy = peer_policy(desired, network, peer)
         found = actual.policies.get(policy.id) if policy else None
         used.add(by_spi.get(found.spi, 0) if found else 0)
+        if policy and network.lanes:
+            lanes = (actual.policies.get(each.id) for each in lane_policies(desired, network, policy))
+            used.update(by_spi.get(each.spi, 0) for each in lanes if each)
     return used.pop() if len(used) == 1 else (0 if used else current.number)
 
 

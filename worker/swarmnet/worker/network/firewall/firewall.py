@@ -278,6 +278,13 @@ async def install_beside(other: Firewall | None, rules: RuleSet) -> Firewall:
     return installed
 
 
+async def remove_from_iptables(rules: RuleSet) -> None:
+    """Remove a rule set that is now in nftables from where a previous release installed it."""
+    for name in ("iptables", _LEGACY):
+        with suppress(OSError, CommandFailed):  # this host lacks the variant
+            await Iptables(rules, name).remove()
+
+
 def _backends(rules: RuleSet) -> list[Firewall]:
     return [Nftables(rules), Iptables(rules, _LEGACY), Iptables(rules, "iptables")]
 

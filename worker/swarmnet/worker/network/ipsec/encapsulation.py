@@ -4,7 +4,7 @@ The socket is never read; it only has to exist. A separate idle process holds it
 worker restart. That process exits when it reads a byte from a FIFO named after the address, and opening the
 FIFO for writing shows whether it is alive.
 
-A socket that only the fallback needs leaves port 4500 to other programs (steering.py).
+A socket that only the fallback or lanes need leaves port 4500 to other programs (steering.py).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import socket
 import sys
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,7 @@ import structlog
 
 from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.desired import Desired, Fallback, needs_encap
+from swarmnet.core.network.datapath.steered import Steered, steered_of
 from swarmnet.core.network.datapath.xfrm import Sa, SaId
 from swarmnet.host.system import libc
 from swarmnet.worker.lasting_processes import move_out_of_worker
@@ -60,11 +62,11 @@ class Encapsulation:
         Return why port 4500 cannot be bound, if a node asks for ESP in UDP. The fallback does not need that.
         """
         binds = any(each.encrypted and needs_encap(desired, each) for each in desired.networks)
-        refusal = self._try_open(desired.address, steered=False) if binds else ""
+        refusal = self._try_open(desired.address) if binds else ""
         error = refusal
         if refusal or not binds:
-            if _serves_fallback(desired, sas):
-                error = self._try_open(desired.address, steered=True) or refusal
+            if (steered := steered_of(desired)).lanes or _serves_fallback(desired, sas):
+                error = self._try_open(desired.address, steered) or refusal
             else:
                 self.close()
         if error and error != self._error:
@@ -75,28 +77,28 @@ class Encapsulation:
             "Free that port (`ss -lnup` shows its owner), or use --data-path-encap auto instead of udp."
         )
 
-    def _try_open(self, address: str, *, steered: bool) -> str:
+    def _try_open(self, address: str, steered: Steered | None = None) -> str:
         try:
-            self.open(address, steered=steered)
+            self.open(address, steered)
         except OSError as error:
             return error.strerror or str(error)
         return ""
 
-    def open(self, address: str, *, steered: bool = False) -> None:
+    def open(self, address: str, steered: Steered | None = None) -> None:
         """Open the socket at `address` in the calling thread's namespace, unless it is open. Raise OSError.
 
-        A `steered` one receives only the fallback's packets. It takes port 4500 only if the kernel cannot
+        With `steered` it receives only those packets, and takes port 4500 only if the kernel cannot
         steer. A previous socket is closed once the new one receives.
         """
-        pipe = self._folder / (f"{address}-steered" if steered else address)
+        pipe = self._folder / _pipe_name(address, steered)
         if _is_held(pipe):
             return
         with ExitStack() as stack:
             link = None
-            if steered:
+            if steered is not None:
                 with suppress(OSError):  # before Linux 5.9, or bpf(2) is denied
                     receiver = stack.enter_context(_encapsulating(address, 0))
-                    link = steer_to(receiver)
+                    link = steer_to(receiver, steered)
                     stack.callback(os.close, link)
             if link is None:
                 receiver = stack.enter_context(_encapsulating(address, ESP_IN_UDP_PORT))
@@ -118,6 +120,14 @@ class Encapsulation:
             os.kill(self._child, signal.SIGKILL)  # in case its FIFO was deleted
             os.waitpid(self._child, 0)
             self._child = 0
+
+
+def _pipe_name(address: str, steered: Steered | None) -> str:
+    """Return the name of a holder's FIFO, which tells what its socket receives."""
+    if steered is None:
+        return address
+    digest = f"-{sha256(repr(tuple(steered)).encode()).hexdigest()[:16]}" if any(steered) else ""
+    return f"{address}-steered{digest}"
 
 
 def _serves_fallback(desired: Desired, sas: Mapping[SaId, Sa]) -> bool:

@@ -135,6 +135,10 @@ class Ipsec:
         with self._installing(any(sa.id in selected for sa in sas)):
             outcome.actual.sas.update((sa.id, sa) for sa in self._execute(sas, encode, outcome))
 
+    def move_sas(self, sas: Iterable[Sa], outcome: Outcome) -> None:
+        moved = self._execute(sas, lambda sa: (xfrm.move_sa(sa),), outcome)
+        outcome.actual.sas.update((sa.id, sa) for sa in moved)
+
     def drop_sas(self, sas: Iterable[Sa], outcome: Outcome) -> None:
         """Delete SAs, then record their final sequence numbers in the ledger of used keys.
 

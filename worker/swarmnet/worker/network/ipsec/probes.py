@@ -21,6 +21,7 @@ from swarmnet.core.network.datapath import frames as bpf
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork
 from swarmnet.core.network.datapath.frames import Step
 from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK, Sa
+from swarmnet.core.network.firewall.model import VXLAN_FLAGS
 from swarmnet.host.system.socket_filter import attach_filter
 from swarmnet.worker.network.ipsec.xfrm import SaUse
 from swarmnet.worker.network.netlink.netlink import family_of
@@ -136,8 +137,9 @@ def parse(packet: bytes, *, outgoing: bool) -> CapturedPacket | None:
     if protocol == _ESP and len(body) >= 4:
         return CapturedPacket(outgoing, other, spi=int.from_bytes(body[:4], "big"))
     if protocol == _UDP and len(body) >= 12:
-        port = int.from_bytes(body[2:4], "big")
-        spi = int.from_bytes(body[8:12], "big") if port == ESP_IN_UDP_PORT else 0
+        source_port, port, word = struct.unpack("!HH4xI", body)
+        is_reply = source_port == ESP_IN_UDP_PORT and word != VXLAN_FLAGS  # to a port that a router chose
+        spi = word if port == ESP_IN_UDP_PORT or is_reply else 0
         return CapturedPacket(outgoing, other, spi=spi) if spi else CapturedPacket(outgoing, other, port=port)
     return None
 
@@ -236,13 +238,17 @@ def _capture_filter(network: DesiredNetwork) -> bytes:
             Step(bpf.EQUAL, _UDP, no="skip"),
             Step(bpf.HALF_AT_X, 2),
             Step(bpf.EQUAL, network.port, "vxlan"),
+            Step(bpf.EQUAL, ESP_IN_UDP_PORT, "in udp"),
+            Step(bpf.HALF_AT_X, 0),
             Step(bpf.EQUAL, ESP_IN_UDP_PORT, no="skip"),
+            "in udp",
             Step(bpf.HALF_AT_X, 8),
             Step(bpf.GO_TO, yes="spi"),
             "esp",
             Step(bpf.HALF_AT_X, 0),
             "spi",
-            Step(bpf.AND, 0xFFF0),  # an SPI starts with the network's index
+            Step(bpf.AND, 0xFFF0),  # an SPI starts with the network's index, or a lane's
+            *(Step(bpf.EQUAL, index << 4, "keep") for index in network.lanes),
             Step(bpf.EQUAL, network.index << 4, "keep", "skip"),
             "vxlan",
             Step(bpf.WORD, _MARK),

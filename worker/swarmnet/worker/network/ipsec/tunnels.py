@@ -17,6 +17,7 @@ from swarmnet.core.network.datapath.xfrm import (
     outbound_id,
     sending_spi,
 )
+from swarmnet.core.network.keys.derivation import spi, split_spi
 from swarmnet.core.network.keys.epochs import Role
 from swarmnet.worker.network.datapath.report import sending
 from swarmnet.worker.network.ipsec.xfrm import SaUse
@@ -29,7 +30,7 @@ _STATISTICS: Final = Path("/proc/thread-self/net/xfrm_stat")
 class Tunnel:
     """The pair of SAs with one peer in one epoch. `outbound` or `inbound` is None if that SA is missing.
 
-    The counts include the fallback SAs, and `spis` are theirs while this node sends with them.
+    The counts include lanes and the fallback SAs. `spis` are the latter's while this node sends with them.
     """
 
     peer: str
@@ -60,19 +61,22 @@ def network_tunnels(
     """Return the tunnels of each encrypted network in `desired`."""
     by_id = {sa.id: use for sa, use in uses}
     for id_, sa in actual.sas.items():
-        if sa.fallback and id_ in by_id and id_.twin() in by_id:
-            by_id[id_.twin()] = _sum(by_id[id_.twin()], by_id.pop(id_))
+        if sa.fallback or sa.lane is not None:
+            _, node, epoch = split_spi(id_.spi)
+            native = id_.twin() if sa.fallback else SaId(id_.destination, spi(sa.reqid, node, epoch + 16))
+            if id_ in by_id and native in by_id:
+                by_id[native] = _sum(by_id[native], by_id.pop(id_))
     return tuple(_network(desired, each, actual, by_id) for each in desired.networks if each.encrypted)
 
 
-def _sum(native: SaUse, fallback: SaUse) -> SaUse:
+def _sum(native: SaUse, other: SaUse) -> SaUse:
     return replace(
         native,
-        packets=native.packets + fallback.packets,
-        octets=native.octets + fallback.octets,
-        replay_window=native.replay_window + fallback.replay_window,
-        replayed=native.replayed + fallback.replayed,
-        integrity_failed=native.integrity_failed + fallback.integrity_failed,
+        packets=native.packets + other.packets,
+        octets=native.octets + other.octets,
+        replay_window=native.replay_window + other.replay_window,
+        replayed=native.replayed + other.replayed,
+        integrity_failed=native.integrity_failed + other.integrity_failed,
     )
 
 

@@ -5,11 +5,12 @@ Structures are padded as on 64-bit machines: xfrm_usersa_info has 224 bytes, xfr
 
 from __future__ import annotations
 
+import os
 import socket
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from functools import lru_cache
+from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from swarmnet.core.limits import (
@@ -22,13 +23,15 @@ from swarmnet.core.limits import (
     ESP_SALT_BYTES,
     ESP_SOFT_LIMIT_BYTES,
     ESP_SOFT_LIMIT_PACKETS,
+    FALLBACK_SOURCE_PORT,
+    FIRST_LANE_PORT,
+    MAX_LANES,
     MAX_NETWORKS,
 )
 from swarmnet.core.network.datapath.xfrm import (
     ANY,
     ANY_V6,
     DECRYPTED_MARK,
-    FALLBACK_SOURCE_PORT,
     MARKED_PORTS,
     Action,
     Direction,
@@ -37,6 +40,7 @@ from swarmnet.core.network.datapath.xfrm import (
     fingerprint,
 )
 from swarmnet.core.network.keys.derivation import split_spi
+from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.ipsec.ledger import Count
 from swarmnet.worker.network.netlink.netlink import (
     AF_INET,
@@ -60,6 +64,7 @@ GET_SA: Final = 0x12
 DELETE_POLICY: Final = 0x14
 GET_POLICY: Final = 0x15
 UPDATE_POLICY: Final = 0x19
+UPDATE_SA: Final = 0x1A
 
 _ENCAP: Final = 4
 _TEMPLATE: Final = 5
@@ -109,11 +114,11 @@ _AES_GCM: Final = attribute(
 )[:-_KEY_BYTES]
 """The AEAD attribute without the key that ends it."""
 _ESN_HEAD: Final = struct.Struct("=6I")
-_ESP_IN_UDP: Final = struct.pack("=H2s2s2x16x", 2, *2 * (struct.pack("!H", ESP_IN_UDP_PORT),))
-"""xfrm_encap_tmpl: UDP_ENCAP_ESPINUDP (RFC 3948), source and destination port, no original address."""
-_ESP_IN_UDP_ATTRIBUTE: Final = attribute(_ENCAP, _ESP_IN_UDP)
-_FALLBACK: Final = _ESP_IN_UDP[:2] + struct.pack("!H", FALLBACK_SOURCE_PORT) + _ESP_IN_UDP[4:]
-_FALLBACK_ATTRIBUTE: Final = attribute(_ENCAP, _FALLBACK)
+_IN_UDP: Final = struct.pack("=H", 2)
+_ENCAP_BODY: Final = struct.Struct("!2sHH2x3xB12x")
+"""xfrm_encap_tmpl: UDP_ENCAP_ESPINUDP (RFC 3948), source and destination port, and the original address.
+Linux only stores that address. Its fourth byte tells the kind of an SA whose ports no longer do."""
+_MOVED, _MOVED_FALLBACK = 1, 2
 _SA_INFO: Final = struct.Struct(
     _SELECTOR.format
     + "".join(part.lstrip("=") for part in (_ID.format, "16s64x", _CURRENT.format, _SA_TAIL.format))
@@ -162,15 +167,15 @@ def _prefix(address: str) -> int:
 
 
 @lru_cache(_CACHED_PEERS)
-def _selector(source: str, destination: str, port: int) -> bytes:
+def _selector(source: str, destination: str, port: int, lane: int = 0, lanes: int = 0) -> bytes:
     """Encode a selector for UDP packets to `port`, or for all packets if that is 0."""
     return _SELECTOR.pack(
         _raw(destination),
         _raw(source),
         _swap_port(port),
         _PORT_MASKS.get(port, 0xFFFF),
-        0,
-        0,
+        _swap_port(lane),
+        _swap_port(max(lanes - 1, 0)),
         family_of(destination),
         _prefix(destination),
         _prefix(source),
@@ -205,9 +210,43 @@ def new_sa(sa: Sa, begin: int = 0) -> Message:
         sa.key.reveal(),
         _replay_state(begin if sends else 0, 0 if sa.outbound else begin),
         b"" if sends else _SETS_MARK,
-        _FALLBACK_ATTRIBUTE if sa.fallback else _ESP_IN_UDP_ATTRIBUTE if sa.encap else b"",
+        _encapsulation(sa) if sa.encap or sa.fallback else b"",
     )
     return Message(NEW_SA, b"".join(parts), CREATE | EXCL)
+
+
+def move_sa(sa: Sa) -> Message:
+    """Return the message that gives an existing SA the ports of `sa`.
+
+    The kernel keeps the SA's key. It would use the message's only in place of an acquire placeholder, and
+    count from 0, so that key is a random one.
+    """
+    return Message(UPDATE_SA, new_sa(replace(sa, key=SecretBytes(os.urandom(_KEY_BYTES)))).body)
+
+
+def _encapsulation(sa: Sa) -> bytes:
+    usual = FALLBACK_SOURCE_PORT if sa.fallback else ESP_IN_UDP_PORT
+    fields = usual if sa.lane is None else FIRST_LANE_PORT + sa.lane, ESP_IN_UDP_PORT, 0
+    if sa.peer_port:  # a router admits only replies, so they come from the port that the peer sent to
+        kind = _MOVED_FALLBACK if sa.fallback else _MOVED
+        fields = (
+            (ESP_IN_UDP_PORT, sa.peer_port, kind) if sa.outbound else (sa.peer_port, ESP_IN_UDP_PORT, kind)
+        )
+    return attribute(_ENCAP, _ENCAP_BODY.pack(_IN_UDP, *fields))
+
+
+def _read_encapsulation(encap: bytes) -> tuple[bool, int | None, int] | None:
+    """Return an SA's `fallback`, `lane` and `peer_port`, or None if swarmnet sets no such encapsulation."""
+    if not encap:
+        return False, None, 0
+    type_, source, destination, kind = _ENCAP_BODY.unpack(encap)
+    if type_ != _IN_UDP or ESP_IN_UDP_PORT not in (destination, source if kind else 0):
+        return None
+    if kind:
+        return kind == _MOVED_FALLBACK, None, destination if source == ESP_IN_UDP_PORT else source
+    if source in (ESP_IN_UDP_PORT, FALLBACK_SOURCE_PORT):
+        return source == FALLBACK_SOURCE_PORT, None, 0
+    return (False, source - FIRST_LANE_PORT, 0) if 0 <= source - FIRST_LANE_PORT < MAX_LANES else None
 
 
 @lru_cache(_CACHED_PEERS)
@@ -252,7 +291,7 @@ def put_policy(policy: Policy) -> Message:
     """Return the message that adds a policy, or atomically replaces the one with the same selector."""
     action = _BLOCK if policy.action is Action.BLOCK else _ALLOW
     info = (
-        _selector(policy.source, policy.destination, policy.port)
+        _selector(*policy.id[1:])
         + _lifetime()
         + _POLICY_TAIL.pack(policy.priority, 0, policy.direction.value, action, 0, 0)
         + _mark_of(policy)
@@ -276,7 +315,7 @@ def _template_around_spi(source: str, destination: str, reqid: int) -> tuple[byt
 
 
 def delete_policy(policy: Policy) -> Message:
-    selector = _selector(policy.source, policy.destination, policy.port)
+    selector = _selector(*policy.id[1:])
     return Message(
         DELETE_POLICY, selector + struct.pack("=IB3x", 0, policy.direction.value) + _mark_of(policy)
     )
@@ -309,9 +348,9 @@ def list_policies(netlink: Netlink) -> list[Policy]:
     return [each for each in found if each is not None]
 
 
-def _read_selector(fields: Sequence[Any], mark: bytes = b"") -> tuple[str, str, int] | None:
-    """Return (source, destination, port) of an unpacked selector, or None if it is not swarmnet's."""
-    to, from_, dport, dmask, _, smask, family, bits_to, bits_from, proto, ifindex, _ = fields
+def _read_selector(fields: Sequence[Any], mark: bytes = b"") -> tuple[str, str, int, int, int] | None:
+    """Return the arguments of `_selector` for an unpacked selector, or None if it is not swarmnet's."""
+    to, from_, dport, dmask, sport, smask, family, bits_to, bits_from, proto, ifindex, _ = fields
     port = _swap_port(dport)
     is_ours = ENCRYPTED_PORT_FIRST <= port <= ENCRYPTED_PORT_LAST or (port, mark) == (
         MARKED_PORTS,
@@ -319,12 +358,13 @@ def _read_selector(fields: Sequence[Any], mark: bytes = b"") -> tuple[str, str, 
     )
     if not is_ours or family not in (AF_INET, AF_INET6):
         return None
-    if (proto, dmask, smask, ifindex) != (_UDP, _PORT_MASKS.get(port, 0xFFFF), 0, 0):
+    lanes = smask and _swap_port(smask) + 1
+    if (proto, dmask, ifindex) != (_UDP, _PORT_MASKS.get(port, 0xFFFF), 0) or lanes > MAX_LANES:
         return None
     source, destination = _text(from_, family), _text(to, family)
     if (bits_to, bits_from) != (_prefix(destination), _prefix(source)):
         return None
-    return source, destination, port
+    return source, destination, port, smask and _swap_port(sport), lanes
 
 
 def read_sa(body: memoryview) -> tuple[Sa, SaUse] | None:
@@ -332,12 +372,14 @@ def read_sa(body: memoryview) -> tuple[Sa, SaUse] | None:
     *selected, destination, raw_spi, proto, source = (fields := _SA_OF(body))[:16]
     reqid, family, mode, _, flags, aead, esn, encap = fields[24:]
     number = int.from_bytes(raw_spi, "big")
-    if proto != _ESP or not _own(reqid, number) or (selector := _read_selector(selected)) is None:
+    if proto != _ESP or (selector := _read_selector(selected)) is None or selector[-1]:
+        return None
+    fallback, lane, peer_port = (ports := _read_encapsulation(encap)) or (False, None, 0)
+    if not (_own(reqid, number) or (lane is not None and selector[2] == ENCRYPTED_PORT_FIRST + reqid)):
         return None
     to = _text(destination, family)
     regular = (mode, flags) == (_TRANSPORT, _FLAG_ESN) and _numbers(esn)[1] in _WINDOWS
-    fallback = bool(encap) and encap[:6] == _FALLBACK[:6]
-    known = selector[1] == to and (not encap or fallback or encap[:6] == _ESP_IN_UDP[:6])
+    known = selector[1] == to and ports is not None
     key_fingerprint = _fingerprint(aead) if regular and known else ""
     sa = Sa(
         _text(source, family),
@@ -348,6 +390,8 @@ def read_sa(body: memoryview) -> tuple[Sa, SaUse] | None:
         key_fingerprint,
         encap=bool(encap),
         fallback=fallback,
+        lane=lane,
+        peer_port=peer_port,
     )
     return sa, _use(fields)
 
@@ -356,7 +400,8 @@ def is_own(body: memoryview) -> int:
     """Return the SPI in an xfrm_usersa_info if the SA is swarmnet's, else 0."""
     _, raw_spi, proto = _ID.unpack_from(body, 56)
     reqid, number = _SA_TAIL.unpack_from(body, 192)[4], int.from_bytes(raw_spi, "big")
-    return number if proto == _ESP and _own(reqid, number) else 0
+    is_lane = reqid > 0 and _swap_port(_SELECTOR.unpack_from(body)[2]) == ENCRYPTED_PORT_FIRST + reqid
+    return number if proto == _ESP and (is_lane or _own(reqid, number)) else 0
 
 
 def _own(reqid: int, number: int) -> bool:
@@ -387,12 +432,13 @@ def read_policy(body: memoryview) -> Policy | None:
     selector = _read_selector(selected, mark)
     if selector is None or direction not in (Direction.IN.value, Direction.OUT.value):
         return None
-    head = (Direction(direction), *selector)
+    source, destination, port, lane, lanes = selector
+    policy = partial(Policy, Direction(direction), source, destination, port, lane=lane, lanes=lanes)
     if action == _BLOCK:
-        return Policy(*head, Action.BLOCK, priority)
+        return policy(Action.BLOCK, priority)
     if len(template) != _TEMPLATE_BODY.size:
-        return Policy(*head, Action.ESP, priority)  # allows plaintext, so it equals no desired policy
+        return policy(Action.ESP, priority)  # allows plaintext, so it equals no desired policy
     _, raw_spi, proto, _, _, reqid, mode, _, optional, *_ = _TEMPLATE_BODY.unpack(template)
     if (proto, mode, optional) != (_ESP, _TRANSPORT, 0):
-        return Policy(*head, Action.ESP, priority)
-    return Policy(*head, Action.ESP, priority, reqid, int.from_bytes(raw_spi, "big"))
+        return policy(Action.ESP, priority)
+    return policy(Action.ESP, priority, reqid, int.from_bytes(raw_spi, "big"))

@@ -146,8 +146,12 @@ class EgressGateway:
         flows = with_reply_marks(quotas.conntrack_quota(subnets, size), self._reply_marks)
         for rules, risk in self._quota_rules(flows, size):
             try:
-                current, apart = self.quotas.get(rules.name), rules is not flows
-                self.quotas[rules.name] = await firewall.update(current, rules, self.firewall, apart=apart)
+                current = self.quotas.get(rules.name)
+                self.quotas[rules.name] = new = await firewall.update(
+                    current, rules, self.firewall, apart=True
+                )
+                if current is None and rules is flows and new.name == "nftables":
+                    await firewall.remove_from_iptables(rules)
             except (OSError, NotSupportedHere, firewall.CommandFailed) as error:
                 log.warning(risk, reason=str(error))
 

@@ -25,7 +25,7 @@ from swarmnet.core.network.datapath.balancing import Flow, HostPort
 from swarmnet.core.network.datapath.desired import Desired, needs_encap
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.ports import is_published_on, reserved_port_use, share_addresses
-from swarmnet.core.network.datapath.xfrm import FALLBACK_SOURCE_PORT
+from swarmnet.core.network.datapath.steered import Steered, steered_of
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, update
@@ -59,9 +59,10 @@ class HostPorts:
         self._memory = memory
         self._run = run
         self._known = _load(memory)
-        self._done: tuple[tuple[PortForward, ...], tuple[str, ...], list[PortForward], str] | None = None
-        """The forwards, egress subnets, relayed ports and address last installed by this process, or None."""
-        self._address = ""
+        self._done: object = None
+        """The inputs of the rules that this process last installed, or None."""
+        self._tunnels = "", Steered()
+        """The data path address, and the packets to it that a published port 4500 must not take."""
         self._reported: dict[Port, str] = {}
         self._ipv6_conflicts: frozenset[Port] = frozenset()
         self._foreign_nat: tuple[AbstractSet[Port], AbstractSet[Port]] | None = None
@@ -74,7 +75,7 @@ class HostPorts:
         self, desired: Desired, egress: Mapping[str, Sequence[str]], gateway: EgressGateway
     ) -> None:
         """Publish the ports in `desired`. `egress` holds the egress addresses of each sandbox by ID."""
-        self._address = desired.address
+        self._tunnels = desired.address, steered_of(desired)
         refused = self._refused(desired, await self._forwarded_by_others(desired))
         self._held = {_port(port) for each in desired.sandboxes for port in each.host_ports if port.is_held}
         lost = self._contested(desired, egress)
@@ -212,7 +213,7 @@ class HostPorts:
 
         The ports are saved to disk first, so that a worker that restarts after a crash can unpublish them.
         """
-        wanted = forwards, gateway.subnets, self._relays.with_sources(), self._address
+        wanted = forwards, gateway.subnets, self._relays.with_sources(), self._tunnels
         if self._done != wanted and (forwards or self._memory.exists()):
             either = {*self._known, *forwards}
             replace_file(self._memory, _encode(either), durable=False)
@@ -224,7 +225,7 @@ class HostPorts:
                 forwards,
                 changed,
                 lambda of: _is_gone(of, subnets, sandboxes),
-                self._address,
+                *self._tunnels,
             )
             if forwards:
                 replace_file(self._memory, _encode(forwards), durable=False)
@@ -236,7 +237,8 @@ class HostPorts:
         self._known, self._done = forwards, wanted
 
     async def _program(self, forwards: tuple[PortForward, ...], gateway: EgressGateway) -> None:
-        rules = port_rules(forwards, gateway.subnets, self._known, self._relays.with_sources(), self._address)
+        (address, steered), relayed = self._tunnels, self._relays.with_sources()
+        rules = port_rules(forwards, gateway.subnets, self._known, relayed, address, steered=steered)
         if not forwards:
             _set_route_localnet(False)
         self.firewall = await update(self.firewall, rules, gateway.firewall)
@@ -283,20 +285,24 @@ def _is_gone(address: str, subnets: Iterable[IPv4Network | IPv6Network], sandbox
 
 
 def _delete_stale_flows(
-    forwards: Iterable[PortForward], numbers: Iterable[int], is_gone: Callable[[str], bool], address: str
+    forwards: Iterable[PortForward],
+    numbers: Iterable[int],
+    is_gone: Callable[[str], bool],
+    address: str,
+    steered: Steered,
 ) -> None:
     """Delete the conntrack entries of UDP ports that point to an old target or a removed sandbox.
 
     `address` is the data path address.
     """
     ends = {(each.number, ":" in each.address): each for each in forwards if each.protocol == "udp"}
-    fallback = FALLBACK_SOURCE_PORT, address, ESP_IN_UDP_PORT
 
     def is_stale(flow: Flow) -> bool:
         """Report whether a UDP flow's NAT translation differs from the one that a new flow would get."""
         reply_source = flow.reply_source, flow.target
         end = ends.get((flow.number, ":" in flow.destination))
-        is_tunnel = (flow.source_port, flow.destination, flow.number) == fallback
+        to_tunnels = (flow.destination, flow.number) == (address, ESP_IN_UDP_PORT)
+        is_tunnel = to_tunnels and steered.takes(flow.source, flow.source_port)
         if end is not None and not is_tunnel and is_published_on(end.host_ip, flow.destination):
             return reply_source != (end.address, end.target)
         return reply_source != (flow.destination, flow.number)

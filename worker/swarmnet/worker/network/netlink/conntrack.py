@@ -187,6 +187,7 @@ def _udp(netlink: Netlink, family: int, direction: int, port: int) -> Iterator[t
                 address_text(bytes(attributes(back[ADDRESSES])[source])),
                 int.from_bytes(answered[SOURCE_PORT], "big"),
                 int.from_bytes(sent[SOURCE_PORT], "big"),
+                address_text(bytes(attributes(there[ADDRESSES])[source])),
             )
             if port in (0, flow.number):
                 yield flow, bytes(parts[ORIGINAL])

@@ -89,8 +89,8 @@ _READ_INFO: Final = Reader(_NO_HEADER, 1, 2, 4, 5)
 _READ_PORT: Final = Reader(_NO_HEADER, 8, 9, 33, 39)
 """IFLA_BRPORT_LEARNING, UNICAST_FLOOD, ISOLATED and LOCKED."""
 _SNOOPING: Final = 23
-_READ_VXLAN: Final = Reader(_NO_HEADER, 1, 4, 7, 8, 11, 15, 17, 18, 19)
-"""IFLA_VXLAN_ID, LOCAL, LEARNING, AGEING, PROXY, PORT, LOCAL6, UDP_CSUM and UDP_ZERO_CSUM6_TX."""
+_READ_VXLAN: Final = Reader(_NO_HEADER, 1, 4, 6, 7, 8, 11, 15, 17, 18, 19)
+"""IFLA_VXLAN_ID, LOCAL, TOS, LEARNING, AGEING, PROXY, PORT, LOCAL6, UDP_CSUM and UDP_ZERO_CSUM6_TX."""
 _READ_ADDRESS: Final = Reader(struct.Struct("=BBxBi"), 1, 2)
 """The family, prefix length, scope and link index, then IFA_ADDRESS and LOCAL."""
 _ROUTE_HEADER: Final = struct.Struct("=BB2xBBxB4x")
@@ -125,6 +125,7 @@ class Link:
     snooping: bool = False
     ageing_s: int = 0
     splits_batches: bool = False
+    routes_each_flow: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,6 +225,15 @@ def new_vxlan(
 def reset_ageing(index: int) -> Message:
     """Return the message that restores a VXLAN device's ageing. Its limit and source ports cannot change."""
     info = _info("vxlan", _nested("IFLA_VXLAN_", AGEING=AGEING_S))
+    return _message(NEW_LINK, _link_message(index, LINKINFO=info))
+
+
+def route_each_flow(index: int) -> Message:
+    """Return the message that turns off a VXLAN device's route cache, which would choose one lane for all.
+
+    Any TOS does that (`vxlan_xmit_one`). This one has only an ECN bit, which encapsulation overwrites.
+    """
+    info = _info("vxlan", _nested("IFLA_VXLAN_", TOS=2))
     return _message(NEW_LINK, _link_message(index, LINKINFO=info))
 
 
@@ -464,7 +474,7 @@ def _link(body: bytes) -> Link:
 
 def _vxlan(data: bytes) -> dict[str, Any]:
     """Return the VXLAN fields of a `Link`. IPv4 and IPv6 have separate checksum options."""
-    vni, local, learning, ageing, proxy, port, local_v6, checksum, no_checksum_v6 = _READ_VXLAN(
+    vni, local, tos, learning, ageing, proxy, port, local_v6, checksum, no_checksum_v6 = _READ_VXLAN(
         memoryview(data)
     )
     return {
@@ -475,6 +485,7 @@ def _vxlan(data: bytes) -> dict[str, Any]:
         "learning": any(learning),
         "ageing_s": _number(ageing),
         "proxy": any(proxy),
+        "routes_each_flow": any(tos),
     }
 
 

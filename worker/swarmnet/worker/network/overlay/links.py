@@ -172,6 +172,8 @@ class Links:
         port, bridge = _index(netlink, link), _index(netlink, BRIDGE)
         if wanted.bound and self._splits_batches is not False:
             netlink.execute(rt.split_batches(port, split=True))
+        if wanted.has_lanes:
+            netlink.execute(rt.route_each_flow(port))
         if ingress_filter:
             put_filter(netlink, port, Direction.IN, ingress_filter)
         try:
@@ -488,6 +490,9 @@ class Links:
         yield Setting(
             "VXLAN ageing", rt.AGEING_S, vxlan.ageing_s, _sender(netlink, rt.reset_ageing, vxlan.index)
         )
+        if links.has_lanes:  # read again, as the batch size is
+            found = _link(netlink, vxlan.name).routes_each_flow
+            yield Setting("VXLAN route cache", True, found, _sender(netlink, rt.route_each_flow, vxlan.index))
         if vxlan.learning:
             split = self._splits_batches is not False
             resize = _sender(netlink, partial(rt.split_batches, split=split), vxlan.index)

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -25,7 +25,8 @@ from swarmnet.core.network.datapath.desired import (
     without_stale_peers,
 )
 from swarmnet.core.network.gossip.members import Rumor, State
-from swarmnet.core.network.paths.path import TICK_S, Path
+from swarmnet.core.network.paths.lanes import Offer
+from swarmnet.core.network.paths.path import TICK_S, Findings, Path
 from swarmnet.core.network.paths.peer import PeerPath, Presence
 from swarmnet.core.network.paths.probe import TAG_BYTES, decode, tag
 from swarmnet.host.system.files import replace_file
@@ -42,8 +43,15 @@ _SOCKET_CHECK_TICKS: Final = 2
 _MTU_CHECK_TICKS: Final = 10
 _MAX_PACKET_BYTES: Final = 65535
 
-_Saved = dict[str, tuple[int, int, int]]
-"""The fallback state, the measured limit and the peer's interface MTU, by tunnel name."""
+
+class _Result(NamedTuple):
+    """The fields of `Peer` that probes decide."""
+
+    fallback: Fallback = Fallback.NONE
+    path_mtu: int = 0
+    lanes: int = 0
+    seen_port: int = 0
+    target_port: int = 0
 
 
 class Prober:
@@ -82,7 +90,7 @@ class Prober:
         self.greetings = Greetings()
         self._members: Callable[[], Iterable[Rumor]] = tuple
         self._down: frozenset[str] = frozenset()
-        self._results: dict[tuple[str, bool], tuple[Fallback, int]] = {}
+        self._results: dict[tuple[str, bool], _Result] = {}
         self._conditions: dict[bytes, types.NodeCondition] = {}
         self._ticks = 0
         self._outdated = asyncio.Event()
@@ -95,12 +103,12 @@ class Prober:
         mtu_exempt: frozenset[str] = frozenset(),
         greeted: frozenset[str] = frozenset(),
     ) -> Desired:
-        """Return `desired` with the gossip port, and each peer's fallback and path MTU.
+        """Return `desired` with the gossip port, and what probes have found out about each peer.
 
         `greeted` has the IDs of the networks that wait for greetings. The other sets are NetworkAssignment's.
         """
         self._address, self._down = desired.address, down
-        inputs = probed, greeted, [(each.id, each.port, each.plain, each.peers) for each in desired.networks]
+        inputs = probed, greeted, [(e.id, e.port, e.plain, e.peers, e.lanes) for e in desired.networks]
         if inputs != self._inputs:
             self._inputs, distinct = inputs, without_stale_peers(desired)
             self.greetings.set_networks(distinct, greeted)
@@ -152,17 +160,19 @@ class Prober:
         if self.greetings.tick(self._ticks, usable, self._sockets):
             self._wake()
         changed |= self._follow_peers()
+        self._follow_ports()
         for tunnel in self._tunnels.values():
             path, is_running = tunnel.path, self._peers[tunnel.peer.node_id].presence is Presence.RUNNING
             if self._mtu and tunnel.carriers and (probes := path.tick(self._mtu, is_running)):
                 tunnel.send(probes, self._sockets)
-            if (state := (path.blocked, path.fallback, path.search.limit, path.peer_mtu)) != tunnel.published:
+            if (state := (path.blocked, path.findings, path.lanes.obstacle)) != tunnel.published:
                 tunnel.published, changed = state, True
         if changed:
             self._publish()
 
     def _set_tunnels(self, desired: Desired, probed: frozenset[str]) -> None:
         shared: dict[tuple[Peer, bool], list[Device]] = {}
+        widest: dict[tuple[Peer, bool], tuple[int, Device | None]] = {}
         forms = (form for each in desired.networks for form in each.forms())
         # A network that is being prepared comes last, because a peer may lack its encrypted tunnel.
         for network in sorted(forms, key=lambda each: (each.is_preparing, each.index)):
@@ -170,14 +180,19 @@ class Prober:
             for peer in network.peers:
                 if peer.node_id in probed:
                     shared.setdefault((peer, network.encrypted), []).append(device)
+                    if len(network.lanes) > widest.get((peer, True), (0,))[0]:
+                        widest[peer, True] = len(network.lanes), device
         for gone in (each for key, each in self._tunnels.items() if key not in shared):
             self._peers[gone.peer.node_id].remove(gone.name)
         self._tunnels = {key: self._tunnels.get(key) or self._new_tunnel(desired, *key) for key in shared}
         for key, tunnel in self._tunnels.items():
             tunnel.networks = shared[key][:_NETWORKS_PER_TUNNEL]
+            count, tunnel.lane_network = widest.get(key, (0, None))
+            tunnel.lane_carrier = None  # until `_refresh`, since the previous one may have fewer lanes
+            tunnel.path.lanes.resize(count)
         self._by_tag = {each.peer_tag: each for each in self._tunnels.values()}
         self._networks = {device for each in self._tunnels.values() for device in each.networks}
-        self._networks |= self.greetings.devices
+        self._networks |= self.greetings.devices | {device for _, device in widest.values() if device}
         self._update_results()
         self._outdated.set()
 
@@ -185,32 +200,32 @@ class Prober:
         encap = desired.encap or peer.encap
         falls_back = self._may_fall_back and encrypted and not encap
         secret = desired.pair_key.secret_with(peer.pair_key) if desired.pair_key and peer.pair_key else None
+        is_willing = self._may_fall_back or desired.encap
         path = Path(
-            encrypted=encrypted, may_fall_back=falls_back, ipv6=":" in peer.address, seed=secrets.randbits(16)
+            encrypted=encrypted,
+            may_fall_back=falls_back,
+            ipv6=":" in peer.address,
+            seed=secrets.randbits(16),
+            offer=Offer.NAT if peer.translated else Offer.READY if is_willing else Offer.OPTION,
         )
         own_tag = tag(secret, desired.node_id, peer.node_id, encrypted=encrypted)
         peer_tag = tag(secret, peer.node_id, desired.node_id, encrypted=encrypted)
         tunnel = Tunnel(peer, encrypted, encap, path, own_tag, peer_tag)
-        fallback, path.search.limit, path.peer_mtu = self._saved.get(tunnel.name, (0, 0, 0))
-        path.fallback = Fallback(fallback) if falls_back else Fallback.NONE
+        path.resume(self._saved.get(tunnel.name, Findings()))
         self._peers[peer.node_id].add(tunnel.name, path)
         return tunnel
 
     def _with_results(self, network: DesiredNetwork, mtu_exempt: frozenset[str]) -> DesiredNetwork:
-        def result_of(node_id: str) -> tuple[Fallback, int] | None:
-            own = self._results.get((node_id, network.encrypted))
-            if network.plain is None or (plain := self._results.get((node_id, False))) is None:
-                return own
-            return (own[0], own[1] or plain[1]) if own else plain  # the new tunnel has yet to measure it
+        def adjusted(peer: Peer) -> Peer:
+            result = self._results.get((peer.node_id, network.encrypted))
+            if network.plain is not None and (plain := self._results.get((peer.node_id, False))):
+                # The new tunnel has yet to measure the path.
+                result = result._replace(path_mtu=result.path_mtu or plain.path_mtu) if result else plain
+            if result and peer.node_id in mtu_exempt:
+                result = result._replace(path_mtu=0)
+            return replace(peer, **result._asdict()) if result else peer
 
-        results = ((each, result_of(each.node_id)) for each in network.peers)
-        peers = (
-            replace(each, fallback=got[0], path_mtu=0 if each.node_id in mtu_exempt else got[1])
-            if got
-            else each
-            for each, got in results
-        )
-        return replace(network, peers=tuple(peers))
+        return replace(network, peers=tuple(map(adjusted, network.peers)))
 
     async def _refresh(self) -> bool:
         """Follow changes of the tunnels, their devices and the interface's MTU. Report any change."""
@@ -227,8 +242,9 @@ class Prober:
         senders = {each.by_policy for each in self._carriers.values()}
         for tunnel in self._tunnels.values():
             tunnel.carriers = [self._carriers[id_] for id_ in tunnel.networks if id_ in usable]
-            if tunnel.applied is not Fallback.NONE:
-                senders.update(sender for each in tunnel.carriers for sender in (each.native, each.in_udp))
+            widest = tunnel.lane_network
+            tunnel.lane_carrier = self._carriers[widest] if widest and widest in usable else None
+            senders.update(tunnel.senders())
         self._sockets.keep_senders(senders)
         return True
 
@@ -244,10 +260,22 @@ class Prober:
                 del self._peers[id_]
         return changed
 
+    def _follow_ports(self) -> None:
+        """Tell the paths that use ESP in UDP from which ports the kernel receives it."""
+        tunnels = (each for each in self._tunnels.values() if each.encrypted)
+        if in_udp := [each for each in tunnels if each.encap or each.applied is not Fallback.NONE]:
+            ports = self._sockets.source_ports()
+            for tunnel in (each for each in in_udp if each.peer.address in ports):
+                tunnel.path.port.see(ports[tunnel.peer.address])
+
     def _update_results(self) -> bool:
         before, self._results = self._results, {}
         for (peer, encrypted), tunnel in self._tunnels.items():
-            if (result := (tunnel.path.fallback, tunnel.path.mtu(self._mtu))) != (Fallback.NONE, 0):
+            path = tunnel.path
+            result = _Result(
+                path.fallback, path.mtu(self._mtu), path.lanes.used, path.port.seen, path.port.target
+            )
+            if result != _Result():
                 self._results[peer.node_id, encrypted] = result
         return self._results != before
 
@@ -271,21 +299,22 @@ class Prober:
             if (record := self._peers[id_]).reports_silence and record.presence is Presence.CUT_OFF:
                 yield blocked(peer, types.TRANSPORT_GOSSIP, self._gossip_port)
             results = (self._results.get((id_, encrypted)) for encrypted in (False, True))
-            if mtus := [each[1] for each in results if each and each[1]]:
+            if mtus := [each.path_mtu for each in results if each and each.path_mtu]:
                 # ESP measures in steps of 4 bytes; within one step, the plain tunnel's result is exact.
                 yield condition(types.CONDITION_KIND_NARROW_PATH, peer, min(mtus, key=lambda mtu: mtu // 4))
 
     def _save(self) -> None:
         saved = {
-            each.name: (each.path.fallback.value, each.path.search.limit, each.path.peer_mtu)
+            each.name: each.path.findings
             for each in self._tunnels.values()
             if (each.peer.node_id, each.encrypted) in self._results
         }
         names = [name for each in self._peers.values() for name in each.blocked()]
         if (saved, names) != (self._saved, self._saved_blocked):
             self._saved, self._saved_blocked = saved, names
+            numbers = {name: (each.fallback.value, *each[1:]) for name, each in saved.items()}
             try:
-                replace_file(self._file, json.dumps([self._mtu, saved, names]).encode(), durable=False)
+                replace_file(self._file, json.dumps([self._mtu, numbers, names]).encode(), durable=False)
             except OSError as error:
                 log.warning("failed to save the results of path probes", error=str(error))
 
@@ -295,11 +324,11 @@ def _notice(about: types.NodeCondition, prefix: str = "") -> NodeNotice:
     return NodeNotice(action="path", peer_node_id=about.peer_node_id, reason=reason)
 
 
-def _load(file: pathlib.Path) -> tuple[int, _Saved, list[str]]:
+def _load(file: pathlib.Path) -> tuple[int, dict[str, Findings], list[str]]:
     """Return the interface MTU, results and blocked tunnels. Without a valid file, probes find them again."""
     try:
         mtu, saved, names = json.loads(file.read_bytes())
-        results = {name: (Fallback(a).value, int(b), int(c)) for name, (a, b, c) in saved.items()}
+        results = {name: Findings(Fallback(first), *map(int, rest)) for name, (first, *rest) in saved.items()}
         return int(mtu), results, list(map(str, names))
     except (OSError, ValueError, TypeError, AttributeError):
         return 0, {}, []

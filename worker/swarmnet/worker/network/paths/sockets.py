@@ -18,6 +18,7 @@ from swarmnet.core.network.datapath.xfrm import ANY, ANY_V6, Action, Direction, 
 from swarmnet.core.network.paths.probe import ETHERTYPE, PAYLOAD_BYTES
 from swarmnet.host.system.socket_filter import attach_filter
 from swarmnet.worker.network.gossip.datagrams import PMTUDISC_PROBE, never_fragment
+from swarmnet.worker.network.ipsec.mappings import Mappings
 from swarmnet.worker.network.ipsec.xfrm import put_policy
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, family_of
 from swarmnet.worker.network.overlay import tunnels
@@ -60,6 +61,7 @@ class ProbeSockets:
         self._by_descriptor: dict[int, socket.socket] = {}
         self._broken: set[socket.socket] = set()
         self._poll = select.poll()
+        self._mappings: Mappings | None = None
         self._last_error = ""
 
     async def listen(self, devices: Collection[Device]) -> frozenset[Device]:
@@ -100,6 +102,15 @@ class ProbeSockets:
                 self._broken.add(receiver)
         return payloads
 
+    def source_ports(self) -> dict[str, int]:
+        """Return the new source ports of peers' ESP in UDP, by address. The first call begins to listen."""
+        try:
+            self._mappings = self._mappings or Mappings()
+        except OSError as error:
+            self._warn(error)
+            return {}
+        return self._mappings.take()
+
     def send(self, sender: Sender, datagram: bytes, destination: tuple[str, int]) -> None:
         """Send a datagram. A refusal by the host's firewall or routes is a loss, which the peer reports."""
         sock = self._senders.get(sender)
@@ -116,6 +127,9 @@ class ProbeSockets:
 
     def close(self) -> None:
         self.keep_senders(())
+        if self._mappings is not None:
+            self._mappings.close()
+            self._mappings = None
         _close_all(self._by_descriptor.values())
         self._receivers, self._by_descriptor, self._poll = {}, {}, select.poll()
 

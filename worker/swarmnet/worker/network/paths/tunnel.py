@@ -7,22 +7,24 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.limits import ESP_IN_UDP_PORT
+from swarmnet.core.limits import ESP_IN_UDP_PORT, FIRST_LANE_PORT
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Fallback, Peer
 from swarmnet.core.network.keys.derivation import spi
 from swarmnet.core.network.paths import probe as wire
+from swarmnet.core.network.paths.lanes import Lanes
 from swarmnet.core.network.paths.path import Path
 from swarmnet.worker.network.paths.sockets import Device, ProbeSockets, Sender
 
 
 class Carrier(NamedTuple):
-    """A network that carries probes. `by_policy` sends as tasks do; `native` and `in_udp` choose the SA."""
+    """A network that carries probes. `by_policy` sends as tasks do; the other senders choose the SA."""
 
     headers: bytes
     port: int
     by_policy: Sender
     native: Sender
     in_udp: Sender
+    lanes: tuple[Sender, ...]
 
 
 def carrier_of(desired: Desired, network: DesiredNetwork, epoch: int) -> Carrier:
@@ -31,7 +33,9 @@ def carrier_of(desired: Desired, network: DesiredNetwork, epoch: int) -> Carrier
         sa = network.index, desired.node_index, epoch
         native = by_policy._replace(reqid=network.index, spi=spi(*sa))
         in_udp = native._replace(spi=spi(*sa, fallback=True))
-    return Carrier(wire.headers(network.vni, desired.node_index), network.port, by_policy, native, in_udp)
+    lanes = tuple(native._replace(spi=spi(index, desired.node_index, epoch)) for index in network.lanes)
+    headers = wire.headers(network.vni, desired.node_index)
+    return Carrier(headers, network.port, by_policy, native, in_udp, lanes)
 
 
 @dataclass(slots=True)
@@ -47,6 +51,9 @@ class Tunnel:
     networks: list[Device] = field(default_factory=list)
     carriers: list[Carrier] = field(default_factory=list)
     """Those of `networks` that work on this host."""
+    lane_network: Device | None = None
+    lane_carrier: Carrier | None = None
+    """The shared network with the most lanes, which carries their probes."""
     requested: Fallback = Fallback.NONE
     applied: Fallback = Fallback.NONE
     """The fallback state in the reconciler's current pass, and in the kernel."""
@@ -56,17 +63,27 @@ class Tunnel:
     def name(self) -> str:
         return f"{self.peer.node_id} {self.peer.address} {'encrypted' if self.encrypted else 'plain'}"
 
+    def senders(self) -> Iterator[Sender]:
+        """Yield the senders that it needs besides its carriers' `by_policy`."""
+        if self.applied is not Fallback.NONE or self.lane_network:
+            yield from (sender for each in self.carriers for sender in (each.native, each.in_udp))
+        if self.lane_carrier:
+            yield from self.lane_carrier.lanes
+
     def send(self, probes: list[wire.Probe], sockets: ProbeSockets) -> None:
-        carrier, address = self.carriers[self.path.attempt % len(self.carriers)], self.peer.address
+        ordinary, address = self.carriers[self.path.attempt % len(self.carriers)], self.peer.address
         for probe in probes:
-            if not probe.in_udp:
-                # The policy may select the fallback SA from the moment that this is requested.
-                diverted = Fallback.SENDING in (self.requested, self.applied)
-                sender = carrier.native if diverted else carrier.by_policy
-            elif self.applied is Fallback.NONE:
+            carrier = self.lane_carrier if probe.lane else ordinary
+            if carrier is None or (probe.in_udp and self.applied is Fallback.NONE):
                 continue
-            else:
+            if probe.lane:
+                sender = carrier.lanes[probe.lane - 1]
+            elif probe.in_udp:
                 sender = carrier.in_udp
+            else:
+                # The policies may select a lane, or the fallback SA from the moment that this is requested.
+                diverted = carrier.lanes or Fallback.SENDING in (self.requested, self.applied)
+                sender = carrier.native if diverted else carrier.by_policy
             datagram = carrier.headers + self.own_tag + wire.encode(probe)
             if probe.size:
                 in_udp = self.encap or probe.in_udp
@@ -75,11 +92,13 @@ class Tunnel:
             sockets.send(sender, datagram, (address, carrier.port))
 
     def conditions(self, *, expects_probes: bool) -> Iterator[types.NodeCondition]:
-        """Yield the blocked transports, or the use of the fallback."""
+        """Yield the blocked transports, or else the use of the fallback and the lanes that are unused."""
         peer, fallback = self.peer, self.path.fallback
         if not (self.path.blocked and self.carriers and expects_probes):
             if fallback is Fallback.SENDING:
                 yield condition(types.CONDITION_KIND_ESP_IN_UDP, peer)
+            if self.path.lanes.obstacle and self.lane_carrier:
+                yield _unused_lanes(peer, self.path.lanes)
         elif not self.encrypted:
             yield blocked(peer, types.TRANSPORT_VXLAN, self.carriers[0].port)
         else:
@@ -91,6 +110,13 @@ class Tunnel:
 
 def condition(kind: types.ConditionKind.ValueType, peer: Peer, mtu: int = 0) -> types.NodeCondition:
     return types.NodeCondition(kind=kind, peer_node_id=peer.node_id, peer_address=peer.address, mtu=mtu)
+
+
+def _unused_lanes(peer: Peer, lanes: Lanes) -> types.NodeCondition:
+    made = condition(types.CONDITION_KIND_LANES_UNUSED, peer)
+    ports = (str(FIRST_LANE_PORT + each) for each in range(lanes.count) if not lanes.used >> each & 1)
+    made.subject = f"blocked\n{', '.join(ports)}" if lanes.obstacle == "blocked" else lanes.obstacle
+    return made
 
 
 def blocked(peer: Peer, transport: types.Transport.ValueType, port: int) -> types.NodeCondition:

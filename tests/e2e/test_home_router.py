@@ -1,0 +1,96 @@
+"""A worker behind a router that rewrites ports: peers follow its port, and `status` explains dead paths."""
+
+import re
+import subprocess
+from contextlib import closing
+
+import pytest
+from tests.e2e.labs import run_cli_on
+from tests.e2e.test_encrypted_swarm import PatientSwarm
+from tests.e2e.test_encrypting import traffic_of
+from tests.waiting import eventually
+
+from swarmnet.lab import running
+from swarmnet.worker.network.netlink.conntrack import delete_udp_flows
+from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
+from swarmnet.worker.network.overlay.namespaces import in_namespace_at
+
+pytestmark = [pytest.mark.kernel, pytest.mark.timeout(1800)]
+PUBLIC, PRIVATE = "10.133.0.22", "192.168.22.2"
+FORWARD = f"PREROUTING -i outside -p udp --dport 4500 -j DNAT --to-destination {PRIVATE}"
+
+
+def reboot_router(lab, change):
+    """Change a NAT rule of w2's router, and make the router forget its mappings."""
+    with in_namespace_at(f"{lab.root()}/run/netns/w2-router"), closing(Netlink(NETLINK_NETFILTER)) as netlink:
+        script = f"iptables -w -t nat {change} 2>/dev/null || iptables-legacy -w -t nat {change}"
+        subprocess.run(["sh", "-c", script], check=True)
+        delete_udp_flows(netlink, lambda _: True, 4500)
+
+
+def target_ports(lab):
+    """Return the ports to which w1 sends ESP in UDP for w2."""
+    listed = lab.run("w1", ["ip", "-o", "xfrm", "state", "list", "dst", PUBLIC]).stdout
+    return {
+        int(port) for source, port in re.findall(r"sport (\d+) dport (\d+) addr", listed) if source == "4500"
+    }
+
+
+def status(lab):
+    return " ".join(run_cli_on(lab, "m1", "status").out.split())
+
+
+@pytest.fixture
+def swarm(tmp_path):
+    with running(managers=1, workers=2, layout="home-router", logs=tmp_path) as lab:
+        made = PatientSwarm(lab)
+        made.ask("swarm update --dispatcher-heartbeat 60s")
+        made.shorten_retire_grace()
+        yield made
+
+
+def create_web(swarm, *options):
+    swarm.ask(f"network create --opt encrypted {' '.join(options)} net")
+    swarm.ask("service create --name web --mode global --network net host sleep infinity")
+
+
+def restart(lab, option):
+    lab.stop("w2")
+    lab.start("w2", options=[option])
+
+
+@pytest.mark.parametrize("encap", ["auto", "udp"])
+def test_peers_follow_the_port_through_restarts_and_a_new_mapping(swarm, encap):
+    lab = swarm.lab
+    reboot_router(lab, f"-D {FORWARD}")  # so that only replies get in
+    restart(lab, f"--data-path-encap={encap}")
+    create_web(swarm, "--opt lanes=2")
+    eventually(lambda: run_cli_on(lab, "m1", "connectivity test net").status == 0, "tasks connect")
+    eventually(lambda: "one of them is behind NAT" in status(lab), "status says why lanes are unused")
+    (first,) = target_ports(lab)
+    with traffic_of(swarm, "web", mtu=1408) as traffic:
+        with traffic.flowing():
+            swarm.ask("key rotate")
+            lab.kill("w1")
+            lab.start("w1")
+            swarm.ask("key rotate")
+        assert target_ports(lab) == {first}
+        swarm.ask("encryption verify net")
+
+        other = 20001 + (first == 20001)  # the VXLAN port of an encrypted network
+        reboot_router(lab, f"-I POSTROUTING -p udp --dport 4500 -j SNAT --to-source {PUBLIC}:{other}")
+        eventually(lambda: target_ports(lab) == {other}, "w1 follows the new port")
+        traffic.exchange()
+        swarm.ask("encryption verify net")
+    assert run_cli_on(lab, "m1", "status").status == 0
+
+
+def test_status_names_nat_until_the_worker_advertises_its_public_address(swarm):
+    lab = swarm.lab
+    restart(lab, f"--advertise-addr={PRIVATE}")
+    create_web(swarm)
+    eventually(lambda: f"on w2 with `--advertise-addr {PUBLIC}`" in status(lab), "status names NAT")
+    eventually(lambda: "firewalls" not in status(lab), "no firewall is blamed")
+    restart(lab, f"--advertise-addr={PUBLIC}")
+    eventually(lambda: run_cli_on(lab, "m1", "connectivity test net").status == 0, "tasks connect")
+    eventually(lambda: run_cli_on(lab, "m1", "status").status == 0, "status is healthy")

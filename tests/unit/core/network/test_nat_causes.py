@@ -1,0 +1,80 @@
+"""The advice for a blocked path when a worker is behind NAT."""
+
+import pytest
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.conditions import current, describe
+
+ESP, UDP, GOSSIP = (
+    (types.TRANSPORT_ESP, 0),
+    (types.TRANSPORT_ESP_IN_UDP, 4500),
+    (types.TRANSPORT_GOSSIP, 7946),
+)
+CLOUD = {"data_path_address": "198.51.100.1"}
+HIDDEN = {"data_path_address": "192.168.1.2", "nat_address": "203.0.113.7"}
+PUBLIC = {"data_path_address": "203.0.113.7", "nat_address": "203.0.113.7", "data_path_translated": True}
+
+
+def node(name, fields, *lost):
+    made = types.Node(meta={"id": f"id-{name}"}, hostname=name, state=types.NODE_STATE_READY, **fields)
+    for transport, port in lost:
+        made.capabilities.conditions.add(
+            peer_address="198.51.100.1",
+            kind=types.CONDITION_KIND_BLOCKED,
+            peer_node_id="id-sender",
+            transport=transport,
+            port=port,
+        )
+    return made
+
+
+def advice(receiver, sender, *lost, others=()):
+    nodes = [node("receiver", receiver, *lost), node("sender", sender), *others]
+    return [describe(*each, others=nodes[0].capabilities.conditions) for each in current(nodes)]
+
+
+@pytest.mark.parametrize(("ends", "name"), [((HIDDEN, CLOUD), "receiver"), ((CLOUD, HIDDEN), "sender")])
+@pytest.mark.parametrize("lost", [(ESP, UDP), (ESP, UDP, GOSSIP)])
+def test_a_private_address_behind_nat_is_named_from_both_ends(ends, name, lost):
+    found = advice(*ends, *lost)
+    assert len(found) == len(lost)
+    for each in found:
+        assert f"{name} is behind NAT at 203.0.113.7" in each.message
+        assert f"on {name} with `--advertise-addr 203.0.113.7`" in each.fix
+        assert "relays and hole punching are not supported" in each.fix
+        assert (each.state, "firewall" in each.fix) == ("problem", False)
+
+
+def test_a_missing_forward_is_named():
+    fixes = [
+        each.fix.partition(" on that router to receiver")[0]
+        for each in advice(PUBLIC, CLOUD, ESP, UDP, GOSSIP)
+    ]
+    assert fixes == ["Forward UDP port 4500", "Forward UDP port 4500", "Forward TCP and UDP port 7946"]
+
+
+def test_a_router_drops_esp_if_the_fallback_is_off():
+    assert "without `--data-path-encap none`" in advice(CLOUD, PUBLIC, ESP)[0].fix
+
+
+def test_a_second_worker_behind_one_address_is_reported_as_unsupported():
+    (found,) = advice(CLOUD, HIDDEN, GOSSIP, others=[node("first", PUBLIC)])
+    assert found.fix.startswith("first and sender share the address 203.0.113.7")
+    assert "not supported" in found.fix
+
+
+@pytest.mark.parametrize(
+    ("receiver", "sender", "lost"),
+    [
+        pytest.param(CLOUD, CLOUD, (ESP, UDP, GOSSIP), id="no NAT"),
+        pytest.param(HIDDEN, HIDDEN, (ESP, UDP, GOSSIP), id="behind the same router"),
+        pytest.param(HIDDEN, HIDDEN | {"nat_address": "203.0.113.8"}, (ESP, UDP), id="private gossip works"),
+        pytest.param(
+            CLOUD, HIDDEN | {"capabilities": {"routes": ["198.51.100.0/24"]}}, (ESP, UDP), id="routed"
+        ),
+        pytest.param(CLOUD, PUBLIC, (ESP, UDP), id="the receiver has no router"),
+    ],
+)
+def test_nat_is_not_blamed_where_it_cannot_be_the_cause(receiver, sender, lost):
+    found = advice(receiver, sender, *lost)
+    assert [("NAT" in each.message, "firewalls" in each.fix) for each in found] == [(False, True)] * len(lost)
