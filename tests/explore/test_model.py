@@ -120,9 +120,10 @@ ESP = b"spi1seq1" + b"same  iv"
     ("packets", "problem"),
     [
         ([udp(4789, SECRET)], "plaintext"),
-        ([udp(20001, b"any frame")], "plaintext"),
+        ([udp(20001, b"\x08\0\0\0any frame")], "plaintext"),
         ([packet(50, ESP + b"one"), udp(4500, ESP + b"two")], "IV"),
         ([packet(50, ESP + b"one"), packet(50, ESP + b"one"), udp(8080, SECRET), udp(4789, b"open")], ""),
+        ([udp(20001, b"a reply to a router")], ""),
     ],
 )
 def test_capture_finds_plaintext_and_repeated_ivs(packets, problem):

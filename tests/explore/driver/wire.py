@@ -15,6 +15,8 @@ _SO_RCVBUFFORCE: Final = 33
 _ESP: Final = 50
 _ESP_IN_UDP_PORT: Final = 4500
 _ENCRYPTED_VXLAN_PORTS: Final = range(20000, 24096)
+_VXLAN: Final = bytes((8, 0, 0, 0))
+"""The start of a VXLAN header. Replies to a router or a resolver can have those ports too."""
 _LANE_PORTS: Final = range(4480, 4496)
 _PUBLISHED: Final = {each.number for each in PORT_KEYS}
 
@@ -56,7 +58,7 @@ class Wire:
             self.lane_packets += ports[0] in _LANE_PORTS
         elif packet[9] == socket.IPPROTO_ICMP or not _PUBLISHED.isdisjoint(ports):
             pass  # a client's own leg to a published port is not encrypted, and an error may quote it
-        elif SECRET in payload or (is_udp and ports[1] in _ENCRYPTED_VXLAN_PORTS and ports[0] != 53):
+        elif SECRET in payload or (is_udp and ports[1] in _ENCRYPTED_VXLAN_PORTS and payload[8:12] == _VXLAN):
             self.problems.append(f"plaintext {_describe(ends)} to port {ports[1]}")
 
     def _inspect_esp(self, ends: bytes, esp: bytes) -> None:

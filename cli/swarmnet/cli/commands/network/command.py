@@ -275,7 +275,8 @@ def _wants_encryption(options: Mapping[str, str]) -> bool:
     if others := sorted(options.keys() - {ENCRYPTED}):
         raise InvalidArgument(
             f"--opt cannot change the option {others[0]}",
-            hint=f"It takes only `{ENCRYPTED}`. Use --mtu, --policy and --allow-from-add for those options.",
+            hint=f"It takes only `{ENCRYPTED}`. Use --mtu, --policy and --allow-from-add for those options; "
+            "others need a new network.",
         )
     return is_encrypted(options, by_default=False)
 
