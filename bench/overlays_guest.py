@@ -41,6 +41,8 @@ def load(pair: Pair, kind: str, amount: int, flows: int = 1, samples: str = "") 
 def measure(case: str, pair: Pair) -> None:
     time.sleep(_SETTLE_S)
     for kind, amount in _AMOUNTS.items():
+        if (case, kind) == ("policy", "udp"):
+            continue  # its rules admit only TCP
         emit(case, kind, load(pair, kind, amount))
         if "profile" in sys.argv:
             load(pair, kind, amount, samples="/tmp/samples")

@@ -53,7 +53,8 @@ class Wire:
         is_udp = packet[9] == socket.IPPROTO_UDP
         if packet[9] == _ESP:
             self._inspect_esp(ends, payload)
-        elif is_udp and _ESP_IN_UDP_PORT in ports and SECRET not in payload:
+        elif is_udp and _ESP_IN_UDP_PORT in ports:
+            # Its end may read as plaintext: the receiver decrypts in pages that this socket's queue shares.
             self._inspect_esp(ends, payload[8:])
             self.lane_packets += ports[0] in _LANE_PORTS
         elif packet[9] == socket.IPPROTO_ICMP or not _PUBLISHED.isdisjoint(ports):
