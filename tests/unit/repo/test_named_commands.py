@@ -37,6 +37,7 @@ NEEDS_NO_QUOTES: Final = {
     "cli/commands/swarm/ca.py": {"kind"},
     "cli/doctor/programs.py": {"' '.join(dict.fromkeys((_ALL.get(name, name) for name in names)))"},
     "cli/doctor/host_checks.py": {"kind", "modules"},
+    "core/network/firewall/egress.py": {"e"},  # in an nft rule, not a command
     "host/node/enrol.py": {"wanted"},
     "manager/control/lookup.py": {"command"},
     # Validated names
@@ -45,6 +46,7 @@ NEEDS_NO_QUOTES: Final = {
     "cli/commands/swarm/command.py": {"token"},
     "cli/docker_api/networks.py": {"min(others)"},
     "cli/doctor/swarm_health.py": {"name"},
+    "core/network/nat_causes.py": {"public"},
     "core/network/networks.py": {"option", "request.name"},
     "manager/control/configs.py": {"request.name"},
     "manager/control/networks.py": {"name"},
@@ -58,6 +60,7 @@ NEEDS_NO_QUOTES: Final = {
     "cli/commands/network/cluster_store.py": {"what"},
     "cli/commands/swarm/backup.py": {"host"},
     "cli/doctor/other_firewalls.py": {"place", "rule", "' '.join((each.firewalld for each in needs))"},
+    "cli/doctor/receive_hash.py": {"name", "version"},
     "core/docker/containers.py": {"command_line"},
     "core/errors.py": {"what"},
 }

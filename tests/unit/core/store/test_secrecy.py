@@ -40,7 +40,7 @@ PUBLIC = {
     "Secret": "meta name labels template_driver",
     "Network": (
         "meta name driver encrypted subnets index vni port options labels internal attachable scope mtu "
-        "path_mtu narrow_node_ids ingress sent_spec encrypting encrypted_at former_mtus step"
+        "path_mtu narrow_node_ids ingress sent_spec encrypting encrypted_at former_mtus step lane_indices"
     ),
     "Encrypting": "phase missed_node_ids awaited",
     "AwaitedNode": "node_id hostname reason down",
