@@ -27,9 +27,9 @@ def _with_lanes(testbed: Testbed) -> list[Seal]:
     return [testbed.seal(A, testbed.w2, testbed.w1, lane=each) for each in range(LANES)]
 
 
-def _from_port(testbed: Testbed, port: int, body: bytes) -> Shot:
+def _from_port(testbed: Testbed, port: int, body: bytes, source: str = "") -> Shot:
     whole = struct.pack("!HHHH", port, ESP_IN_UDP_PORT, 8 + len(body), 0) + body
-    packet = ip_packet(testbed.w2.address, testbed.w1.address, UDP, whole)
+    packet = ip_packet(source or testbed.w2.address, testbed.w1.address, UDP, whole)
     return partial(testbed.put, testbed.attacker, testbed.w1, packet)
 
 
@@ -51,11 +51,14 @@ def by_other_keys(testbed: Testbed, count: int) -> Iterator[Shot]:
     """Use a lane's SPI with another lane's key and the ordinary one, and its key for another network."""
     seals = _with_lanes(testbed)
     target, others = seals[0], (*seals[1:], testbed.seal(A, testbed.w2, testbed.w1))
+    # An authentic packet moves its SA's replay window, so this one uses a lane without task traffic.
+    own = testbed.seal(B, testbed.w3, testbed.w1, lane=0)
     for _ in range(count):
         for other in others:
             esp = other.esp(testbed.next_number(target), esp_payload(A), target.spi)
             yield _from_port(testbed, FIRST_LANE_PORT, esp)
-        yield _from_port(testbed, FIRST_LANE_PORT, target.esp(testbed.next_number(target), esp_payload(B)))
+        esp = own.esp(testbed.next_number(own), esp_payload(A))
+        yield _from_port(testbed, FIRST_LANE_PORT, esp, testbed.w3.address)
 
 
 def plaintext(testbed: Testbed, count: int) -> Iterator[Shot]:
