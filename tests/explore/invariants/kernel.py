@@ -22,10 +22,13 @@ _KERNEL_STATE: Final = """
     grep -o ' /run/swarmnet/[^ ]*' /proc/self/mounts; true
 """
 _LEFTOVER: Final = re.compile(
-    r"/run/swarmnet/(netns|containers)/|proto esp|\b808\d\b|\b10\.(0|5\d)\.\d+\.\d|fd00:5\d"
+    r"/run/swarmnet/(netns|containers)/|proto esp(?! accept)|\b808\d\b|\b10\.(0|5\d)\.\d+\.\d|fd00:5\d"
     r"|^\d+: (?!lo:|eth0@|sn-egress:|docker0:|docker_gwbridge:|\w+@NONE)"
 )
-"""A namespace, an SA or IPsec policy, a published port, an overlay's address, or an interface."""
+"""A namespace, an SA or IPsec policy, a published port, an overlay's address, or an interface.
+
+The isolation table belongs to the egress bridge and stays, with its early exit for ESP.
+"""
 _EXPIRING: Final = re.compile(r"ct count over|limit rate .* timeout")
 """A quota's counters, which packets create and the kernel removes."""
 _CLEAN_UP_S: Final = 20
