@@ -21,6 +21,7 @@ from tests.explore.model.state import (
     TARGET_PORTS,
     Model,
     Placement,
+    host_address,
 )
 
 _RECOVERY_S: Final = 75
@@ -64,6 +65,8 @@ def _questions(model: Model, placement: Placement) -> Iterator[tuple[str, str, b
                 yield source.owner, f"{server.owner}:{port}/{protocol}@{network}", allowed
     for (name, service), client in product(model.services.items(), placement.hosts[:2]):
         for key, port in service.ports.items():
+            if model.setup.behind_router and port.host_ip == host_address(model.setup.behind_router):
+                continue  # only the router has this address, and the command judges rules, not routers
             allowed = any(may_enter(model, name, port, client, each) for each in model.setup.workers)
             yield client.addresses[""][0], f"{name}:{key.number}/{key.protocol}", allowed
     at_nodes: dict[tuple[str, str], bool] = {}
