@@ -81,6 +81,7 @@ class Experiment:
         self._started = time.monotonic()
         self._rotating: list[Interval] = []
         self._controls: list[Interval] = []
+        self._fallback_probes = 0
         self.ok = True
 
     def print_log(self, text: str) -> None:
@@ -106,7 +107,7 @@ class Experiment:
                 streams.start(self._scale.first_rate_per_s, _TIMEOUT_S)
                 self._check_sniffer(sniffer)
                 self._calibrate(streams)
-                self._rotate_all(streams, count, faulty)
+                self._rotate_all(streams, sniffer, count, faulty)
                 self._check_final_state(monitor, sniffer)
                 self._send_first(streams)
             finally:
@@ -156,12 +157,12 @@ class Experiment:
 
     # Rotations
 
-    def _rotate_all(self, streams: Streams, count: int, faulty: int) -> None:
+    def _rotate_all(self, streams: Streams, sniffer: Sniffer, count: int, faulty: int) -> None:
         rotations = Rotations(self._swarm, self._workload.scope_ids(), streams.note)
         first = min(BLOCK, count - faulty)
-        self._rotate(streams, rotations, first)
+        self._rotate(streams, sniffer, rotations, first)
         self._rotate_under_faults(streams, rotations, faulty)
-        self._rotate(streams, rotations, count - rotations.done)
+        self._rotate(streams, sniffer, rotations, count - rotations.done)
         self._report_intervals("in rotations", self._rotating)
         self._report_intervals("beside them, without rotation", self._controls)
         self.figure("rotations of networks", "rotations", [rotations.done], Target(count, at_least=True))
@@ -170,14 +171,17 @@ class Experiment:
         most = [rotations.max_epochs]
         self.figure("live epochs of a scope at most, in the managers' state", "epochs", most, MAX_LIVE_EPOCHS)
 
-    def _rotate(self, streams: Streams, rotations: Rotations, count: int) -> None:
+    def _rotate(self, streams: Streams, sniffer: Sniffer, rotations: Rotations, count: int) -> None:
         """Rotate in blocks, each followed by a control interval without rotation."""
         while count > 0:
+            before = sniffer.in_udp
             with streams.interval("rotating") as interval:
                 interval.rotations = rotations.run(min(BLOCK, count), self._log_progress)
             count -= interval.rotations
             self._rotating.append(interval)
-            self.print_log(f"{interval.summary()}; {rotations.done} in total")
+            probes = sniffer.in_udp - before
+            self._fallback_probes += probes
+            self.print_log(f"{interval.summary()}; {probes} fallback probes; {rotations.done} in total")
             with streams.interval("no rotation") as control:
                 streams.note("no rotation")
                 streams.wait_for(interval.sent)
@@ -224,12 +228,16 @@ class Experiment:
             count = sum(getattr(each, name) for each in intervals)
             self.figure(f"datagrams {name} {where}", "datagrams", [count], zero_target)
         refused = sum(each.refused for each in intervals)
+        # The peers of a killed or stalled worker probe through fallback SAs that it lacks. A datagram without
+        # an SA still counts as lost.
+        unknown = sum(n for e in intervals for name, n in e.causes.items() if "XfrmInNoStates" in name)
         if "under faults" in where:
-            # A killed worker's peers may probe through fallback SAs that it lacks. A datagram without an SA
-            # still counts as lost.
-            unknown = sum(n for e in intervals for name, n in e.causes.items() if "XfrmInNoStates" in name)
             self.figure(f"packets without an SA {where}", "packets", [unknown])
             refused -= unknown
+        elif zero_target:
+            self.figure(f"packets without an SA {where}", "packets", [unknown])
+            self.figure(f"fallback probes {where}", "packets", [self._fallback_probes])
+            refused -= min(unknown, self._fallback_probes)
         self.figure(f"packets that XFRM refused {where}", "packets", [refused], zero_target)
         backlog_drops = sum(each.backlog_drops for each in intervals)
         self.figure(f"packets that the lab's CPU had no room for {where}", "packets", [backlog_drops])

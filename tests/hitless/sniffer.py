@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from swarmnet.cli.lab.demo.wire import Counts, in_namespace
+from swarmnet.core.limits import ESP_IN_UDP_PORT
 
 _ETH_P_ALL: Final = 3
 _SO_RCVBUFFORCE: Final = 33
@@ -48,6 +49,8 @@ class Sniffer:
 
     def __init__(self) -> None:
         self.counts = Counts()
+        self.in_udp = 0
+        """The number of ESP packets in UDP, which workers send to probe the fallback."""
         self._socket = in_namespace("/proc/self/ns/net", _open)
         self._dropped = 0
         self._done = threading.Event()
@@ -73,9 +76,11 @@ class Sniffer:
     def _read(self) -> None:
         while not self._done.is_set():
             try:
-                self.counts.add(self._socket.recv(_SNAP_BYTES))
+                frame = self._socket.recv(_SNAP_BYTES)
             except TimeoutError:
                 continue
+            self.counts.add(frame)
+            self.in_udp += frame[23] == socket.IPPROTO_UDP and int.from_bytes(frame[36:38]) == ESP_IN_UDP_PORT
 
 
 def _open() -> socket.socket:
