@@ -63,17 +63,21 @@ def _questions(model: Model, placement: Placement) -> Iterator[tuple[str, str, b
             for network in source.addresses.keys() & server.addresses.keys() if server is not source else ():
                 allowed = admits(model, source.owner, server.owner, network, port, protocol)
                 yield source.owner, f"{server.owner}:{port}/{protocol}@{network}", allowed
+    # The command judges rules. It cannot know that no host has a router's address, or that the router does
+    # no hairpinning.
+    router = model.setup.behind_router and host_address(model.setup.behind_router)
     for (name, service), client in product(model.services.items(), placement.hosts[:2]):
         for key, port in service.ports.items():
-            if model.setup.behind_router and port.host_ip == host_address(model.setup.behind_router):
-                continue  # only the router has this address, and the command judges rules, not routers
+            if port.host_ip == router:
+                continue
             allowed = any(may_enter(model, name, port, client, each) for each in model.setup.workers)
             yield client.addresses[""][0], f"{name}:{key.number}/{key.protocol}", allowed
     at_nodes: dict[tuple[str, str], bool] = {}
     for route in all_routes(model, placement):
         if isinstance(route, ToPort) and {route.source.owner, route.publisher} <= set(model.services):
             question = route.source.owner, f"{route.address}:{route.port}/{route.protocol}"
-            if route.options.host_ip in ("any", route.address) and placement.of(route.publisher):
+            is_bound = route.options.host_ip in ("any", route.address)
+            if is_bound and route.address != router and placement.of(route.publisher):
                 is_served = bool(route.servers) or not route.options.host_mode
                 at_nodes[question] = at_nodes.get(question) or (is_served and route.verdict(model).passes)
     yield from ((*question, allowed) for question, allowed in at_nodes.items())
