@@ -122,6 +122,10 @@ class Manager(Control):
         self._renewer: Renewer | None = None
         self.leave = self._client.leave
 
+    def connect(self) -> None:
+        """Open the channel now instead of in the first call. Raise an error if no manager is reachable."""
+        self._client.channel()
+
     def invoke(self, rpc: Rpc[Q, A], request: Q, timeout_s: float | None = None) -> A:
         try:
             answer = self._client.invoke(rpc, request, timeout_s)

@@ -39,6 +39,7 @@ def _completer(list_: Callable[[Session], Iterable[str]], suffix: str = "") -> C
 def _call(session: Session, rpc: str, request: str = "ListRequest") -> Any:
     from swarmnet.api.v1 import control_pb2
 
+    session.manager.connect()  # on a busy host, loading gRPC would use up the timeout
     return getattr(session.manager, rpc)(getattr(control_pb2, request)(), timeout_s=_TIMEOUT_S)
 
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -12,14 +14,20 @@ from tests.unit.fake_swarm import Host, make_host
 from tests.unit.sample_swarm import answers
 
 from swarmnet.cli.commands.completion import VARIABLE
+from swarmnet.cli.connection import manager
 from swarmnet.cli.lab.instance import search_path
 from swarmnet.cli.main import cli
+from swarmnet.cli.parsing import names
+from swarmnet.client import blocking
+
+PATIENT_S = 600.0
 
 
 @pytest.fixture
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
+    monkeypatch.setattr(names, "_TIMEOUT_S", PATIENT_S)  # a busy machine can miss the real one
     for made in make_host(tmp_path, capsys, monkeypatch):
         made.manager().answers.update(answers())
         yield made
@@ -60,6 +68,18 @@ def test_completes_commands_options_and_object_names(
     host: Host, monkeypatch: pytest.MonkeyPatch, line: str, offered: list[str]
 ) -> None:
     assert completed(host, monkeypatch, line) == offered
+
+
+def test_loading_grpc_does_not_use_up_the_timeout(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    open_channel = manager.open_channel
+
+    def open_slowly(*arguments):
+        later = SimpleNamespace(monotonic=lambda: time.monotonic() + 2 * PATIENT_S, sleep=time.sleep)
+        monkeypatch.setattr(blocking, "time", later)
+        return open_channel(*arguments)
+
+    monkeypatch.setattr(manager, "open_channel", open_slowly)
+    assert completed(host, monkeypatch, "swarmnet network rm b") == ["backend"]
 
 
 def parameters(group: click.Group = cli, path: str = "swarmnet") -> Iterator[tuple[str, str]]:
@@ -107,21 +127,22 @@ def test_script_completes_in_bash(host: Host) -> None:
     assert (ran.stdout, ran.stderr) == ("inspect\n", "")
 
 
+# The real shells complete a context: names from a manager have a timeout, which a busy machine can miss.
 @pytest.mark.extended
 def test_script_completes_in_fish(host: Host, tmp_path: Path) -> None:
     script = tmp_path / "swarmnet.fish"
     script.write_text(host.swarmnet("completion", "fish").out)
-    typed = f"source {script}; complete -C 'swarmnet network rm b'"
+    typed = f"source {script}; complete -C 'swarmnet context inspect d'"
     ran = in_shell(host, "fish", "--no-config", "-c", typed)
-    assert (ran.stdout, ran.stderr) == ("backend\n", "")
+    assert (ran.stdout, ran.stderr) == ("default\n", "")
 
 
 ZSH = """
 zmodload zsh/zpty; zpty shell zsh -f -i
 zpty -w shell 'fpath=({folder} $fpath); autoload -U compinit; compinit -u -D; PS1=; echo re"ady"'
 zpty -r -m shell seen '*ready*'
-zpty -w -n shell $'swarmnet network rm b\t'
-zpty -r -m shell seen '*rm backend*' && echo completed
+zpty -w -n shell $'swarmnet context inspect d\t'
+zpty -r -m shell seen '*inspect default*' && echo completed
 """
 
 
