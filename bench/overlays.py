@@ -31,6 +31,7 @@ _CASES: Final = {
     "floor": "swarmnet without the hosts' firewall and connection tracking",
     "tracking": "swarmnet without the hosts' firewall, with connection tracking",
     "udp": "swarmnet, ESP in UDP",
+    "lanes": "swarmnet, 8 lanes on one CPU",
     "policy": "swarmnet, 1,000 policy rules",
     "networks": "swarmnet, the newest of 100 networks",
 }
@@ -48,6 +49,8 @@ _COMPARISONS: Final = (
     ("tracking", "docker", {}),
     ("floor", "docker", {}),
     ("udp", "wireguard", {}),
+    ("udp", "swarmnet", {}),
+    ("lanes", "swarmnet", {}),
     ("networks", "swarmnet", {"bulk": 1.05, "trips": 1.05}),
     ("policy", "swarmnet", {"bulk": 1.05}),
     ("swarmnet-offload", "wireguard", {"bulk": 0.63}),

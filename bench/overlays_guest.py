@@ -122,6 +122,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
     "floor": _without_firewall,
     "tracking": _only_tracking,
     "udp": lambda pair: setups.swarmnet(pair, encap=True),
+    "lanes": lambda pair: setups.swarmnet(pair, lanes=8),
     "policy": lambda pair: setups.swarmnet(pair, rules=10 if _SMOKE else 1000),
     "networks": lambda pair: setups.swarmnet(pair, networks=2 if _SMOKE else 100),
     # These come last, because the module that they load stays.
