@@ -41,8 +41,8 @@ _ROUND_S: Final = 6.0
 _FILLING_S: Final = 3600.0
 """More than it takes to fill the histories."""
 _LIGHT_PAUSE_S: Final = (5.0, 20.0)
-_AFTER_FILLING_S: Final = 360.0
-"""The time for the churn to displace the filler's much smaller changes from the managers' history."""
+_AFTER_FILLING_S: Final = 60.0
+"""The time for the managers to compact their logs and free the filler's garbage."""
 _POLL_S: Final = 3.0
 _SETTLE_TIMEOUT_S: Final = 90.0
 """More than the minute for which data keys and retired keys may remain after their last use."""
