@@ -67,6 +67,10 @@ class Config:
         """The address of this host that was detected, or else `advertise`."""
         return self.data_path if "data_path" in self.detected else self.advertise
 
+    @property
+    def behind_nat(self) -> bool:
+        return self.data_path_advertise != self.data_path
+
     def at(self, address: str) -> Config:
         """Return a copy with `address` in place of the automatically detected addresses."""
         _, port = hostport.split(self.gossip_advertise, 0)

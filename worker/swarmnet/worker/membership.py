@@ -322,7 +322,7 @@ class Membership:
             gossip_address=self._config.gossip_advertise,
             data_path_address=self._config.data_path_advertise,
             data_path_udp=self._config.data_path_udp,
-            data_path_translated=self._config.data_path_advertise != self._config.data_path,
+            data_path_translated=self._config.behind_nat,
             host_addresses=addresses if len(addresses) <= _MAX_HOST_ADDRESSES else (),
             capabilities=self._capabilities(),
             pair_key=self._pair_key.public,

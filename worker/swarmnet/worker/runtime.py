@@ -120,6 +120,7 @@ class Runtime:
             config.paths,
             may_fall_back=config.esp_fallback,
             gossip_port=0 if config.cluster_store else hostport.split(config.gossip_advertise, 0)[1],
+            behind_nat=config.behind_nat,
             wake=self._changed,
             report=partial(self.conditions.set, "paths"),
             notify=notify,

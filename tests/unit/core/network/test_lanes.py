@@ -141,7 +141,36 @@ def test_the_usual_port_is_tried_in_turn_while_the_peer_hears_nothing(seed):
     pair = Pair(seed)
     pair.run(10)
     pair.a.path.port.see(61000)
-    for number in (0, 61000, 0):
+    for number, seconds in ((0, 20), (61000, 20), (0, 70)):
         pair.a.open_ports = {number}
-        pair.run(20)
+        pair.run(seconds)
         assert (pair.a.path.port.target, pair.b.path.blocked) == (number, False)
+
+
+@pytest.mark.parametrize(("behind_nat", "targets"), [(False, {61000}), (True, {61000, 0})])
+def test_only_a_host_behind_nat_leaves_the_port_of_a_silent_peer(seed, behind_nat, targets):
+    """A restarted worker gossips long before it probes, and meanwhile its kernel carries traffic."""
+    pair = Pair(seed)
+    pair.a.path = path = Path(
+        encrypted=True, may_fall_back=False, ipv6=False, seed=seed, behind_nat=behind_nat
+    )
+    pair.a.open_ports = {61000}
+    path.port.see(61000)
+    pair.run(10)
+    tried = set()
+    for _ in range(int(300 / TICK_S)):
+        path.tick(1500, alive=True)
+        tried.add(path.port.target)
+    assert tried == targets
+
+
+def test_a_port_that_has_worked_is_kept_while_the_peer_misses_probes(seed):
+    """The probes may use a network that the peer has not set up yet, while its other networks work."""
+    pair = Pair(seed)
+    pair.a.open_ports = {61000}
+    pair.a.path.port.see(61000)
+    pair.run(20)
+    pair.a.open_ports = set()
+    for _ in range(55):
+        pair.run(1)
+        assert pair.a.path.port.target == 61000

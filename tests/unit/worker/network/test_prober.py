@@ -1,5 +1,6 @@
 """The blocks and path MTUs that the prober remembers for a tunnel that is created again."""
 
+from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -9,6 +10,7 @@ from swarmnet.core.network.conditions import subject_of
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.paths.path import TICK_S
+from swarmnet.core.network.paths.probe import headers
 from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.datapath.report import NetworkReport, Report
 from swarmnet.worker.network.paths.prober import Prober
@@ -23,8 +25,9 @@ class Worker:
 
     def __init__(self, file):
         self.reports = [[]]
+        self.sockets = Mock(listen=AsyncMock(side_effect=frozenset), receive=list)
         self.prober = Prober(
-            Mock(listen=AsyncMock(side_effect=frozenset), receive=list),
+            self.sockets,
             AsyncMock(return_value=1500),
             file,
             may_fall_back=True,
@@ -34,10 +37,11 @@ class Worker:
             notify=Mock(),
         )
 
-    async def run(self, seconds, peer=State.ALIVE, probed=("w2",)):
+    async def run(self, seconds, peer=State.ALIVE, probed=("w2",), desired=DESIRED):
         """Tick with the peer in the given gossip state, and return what is then reported as blocked."""
-        self.prober.adjust(DESIRED, frozenset(probed), frozenset())
-        self.prober.applied(DESIRED, Report({"net": NetworkReport()}), lambda: [Rumor("w2", "", 1, peer)])
+        report = Report({each.id: NetworkReport() for each in desired.networks})
+        self.prober.adjust(desired, frozenset(probed), frozenset())
+        self.prober.applied(desired, report, lambda: [Rumor("w2", "", 1, peer)])
         for _ in range(int(seconds / TICK_S)):
             await self.prober.tick()
         return [subject_of(each) for each in self.reports[-1]]
@@ -73,3 +77,15 @@ def test_only_a_drained_node_follows_the_path_to_a_drained_peer(tmp_path, draine
     assigned, _ = split_assignment(Assignment(drained="w1" in drained, networks=[{"peers": [peer]}]))
     adjusted = Worker(file).prober.adjust(DESIRED, frozenset({"w2"}), frozenset(), assigned.mtu_exempt)
     assert (adjusted.networks[0].peers[0].path_mtu, adjusted.gossip_port) == (path_mtu, 7946)
+
+
+@pytest.mark.parametrize("index", [0, 2])
+@pytest.mark.parametrize("lost_s", [5, 12])
+async def test_probes_do_not_move_to_a_new_network_which_the_peer_may_lack(tmp_path, index, lost_s):
+    worker = Worker(tmp_path / "paths.json")
+    await worker.run(lost_s)
+    worker.sockets.send.reset_mock()
+    new = replace(NETWORK, id="new", index=index, vni=4200)
+    await worker.run(2, desired=replace(DESIRED, networks=(NETWORK, new)))
+    expected = headers(NETWORK.vni, DESIRED.node_index)
+    assert {each.args[1][: len(expected)] for each in worker.sockets.send.call_args_list} == {expected}

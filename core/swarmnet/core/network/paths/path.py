@@ -49,13 +49,21 @@ class Findings(NamedTuple):
 class Path:
     """One end of the plain or the encrypted tunnel to a peer. `seed` is a random number.
 
-    `attempt` rises while probes are lost, so that the caller can try another network.
+    `attempt` rises while probes are lost, so that the caller can try another network. `behind_nat` is about
+    this host.
     """
 
     def __init__(
-        self, *, encrypted: bool, may_fall_back: bool, ipv6: bool, seed: int, offer: Offer = Offer.READY
+        self,
+        *,
+        encrypted: bool,
+        may_fall_back: bool,
+        ipv6: bool,
+        seed: int,
+        offer: Offer = Offer.READY,
+        behind_nat: bool = False,
     ) -> None:
-        self.lanes, self.port = Lanes(offer), NatPort()
+        self.lanes, self.port = Lanes(offer), NatPort(behind_nat=behind_nat)
         self.fallback = Fallback.NONE
         self.search = MtuSearch(1280 if ipv6 else 576, 4 if encrypted else 1, seed % 0xFFFF + 1)
         self.peer_mtu = 0
@@ -140,7 +148,7 @@ class Path:
             self._assess(late, alive)
         if self.port.seen:
             is_quiet = now - max(self._heard_at, self._udp_heard_at) >= self._late
-            self.port.tick(is_unheard=alive and (is_quiet or not self._peer_hears))
+            self.port.tick(is_alive=alive, is_quiet=is_quiet, is_heard=self._peer_hears)
         search = self.search
         # One direction can begin to fail long after the other.
         fresh = self._doubt > 0 and (self._doubt <= _URGENT_TICKS or self._late <= silence <= _URGENT_TICKS)

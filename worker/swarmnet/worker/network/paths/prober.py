@@ -69,12 +69,13 @@ class Prober:
         *,
         may_fall_back: bool,
         gossip_port: int,
+        behind_nat: bool = False,
         wake: Callable[[], None],
         report: Callable[[list[types.NodeCondition]], None],
         notify: Callable[[Iterable[NodeNotice]], None],
     ) -> None:
         self._sockets, self._underlay_mtu, self._file = sockets, underlay_mtu, file
-        self._may_fall_back, self._gossip_port = may_fall_back, gossip_port
+        self._may_fall_back, self._gossip_port, self._behind_nat = may_fall_back, gossip_port, behind_nat
         self._wake, self._report, self._notify = wake, report, notify
         self._mtu, self._saved, self._saved_blocked = _load(file)
         self._peers = defaultdict[str, PeerPath](PeerPath)
@@ -207,6 +208,7 @@ class Prober:
             ipv6=":" in peer.address,
             seed=secrets.randbits(16),
             offer=Offer.NAT if peer.translated else Offer.READY if is_willing else Offer.OPTION,
+            behind_nat=self._behind_nat,
         )
         own_tag = tag(secret, desired.node_id, peer.node_id, encrypted=encrypted)
         peer_tag = tag(secret, peer.node_id, desired.node_id, encrypted=encrypted)
@@ -241,7 +243,7 @@ class Prober:
         usable = self._listening & self._carriers.keys()
         senders = {each.by_policy for each in self._carriers.values()}
         for tunnel in self._tunnels.values():
-            tunnel.carriers = [self._carriers[id_] for id_ in tunnel.networks if id_ in usable]
+            tunnel.set_carriers([self._carriers[id_] for id_ in tunnel.networks if id_ in usable])
             widest = tunnel.lane_network
             tunnel.lane_carrier = self._carriers[widest] if widest and widest in usable else None
             senders.update(tunnel.senders())

@@ -63,6 +63,13 @@ class Tunnel:
     def name(self) -> str:
         return f"{self.peer.node_id} {self.peer.address} {'encrypted' if self.encrypted else 'plain'}"
 
+    def set_carriers(self, carriers: list[Carrier]) -> None:
+        """Replace the carriers, but stay on the network in use, because the peer may lack a new one."""
+        used = self.carriers[self.path.attempt % len(self.carriers)].headers if self.carriers else b""
+        at = next((n for n, each in enumerate(carriers) if each.headers == used), 0)
+        shift = (at - self.path.attempt) % (len(carriers) or 1)
+        self.carriers = carriers[shift:] + carriers[:shift]
+
     def senders(self) -> Iterator[Sender]:
         """Yield the senders that it needs besides its carriers' `by_policy`."""
         if self.applied is not Fallback.NONE or self.lane_network:
