@@ -55,6 +55,7 @@ jobs:
           - {targets: upgrade, from: 0.2.0}
           - {targets: upgrade, from: 0.3.0}
           - {targets: upgrade, from: 0.4.0}
+          - {targets: upgrade, from: 0.5.0}
     uses: ./.github/workflows/debian.yml
     with:
       targets: ${{ matrix.targets }}

@@ -20,7 +20,8 @@ V0_2: Final = 2
 V0_3: Final = 3
 V0_4: Final = 4
 V0_5: Final = 5
-CURRENT: Final = V0_5
+V0_6: Final = 6
+CURRENT: Final = V0_6
 """The highest version that this release supports."""
 _MINORS: Final = 1000
 

@@ -30,6 +30,7 @@ CLIENTS = {
     "0.2.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
     "0.3.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
     "0.4.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
+    "0.5.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
 }
 """The names of each release's clients, and whether they were removed. Release 0.1.0 kept no list."""
 pytestmark = pytest.mark.parametrize("release", CLIENTS)
