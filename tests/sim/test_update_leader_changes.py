@@ -14,11 +14,11 @@ from tests.unit.willing_workers import BAD, LOOPS, policy, running, update, web,
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.slots import updates
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.loops.loop import Plan
-from swarmnet.manager.orchestrator import updates
 
 _REPLICAS = 6
 _STEPS = 4000

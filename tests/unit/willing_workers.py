@@ -8,9 +8,10 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.slots import updates
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import duration, stamp
-from swarmnet.manager.orchestrator import allocator, reaper, scheduler, updates
+from swarmnet.manager.orchestrator import allocator, reaper, scheduler
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
 LOOPS = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan, reaper.Reaper().plan)

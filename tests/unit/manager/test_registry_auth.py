@@ -18,9 +18,9 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.service.registry_auth import registry_auth
 from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.orchestrator.slots.updates import needs_update
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.orchestrator import reaper
-from swarmnet.manager.orchestrator.updates import needs_update
 from swarmnet.manager.store import Store
 
 IMAGE = "registry.example:5000/web:1"

@@ -18,12 +18,12 @@ from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError, Unauthenticated, Unavailable
 from swarmnet.core.grpc_channels import DIRECT
+from swarmnet.core.identity.roles import wanted_role
 from swarmnet.core.status import error_in
 from swarmnet.host.aio.ticks import until_tick_s
 from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.active import ActiveManager
-from swarmnet.manager.cluster.roles import wanted_role
 
 log = structlog.get_logger()
 T = TypeVar("T")

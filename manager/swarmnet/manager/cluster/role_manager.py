@@ -16,10 +16,11 @@ import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotLeader, SwarmnetError
+from swarmnet.core.identity.roles import wanted_role
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text import hostport
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.manager.cluster.roles import check_majority, wanted_role
+from swarmnet.manager.cluster.roles import check_majority
 from swarmnet.manager.cluster.stranded_workers import strand_workers
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
 from swarmnet.manager.network.keymanager import rekey_without

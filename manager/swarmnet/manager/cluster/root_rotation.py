@@ -24,6 +24,7 @@ import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.identity.clients import clients
+from swarmnet.core.identity.roles import wanted_role
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
@@ -31,7 +32,6 @@ from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.roots import check_may_certify
 from swarmnet.manager.ca.tokens import TOKEN_BYTES
-from swarmnet.manager.cluster.roles import wanted_role
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
 
 log = structlog.get_logger()

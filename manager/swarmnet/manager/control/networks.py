@@ -19,7 +19,9 @@ from swarmnet.core.network.networks import (
     is_encrypted,
 )
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.slots.updates import is_paused
 from swarmnet.core.orchestrator.task_table import find_task
+from swarmnet.core.orchestrator.tasks import is_attachment, is_wanted
 from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
@@ -32,8 +34,6 @@ from swarmnet.manager.dispatcher.attachments import not_attachable
 from swarmnet.manager.network.allocator import allocate_network
 from swarmnet.manager.network.keymanager import create_scope
 from swarmnet.manager.orchestrator import leases
-from swarmnet.manager.orchestrator.tasks import is_attachment, is_wanted
-from swarmnet.manager.orchestrator.updates import is_paused
 
 _ENDING_S: Final = 8.0
 """The time that RemoveNetwork waits for stopping tasks if the call has no deadline."""

@@ -6,11 +6,12 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.hosts import is_host_name
+from swarmnet.core.identity.roles import wanted_role
 from swarmnet.core.ids import check_name
 from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.manager.cluster.roles import check_majority, check_promotable, check_role, wanted_role
+from swarmnet.manager.cluster.roles import check_majority, check_promotable, check_role
 from swarmnet.manager.cluster.stranded_workers import STRANDED_MESSAGE
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version

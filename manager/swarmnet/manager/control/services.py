@@ -12,6 +12,7 @@ from swarmnet.core.orchestrator.access_changes import describe_service_changes
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job, max_concurrent
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import name_entry, services_using
+from swarmnet.core.orchestrator.slots import jobs, updates
 from swarmnet.core.orchestrator.task_table import find_task, task_ids
 from swarmnet.core.store.calls import Call, call_of, check_same_call
 from swarmnet.core.store.state import State, Transaction
@@ -35,7 +36,6 @@ from swarmnet.manager.control.specs.service_spec import (
 from swarmnet.manager.control.specs.task_spec import resolve_files
 from swarmnet.manager.control.specs.templates import check_templates
 from swarmnet.manager.control.specs.warnings import access_warnings, warnings_of
-from swarmnet.manager.orchestrator import jobs, updates
 from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, cast
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.identity.roles import is_being_promoted
 from swarmnet.core.ids import service_mark
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S
 from swarmnet.core.network import policy
@@ -24,18 +25,17 @@ from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.last_rules import task_rules
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.task_table import as_task_change
+from swarmnet.core.orchestrator.tasks import is_lost, is_wanted
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Event, Object, State
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.roots import trusted_roots
-from swarmnet.manager.cluster.roles import is_being_promoted
 from swarmnet.manager.dispatcher.assigned_tasks import AssignedTasks, filled_blobs
 from swarmnet.manager.dispatcher.kept_images import KeptImages
 from swarmnet.manager.dispatcher.network_view import NetworkView, Peer
 from swarmnet.manager.dispatcher.service_names import ServiceNames
 from swarmnet.manager.dispatcher.workers import Workers
 from swarmnet.manager.network.endpoint_keys import Vouchers
-from swarmnet.manager.orchestrator.tasks import is_lost, is_wanted
 
 KINDS: Final[tuple[type[Object], ...]] = (
     types.Cluster,

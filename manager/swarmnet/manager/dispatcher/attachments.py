@@ -45,6 +45,7 @@ from swarmnet.core.orchestrator.attached import (
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_names import endpoint_names
 from swarmnet.core.orchestrator.task_table import find_task, put_task
+from swarmnet.core.orchestrator.tasks import is_attachment, is_ended, is_wanted
 from swarmnet.core.store.calls import Call, call_of, find_created
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
@@ -65,7 +66,6 @@ from swarmnet.manager.orchestrator.scheduler_filters import (
     no_suitable_node,
 )
 from swarmnet.manager.orchestrator.scheduler_usage import Usage
-from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_wanted
 from swarmnet.manager.store import Store
 
 _LONGEST_REQUEST_ID: Final = 128

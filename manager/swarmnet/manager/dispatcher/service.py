@@ -32,6 +32,7 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.orchestrator.task_table import find_task, put_task
+from swarmnet.core.orchestrator.tasks import is_ended
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.compat.derivations import size_of_unpaired
@@ -60,7 +61,6 @@ from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import rekey_for_worker, request_limited_rotation
 from swarmnet.manager.network.steps import LEFT
 from swarmnet.manager.orchestrator import leases
-from swarmnet.manager.orchestrator.tasks import is_ended
 from swarmnet.manager.server.admission import source_of
 from swarmnet.manager.server.identity import current_caller
 from swarmnet.manager.server.key_check import check_key

@@ -10,12 +10,12 @@ from typing import cast
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE
+from swarmnet.core.orchestrator.tasks import is_attachment, is_ended, is_wanted, waiting_message
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import SERVICES_AT_ONCE, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.allocator import AddressAllocator
 from swarmnet.manager.orchestrator import leases
-from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_wanted, waiting_message
 
 KINDS = (types.Task, types.Network, types.Service, types.NetworkEndpoint)
 

@@ -20,12 +20,12 @@ from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.orchestrator.attached import is_external, owner_of
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_table import put_task
+from swarmnet.core.orchestrator.tasks import is_lost, is_wanted
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.network.endpoint_keys import sign_endpoints
 from swarmnet.manager.orchestrator.scheduler_filters import ESP, POLICY, READY, Requirements
 from swarmnet.manager.orchestrator.scheduler_usage import Usage
-from swarmnet.manager.orchestrator.tasks import is_lost, is_wanted
 
 _RECALLS_PER_COMMAND: Final = 100
 _MAX_HOST_PORTS: Final = 128

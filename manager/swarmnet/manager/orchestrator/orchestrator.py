@@ -20,23 +20,24 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.identity.roles import is_being_promoted, is_on_managers_host
 from swarmnet.core.ids import make_task_id
 from swarmnet.core.orchestrator import restarts
 from swarmnet.core.orchestrator.attached import EXTERNAL_IMAGE
+from swarmnet.core.orchestrator.constraints import allowed, has_platform
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
+from swarmnet.core.orchestrator.slots import jobs, updates
+from swarmnet.core.orchestrator.slots.updates import Slot
 from swarmnet.core.orchestrator.task_table import as_task_change, put_task, remove_task
+from swarmnet.core.orchestrator.tasks import is_attachment, is_ended, is_in_doubt, is_lost, is_wanted
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
-from swarmnet.manager.cluster.roles import is_being_promoted, is_on_managers_host
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.keymanager import request_limited_rotation
-from swarmnet.manager.orchestrator import jobs, leases, updates
-from swarmnet.manager.orchestrator.constraints import allowed, has_platform
+from swarmnet.manager.orchestrator import leases
 from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
-from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_in_doubt, is_lost, is_wanted
-from swarmnet.manager.orchestrator.updates import Slot
 
 KINDS = (types.Service, types.Task, types.Node, types.NetworkEndpoint, types.Network)
 _TIMES: Final = ("state_at", "started_at")

@@ -12,10 +12,10 @@ from swarmnet.core.limits import TASK_HISTORY
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import References
 from swarmnet.core.orchestrator.task_table import as_task_change, remove_task
+from swarmnet.core.orchestrator.tasks import is_ended, is_wanted
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import BATCH, SERVICES_AT_ONCE, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue, soonest
-from swarmnet.manager.orchestrator.tasks import is_ended, is_wanted
 
 KINDS = (types.Cluster, types.Task, types.Service, types.NetworkEndpoint)
 

@@ -17,7 +17,9 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.attached import task_view
 from swarmnet.core.orchestrator.generic_resources import choose
 from swarmnet.core.orchestrator.placement import Placement, host_ports, is_on_node
+from swarmnet.core.orchestrator.slots.start_first import Predecessors, starts_first
 from swarmnet.core.orchestrator.task_names import endpoint_names
+from swarmnet.core.orchestrator.tasks import is_wanted, waiting_message
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.compat.task_attachments import may_sign
@@ -36,8 +38,6 @@ from swarmnet.manager.orchestrator.scheduler_filters import (
     no_suitable_node,
 )
 from swarmnet.manager.orchestrator.scheduler_usage import Spread, Usage
-from swarmnet.manager.orchestrator.start_first import Predecessors, starts_first
-from swarmnet.manager.orchestrator.tasks import is_wanted, waiting_message
 from swarmnet.manager.orchestrator.unschedulable import TaskGroup, Unschedulable, group_of
 
 KINDS = (types.Task, types.Node, types.Network, types.NetworkEndpoint)

@@ -9,16 +9,16 @@ from functools import partial
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.identity.roles import is_being_promoted
 from swarmnet.core.network import policy
 from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.enforcement import egress
 from swarmnet.core.orchestrator import generic_resources, service_egress
 from swarmnet.core.orchestrator.attached import is_external
+from swarmnet.core.orchestrator.constraints import Constraint, has_platform, parse_constraints
 from swarmnet.core.orchestrator.image_names import untagged
 from swarmnet.core.orchestrator.node_features import required_features
 from swarmnet.core.orchestrator.placement import host_ports
-from swarmnet.manager.cluster.roles import is_being_promoted
-from swarmnet.manager.orchestrator.constraints import Constraint, has_platform, parse_constraints
 from swarmnet.manager.orchestrator.scheduler_usage import Usage
 
 _MAX_NAMED: Final = 3

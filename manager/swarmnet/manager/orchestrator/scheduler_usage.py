@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from typing import Final, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.constraints import node_value, parse_preference
 from swarmnet.core.orchestrator.placement import Load, Placement, host_ports, is_on_node
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.manager.orchestrator.constraints import node_value, parse_preference
 
 _FAILED_STATES: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 _FAILURE_WINDOW_S: Final = 300.0

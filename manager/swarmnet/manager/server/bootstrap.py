@@ -19,6 +19,7 @@ from swarmnet.core.identity.certificates import (
     parse_certificates,
 )
 from swarmnet.core.identity.listed_keys import add_node_key, confirm_node_key, credential_in
+from swarmnet.core.identity.roles import wanted_role
 from swarmnet.core.identity.session_proof import is_renewal_signed_by
 from swarmnet.core.identity.tokens import JoinToken, parse_token
 from swarmnet.core.limits import BOOTSTRAP_PORT, CERTIFICATE_LIFETIME_S
@@ -30,7 +31,7 @@ from swarmnet.manager.ca.roots import issuing, trusted_roots
 from swarmnet.manager.ca.tokens import role_of
 from swarmnet.manager.cluster.cluster_version import guard_admission
 from swarmnet.manager.cluster.node_names import claim_name
-from swarmnet.manager.cluster.roles import check_role, wanted_role
+from swarmnet.manager.cluster.roles import check_role
 from swarmnet.manager.control.context import new_id
 from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.server.client_certificates import ClientIssuer

@@ -15,9 +15,9 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, NoLeader, PermissionDenied, Unauthenticated
 from swarmnet.core.identity.clients import CLIENT_KINDS, is_client_accepted, known_client
+from swarmnet.core.identity.roles import wanted_role
 from swarmnet.core.store.state import Event, State
 from swarmnet.host.aio.cancellation import Cancellable
-from swarmnet.manager.cluster.roles import wanted_role
 from swarmnet.manager.server.admission import service_of
 from swarmnet.manager.server.identity import NODE_ROLES, Caller, current_caller
 from swarmnet.manager.server.server import AUTHORITY, CONTROL, DISPATCHER

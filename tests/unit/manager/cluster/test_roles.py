@@ -12,11 +12,11 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, NotLeader, SwarmnetError
+from swarmnet.core.identity.roles import wanted_role
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
 from swarmnet.manager.cluster import role_manager as role_manager_module
 from swarmnet.manager.cluster.role_manager import RoleManager
-from swarmnet.manager.cluster.roles import wanted_role
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import KeyManager
 from swarmnet.manager.raft.member import Member

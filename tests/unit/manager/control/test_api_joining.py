@@ -14,12 +14,12 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_2, V0_3, supported_version
 from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.orchestrator.constraints import allowed
 from swarmnet.core.schema import new_state
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.node.identity import new_key, signing_request
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.tokens import token_of
-from swarmnet.manager.orchestrator.constraints import allowed
 from swarmnet.manager.server.bootstrap import BootstrapService, Issuer
 from swarmnet.manager.store import Store
 

@@ -22,12 +22,12 @@ from swarmnet.core.errors import (
     PermissionDenied,
     Unauthenticated,
 )
+from swarmnet.core.identity.roles import wanted_role
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.host.node.identity import new_key, signing_request
 from swarmnet.manager.ca.authority import Subject, subject_of
 from swarmnet.manager.cluster.role_change import RoleChange, RoleChangeFile
-from swarmnet.manager.cluster.roles import wanted_role
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import KeyManager
 from swarmnet.manager.raft.member import Joined, LogEnd, Member

@@ -12,13 +12,13 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.endpoints import Claim, Endpoint, claim, public_key, verify
+from swarmnet.core.orchestrator.constraints import parse_constraint
 from swarmnet.core.orchestrator.node_features import FEATURES
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.orchestrator import allocator, scheduler
-from swarmnet.manager.orchestrator.constraints import parse_constraint
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
 ALL = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)

@@ -11,11 +11,11 @@ from tests.unit.willing_workers import BAD, HOPELESS, LOOPS, finish, policy, res
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.restarts import may_restart
+from swarmnet.core.orchestrator.slots import updates
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import duration, stamp
 from swarmnet.manager.control.services import _apply_spec, _scale
-from swarmnet.manager.orchestrator import updates
 
 NOW = local.NOW
 OLD, NEW = ["X=old"], ["X=new"]

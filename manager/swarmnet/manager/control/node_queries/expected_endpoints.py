@@ -12,8 +12,8 @@ from swarmnet.core.network.endpoint_digests import Known, bucket_of, can_be_rena
 from swarmnet.core.network.endpoints import signed_names
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.orchestrator.task_table import find_task
+from swarmnet.core.orchestrator.tasks import is_ended, is_wanted
 from swarmnet.core.store.state import State
-from swarmnet.manager.orchestrator.tasks import is_ended, is_wanted
 
 _ENDPOINTS_PER_BUCKET: Final = 8
 

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.slots.updates import specs_held
+from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
-from swarmnet.manager.orchestrator.tasks import is_wanted
-from swarmnet.manager.orchestrator.updates import specs_held
 
 
 def uses_on(

@@ -11,8 +11,8 @@ from typing import Literal
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InUse
 from swarmnet.core.orchestrator.references import services_using
+from swarmnet.core.orchestrator.slots.updates import specs_held
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.orchestrator.updates import specs_held
 
 
 def check_unused(

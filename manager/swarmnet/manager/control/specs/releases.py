@@ -14,11 +14,11 @@ from swarmnet.core.network.extra_hosts import HOST_GATEWAY
 from swarmnet.core.network.ipam import allocatable_range
 from swarmnet.core.network.networks import lanes_of
 from swarmnet.core.orchestrator import contents
+from swarmnet.core.orchestrator.constraints import parse_constraints
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.node_features import required_features
 from swarmnet.core.orchestrator.templates import has_templates
 from swarmnet.core.store.state import State, Transaction
-from swarmnet.manager.orchestrator.constraints import parse_constraints
 
 _KEYS: Final = ("node.id", "node.hostname", "node.role", "node.labels.")
 """The constraint keys of 0.1.0. Any other key makes its control loops fail for all services."""

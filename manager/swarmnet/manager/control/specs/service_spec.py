@@ -15,6 +15,7 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_REPLICAS, RESTART_DELAY_S, STOP_GRACE_PERIOD_S, UPDATE_MONITOR_S
 from swarmnet.core.orchestrator import service_egress
+from swarmnet.core.orchestrator.constraints import parse_constraints, parse_platform, parse_preference
 from swarmnet.core.orchestrator.modes import MODES, REPLICATED, is_job
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.manager.control.specs.task_spec import (
@@ -24,7 +25,6 @@ from swarmnet.manager.control.specs.task_spec import (
     check_task,
 )
 from swarmnet.manager.control.specs.templates import expand_for_sample_task
-from swarmnet.manager.orchestrator.constraints import parse_constraints, parse_platform, parse_preference
 from swarmnet.manager.orchestrator.scheduler_filters import has_image
 
 HOST_IMAGE: Final = "host"

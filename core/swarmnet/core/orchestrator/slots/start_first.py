@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.placement import is_on_node
-from swarmnet.manager.orchestrator.tasks import is_wanted
+from swarmnet.core.orchestrator.tasks import is_wanted
 
 
 def starts_first(task: types.Task) -> bool:

@@ -15,9 +15,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import max_concurrent
 from swarmnet.core.orchestrator.restarts import may_restart
+from swarmnet.core.orchestrator.slots.updates import Slot
+from swarmnet.core.orchestrator.tasks import is_ended, is_wanted
 from swarmnet.core.text.timestamps import stamp
-from swarmnet.manager.orchestrator.tasks import is_ended, is_wanted
-from swarmnet.manager.orchestrator.updates import Slot
 
 
 def begin(service: types.Service, now: float) -> None:

@@ -18,8 +18,8 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import UPDATE_MONITOR_S, UPDATE_PACE_S
+from swarmnet.core.orchestrator.tasks import is_ended, is_wanted
 from swarmnet.core.text.timestamps import seconds, stamp
-from swarmnet.manager.orchestrator.tasks import is_ended, is_wanted
 
 _ROLLBACK_STATES: Final = frozenset(
     {

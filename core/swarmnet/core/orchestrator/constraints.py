@@ -14,8 +14,8 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.identity.roles import is_on_managers_host
 from swarmnet.core.text.hostport import host_of
-from swarmnet.manager.cluster.roles import is_on_managers_host
 
 _FORM: Final = re.compile(r"\s*(?P<key>[\w.-]+?)\s*(?P<operator>==|!=)\s*(?P<value>\S(?:.*\S)?)\s*")
 _LABELS: Final = "node.labels."
