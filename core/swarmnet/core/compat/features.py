@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import Enum, auto, unique
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3, V0_4, V0_5, cluster_version, nodes_below
+from swarmnet.core.compat.version import V0_2, V0_3, V0_4, V0_5, V0_6, cluster_version, nodes_below
 from swarmnet.core.store.state import State, Transaction
 
 
@@ -57,6 +57,10 @@ class Feature(Enum):
     MTU_EXEMPTIONS = V0_5, Needs.ALL_NODES, "an automatic MTU ignores drained nodes and unusable paths"
     NETWORK_STEPS = V0_5, Needs.ALL_NODES, "changing a running network's encryption"
     LANES = V0_5, Needs.MANAGERS, "the network option lanes"
+    STATE_FORMAT_5 = V0_6, Needs.ALL_NODES, "0.5.0 refuses managers' directories and backups"
+    UNREACHABLE_TASKS = V0_6, Needs.ALL_NODES, "a silent node keeps the tasks that are not replaced"
+    STATEFUL = V0_6, Needs.ALL_NODES, "a stateful service"
+    HOST_RESTARTS = V0_6, Needs.MANAGERS, "a host's restart is not its tasks' failure"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
         self.since = since
@@ -80,8 +84,8 @@ def managers_without(view: State | Transaction, feature: Feature) -> list[types.
 def state_format(version: int) -> int:
     """Return the format number of a manager's state directory and of a backup at this cluster version.
 
-    Format 2 adds tables to format 1, and formats 3 and 4 add fields. The number stops older releases, which
+    Format 2 adds tables to format 1, and later formats add fields. The number stops older releases, which
     would ignore these and the guarantees that depend on the cluster version.
     """
-    formats = Feature.STATE_FORMAT_2, Feature.STATE_FORMAT_3, Feature.STATE_FORMAT_4
+    formats = Feature.STATE_FORMAT_2, Feature.STATE_FORMAT_3, Feature.STATE_FORMAT_4, Feature.STATE_FORMAT_5
     return 1 + sum(version >= each.since for each in formats)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -18,6 +19,8 @@ _DOCKER_LABEL_PREFIX: Final = "com.docker."
 """The prefix of labels that docker's client adds automatically."""
 _BINDS: Final = ("", "none", "bind")
 _OPTIONS: Final = ("type", "device", "o")
+_PER_TASK: Final = re.compile(r"\{\{[^}]*\.Task\.(ID|Name)\b")
+"""The placeholders that give each task a volume of its own."""
 
 
 class FileSystem(NamedTuple):
@@ -64,6 +67,26 @@ def file_system(mount: types.Mount) -> FileSystem | None:
             "it on the node and bind one of its directories.",
         )
     return FileSystem(kind, device, options)
+
+
+def local_volumes(spec: types.ServiceSpec) -> list[str]:
+    """Return the names of the volumes that keep data on their node's disk for the slot's next task."""
+    return sorted({each.source for each in spec.mounts[:] if _is_local_volume(each)})
+
+
+def _is_local_volume(mount: types.Mount) -> bool:
+    return (
+        mount.type == types.MOUNT_TYPE_VOLUME
+        and bool(mount.source)
+        and not _PER_TASK.search(mount.source)
+        and mount.volume_driver in LOCAL
+        and mount.volume_options.get("type", "") not in FILE_SYSTEMS
+    )
+
+
+def has_writable_mounts(spec: types.ServiceSpec) -> bool:
+    """Report whether a task can write to a volume or a host's directory. A tmpfs is private to its task."""
+    return any(not each.read_only and each.type != types.MOUNT_TYPE_TMPFS for each in spec.mounts)
 
 
 def user_labels(mount: types.Mount) -> list[str]:

@@ -17,12 +17,12 @@ _FAILED_STATES: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 def may_restart(task: types.Task, slot_tasks: Iterable[types.Task], policy: types.RestartPolicy) -> bool:
     """Report whether the restart policy allows an ended task to be replaced.
 
-    `slot_tasks` holds all tasks of its slot. An orphaned task did not fail, and is always replaced. An
+    `slot_tasks` holds all tasks of its slot. An interrupted task did not fail, and is always replaced. An
     earlier task counts towards `max_attempts` if it has the same spec version and ended within the policy's
     window before this one. One that appears to have ended later, because of clock skew, is outside the
     window.
     """
-    if task.state == types.TASK_STATE_ORPHANED:
+    if _was_interrupted(task):
         return True
     if policy.condition == types.RESTART_CONDITION_NONE:
         return False
@@ -42,6 +42,11 @@ def may_restart(task: types.Task, slot_tasks: Iterable[types.Task], policy: type
 
 def delay_s(task: types.Task, policy: types.RestartPolicy) -> float:
     """Return the delay in seconds before an ended task's replacement may start."""
-    if task.state == types.TASK_STATE_ORPHANED:
+    if _was_interrupted(task):
         return 0.0
     return seconds(policy.delay) if policy.HasField("delay") else RESTART_DELAY_S
+
+
+def _was_interrupted(task: types.Task) -> bool:
+    """Report whether the task ended because its node was lost or its host restarted."""
+    return task.state == types.TASK_STATE_ORPHANED or task.host_restarted

@@ -20,6 +20,11 @@ def is_wanted(task: types.Task) -> bool:
     return task.desired_state <= types.TASK_STATE_RUNNING
 
 
+def is_running(task: types.Task) -> bool:
+    """Report whether the task is known to run. An unreachable one may run too."""
+    return task.state == types.TASK_STATE_RUNNING and not task.unreachable
+
+
 def waiting_message(task_id: str) -> str:
     """Return the status message of a task that waits for the task `task_id` to stop."""
     return f"waits until task {task_id} has stopped"

@@ -88,6 +88,11 @@ def request_limited_rotation(
                 _put_request(transaction, changed)
 
 
+def rekey_after_silence(transaction: Transaction, network_ids: Iterable[str], now: float) -> None:
+    """Request key rotations of the networks on which this transaction retires endpoints of a down node."""
+    request_limited_rotation(transaction, network_ids, "node down", now)
+
+
 def _put_request(transaction: Transaction, scope: types.KeyScope) -> None:
     """Write a scope whose rotation is requested, without its skipped nodes if the command is already large.
 

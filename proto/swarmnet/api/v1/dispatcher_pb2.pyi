@@ -472,6 +472,7 @@ class TaskStatus(_message.Message):
     CONTAINER_ID_FIELD_NUMBER: _builtins.int
     RETAINED_FIELD_NUMBER: _builtins.int
     HOST_PORTS_FIELD_NUMBER: _builtins.int
+    HOST_RESTARTED_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     state: _types_pb2.TaskState.ValueType
     message: _builtins.str
@@ -482,6 +483,8 @@ class TaskStatus(_message.Message):
     """as in Task"""
     retained: _builtins.bool
     """leases only: as in Task"""
+    host_restarted: _builtins.bool
+    """with FAILED: its host shut down or lost power. Since 0.6.0"""
     @_builtins.property
     def host_ports(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.PublishedPort]:
         """leases only: the container's published ports, which the scheduler avoids"""
@@ -497,10 +500,11 @@ class TaskStatus(_message.Message):
         container_id: _builtins.str = ...,
         retained: _builtins.bool = ...,
         host_ports: _abc.Iterable[_types_pb2.PublishedPort] | None = ...,
+        host_restarted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_ports", b"host_ports", "message", b"message", "retained", b"retained", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_ports", b"host_ports", "host_restarted", b"host_restarted", "message", b"message", "retained", b"retained", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -152,6 +152,28 @@ TRANSPORT_ESP_IN_UDP: Transport.ValueType  # 3
 TRANSPORT_GOSSIP: Transport.ValueType  # 4
 Global___Transport: _TypeAlias = Transport  # noqa: Y015
 
+class _Absence:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _AbsenceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Absence.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ABSENCE_UNSPECIFIED: _Absence.ValueType  # 0
+    ABSENCE_LEFT: _Absence.ValueType  # 1
+    """DOWN: it left the swarm"""
+    ABSENCE_EXCUSED: _Absence.ValueType  # 2
+    """UNKNOWN: it missed its heartbeats, but the fault may be the leader's"""
+
+class Absence(_Absence, metaclass=_AbsenceEnumTypeWrapper):
+    """Why a worker is not ready, where that changes what happens to its tasks."""
+
+ABSENCE_UNSPECIFIED: Absence.ValueType  # 0
+ABSENCE_LEFT: Absence.ValueType  # 1
+"""DOWN: it left the swarm"""
+ABSENCE_EXCUSED: Absence.ValueType  # 2
+"""UNKNOWN: it missed its heartbeats, but the fault may be the leader's"""
+Global___Absence: _TypeAlias = Absence  # noqa: Y015
+
 class _ServiceMode:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -375,7 +397,7 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     TASK_STATE_REJECTED: _TaskState.ValueType  # 8
     """the node could not start it: message says why"""
     TASK_STATE_ORPHANED: _TaskState.ValueType  # 9
-    """its node is down or was removed"""
+    """its node is down or was removed, and the task will not be adopted"""
     TASK_STATE_REMOVE: _TaskState.ValueType  # 10
     """desired state only: stop the task, then delete it"""
 
@@ -397,10 +419,32 @@ TASK_STATE_FAILED: TaskState.ValueType  # 7
 TASK_STATE_REJECTED: TaskState.ValueType  # 8
 """the node could not start it: message says why"""
 TASK_STATE_ORPHANED: TaskState.ValueType  # 9
-"""its node is down or was removed"""
+"""its node is down or was removed, and the task will not be adopted"""
 TASK_STATE_REMOVE: TaskState.ValueType  # 10
 """desired state only: stop the task, then delete it"""
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
+
+class _StandIn:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _StandInEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StandIn.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    STAND_IN_NONE: _StandIn.ValueType  # 0
+    STAND_IN_REPLACEMENT: _StandIn.ValueType  # 1
+    """once it has a node, the unreachable task is retired"""
+    STAND_IN_EXTRA: _StandIn.ValueType  # 2
+    """it runs beside the unreachable task, and stops if that returns"""
+
+class StandIn(_StandIn, metaclass=_StandInEnumTypeWrapper):
+    """How a task relates to the unreachable task in its slot."""
+
+STAND_IN_NONE: StandIn.ValueType  # 0
+STAND_IN_REPLACEMENT: StandIn.ValueType  # 1
+"""once it has a node, the unreachable task is retired"""
+STAND_IN_EXTRA: StandIn.ValueType  # 2
+"""it runs beside the unreachable task, and stops if that returns"""
+Global___StandIn: _TypeAlias = StandIn  # noqa: Y015
 
 class _EpochRole:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -1171,6 +1215,8 @@ class Node(_message.Message):
     SIGNS_HELLO_FIELD_NUMBER: _builtins.int
     DATA_PATH_TRANSLATED_FIELD_NUMBER: _builtins.int
     NAT_ADDRESS_FIELD_NUMBER: _builtins.int
+    ABSENCE_FIELD_NUMBER: _builtins.int
+    STAND_IN_NODE_ID_FIELD_NUMBER: _builtins.int
     role: Global___Role.ValueType
     hostname: _builtins.str
     index: _builtins.int
@@ -1229,6 +1275,10 @@ class Node(_message.Message):
     """worker: data_path_address is not its host's, but its NAT's. Since 0.5.0"""
     nat_address: _builtins.str
     """worker: the source of its session, if its host lacks that address. Since 0.5.0"""
+    absence: Global___Absence.ValueType
+    """worker: why it is not ready. Since 0.6.0"""
+    stand_in_node_id: _builtins.str
+    """with ABSENCE_EXCUSED: the worker that runs extra tasks in its place, if any"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -1282,10 +1332,12 @@ class Node(_message.Message):
         signs_hello: _builtins.bool = ...,
         data_path_translated: _builtins.bool = ...,
         nat_address: _builtins.str = ...,
+        absence: Global___Absence.ValueType = ...,
+        stand_in_node_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "stand_in_node_id", b"stand_in_node_id", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2406,6 +2458,7 @@ class ServiceSpec(_message.Message):
     PLATFORMS_FIELD_NUMBER: _builtins.int
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     IMAGE_PLATFORMS_FIELD_NUMBER: _builtins.int
+    STATEFUL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     image: _builtins.str
     """"host" = run the host's own programs"""
@@ -2453,6 +2506,10 @@ class ServiceSpec(_message.Message):
     image_digest: _builtins.str
     """Set by the managers: the digest that the image's tag had in its registry, which all tasks run. Empty for a
     loaded image.
+    """
+    stateful: _builtins.bool
+    """A slot never runs twice, and never leaves its named local volumes: it waits for its node until that is
+    removed. Refused with start-first. Changing it replaces no tasks. Since 0.6.0.
     """
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2611,10 +2668,11 @@ class ServiceSpec(_message.Message):
         platforms: _abc.Iterable[_builtins.str] | None = ...,
         image_digest: _builtins.str = ...,
         image_platforms: _abc.Iterable[_builtins.str] | None = ...,
+        stateful: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["dns", b"dns", "endpoint", b"endpoint", "health", b"health", "limits", b"limits", "log_driver", b"log_driver", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "allow_to", b"allow_to", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "egress_policy", b"egress_policy", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "image_platforms", b"image_platforms", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "no_init", b"no_init", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "allow_to", b"allow_to", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "egress_policy", b"egress_policy", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "image_platforms", b"image_platforms", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "no_init", b"no_init", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stateful", b"stateful", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3083,6 +3141,10 @@ class Task(_message.Message):
     GENERIC_RESOURCES_FIELD_NUMBER: _builtins.int
     CONTAINER_ID_FIELD_NUMBER: _builtins.int
     RETAINED_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_FIELD_NUMBER: _builtins.int
+    STAND_IN_FIELD_NUMBER: _builtins.int
+    HOST_RESTARTED_FIELD_NUMBER: _builtins.int
+    LEFT_BEHIND_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """empty for an attachment: a command or container started on the node itself"""
     slot: _builtins.int
@@ -3105,6 +3167,14 @@ class Task(_message.Message):
     """its container in the node's Docker engine; empty for a process"""
     retained: _builtins.bool
     """a lease whose container has stopped, kept for its restart; never listed"""
+    unreachable: _builtins.bool
+    """Its node is silent, so `state` is only the last report, and the task does not count as running. `message`
+    says what it waits for. The node's next report of the task clears this. Since 0.6.0.
+    """
+    stand_in: Global___StandIn.ValueType
+    """set while its slot also has an unreachable task. Since 0.6.0"""
+    host_restarted: _builtins.bool
+    """it is SHUTDOWN because its host shut down or lost power. Since 0.6.0"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -3126,6 +3196,12 @@ class Task(_message.Message):
     @_builtins.property
     def generic_resources(self) -> _containers.RepeatedCompositeFieldContainer[Global___GenericResource]:
         """the node's generic resources that are assigned to it"""
+
+    @_builtins.property
+    def left_behind(self) -> Global___LocalVolumes:
+        """Its slot moved away from local volumes. Later tasks of the slot have this too, until an update replaces
+        them. Since 0.6.0.
+        """
 
     def __init__(
         self,
@@ -3150,14 +3226,43 @@ class Task(_message.Message):
         generic_resources: _abc.Iterable[Global___GenericResource] | None = ...,
         container_id: _builtins.str = ...,
         retained: _builtins.bool = ...,
+        unreachable: _builtins.bool = ...,
+        stand_in: Global___StandIn.ValueType = ...,
+        host_restarted: _builtins.bool = ...,
+        left_behind: Global___LocalVolumes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["left_behind", b"left_behind", "meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "container_id", b"container_id", "desired_state", b"desired_state", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "kept", b"kept", "message", b"message", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "container_id", b"container_id", "desired_state", b"desired_state", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "message", b"message", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class LocalVolumes(_message.Message):
+    """Named volumes on one node's disk."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LocalVolumes: _TypeAlias = LocalVolumes  # noqa: Y015
 
 @_typing.final
 class LogLine(_message.Message):

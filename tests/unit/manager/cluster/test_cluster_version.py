@@ -21,6 +21,7 @@ from swarmnet.core.compat.version import (
     V0_2,
     V0_3,
     V0_4,
+    V0_5,
     cluster_version,
     format_version,
     supported_version,
@@ -144,7 +145,7 @@ def test_features(version: int, other: types.Node, of_managers: bool, of_all: bo
         assert is_enabled(view, Feature.PAIR_KEYS_REQUIRED) is of_all
 
 
-@pytest.mark.parametrize(("version", "format_"), [(V0_2, 1), (V0_3, 2), (V0_4, 3), (CURRENT, 4)])
+@pytest.mark.parametrize(("version", "format_"), [(V0_2, 1), (V0_3, 2), (V0_4, 3), (V0_5, 4), (CURRENT, 5)])
 async def test_manager_applies_the_version_to_raft_and_its_directory(
     tmp_path: Path, version: int, format_: int
 ) -> None:

@@ -104,6 +104,7 @@ _SERVICE_FIELDS: Final = (
     "max_concurrent",
     "labels",
     "restart",
+    "stateful",
     "update",
     "rollback",
     "endpoint",
