@@ -68,6 +68,12 @@ def mount_sys(name: str) -> None:
             libc.mount(f"/proc/self/fd/{descriptor}", tree, flags=libc.MS_BIND)
 
 
+def remove_child(name: str) -> None:
+    """Remove the child cgroup `name` and its descendants, whose processes have ended."""
+    for tree in _trees(ROOT):
+        _remove(tree / name)
+
+
 def _trees(root: Path) -> Iterator[Path]:
     """Yield the writable cgroup hierarchies. A container may have none."""
     trees = [root] if (root / "cgroup.controllers").exists() else [root / name for name in _TREES]

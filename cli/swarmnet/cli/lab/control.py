@@ -6,7 +6,7 @@ import signal
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from swarmnet.cli.lab import faults
+from swarmnet.cli.lab import faults, power
 from swarmnet.cli.lab.daemons import Daemon
 from swarmnet.cli.lab.instance import DaemonKind, Instance
 from swarmnet.core.errors import FailedPrecondition
@@ -19,7 +19,8 @@ class Lab(Instance):
     """A running lab. An operation that cannot apply raises a SwarmnetError and changes nothing.
 
     `daemon` selects one of a host's two daemons. The default is the host's own kind, or the first daemon that
-    was started on a bare host.
+    was started on a bare host. `keep_sockets` keeps a worker's DNS sockets open for its next start, as
+    systemd does during a restart.
     """
 
     def client(self) -> BlockingClient:
@@ -39,13 +40,13 @@ class Lab(Instance):
         if wait:
             chosen.wait_until_answering()
 
-    def kill(self, host: str, *, daemon: DaemonKind | None = None) -> None:
+    def kill(self, host: str, *, daemon: DaemonKind | None = None, keep_sockets: bool = False) -> None:
         """Send SIGKILL to a daemon, and wait until it has ended."""
-        Daemon.on(self, host, daemon).end(signal.SIGKILL)
+        Daemon.on(self, host, daemon).end(signal.SIGKILL, keep_sockets=keep_sockets)
 
-    def stop(self, host: str, *, daemon: DaemonKind | None = None) -> None:
+    def stop(self, host: str, *, daemon: DaemonKind | None = None, keep_sockets: bool = False) -> None:
         """Send SIGTERM to a daemon, resume it if it is paused, and wait until it has ended."""
-        Daemon.on(self, host, daemon).end(signal.SIGTERM)
+        Daemon.on(self, host, daemon).end(signal.SIGTERM, keep_sockets=keep_sockets)
 
     def pause(self, host: str, *, daemon: DaemonKind | None = None) -> None:
         """Freeze a daemon with SIGSTOP. Its connections stay open, and its tasks keep running."""
@@ -54,6 +55,21 @@ class Lab(Instance):
     def resume(self, host: str, *, daemon: DaemonKind | None = None) -> None:
         """Let a paused daemon continue."""
         Daemon.on(self, host, daemon).resume()
+
+    def shutdown(self, *hosts: str) -> None:
+        """Stop the hosts' tasks, container runtimes and daemons in systemd's order, and then power off."""
+        power.shutdown(self, hosts)
+
+    def power_off(self, *hosts: str) -> None:
+        """Cut the hosts' power: all their processes end, without a last packet or write."""
+        power.power_off(self, hosts)
+
+    def boot(self, *hosts: str, wait: bool = True) -> None:
+        """Boot hosts that are off, and wait until their daemons answer.
+
+        Every daemon that was ever started on a host starts as it last did. Other programs do not.
+        """
+        power.boot(self, hosts, wait=wait)
 
     def partition(self, hosts: Sequence[str], others: Sequence[str] = (), *, one_way: bool = False) -> None:
         """Drop the packets between two sides, or with `one_way` only those from `hosts` to `others`.
@@ -80,5 +96,5 @@ class Lab(Instance):
         faults.connect(self, host)
 
     def heal(self) -> None:
-        """End all partitions, impairments and disconnections. Daemons stay as they are."""
+        """End all partitions, impairments and disconnections. Hosts and daemons stay as they are."""
         faults.heal(self)

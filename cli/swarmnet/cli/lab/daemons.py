@@ -1,23 +1,28 @@
-"""A daemon on a lab's host. Its PID file and /proc hold all state, so any process can control it."""
+"""A daemon on a lab's host. Files and /proc hold all state, so any process can control it."""
 
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal, Self, cast, get_args
 
-from swarmnet.cli.lab.instance import COMMAND_TIMEOUT_S, DaemonKind, Host, Instance
+from swarmnet.cli.lab import descriptor_store, init_requests, processes
+from swarmnet.cli.lab.instance import COMMAND_TIMEOUT_S, HOSTS, DaemonKind, Host, Instance, host_environment
 from swarmnet.cli.lab.layouts import behind_routers
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, Unavailable
 
 _START: Final = 'log=$1 pid=$2; shift 2; setsid "$@" </dev/null >>"$log" 2>&1 & echo $! >"$pid"'
 """Shell command that starts a daemon detached in its own session, and records its PID in the lab."""
+_LOGGED: Final = 'exec "$@" </dev/null >>"$0" 2>&1'
 _POLL_S: Final = 0.02
 _ASK_S: Final = 5.0
 
@@ -45,6 +50,12 @@ class Daemon:
             )
         return cls(lab, host, chosen, name if own in (None, chosen) else f"{name}.{chosen}")
 
+    @classmethod
+    def enabled_on(cls, lab: Instance, host: Host) -> list[Self]:
+        """Return the daemons that have ever been started on the host. Its boot starts them."""
+        daemons = (cls.on(lab, host.name, kind) for kind in get_args(DaemonKind))
+        return [each for each in daemons if each.last_start.exists()]
+
     def __str__(self) -> str:
         return f"swarmnet-{self.kind} on {self.host.name}"
 
@@ -54,7 +65,7 @@ class Daemon:
 
     def state(self) -> State:
         try:
-            process = self._process()
+            process = self.process()
             command = (process / "cmdline").read_bytes()  # empty while the process starts or ends
             fields = (process / "stat").read_text().rpartition(")")[2].split()
         except (FileNotFoundError, ProcessLookupError):
@@ -69,13 +80,39 @@ class Daemon:
         argv = [f"swarmnet-{self.kind}"]
         if self.host in behind_routers(self.lab.layout, self.lab.hosts):
             argv += ["--advertise-addr", self.host.address]
+        self._start([*argv, *options], host_environment())
+
+    def start_as_before(self) -> None:
+        """Start the daemon with the options and environment of its last start."""
+        self._start(*json.loads(self.last_start.read_text()))
+
+    def run_beside(self, option: str) -> None:
+        """Run the command line of the last start with one more option. A failure shows only in the log."""
+        argv, environment = json.loads(self.last_start.read_text())
+        entered = self.lab.entered(self.host, ["sh", "-c", _LOGGED, str(self.log), *argv, option])
+        subprocess.run(entered, env=environment, check=False)
+
+    def _start(self, argv: list[str], environment: dict[str, str]) -> None:
+        self.lab.require_on(self.host, f"start swarmnet-{self.kind} on")
         with _locked(self._pid_file.parent):
             if (state := self.state()) != "stopped":
                 raise FailedPrecondition(f"cannot start {self}: it is {state}", hint="Stop or kill it first.")
             if _own_kind(self.lab, self.host) is None:
                 _kind_file(self.lab, self.host).write_text(self.kind)
+            new = self.last_start.with_suffix(".new")
+            new.touch(mode=0o600)
+            new.write_text(json.dumps([argv, environment]))
+            new.replace(self.last_start)
+            if self._has_store():
+                folder = HOSTS / self.host.name
+                environment = environment | {"NOTIFY_SOCKET": str(folder / descriptor_store.SOCKET)}
+                if init_requests.ask(self.lab, [self.host], "has-kept-sockets"):
+                    argv = [sys.executable, "-m", descriptor_store.__name__, str(folder), *argv]
             files = [str(self.log), str(self._pid_file)]
-            started = self.lab.run(self.host.name, ["sh", "-c", _START, "sh", *files, *argv, *options])
+            entered = self.lab.entered(self.host, ["sh", "-c", _START, "sh", *files, *argv])
+            started = subprocess.run(
+                entered, env=environment, input="", capture_output=True, text=True, check=False
+            )
         if started.returncode:
             raise Unavailable(f"cannot start {self}: {started.stderr.strip()}")
 
@@ -83,11 +120,20 @@ class Daemon:
         """Wait until the daemon answers on its socket. Raise Unavailable if it exits first."""
         self._wait(self._answers, "answer")
 
-    def end(self, number: signal.Signals) -> None:
+    def end(self, number: signal.Signals, *, keep_sockets: bool) -> None:
         self._require("kill" if number == signal.SIGKILL else "stop", "running", "paused")
+        if keep_sockets:
+            if self.kind != "worker":
+                raise InvalidArgument(
+                    f"cannot keep the sockets of {self}: only a worker has DNS sockets",
+                    hint="Omit the option, or select the host's worker.",
+                )
+            init_requests.ask(self.lab, [self.host], "keep-sockets")
         self._signal(number)
         self._signal(signal.SIGCONT)
         self._wait(lambda: self.state() == "stopped", "end")
+        if self._has_store():  # the store closes the sockets that it does not keep before it answers
+            init_requests.ask(self.lab, [self.host], "has-kept-sockets")
 
     def pause(self) -> None:
         self._require("pause", "running")
@@ -102,18 +148,26 @@ class Daemon:
     def _pid_file(self) -> Path:
         return self.lab.folder / "pids" / self.name
 
-    def _process(self) -> Path:
+    @property
+    def last_start(self) -> Path:
+        return self.lab.host_folder(self.host) / f"{self.kind}.json"
+
+    def _has_store(self) -> bool:
+        """Report whether the daemon has a descriptor store. Labs of releases up to 0.5.0 have none."""
+        return self.kind == "worker" and (self.lab.host_folder(self.host) / descriptor_store.SOCKET).exists()
+
+    def process(self) -> Path:
+        """Return the /proc directory of the daemon's last process."""
         return Path(f"{self.lab.root()}/proc/{self._pid_file.read_text().strip() or 0}")
 
     def _require(self, verb: str, *states: State) -> None:
+        self.lab.require_on(self.host, f"{verb} swarmnet-{self.kind} on")
         if (state := self.state()) not in states:
             hint = f"Start it first. Its log is {self.log}." if state == "stopped" else ""
             raise FailedPrecondition(f"cannot {verb} {self}: it is {state}", hint=hint)
 
     def _signal(self, number: signal.Signals) -> None:
-        """Signal the process through its /proc directory, because its PID is valid only inside the lab."""
-        with suppress(FileNotFoundError, ProcessLookupError), _opened(self._process()) as process:
-            signal.pidfd_send_signal(process, number)
+        processes.send(self.process(), number)
 
     def _answers(self) -> bool:
         if self.state() == "stopped":

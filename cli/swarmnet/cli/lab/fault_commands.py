@@ -1,4 +1,4 @@
-"""The `swarmnet lab` commands that control daemons and inject network faults."""
+"""The `swarmnet lab` commands that control hosts and daemons, and inject network faults."""
 
 from __future__ import annotations
 
@@ -16,32 +16,37 @@ group: Final = CommandGroup()
 _DAEMON_OPTION: Final = click.option(
     "--daemon", type=click.Choice(get_args(DaemonKind)), help="Daemon to act on (default: the host's own)."
 )
+_KEEP_SOCKETS_OPTION: Final = click.option(
+    "--keep-sockets", is_flag=True, help="Keep a worker's DNS sockets for its next start, as systemd does."
+)
 
 
 @group.command()
 @_DAEMON_OPTION
+@_KEEP_SOCKETS_OPTION
 @click.argument("host")
-def kill(host: str, daemon: DaemonKind | None) -> None:
+def kill(host: str, daemon: DaemonKind | None, keep_sockets: bool) -> None:
     """Kill a host's daemon with SIGKILL, and wait until it has ended.
 
     \b
     Example:
       swarmnet lab kill w1
     """
-    Lab.load().kill(host, daemon=daemon)
+    Lab.load().kill(host, daemon=daemon, keep_sockets=keep_sockets)
 
 
 @group.command()
 @_DAEMON_OPTION
+@_KEEP_SOCKETS_OPTION
 @click.argument("host")
-def stop(host: str, daemon: DaemonKind | None) -> None:
+def stop(host: str, daemon: DaemonKind | None, keep_sockets: bool) -> None:
     """Stop a host's daemon with SIGTERM, and wait until it has ended.
 
     \b
     Example:
       swarmnet lab stop --daemon worker m1
     """
-    Lab.load().stop(host, daemon=daemon)
+    Lab.load().stop(host, daemon=daemon, keep_sockets=keep_sockets)
 
 
 @group.command()
@@ -84,6 +89,50 @@ def start(host: str, options: tuple[str, ...], daemon: DaemonKind | None, no_wai
       swarmnet lab start w2 -- --network-only
     """
     Lab.load().start(host, daemon=daemon, options=options, wait=not no_wait)
+
+
+@group.command()
+@click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
+def shutdown(hosts: tuple[str, ...]) -> None:
+    """Shut down hosts, and wait until they are off.
+
+    Tasks, container runtimes and daemons stop in the same order as under systemd.
+
+    \b
+    Example:
+      swarmnet lab shutdown w1
+    """
+    Lab.load().shutdown(*hosts)
+
+
+@group.command()
+@click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
+def poweroff(hosts: tuple[str, ...]) -> None:
+    """Cut the power of hosts.
+
+    All their processes end, without a last packet or write.
+
+    \b
+    Example:
+      swarmnet lab poweroff m1 w1 w2
+    """
+    Lab.load().power_off(*hosts)
+
+
+@group.command()
+@click.option("--no-wait", is_flag=True, help="Return before the daemons answer.")
+@click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
+def boot(hosts: tuple[str, ...], no_wait: bool) -> None:
+    """Boot hosts that are off, and wait until their daemons answer.
+
+    A host keeps its disk and address, and loses its kernel state and /run/swarmnet. Its daemons get the
+    options and environment of their last start.
+
+    \b
+    Example:
+      swarmnet lab boot m1 w1 w2
+    """
+    Lab.load().boot(*hosts, wait=not no_wait)
 
 
 @group.command()
@@ -157,7 +206,7 @@ def connect(hosts: tuple[str, ...]) -> None:
 def heal() -> None:
     """End all partitions, impairments and disconnections.
 
-    Daemons stay as they are.
+    Hosts and daemons stay as they are.
 
     \b
     Example:

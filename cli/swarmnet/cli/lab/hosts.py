@@ -1,4 +1,4 @@
-"""Lab hosts: each is a set of network, mount and UTS namespaces held open by an idle process.
+"""Lab hosts: each is a set of network, mount and UTS namespaces held open by its init process.
 
 underlay 10.133.0.1/24 (a bridge in the lab's root network namespace; see layouts.py)
   ├── m1 .11   m2 .12 …      managers
@@ -8,15 +8,12 @@ underlay 10.133.0.1/24 (a bridge in the lab's root network namespace; see layout
 
 from __future__ import annotations
 
-import os
-import signal
-import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple, NoReturn
+from typing import Final, NamedTuple
 
-from swarmnet.cli.lab import cgroups, layouts
-from swarmnet.cli.lab.instance import HOSTS, RUN_DIR, STATE_DIR, Host, Kind, Layout
+from swarmnet.cli.lab import host_init, layouts
+from swarmnet.cli.lab.instance import Host, Kind, Layout
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.host.system import libc
 
@@ -60,52 +57,16 @@ def _check_names(names: Sequence[str]) -> None:
             )
 
 
-def make(sites: Sequence[HostPlan], folder: Path, layout: Layout) -> tuple[Host, ...]:
-    """Create the hosts, connect them to the underlay, and return them once they are up."""
+def make(
+    sites: Sequence[HostPlan], folder: Path, layout: Layout, profiles: Mapping[str, str]
+) -> tuple[Host, ...]:
+    """Create the hosts and cable them to the underlay. They still have to be powered on."""
     names = "".join(f"{site.address} {site.name}\n" for site in sites)
     (folder / "etc-hosts").write_text(f"127.0.0.1 localhost\n{names}")
     libc.mount(folder / "etc-hosts", "/etc/hosts", flags=libc.MS_BIND)
-    hosts = tuple(Host(*site, pid=_start_holder(site.name)) for site in sites)
+    hosts = tuple(
+        Host(*site, pid=host_init.start(site.name, folder / "lab.json", profiles.get(site.name)))
+        for site in sites
+    )
     layouts.build(layout, hosts)
     return hosts
-
-
-def _start_holder(name: str) -> int:
-    """Fork the process that creates and holds a host's namespaces, and return its PID once they exist."""
-    folder = HOSTS / name
-    for each in (folder / "run", folder / "state"):
-        each.mkdir(parents=True, mode=0o700)
-    ready, status_fd = os.pipe()
-    pid = os.fork()
-    if pid == 0:
-        os.close(ready)
-        _run_holder(name, folder, status_fd)
-    os.close(status_fd)
-    with os.fdopen(ready, "rb") as pipe:
-        if answer := pipe.read().decode():
-            raise OSError(f"cannot create host {name}: {answer}")
-    handle = Path("/run/netns", name)
-    handle.touch()
-    libc.mount(f"/proc/{pid}/ns/net", handle, flags=libc.MS_BIND)
-    return pid
-
-
-def _run_holder(name: str, folder: Path, status_fd: int) -> NoReturn:
-    try:
-        libc.die_with_parent()
-        os.setsid()
-        libc.unshare(libc.CLONE_NEWNET | libc.CLONE_NEWNS | libc.CLONE_NEWUTS)
-        libc.mount("none", "/", flags=libc.MS_REC | libc.MS_PRIVATE)
-        socket.sethostname(name)
-        cgroups.mount_sys(name)
-        # The lab's later mounts do not reach this host, and `ip` reports each bare mount point as an error.
-        libc.mount("netns", "/run/netns", "tmpfs", options="mode=755")
-        for source, target in ((folder / "run", RUN_DIR), (folder / "state", STATE_DIR)):
-            target.mkdir(parents=True, exist_ok=True)
-            libc.mount(source, target, flags=libc.MS_BIND)
-    except OSError as error:
-        os.write(status_fd, str(error).encode())
-        os._exit(1)
-    os.close(status_fd)
-    while True:
-        signal.pause()

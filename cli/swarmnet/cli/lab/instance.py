@@ -4,11 +4,14 @@
     FOLDER/root.pid        the PID of the lab's init process, outside the lab
     FOLDER/pids/NAME       the PID of a host's daemon, inside the lab; NAME.KIND for a second daemon
     FOLDER/NAME.kind       the kind of the first daemon on a bare host
+    FOLDER/NAME.off        exists while the host is off
 
 On a tmpfs visible only in the lab (short paths, because a socket path has at most 107 bytes):
 
     /run/lab/NAME/run      the host's /run/swarmnet
     /run/lab/NAME/state    the host's /var/lib/swarmnet
+    /run/lab/NAME/KIND.json  the command line and environment of a daemon's last start
+    /run/lab/NAME/init     the socket of the host's init process; `notify` is its descriptor store's
 """
 
 from __future__ import annotations
@@ -94,9 +97,27 @@ class Instance:
             raise InvalidArgument(f"no host is of the kind {kind!r}", hint="Use manager, worker or bare.")
         return tuple(each for each in self.hosts if each.kind == kind)
 
+    def is_on(self, host: str) -> bool:
+        """Report whether the host is on: it has not been shut down or powered off since its last boot."""
+        return not self.off_marker(host).exists()
+
+    def off_marker(self, host: str) -> Path:
+        return self.folder / f"{self.host(host).name}.off"
+
+    def require_on(self, host: Host, verb: str) -> None:
+        if not self.is_on(host.name):
+            raise FailedPrecondition(
+                f"cannot {verb} {host.name}: the host is off",
+                hint=f"Boot it with `swarmnet lab boot {host.name}`.",
+            )
+
+    def host_folder(self, host: Host) -> Path:
+        """Return the path at which the caller sees /run/lab/NAME."""
+        return Path(f"{self.root()}{HOSTS}", host.name)
+
     def run_dir(self, host: str) -> Path:
         """Return the path at which the caller sees the host's /run/swarmnet."""
-        return Path(f"{self.root()}{HOSTS}", self.host(host).name, "run")
+        return self.host_folder(self.host(host)) / "run"
 
     def socket(self, host: Host | str, daemon: DaemonKind | None = None) -> Path:
         """Return the path at which the caller sees the socket of the host's own daemon, or of `daemon`."""
@@ -147,6 +168,7 @@ class Instance:
 
         Entering namespaces in Python between fork and exec could deadlock on a lock held by a gRPC thread.
         """
+        self.require_on(host, "run a command on")
         task = ["nsenter", f"--net={namespace}"] if namespace else []
         return self._beside(host.pid, [*task, *argv])
 
@@ -172,6 +194,7 @@ class Instance:
 
     def network_namespace(self, host: Host, of: str = "") -> str:
         """Return the path of the host's network namespace, or of the namespace at the host's path `of`."""
+        self.require_on(host, "enter a network namespace of")
         return f"{self.root()}/proc/{host.pid}/" + (f"root{of}" if of else "ns/net")
 
 

@@ -27,6 +27,8 @@ UNDERLAY: Final = "underlay"
 _PUBLIC: Final = "lab-public"
 _SINK: Final = "lab-sink"
 _PUBLIC_PREFIX: Final = "203.0.113."
+_PUBLIC_GATEWAY: Final = f"{_PUBLIC_PREFIX}1"
+_MTU_BYTES: Final = 1500
 _SMALL_MTU_BYTES: Final = 1400
 _UNFIT_PROFILES: Final[Mapping[Layout, tuple[str, ...]]] = {
     "two-interfaces": ("docker", "tailscale"),
@@ -87,11 +89,12 @@ def check(layout: Layout, profiles: Iterable[str]) -> None:
 
 
 def build(layout: Layout, hosts: Sequence[Host]) -> None:
-    """Create the underlay in the current network namespace, and connect the hosts to it."""
+    """Create the underlay in the current network namespace, and cable the hosts to it."""
     gateway = address(layout, 1)
     _ip("", "link set lo up", *_bridge(UNDERLAY, gateway))
     translated = behind_routers(layout, hosts)
-    _connect_directly([each for each in hosts if each not in translated])
+    direct = (each.name for each in hosts if each not in translated)
+    _ip("", *(line for name in direct for line in _cable(UNDERLAY, name, name, "eth0")))
     for host in translated:
         _connect_through_router(host, _ONE_TO_ONE if layout == "nat" else _HOME)
     _add_filter_hooks(host.name for host in hosts)
@@ -101,18 +104,31 @@ def build(layout: Layout, hosts: Sequence[Host]) -> None:
         case "two-interfaces":
             _add_public_network(hosts)
         case "mixed-mtu":
-            for host in hosts[1::2]:
-                _ip("", f"link set dev {host.name} mtu {_SMALL_MTU_BYTES}")
-                _ip(host.name, f"link set eth0 mtu {_SMALL_MTU_BYTES}")
-        case "ipv6":
-            for host in hosts:
-                _ip(host.name, f"route add default via {gateway}")
+            _ip("", *(f"link set dev {host.name} mtu {_mtu_bytes(layout, hosts, host)}" for host in hosts))
 
 
-def _connect_directly(hosts: Sequence[Host]) -> None:
-    _ip("", *(line for host in hosts for line in _cable(UNDERLAY, host.name, host.name, "eth0")))
-    for host in hosts:
-        _ip(host.name, "link set lo up", *_interface("eth0", host.address))
+def network_cards(layout: Layout) -> list[str]:
+    return ["eth0", "eth1"] if layout == "two-interfaces" else ["eth0"]
+
+
+def host_settings(layout: Layout, hosts: Sequence[Host], host: Host) -> list[str]:
+    """Return the `ip` commands that configure a host's network at each boot."""
+    mtu = _mtu_bytes(layout, hosts, host)
+    lines = ["link set lo up", *(f"link set dev {card} mtu {mtu}" for card in network_cards(layout))]
+    if host in behind_routers(layout, hosts):
+        gateway, private = _private_addresses(host)
+        return [*lines, *_interface("eth0", private), f"route add default via {gateway}"]
+    lines += _interface("eth0", host.address)
+    if layout == "two-interfaces":
+        lines += _interface("eth1", _PUBLIC_PREFIX + _number(host))
+        lines.append(f"route add default via {_PUBLIC_GATEWAY}")
+    elif layout == "ipv6":
+        lines.append(f"route add default via {address(layout, 1)}")
+    return lines
+
+
+def _mtu_bytes(layout: Layout, hosts: Sequence[Host], host: Host) -> int:
+    return _SMALL_MTU_BYTES if layout == "mixed-mtu" and host in hosts[1::2] else _MTU_BYTES
 
 
 def _add_filter_hooks(names: Iterable[str]) -> None:
@@ -129,19 +145,15 @@ def drop_esp(hosts: Sequence[Host]) -> None:
 
 
 def _add_public_network(hosts: Sequence[Host]) -> None:
-    gateway = f"{_PUBLIC_PREFIX}1"
-    _ip("", *_bridge(_PUBLIC, gateway))
+    _ip("", *_bridge(_PUBLIC, _PUBLIC_GATEWAY))
     for host in hosts:
         _ip("", *_cable(_PUBLIC, ports("two-interfaces", host.name)[_PUBLIC], host.name, "eth1"))
-        _ip(
-            host.name, *_interface("eth1", _PUBLIC_PREFIX + _number(host)), f"route add default via {gateway}"
-        )
     _add_filter_hooks(ports("two-interfaces", host.name)[_PUBLIC] for host in hosts)
 
 
 def _connect_through_router(host: Host, rules: str) -> None:
     router = f"{host.name}-router"
-    gateway, private = (f"192.168.{_number(host)}.{each}" for each in (1, 2))
+    gateway, private = _private_addresses(host)
     _ip("", f"netns add {router}", *_cable(UNDERLAY, host.name, router, "outside"))
     _ip(
         router,
@@ -152,7 +164,11 @@ def _connect_through_router(host: Host, rules: str) -> None:
     in_router = ["nsenter", f"--net=/run/netns/{router}"]
     rules = rules.format(public=host.address, private=private)
     subprocess.run([*in_router, "sh", "-ec", _LOAD, "sh", rules], check=True)
-    _ip(host.name, "link set lo up", *_interface("eth0", private), f"route add default via {gateway}")
+
+
+def _private_addresses(host: Host) -> tuple[str, str]:
+    """Return the addresses of the router and of the host on the link between them."""
+    return f"192.168.{_number(host)}.1", f"192.168.{_number(host)}.2"
 
 
 def _number(host: Host) -> str:

@@ -16,8 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from swarmnet.cli.lab.control import Lab
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 
 _RULES: Final = Path(__file__).with_name("rules")
 _CHARON: Final = "/usr/lib/ipsec/charon"
@@ -82,9 +81,6 @@ def parse_profiles(likes: Iterable[str], hosts: Sequence[str]) -> dict[str, str]
     return profiles
 
 
-def prepare(lab: Lab, profiles: Mapping[str, str]) -> None:
-    """Apply the profiles to their hosts. Call this before starting any daemon."""
-    for host, profile in profiles.items():
-        done = lab.run(host, ["sh", "-ec", PROFILES[profile], "sh", str(_RULES / profile)])
-        if done.returncode:
-            raise Unavailable(f"cannot apply the profile {profile} to {host}: {done.stderr.strip()}")
+def command(profile: str) -> list[str]:
+    """Return the command that applies a profile to a host. It must run before any daemon starts."""
+    return ["sh", "-ec", PROFILES[profile], "sh", str(_RULES / profile)]

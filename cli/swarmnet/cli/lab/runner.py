@@ -2,7 +2,7 @@
 
     swarmnet lab run             waits; killing it in any way ends the lab
     └── init process             new PID, mount and network namespaces, and the underlay
-        ├── one per host         holds the host's namespaces
+        ├── one per host         holds the host's namespaces; see host_init.py
         ├── daemons              on their hosts
         └── COMMAND              on the underlay bridge, with SWARMNET_HOST and SWARMNET_LAB
 
@@ -25,7 +25,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, NoReturn
 
-from swarmnet.cli.lab import cgroups, hosts, layouts, outside, profiles, scratch
+from swarmnet.cli.lab import cgroups, hosts, init_requests, layouts, outside, profiles, scratch
 from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.instance import DaemonKind, Layout
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
@@ -144,7 +144,7 @@ def _run_init(
         libc.die_with_parent()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         lab = _build(wanted, folder)
-        profiles.prepare(lab, wanted.profiles())
+        init_requests.ask(lab, lab.hosts, "power-on")
         for host, kind in wanted.daemons():
             lab.start(host, daemon=kind, wait=False)
         status = _in_child(lambda: _form(lab, wanted, report)) or _in_child(lambda: _exec(lab, command))
@@ -163,7 +163,7 @@ def _build(wanted: LabConfig, folder: Path) -> Lab:
         _mount(folder.name)
         outside.mount_machine_namespace(machine.fileno())
     (folder / "pids").mkdir()
-    made = hosts.make(wanted.sites(), folder, wanted.layout)
+    made = hosts.make(wanted.sites(), folder, wanted.layout, wanted.profiles())
     lab = Lab(folder, wanted.logs, Path("/proc/self/ns/pid").stat().st_ino, made, wanted.layout)
     lab.save()
     return lab
@@ -175,6 +175,8 @@ def _mount(name: str) -> None:
     cgroups.mount_sys(name)
     libc.mount("lab", "/run", "tmpfs", options="mode=755")
     Path("/run/netns").mkdir()
+    # Otherwise `ip netns add` mounts it on itself, and the covered mounts could never be removed.
+    libc.mount("netns", "/run/netns", "tmpfs", options="mode=755")
 
 
 def _in_child(action: Callable[[], int]) -> int:
