@@ -7,6 +7,7 @@
     swarmnet.host-ip                8080=127.0.0.1, 53/udp=10.0.0.0/8       or one address for all ports
     swarmnet.keep-client-address    443, 53/udp                             or true for all ingress ports
     swarmnet.publish-from           8080=10.0.0.0/8, 8080=fd00::/8          or CIDRs for all ports
+    swarmnet.stateful               true
 
 Docker's clients drop fields that they do not know but resend labels, so their updates keep these options.
 """
@@ -29,6 +30,7 @@ LOCALITY: Final = "swarmnet.endpoint-locality"
 HOST_IP: Final = "swarmnet.host-ip"
 KEEP_CLIENT_ADDRESS: Final = "swarmnet.keep-client-address"
 PUBLISH_FROM: Final = "swarmnet.publish-from"
+STATEFUL: Final = "swarmnet.stateful"
 _PREFER_NODE: Final = "prefer-node"
 
 
@@ -86,6 +88,7 @@ def labels_with_options(spec: types.ServiceSpec) -> dict[str, str]:
         HOST_IP: ", ".join(f"{port_name(each)}={each.host_ip}" for each in ports if each.host_ip),
         KEEP_CLIENT_ADDRESS: ", ".join(port_name(each) for each in ports if each.keep_client_address),
         PUBLISH_FROM: ", ".join(f"{port_name(each)}={cidr}" for each in ports for cidr in each.allow_from),
+        STATEFUL: "true" if spec.stateful else "",
     }
     return dict(sorted({**spec.labels, **{name: text for name, text in options.items() if text}}.items()))
 
@@ -114,6 +117,12 @@ def _read_locality(spec: types.ServiceSpec, text: str) -> None:
     if text.lower() not in ("any", _PREFER_NODE):
         raise InvalidArgument(f"invalid value {text!r}", hint=f"Use any or {_PREFER_NODE}.")
     spec.endpoint.prefer_local = text.lower() == _PREFER_NODE
+
+
+def _read_stateful(spec: types.ServiceSpec, text: str) -> None:
+    if text.lower() not in ("true", "false"):
+        raise InvalidArgument(f"invalid value {text!r}", hint="Use true or false.")
+    spec.stateful = text.lower() == "true"
 
 
 def _read_host_ips(spec: types.ServiceSpec, text: str) -> None:
@@ -186,5 +195,6 @@ OPTION_LABELS: Final[Mapping[str, Callable[[types.ServiceSpec, str], None]]] = {
     HOST_IP: _read_host_ips,
     KEEP_CLIENT_ADDRESS: _read_kept_addresses,
     PUBLISH_FROM: _read_sources,
+    STATEFUL: _read_stateful,
 }
 """For each label, the function that sets its option in a spec."""

@@ -35,7 +35,7 @@ from swarmnet.manager.control.specs.service_spec import (
 )
 from swarmnet.manager.control.specs.task_spec import resolve_files
 from swarmnet.manager.control.specs.templates import check_templates
-from swarmnet.manager.control.specs.warnings import access_warnings, warnings_of
+from swarmnet.manager.control.specs.warnings import access_warnings, data_warnings, warnings_of
 from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 
 
@@ -78,7 +78,7 @@ class ServiceHandlers(HandlerGroup):
                 return control.CreateServiceResponse(id=service_id)
             taken = created.spec
             check_same_credentials(transaction, taken, request, self._store.state.applied(call.key))
-            warnings = [*image.warnings(taken), *warnings_of(transaction, taken)]
+            warnings = [*image.warnings(taken), *warnings_of(transaction, taken), *data_warnings(taken)]
             return control.CreateServiceResponse(id=service_id, warnings=warnings)
 
         return await self._store.transact(decide, call)
@@ -162,6 +162,7 @@ class ServiceHandlers(HandlerGroup):
 
         service = await self._commit_change(decide, call)
         warnings = [*image.warnings(service.spec), *warnings_of(Transaction(self._store.state), service.spec)]
+        warnings += data_warnings(service.spec, before)
         view = self._service_view(service)
         view.access_changes.extend(changes)
         return control.UpdateServiceResponse(service=view, warnings=[*changes, *warnings])
@@ -190,6 +191,7 @@ class ServiceHandlers(HandlerGroup):
             service.previous_spec.CopyFrom(left)
             changes[:] = describe_service_changes(left, service.spec, rollback=True)
             changes.extend(access_warnings(transaction, service.spec))
+            changes.extend(data_warnings(service.spec, left))
             transaction.put(service)
             return service
 

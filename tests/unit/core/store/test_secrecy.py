@@ -34,7 +34,7 @@ PUBLIC = {
         "hostname user workdir secrets configs endpoint force_update cap_add cap_drop read_only ulimits "
         "sysctls dns init no_init groups container_labels aliases registry_auth mesh max_concurrent tty "
         "oom_score_adj log_driver sent open_stdin allow_from allow_to egress_policy platforms image_digest "
-        "image_platforms"
+        "image_platforms stateful"
     ),
     "Config": "meta name labels template_driver",
     "Secret": "meta name labels template_driver",

@@ -157,7 +157,7 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
     from swarmnet.core.orchestrator.access_changes import is_addition
 
     if given.pop("rollback"):
-        if any(value not in (None, (), False) for value in given.values()):
+        if given["stateful"] is False or any(value not in (None, (), False) for value in given.values()):
             raise InvalidArgument(
                 "other options can't be combined with --rollback", hint="Roll back first, then update."
             )

@@ -53,6 +53,7 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("Labels", sorted_map(spec.labels)),
         ("Service Mode", mode_name(spec).capitalize()),
         ("Replicas", replicas_text(view)),
+        ("Stateful", "true" if spec.stateful else ""),
         ("UpdateStatus", _status_lines(status) if status.state else {}),
         ("Constraints", list(spec.constraints)),
         ("Preferences", list(spec.placement_preferences)),

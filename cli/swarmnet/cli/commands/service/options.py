@@ -512,7 +512,7 @@ def run_options(command: F) -> F:
 
 def create_options(command: F) -> F:
     """Add the options of `service create`."""
-    return _output_options(_shared_options(_collections(COLLECTIONS, command)))
+    return _service_options(_shared_options(_collections(COLLECTIONS, command)))
 
 
 def _collections(
@@ -537,11 +537,16 @@ def update_options(command: F) -> F:
             command = click.option(flag, name, multiple=True, metavar=metavar,
                                    help=help_, shell_complete=_NAMES.get(option.name))(command)  # fmt: skip
     settings = [each._replace(help=each.help.partition("  [default")[0]) for each in SETTINGS]
-    return _output_options(_shared_options(command, settings))  # no defaults: omitted settings are kept
+    return _service_options(_shared_options(command, settings))  # no defaults: omitted settings are kept
 
 
-def _output_options(command: F) -> F:
-    """Add --log-opt and --tty. `run` lacks them, because it prints its command's output directly."""
+def _service_options(command: F) -> F:
+    """Add the options that `run` lacks, because it has no slot and prints its command's output directly."""
+    command = click.option(
+        "--stateful/--no-stateful",
+        default=None,
+        help="Never run a replica twice or move it away from its local volumes; wait for its node instead.",
+    )(command)
     command = click.option(
         "--log-opt",
         multiple=True,
@@ -586,8 +591,9 @@ def apply_settings(spec: types.ServiceSpec, given: Mapping[str, Any]) -> None:
     if given.get("log_driver") is not None:
         spec.log_driver.ClearField("options")  # they belong to the previous driver
     spec.log_driver.options.update(parse_pairs(given.get("log_opt", ()), "--log-opt"))
-    if given.get("tty") is not None:
-        spec.tty = given["tty"]
+    for name in ("tty", "stateful"):
+        if given.get(name) is not None:
+            setattr(spec, name, given[name])
     if given["no_healthcheck"]:
         if checked:
             raise InvalidArgument(

@@ -41,7 +41,9 @@ def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
 
 
 def check_restrictions(view: State | Transaction, spec: types.ServiceSpec) -> None:
-    """Raise FailedPrecondition if a node would ignore the spec's egress policy or its ports' sources."""
+    """Raise FailedPrecondition if a node would ignore the spec's egress policy, sources or `stateful`."""
+    if spec.stateful:
+        require_feature(view, Feature.STATEFUL)
     if spec.allow_to or spec.egress_policy:
         require_feature(view, Feature.EGRESS_RULES)
     if any(each.allow_from for each in spec.endpoint.ports):

@@ -45,7 +45,7 @@ def validated_spec(spec: types.ServiceSpec) -> types.ServiceSpec:
     if labels := sorted(OPTION_LABELS.keys() & out.labels.keys()):
         raise InvalidArgument(
             f"the label {labels[0]} works only in stack files and in the Docker API",
-            hint="Use --allow-from, --allow-to, --egress-policy, --endpoint-locality or --publish, "
+            hint="Use --allow-from, --allow-to, --egress-policy, --endpoint-locality, --publish or --stateful, "
             "or their fields in ServiceSpec.",
         )
     _check_mode(out)
@@ -60,6 +60,7 @@ def validated_spec(spec: types.ServiceSpec) -> types.ServiceSpec:
     check_privileges(out)
     _check_policy(out.update, "update")
     _check_policy(out.rollback, "rollback")
+    _check_stateful(out)
     _check_endpoint(out)
     _default_or_check(
         out.stop_grace_period,
@@ -88,6 +89,15 @@ def _check_policy(policy: types.UpdatePolicy, what: str) -> None:
         )
     if what == "rollback" and policy.failure_action == types.FAILURE_ACTION_ROLLBACK:
         raise InvalidArgument("a rollback cannot be rolled back", hint="Use pause or continue.")
+
+
+def _check_stateful(spec: types.ServiceSpec) -> None:
+    for policy, what in ((spec.update, "update"), (spec.rollback, "rollback")):
+        if spec.stateful and policy.order == types.UPDATE_ORDER_START_FIRST:
+            raise InvalidArgument(
+                f"a stateful service cannot have the {what} order start-first, which runs a replica twice",
+                hint=f"Use --{what}-order stop-first, or set {what}_config.order in a stack file.",
+            )
 
 
 def _check_endpoint(spec: types.ServiceSpec) -> None:
