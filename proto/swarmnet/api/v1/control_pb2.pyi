@@ -2772,7 +2772,7 @@ class KeyView(_message.Message):
     def scope(self) -> _types_pb2.KeyScope: ...
     @_builtins.property
     def entitled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """IDs of the nodes that are entitled to the scope's keys"""
+        """IDs of the nodes that are entitled to the scope's keys, and not down"""
 
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -1611,6 +1611,7 @@ class NetworkPeer(_message.Message):
     DRAINED_FIELD_NUMBER: _builtins.int
     DATA_PATH_TRANSLATED_FIELD_NUMBER: _builtins.int
     REMOVED_MARKS_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
     data_path_address: _builtins.str
@@ -1633,6 +1634,10 @@ class NetworkPeer(_message.Message):
     def removed_marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """in a delta: those that have left `service_marks`"""
 
+    @_builtins.property
+    def kept(self) -> Global___KeptEndpoints:
+        """set while it is down; since 0.6.0"""
+
     def __init__(
         self,
         *,
@@ -1646,14 +1651,41 @@ class NetworkPeer(_message.Message):
         drained: _builtins.bool = ...,
         data_path_translated: _builtins.bool = ...,
         removed_marks: _abc.Iterable[_builtins.str] | None = ...,
+        kept: Global___KeptEndpoints | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["kept", b"kept"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "down", b"down", "drained", b"drained", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key", "removed_marks", b"removed_marks", "service_marks", b"service_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "down", b"down", "drained", b"drained", "kept", b"kept", "node_id", b"node_id", "node_index", b"node_index", "pair_key", b"pair_key", "removed_marks", b"removed_marks", "service_marks", b"service_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NetworkPeer: _TypeAlias = NetworkPeer  # noqa: Y015
+
+@_typing.final
+class KeptEndpoints(_message.Message):
+    """The endpoints that a down node still has on a network. It goes on announcing the retired ones, with valid signatures."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDS_FIELD_NUMBER: _builtins.int
+    LAST_NUMBER_FIELD_NUMBER: _builtins.int
+    last_number: _builtins.int
+    """an endpoint with a higher number was assigned after the node's return"""
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
+        last_number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "last_number", b"last_number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeptEndpoints: _TypeAlias = KeptEndpoints  # noqa: Y015
 
 @_typing.final
 class Keys(_message.Message):

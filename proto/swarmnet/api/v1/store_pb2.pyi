@@ -447,6 +447,61 @@ class Snapshot(_message.Message):
 Global___Snapshot: _TypeAlias = Snapshot  # noqa: Y015
 
 @_typing.final
+class SlotHomes(_message.Message):
+    """The saved index of the nodes that have each slot's local volumes. A slot's newest entry comes first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOMES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def homes(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotHome]: ...
+    def __init__(
+        self,
+        *,
+        homes: _abc.Iterable[Global___SlotHome] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["homes", b"homes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SlotHomes: _TypeAlias = SlotHomes  # noqa: Y015
+
+@_typing.final
+class SlotHome(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    service_id: _builtins.str
+    slot: _builtins.int
+    node_id: _builtins.str
+    task_id: _builtins.str
+    """the last task that used the volumes"""
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        service_id: _builtins.str = ...,
+        slot: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        volumes: _abc.Iterable[_builtins.str] | None = ...,
+        task_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "service_id", b"service_id", "slot", b"slot", "task_id", b"task_id", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SlotHome: _TypeAlias = SlotHome  # noqa: Y015
+
+@_typing.final
 class AppliedRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -3392,6 +3392,7 @@ class KeyScope(_message.Message):
     AGAIN_FIELD_NUMBER: _builtins.int
     AGAIN_REASON_FIELD_NUMBER: _builtins.int
     BUDGET_FULL_AT_FIELD_NUMBER: _builtins.int
+    DEFERRED_FOR_FIELD_NUMBER: _builtins.int
     phase: Global___RotationPhase.ValueType
     reason: _builtins.str
     """of the rotation in progress: "scheduled", "requested", "node removed", ..."""
@@ -3415,6 +3416,12 @@ class KeyScope(_message.Message):
     def budget_full_at(self) -> _timestamp_pb2.Timestamp:
         """when workers may again cause a full burst of rotations (core/network/keys/rotation_budget.py)"""
 
+    @_builtins.property
+    def deferred_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The indices of the holders that were down when an endpoint of one was retired. If there are any, a rotation
+        starts once no holder is silent, or one of these is removed. Every new epoch clears them. Since 0.6.0.
+        """
+
     def __init__(
         self,
         *,
@@ -3427,10 +3434,11 @@ class KeyScope(_message.Message):
         again: _builtins.bool = ...,
         again_reason: _builtins.str = ...,
         budget_full_at: _timestamp_pb2.Timestamp | None = ...,
+        deferred_for: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["budget_full_at", b"budget_full_at", "due_at", b"due_at", "meta", b"meta", "phase_started_at", b"phase_started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "again_reason", b"again_reason", "budget_full_at", b"budget_full_at", "due_at", b"due_at", "epochs", b"epochs", "meta", b"meta", "phase", b"phase", "phase_started_at", b"phase_started_at", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "again_reason", b"again_reason", "budget_full_at", b"budget_full_at", "deferred_for", b"deferred_for", "due_at", b"due_at", "epochs", b"epochs", "meta", b"meta", "phase", b"phase", "phase_started_at", b"phase_started_at", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
