@@ -2053,6 +2053,8 @@ class ServiceView(_message.Message):
     COMPLETED_FIELD_NUMBER: _builtins.int
     HINTS_FIELD_NUMBER: _builtins.int
     ACCESS_CHANGES_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    LEFT_BEHIND_FIELD_NUMBER: _builtins.int
     desired: _builtins.int
     """the number of tasks that should be running now"""
     running: _builtins.int
@@ -2070,6 +2072,14 @@ class ServiceView(_message.Message):
         a published port, in sentences. ConfirmPolicy waits for these changes. Since 0.4.0.
         """
 
+    @_builtins.property
+    def waiting(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotOnNode]:
+        """its stateful slots that wait for a node. Since 0.6.0"""
+
+    @_builtins.property
+    def left_behind(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotOnNode]:
+        """the volumes that its slots left on nodes of the swarm. Since 0.6.0"""
+
     def __init__(
         self,
         *,
@@ -2079,14 +2089,47 @@ class ServiceView(_message.Message):
         completed: _builtins.int = ...,
         hints: _abc.Iterable[_builtins.str] | None = ...,
         access_changes: _abc.Iterable[_builtins.str] | None = ...,
+        waiting: _abc.Iterable[Global___SlotOnNode] | None = ...,
+        left_behind: _abc.Iterable[Global___SlotOnNode] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "running", b"running", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "left_behind", b"left_behind", "running", b"running", "service", b"service", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ServiceView: _TypeAlias = ServiceView  # noqa: Y015
+
+@_typing.final
+class SlotOnNode(_message.Message):
+    """A slot's tie to one node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLOT_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    slot: _builtins.int
+    """0 for a global service"""
+    node_id: _builtins.str
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the slot's named local volumes there"""
+
+    def __init__(
+        self,
+        *,
+        slot: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        volumes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "slot", b"slot", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SlotOnNode: _TypeAlias = SlotOnNode  # noqa: Y015
 
 @_typing.final
 class ListServicesResponse(_message.Message):
