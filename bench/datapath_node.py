@@ -44,6 +44,7 @@ from swarmnet.worker.network.ipsec import ipsec
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Message, Netlink, NetlinkError
 from swarmnet.worker.network.reconciler import NetworkReconciler
+from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 
@@ -93,11 +94,16 @@ class TimedNetlink(Netlink):
 class FakeExecutor:
     """A fake executor whose tasks are running as soon as they are started."""
 
+    knows_all_claims = True
+
     def __init__(self) -> None:
         self._known: dict[str, dispatcher.TaskStatus] = {}
 
     def statuses(self) -> Mapping[str, dispatcher.TaskStatus]:
         return self._known
+
+    def claims(self) -> Mapping[str, Claim]:
+        return {}
 
     def is_alive(self, task_id: str) -> bool:
         return task_id in self._known

@@ -41,6 +41,7 @@ _NIGHTLY_FAULTS: Final = "chaos/test_chaos.py drills soak/test_soak.py"  # explo
 _NIGHTLY_ESP: Final = " ".join(
     (
         "e2e/test_encrypting.py",  # kernel/test_live_changes.py, and explore
+        "e2e/test_silent_peer.py",  # unit/manager/network/test_silent_holders.py, and the rotation simulation
         "e2e/test_lanes.py",  # kernel/test_lanes.py
         # Its other variant, and unit/core/network/test_nat_causes.py
         "e2e/test_home_router.py::test_peers_follow_the_port_through_restarts_and_a_new_mapping[udp]",
@@ -72,6 +73,7 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_short_lived_certificates.py",  # test_expired_certificates.py
         "tools/test_stack_differential.py",  # test_stacks.py
         "engine/test_cluster_store.py",  # e2e/test_cluster_store.py and engine/test_networks.py
+        "engine/test_host_restarts.py",  # test_engine_boots.py and test_shutdown.py in unit/worker
         # The demo in a fresh root
         "e2e/test_lab.py::test_lab_in_a_container_boots_user_mode_linux_and_names_the_missing_capability",
         # The other tests of these files, and unit/manager/cluster

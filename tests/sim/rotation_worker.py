@@ -29,6 +29,7 @@ from swarmnet.worker.network.ipsec.offload import Offload
 from swarmnet.worker.network.keys.epoch_pair_keys import erase
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.reconciler import NetworkReconciler
+from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 
@@ -134,11 +135,16 @@ class SimGossip:
 class SimTasks:
     """Tasks that run as soon as they are started, and outlive the worker."""
 
+    knows_all_claims = True
+
     def __init__(self) -> None:
         self.known: dict[str, dispatcher.TaskStatus] = {}
 
     def statuses(self) -> Mapping[str, dispatcher.TaskStatus]:
         return dict(self.known)
+
+    def claims(self) -> Mapping[str, Claim]:
+        return {}
 
     def is_alive(self, task_id: str) -> bool:
         return task_id in self.known

@@ -58,6 +58,7 @@ _TIMEOUTS: Final = {
     "manager.server.forward": "LEADER_WAIT_S",
     "manager.server.interceptor": "_FIRST_MESSAGE_S",
     "manager.server.locked_listener": "_HELLO_S",
+    "worker.agent": "_STOP_MARGIN_S",
     "worker.attach.source": "_CALL_S",
     "worker.network.dns.forwarder": "TIMEOUT_S",
     "worker.network.dns.server": "_IDLE_S",

@@ -166,7 +166,10 @@ class Tasks:
         self.specs: dict[str, TaskSpec] = {}
         self.known: dict[str, dispatcher.TaskStatus] = {}
         self.stopped: list[str] = []
-        self.ready = True
+        self.ready = self.knows_all_claims = True
+
+    def claims(self):
+        return {id_: spec.claim for id_, spec in self.specs.items() if self.is_alive(id_)}
 
     def statuses(self) -> Mapping[str, dispatcher.TaskStatus]:
         return dict(self.known)

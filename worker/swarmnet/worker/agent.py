@@ -22,6 +22,7 @@ from swarmnet.core.network.endpoint_digests import differences
 from swarmnet.worker.assignment import GroupCache, split_assignment
 from swarmnet.worker.network.interface import NetworkAssignment, NetworkStatus, Sandbox
 from swarmnet.worker.network.reconciler import NetworkReconciler
+from swarmnet.worker.orchestrator.process.executor import grace_period_s
 from swarmnet.worker.orchestrator.reconciler import TaskAssignment, TaskReconciler
 
 log = structlog.get_logger()
@@ -29,6 +30,8 @@ log = structlog.get_logger()
 _FIRST_RETRY_S: Final = 0.2
 _LONGEST_RETRY_S: Final = 10.0
 _SHORTEST_WAIT_S: Final = 0.001
+_STOP_MARGIN_S: Final = 15.0
+"""How long past its grace period a task may take to stop: the drain period, and the time to kill it."""
 
 Parts = tuple[NetworkAssignment, TaskAssignment]
 
@@ -61,6 +64,7 @@ class Agent:
         self._groups = GroupCache()
         self._wake = asyncio.Event()
         self._retry_s = 0.0
+        self._leaving = False
         self._resumed: TaskAssignment | None = None
         self._next_pass = asyncio.Event()
         """Set at the end of the next pass to begin."""
@@ -82,6 +86,26 @@ class Agent:
         networks, tasks = split_assignment(saved, self._groups)
         self._resumed = self._tasks.already_started(tasks)
         self.assign((networks, self._resumed))
+
+    async def prepare_to_leave(self) -> bool:
+        """Stop the tasks that must not run twice, and report whether all of them have ended in time.
+
+        From now on no task starts, and no end is reported: the managers would replace the task here.
+        """
+        self._leaving = True
+        self._wake.set()
+        clock = asyncio.get_running_loop().time
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_STOP_MARGIN_S) as limit:
+                await self._next_pass.wait()
+                grace_s = max((grace_period_s(each.spec) for each in self._still_writing()), default=0)
+                limit.reschedule(clock() + grace_s + _STOP_MARGIN_S)
+                while self._still_writing():
+                    await self._next_pass.wait()
+        return not self._still_writing()
+
+    def _still_writing(self) -> list[types.Task]:
+        return self._tasks.still_writing(self._assignment[1]) if self._assignment is not None else []
 
     def wake(self) -> None:
         """Request a reconciliation pass, because the desired or the actual state has changed."""
@@ -154,6 +178,8 @@ class Agent:
             await self._network.repair_firewall(now)
             return ""
         networks, tasks = self._assignment
+        if self._leaving:
+            tasks = self._tasks.for_leaving(tasks)
         self._tasks.remove_unassigned(tasks)
         self._report_started()
         status = await self._network.reconcile(networks, self._sandboxes(tasks), now)
@@ -178,7 +204,9 @@ class Agent:
         statuses = self._tasks.statuses(tasks, status)
         if self._external is not None:
             statuses |= self._external.end_pass(status)
-        if tasks is not self._resumed:
+        if self._leaving:
+            self._report(self._reported[0], status.keys)
+        elif tasks is not self._resumed:
             self._reported, self._resumed = (statuses, status.keys), None
             self._report(*self._reported)
 

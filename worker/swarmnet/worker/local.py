@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
@@ -63,7 +64,7 @@ class LocalService(local_pb2_grpc.LocalServicer):
         return await self._worker.reconnect(request)
 
     async def Leave(self, request: local.LeaveRequest, context: object) -> local.LeaveResponse:
-        await self._worker.leave()
+        await asyncio.shield(self._worker.leave())  # stopping the tasks may outlast the caller
         return local.LeaveResponse()
 
     async def PrepareTakeOver(

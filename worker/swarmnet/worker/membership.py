@@ -231,8 +231,13 @@ class Membership:
         return answered
 
     async def announce_leave(self) -> None:
-        """Notify the managers that this node is leaving, if one can be reached."""
-        if not await self.session.leave():
+        """Notify the managers that this node is leaving, if one can be reached.
+
+        They then replace its tasks at once, so those that must not run twice are stopped first.
+        """
+        if not await self._agent.prepare_to_leave():
+            log.warning("left the swarm without notifying a manager, because a task may still run")
+        elif not await self.session.leave():
             log.warning("left the swarm without notifying a manager")
 
     async def tear_down(self, *, comes_back: bool) -> None:

@@ -7,6 +7,7 @@ other images run as containers.
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -30,6 +31,7 @@ from swarmnet.worker.config import Config
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.log_queries import read_logs
+from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process.executor import Executor, TaskSpec, has_ended
 from swarmnet.worker.orchestrator.process.usage import read_usage
 from swarmnet.worker.session.exec_sessions import Program
@@ -43,6 +45,7 @@ _SWEEP_S: Final = 60.0
 """The interval at which the files of removed images are deleted."""
 _TIMEOUT_S: Final = 2.0
 """How long a starting worker waits for the first scan of the image store."""
+_OWNER_FILE: Final = "engine-owner"
 _DISCONNECTED: Final = "stopped because it had lost its network namespace"
 
 
@@ -53,6 +56,7 @@ class Runner(Protocol):
     def ready(self) -> bool: ...
     def statuses(self) -> Mapping[str, TaskStatus]: ...
     def is_alive(self, task_id: str) -> bool: ...
+    def claims(self) -> Mapping[str, Claim]: ...
     async def adopt(self) -> None: ...
     def start(self, spec: TaskSpec) -> None: ...
     def stop(self, task_id: str) -> None: ...
@@ -67,6 +71,9 @@ class Runner(Protocol):
 
 
 class Containers(Runner, Protocol):
+    available: bool
+    knows_all_claims: bool
+
     async def read_logs(self, question: dispatcher.LogQuestion) -> dispatcher.LogAnswer: ...
     async def wait_until_unused(self, task_id: str) -> None: ...
 
@@ -75,7 +82,7 @@ class Executors:
     """A node's executors, with each task routed to one of them by its image.
 
     `containers` is None on a node without a Docker engine. `changed` is called when the set of images
-    changes.
+    changes. `names_file` keeps that set for a next worker whose image store is slow to answer.
     """
 
     def __init__(
@@ -84,7 +91,9 @@ class Executors:
         store: ImageStore,
         changed: Callable[[], None],
         containers: Containers | None = None,
+        names_file: Path | None = None,
     ) -> None:
+        self._names_file = names_file
         self._processes, self._store, self._containers = processes, store, containers
         self._changed = changed
         self._threads = Threads()
@@ -98,7 +107,7 @@ class Executors:
     @property
     def names(self) -> list[str]:
         """The names of the available executors, as reported to the managers."""
-        with_engine = self._containers is not None and self._containers.ready
+        with_engine = self._containers is not None and self._containers.available
         return ["process", "docker"] if with_engine else ["process"]
 
     @property
@@ -117,8 +126,20 @@ class Executors:
     def is_alive(self, task_id: str) -> bool:
         return any(each.is_alive(task_id) for each in self._all)
 
+    def claims(self) -> Mapping[str, Claim]:
+        """Return the claim of every task that may have processes, by task id."""
+        return dict(chain.from_iterable(each.claims().items() for each in self._all))
+
+    @property
+    def knows_all_claims(self) -> bool:
+        """False while a silent engine may run tasks that `claims` lacks."""
+        return self._containers is None or self._containers.knows_all_claims
+
     async def adopt(self) -> None:
         """Take over the tasks of a previous worker process, and start watching the image store."""
+        if self._names_file is not None:
+            with suppress(OSError, ValueError):
+                self.images = tuple(json.loads(await self._threads.run(self._names_file.read_bytes)))
         first = asyncio.Event()
         self._jobs.start(self._watch_store(first))
         with suppress(TimeoutError):
@@ -151,6 +172,9 @@ class Executors:
         if images != self.images:
             self.images = images
             self._changed()
+            if self._names_file is not None:
+                with suppress(OSError):  # the next worker then depends on its own scan
+                    await self._threads.run(replace_file, self._names_file, json.dumps(images).encode())
 
     async def _sweep_store(self) -> None:
         """Delete the files of removed images periodically, until cancelled."""
@@ -175,7 +199,10 @@ class Executors:
 
     def start(self, spec: TaskSpec) -> None:
         """Start a task on the executor for its image. Each task may be started only once."""
-        if self._containers is None or spec.image in self.images:
+        if self._containers is None or (
+            spec.image in self.images
+            and (self._containers.ready or spec.task_id not in self._containers.claims())
+        ):
             self._processes.start(spec)
         else:
             self._containers.start(spec)
@@ -273,7 +300,7 @@ def owner_of(state_dir: Path) -> Path:
 
     The path is saved on first use, so it stays the same if the directory is moved.
     """
-    saved = state_dir / "engine-owner"
+    saved = state_dir / _OWNER_FILE
     if not saved.exists():
         replace_file(saved, os.fsencode(state_dir))
     return Path(os.fsdecode(saved.read_bytes()))
@@ -288,13 +315,17 @@ def make_executors(config: Config, changed: Callable[[], None]) -> Executors:
     store = make_store(config)
     hidden = (config.state_dir, config.run_dir, config.image_store)
     processes = Executor(config.state_dir, store, hidden, changed, config.resolv_conf)
+    names_file = config.state_dir / "image-names.json"
     if not config.docker_host:
-        return Executors(processes, store, changed)
+        return Executors(processes, store, changed, names_file=names_file)
     from swarmnet.worker.orchestrator.docker.client import Engine  # imported late: it costs 20 MiB
     from swarmnet.worker.orchestrator.docker.containers import EngineContainers
     from swarmnet.worker.orchestrator.docker.files import SecretFiles
+    from swarmnet.worker.orchestrator.docker.records import Records
 
+    if not (config.state_dir / _OWNER_FILE).exists():  # this worker has never had an engine
+        Records(config.state_dir).mark_complete()
     engine = Engine(config.docker_host)
     files = SecretFiles(config.run_dir / "files")
-    containers = EngineContainers(engine, owner_of(config.state_dir), files, changed)
-    return Executors(processes, store, changed, containers)
+    containers = EngineContainers(engine, owner_of(config.state_dir), files, changed, config.state_dir)
+    return Executors(processes, store, changed, containers, names_file)

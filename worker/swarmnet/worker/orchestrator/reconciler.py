@@ -1,7 +1,7 @@
 """The task reconciler: requests a sandbox for each task, and starts and stops the tasks as assigned.
 
-A task starts once its sandbox is ready. A task that should stop is first withdrawn from DNS and load
-balancing, and keeps its sandbox until it has exited.
+A task starts once its sandbox is ready and its predecessors have ended. A task that should stop is first
+withdrawn from DNS and load balancing, and keeps its sandbox until it has exited.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from typing import Final, Protocol
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.orchestrator.task_display import NETWORK_INCOMPLETE
+from swarmnet.core.orchestrator.tasks import waiting_message
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.worker.network.interface import NetworkStatus, Sandbox, SandboxStatus
+from swarmnet.worker.orchestrator.predecessors import Claim, Occupants, keeps_data
 from swarmnet.worker.orchestrator.process.executor import TaskSpec, has_ended, task_spec
 
 DRAIN_S: Final = 0.25
@@ -25,6 +27,7 @@ CLIENTS_DRAIN_S: Final = 2.0
 peer. For a service's last task it would only prolong the outage."""
 SUPERSEDED_DRAIN_S: Final = 5.0
 """The drain period of a task whose replacement runs: nothing waits for it, and a busy peer may lag."""
+_ENGINE_SILENT: Final = "waiting for the container engine to say which tasks still run"
 
 
 class TaskRunner(Protocol):
@@ -32,6 +35,9 @@ class TaskRunner(Protocol):
 
     @property
     def ready(self) -> bool: ...
+    @property
+    def knows_all_claims(self) -> bool: ...
+    def claims(self) -> Mapping[str, Claim]: ...
     def statuses(self) -> Mapping[str, TaskStatus]: ...
     def is_alive(self, task_id: str) -> bool: ...
     def start(self, spec: TaskSpec) -> None: ...
@@ -76,6 +82,8 @@ class TaskReconciler:
         self._live_sandboxes = ResultCache(_live_sandbox)
         self._unadopted: Collection[str] = frozenset()
         """The ids of the previous process's tasks that may be running in an engine that has not answered."""
+        self._waiting: dict[str, str] = {}
+        """Why the last pass did not start a task whose sandbox was ready, by task id."""
 
     def already_started(self, assignment: TaskAssignment) -> TaskAssignment:
         """Return the assignment for only maintaining the tasks that have started.
@@ -86,6 +94,24 @@ class TaskReconciler:
         tasks = {id_: each for id_, each in assignment.tasks.items() if id_ in known or not is_complete}
         self._unadopted = tasks.keys() - known.keys()
         return replace(assignment, tasks=tasks, may_start=False)
+
+    def for_leaving(self, assignment: TaskAssignment) -> TaskAssignment:
+        """Return the assignment that starts nothing, and stops the tasks that must not run twice."""
+        stopped = {
+            id_: replace(e, should_run=False) for id_, e in assignment.tasks.items() if keeps_data(e.task)
+        }
+        return replace(assignment, tasks={**assignment.tasks, **stopped}, may_start=False)
+
+    def still_writing(self, assignment: TaskAssignment) -> list[types.Task]:
+        """Return the assigned tasks that must not run twice and may have processes."""
+        tasks = assignment.tasks
+        return [tasks[id_].task for id_ in self._may_be_alive(tasks) if keeps_data(tasks[id_].task)]
+
+    def _may_be_alive(self, task_ids: Collection[str]) -> set[str]:
+        if not task_ids:
+            return set()
+        unknown = set() if self._runner.knows_all_claims else set(task_ids) - self._runner.statuses().keys()
+        return unknown | (self._runner.claims().keys() & task_ids)
 
     def remove_unassigned(self, assignment: TaskAssignment) -> None:
         """Stop the tasks that are no longer assigned, and delete those whose logs are not needed either."""
@@ -123,18 +149,31 @@ class TaskReconciler:
 
         Also stop the tasks whose drain period ended by `now`.
         """
-        known = self._runner.statuses()
+        known, startable = self._runner.statuses(), []
         for task_id, each in assignment.tasks.items():
             status, sandbox = known.get(task_id), network.sandboxes.get(task_id)
             if status is None:
                 if each.should_run and assignment.may_start and sandbox is not None and sandbox.ready:
-                    self._start(each, sandbox, assignment)
+                    startable.append((each, sandbox))
             elif has_ended(status):
                 continue
             elif not each.should_run:
                 self._drain_and_stop(status, _drain_period_s(each.task, sandbox), now)
             elif sandbox is not None and sandbox.is_lost and status.state:  # no state: it is being adopted
                 self._runner.fail_disconnected(task_id)
+        self._waiting = {}
+        if startable:
+            occupants = Occupants(self._runner.claims(), {id_: e.task for id_, e in assignment.tasks.items()})
+            for each, sandbox in startable:
+                if reason := self._reason_to_wait(each, occupants, known):
+                    self._waiting[each.sandbox.id] = reason
+                else:
+                    self._start(each, sandbox, assignment)
+
+    def _reason_to_wait(self, assigned: AssignedTask, occupants: Occupants, known: Collection[str]) -> str:
+        if blocker := occupants.find_blocker(assigned.task, assigned.sandbox.name):
+            return waiting_message(blocker) + ("" if blocker in known else f"; {_ENGINE_SILENT}")
+        return _ENGINE_SILENT if keeps_data(assigned.task) and not self._runner.knows_all_claims else ""
 
     def _start(self, assigned: AssignedTask, sandbox: SandboxStatus, assignment: TaskAssignment) -> None:
         self._runner.start(
@@ -151,10 +190,13 @@ class TaskReconciler:
     def statuses(self, assignment: TaskAssignment, network: NetworkStatus) -> dict[str, TaskStatus]:
         """Return the status of every assigned task by id, including any network error that affects it."""
         known, statuses = self._runner.statuses(), {}
+        unwanted = {id_ for id_, each in assignment.tasks.items() if not each.should_run and id_ not in known}
+        waiting = {id_: why for id_, why in self._waiting.items() if id_ not in unwanted}
+        waiting |= dict.fromkeys(self._may_be_alive(unwanted), _ENGINE_SILENT)
         for task_id, each in assignment.tasks.items():
             sandbox = network.sandboxes.get(task_id)
             error = sandbox.error if sandbox is not None else ""
-            statuses[task_id] = _task_status(each, known.get(task_id), error)
+            statuses[task_id] = _task_status(each, known.get(task_id), error, waiting.get(task_id, ""))
         return statuses
 
     def started_since(self, reported: Mapping[str, TaskStatus]) -> dict[str, TaskStatus]:
@@ -193,12 +235,16 @@ def _is_running(status: TaskStatus | None) -> bool:
     return status is not None and status.state == types.TASK_STATE_RUNNING
 
 
-def _task_status(assigned: AssignedTask, known: TaskStatus | None, network_error: str) -> TaskStatus:
+def _task_status(
+    assigned: AssignedTask, known: TaskStatus | None, network_error: str, waiting: str
+) -> TaskStatus:
     """Return a task's status for the managers. `known` is the executor's, or None if it never started."""
     if known is None:
         task_id = assigned.sandbox.id
-        if assigned.should_run:
-            return TaskStatus(task_id=task_id, state=types.TASK_STATE_PREPARING, message=network_error)
+        if assigned.should_run or waiting:
+            return TaskStatus(
+                task_id=task_id, state=types.TASK_STATE_PREPARING, message=waiting or network_error
+            )
         return TaskStatus(
             task_id=task_id, state=types.TASK_STATE_SHUTDOWN, message="stopped before it started"
         )

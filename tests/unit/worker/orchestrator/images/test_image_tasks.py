@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from tests.unit.image_layouts import Layer, Layout, file, folder
@@ -105,3 +106,14 @@ async def test_store_changes_are_noticed_while_running(bench: Bench, monkeypatch
     (store / "web").rename(store / ".web")
     await bench.until(lambda: both.images == (HOST,))
     await both.close()
+
+
+async def test_restarted_worker_lists_its_images_before_the_store_answers(bench, monkeypatch):
+    store = ImageStore(bench.state_dir / "store", bench.state_dir / "images")
+    names = bench.state_dir / "names"
+    for scan in (Mock(return_value=(HOST, "web")), Mock(side_effect=OSError("not mounted yet"))):
+        monkeypatch.setattr(store, "names", scan)
+        both = Executors(bench.make(), store, bench.changes.set, names_file=names)
+        await both.adopt()
+        await both.close()
+        assert both.images == (HOST, "web")

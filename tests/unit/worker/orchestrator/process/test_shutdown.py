@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import sys
 
 import pytest
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, _written, bench, namespace
+from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator import long_waits
@@ -35,6 +38,7 @@ async def test_tasks_get_their_stop_signal_without_a_worker(bench: Bench) -> Non
     assert bench.log() == "up\nclean\n"
     await reboot(bench)
     assert (await bench.reached(types.TASK_STATE_FAILED)).message == "stopped because its host shut down"
+    assert bench.status().host_restarted
 
 
 async def test_a_task_that_ignores_its_stop_signal_is_killed_after_the_grace_period(bench: Bench) -> None:
@@ -60,3 +64,37 @@ async def test_a_running_worker_starts_no_task_until_it_is_restarted(
     await reboot(bench)
     bench.start("true")
     await bench.reached(types.TASK_STATE_COMPLETE)
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize("noticed_before", [False, True])
+async def test_a_reboot_is_the_cause_unless_the_shim_was_killed_before(
+    bench, monkeypatch, number, noticed_before
+):
+    bench.start("sleep", "999")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await bench.executor.close()
+    directory = taskdir.directory(bench.state_dir, TASK)
+    os.kill(directory.status().pid, number)
+    await until(lambda: not directory.has_processes())
+    if noticed_before:
+        await reboot(bench)
+        assert not bench.status().host_restarted
+        await bench.executor.close()
+    monkeypatch.setattr(taskdir, "boot_id", lambda: b"another")
+    await reboot(bench)
+    crashed = noticed_before and number == signal.SIGKILL
+    assert (bench.status().state, bench.status().host_restarted) == (types.TASK_STATE_FAILED, not crashed)
+
+
+@pytest.mark.parametrize(
+    ("command", "state"), [("true", types.TASK_STATE_COMPLETE), ("false", types.TASK_STATE_FAILED)]
+)
+async def test_an_earlier_result_is_the_first_status_after_a_reboot(bench, monkeypatch, command, state):
+    bench.start(command)
+    result = await bench.reached(state)
+    await bench.executor.close()
+    await shutdown.stop_tasks(bench.state_dir)
+    monkeypatch.setattr(taskdir, "boot_id", lambda: b"another")
+    await reboot(bench)
+    assert bench.status() == result

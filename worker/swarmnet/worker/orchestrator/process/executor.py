@@ -36,6 +36,7 @@ from swarmnet.worker.config import RESOLV_CONF
 from swarmnet.worker.lasting_processes import move_out_of_worker
 from swarmnet.worker.orchestrator import long_waits
 from swarmnet.worker.orchestrator.images.images import Image, ImageStore, arguments_of, groups_of, user_in
+from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process import (
     exec_process,
     private,
@@ -59,7 +60,6 @@ from swarmnet.worker.orchestrator.process.taskdir import (
     Launch,
     Status,
     TaskDirectory,
-    final_status,
 )
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.sandbox import cgroups
@@ -101,6 +101,10 @@ class TaskSpec:
     is_holder: bool = False
 
     @property
+    def claim(self) -> Claim:
+        return Claim.of(self.name, self.service_id, self.service_spec)
+
+    @property
     def own_variables(self) -> tuple[str, ...]:
         """The environment variables that identify the task to its own processes."""
         return (
@@ -109,6 +113,11 @@ class TaskSpec:
             f"SWARMNET_TASK_NAME={self.name}",
             f"SWARMNET_SERVICE={self.service}",
         )
+
+
+def grace_period_s(spec: types.ServiceSpec) -> float:
+    has_grace = spec.HasField("stop_grace_period")
+    return spec.stop_grace_period.ToTimedelta().total_seconds() if has_grace else STOP_GRACE_PERIOD_S
 
 
 def task_spec(
@@ -122,7 +131,6 @@ def task_spec(
 ) -> TaskSpec:
     spec = task.spec
     hostname = hostname_of(task, service)
-    has_grace = spec.HasField("stop_grace_period")
     return TaskSpec(
         task_id=task.meta.id,
         name=task_name(service, task.slot, task.node_id),
@@ -131,7 +139,7 @@ def task_spec(
         image=pinned(spec.image, spec.image_digest),
         command=tuple(spec.command),
         variables=tuple(spec.env),
-        grace_s=spec.stop_grace_period.ToTimedelta().total_seconds() if has_grace else STOP_GRACE_PERIOD_S,
+        grace_s=grace_period_s(spec),
         namespace=namespace,
         service_spec=spec,
         blobs=blobs or {},
@@ -144,19 +152,19 @@ def task_spec(
 
 @dataclass(slots=True)
 class Run:
-    """The executor's state for one task. `pidfd` refers to the shim while the shim is alive, and `volumes`
-    holds the names of the task's named volumes.
-    """
+    """The executor's state for one task. `pidfd` refers to the shim while the shim is alive."""
 
     directory: TaskDirectory
     status: TaskStatus
     grace_s: float = STOP_GRACE_PERIOD_S
-    volumes: frozenset[str] = frozenset()
+    claim: Claim = field(default_factory=Claim)
     spec: TaskSpec | None = None
     """The spec, dropped when the task launches so that its secrets do not stay in memory."""
     image: asyncio.Task[Image] | None = None
     """The asyncio task that prepares the image. It can take long, and is cancelled if the task is stopped."""
     pidfd: int = -1
+    launched: bool = False
+    """True once a shim may have been started."""
     stopping: bool = False
     forget: bool = False
     ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -197,6 +205,9 @@ class Executor:
         run = self._runs.get(task_id)
         return run is not None and not run.ended.is_set()
 
+    def claims(self) -> Mapping[str, Claim]:
+        return {id_: run.claim for id_, run in self._runs.items() if not run.ended.is_set()}
+
     def log_folder(self, task_id: str) -> Path | None:
         """Return the task's log directory, even if the task has ended, or None for an unknown task."""
         run = self._runs.get(task_id)
@@ -223,7 +234,9 @@ class Executor:
         """Remove a named volume and report whether it existed. Raise InUse if a live task uses it."""
 
         def is_used() -> bool:
-            return any(name in run.volumes and not run.ended.is_set() for run in list(self._runs.values()))
+            return any(
+                name in run.claim.volumes and not run.ended.is_set() for run in list(self._runs.values())
+            )
 
         existed = await self._threads.run(self._volumes.mark_removed, name, is_used)
         await self._threads.run(self._volumes.sweep)
@@ -241,10 +254,14 @@ class Executor:
             # Known before the first pass, which would otherwise withdraw the task from DNS and balancing.
             if await self._threads.run(_is_running, directory):
                 status.state = types.TASK_STATE_RUNNING
-            run = Run(directory, status, saved_spec.grace_s, saved_spec.volumes)
+            run = Run(directory, status, saved_spec.grace_s, saved_spec.claim, launched=True)
             self._runs[directory.task_id] = run
             self._images.hold(directory.task_id, saved_spec.root)
-            self._supervise(run, self._readopt)
+            # Known before the first report, which would otherwise leave the managers' RUNNING standing.
+            if not status.state and (end := await self._threads.run(_result, directory)) is not None:
+                self._finish_with(run, end)
+            else:
+                self._supervise(run, self._readopt)
 
     async def outside_their_sandboxes(self) -> list[str]:
         """Return the ids of the tasks whose sandbox was rebuilt without them, as releases up to 0.4.0 did."""
@@ -256,10 +273,7 @@ class Executor:
         assert spec.task_id not in self._runs, "a task is started once"
         directory = taskdir.directory(self._state_dir, spec.task_id)
         status = TaskStatus(task_id=spec.task_id, state=types.TASK_STATE_PREPARING)
-        named = frozenset(
-            each.source for each in spec.service_spec.mounts if each.type == types.MOUNT_TYPE_VOLUME
-        )
-        run = self._runs[spec.task_id] = Run(directory, status, spec.grace_s, named, spec)
+        run = self._runs[spec.task_id] = Run(directory, status, spec.grace_s, spec.claim, spec)
         self._supervise(run, self._launch)
 
     def stop(self, task_id: str) -> None:
@@ -304,6 +318,9 @@ class Executor:
             except Exception as error:
                 log.exception("task supervision failed", task=run.directory.task_id)
                 shims.send_signal(run.pidfd, signal.SIGKILL)
+                with suppress(OSError):
+                    await self._threads.run(run.directory.kill)
+                    await self._wait_for_processes(run)
                 _close(run)
                 self._finish(run, types.TASK_STATE_FAILED, f"internal error in swarmnet-worker: {error!r}")
 
@@ -330,6 +347,8 @@ class Executor:
             )
             state = types.TASK_STATE_SHUTDOWN if run.stopping else types.TASK_STATE_REJECTED
             self._finish(run, state, text)
+            if run.gone.is_set():  # the task was discarded while its start was still in progress
+                await self._threads.run(self._remove, run.directory)
             return
         del spec
         run.pidfd = libc.pidfd_open(pid)
@@ -352,12 +371,18 @@ class Executor:
         """Start the shim and return the result of `ShimStarter.start`. Raise FailedPrecondition if the task
         was stopped in the meantime.
         """
+
+        def confirm() -> None:
+            run.launched = True  # before the check, so that `_terminate` cannot miss a start
+            if run.stopping:
+                raise FailedPrecondition(_NEVER_STARTED)
+
         files, memory = pack_files(spec.service_spec, spec.blobs)
         try:
             launch = self._prepare(spec, image, files)
             if run.stopping:
                 raise FailedPrecondition(_NEVER_STARTED)
-            return self._starter.start(run.directory, launch, memory)
+            return self._starter.start(run.directory, launch, memory, confirm)
         finally:
             if memory >= 0:
                 os.close(memory)
@@ -388,6 +413,8 @@ class Executor:
             extra_fields=(
                 *fields,
                 *files,
+                ("name", spec.name),
+                ("service_id", spec.service_id),
                 *(() if service_spec.read_only else (("writable", ""),)),
                 *(("socket", str(each)) for each in (private.sockets() if image.root == Path("/") else ())),
                 *(("cgroup", str(each)) for each in cgroups.groups_for(spec.task_id, service_spec.limits)),
@@ -414,9 +441,7 @@ class Executor:
 
         `ready` becomes readable once the task is running or has failed to start.
         """
-        if run.ended.is_set():  # the start took so long that the task was already reported as stopped
-            shims.send_signal(run.pidfd, signal.SIGKILL)
-        elif run.stopping:
+        if run.stopping:
             shims.send_signal(run.pidfd, signal.SIGTERM)
         await self._watch_start(run, ready)
         await self._threads.run(_move_shim_out_of_worker_cgroup, run.directory)
@@ -450,26 +475,24 @@ class Executor:
             return replace(status, state="starting") if alive else Status()
         return status
 
-    async def _final_status(self, run: Run) -> Status:
-        """Return the task's last status once all its processes are gone, or after KILL_MARGIN_S.
+    async def _wait_for_processes(self, run: Run) -> None:
+        """Wait until the task has no process. A killed shim takes its task with it, but not instantly."""
 
-        A killed shim takes its task with it, but not instantly.
-        """
-        end = asyncio.get_running_loop().time() + shims.KILL_MARGIN_S
-        while True:
-            alive, last = await self._threads.run(run.directory.poll)
-            if not alive or asyncio.get_running_loop().time() > end:
-                return last
-            await asyncio.sleep(_ADOPTION_POLL_S)
+        def explain(text: str) -> None:
+            self._set_status(run, run.status.state or types.TASK_STATE_PREPARING, text)
+
+        pause_s = _ADOPTION_POLL_S
+        with long_waits.report_if_slow("waiting for its killed processes to exit", explain):
+            while await self._threads.run(run.directory.has_processes):
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, _MAX_POLL_S)
 
     async def _report_end(self, run: Run) -> None:
         """Report how the task ended, once its shim is gone."""
         _close(run)
         await self._hold_during_shutdown(run)
-        end = final_status(run.directory.task_id, await self._final_status(run), stopping=run.stopping)
-        self._finish(run, end.state, end.message, end.exit_code)
-        if run.gone.is_set():  # the task was discarded while its start was still in progress
-            await self._threads.run(self._remove, run.directory)
+        await self._wait_for_processes(run)
+        self._finish_with(run, await self._threads.run(run.directory.conclude, stopping=run.stopping))
 
     async def _hold_during_shutdown(self, run: Run) -> None:
         """Leave the task's state as it is while the host shuts down, unless the task is no longer wanted."""
@@ -488,7 +511,7 @@ class Executor:
         except TimeoutError:
             if run.pidfd >= 0:
                 shims.send_signal(run.pidfd, signal.SIGKILL)
-            else:  # the start is stuck, for example on an unresponsive disk
+            elif not run.launched:  # the start is stuck, for example on an unresponsive disk
                 self._finish(run, types.TASK_STATE_SHUTDOWN, _NEVER_STARTED)
 
     async def _discard(self, run: Run) -> None:
@@ -506,11 +529,14 @@ class Executor:
         directory.remove()
         cgroups.release(directory.task_id)
 
-    def _finish(self, run: Run, state: types.TaskState.ValueType, message: str, code: int = 0) -> None:
+    def _finish(self, run: Run, state: types.TaskState.ValueType, message: str) -> None:
+        self._finish_with(run, TaskStatus(task_id=run.directory.task_id, state=state, message=message))
+
+    def _finish_with(self, run: Run, end: TaskStatus) -> None:
         if not run.ended.is_set():
             run.ended.set()
             self._images.release(run.directory.task_id)
-            self._set_status(run, state, message, code)
+            self._publish(run, end)
 
     def _report_if_slow(self, run: Run, what: str) -> AbstractContextManager[None]:
         """Return a context manager that shows `what` in the task's status if the enclosed step is slow."""
@@ -520,12 +546,12 @@ class Executor:
         if run.status.state <= types.TASK_STATE_PREPARING:
             self._set_status(run, types.TASK_STATE_PREPARING, text)
 
-    def _set_status(
-        self, run: Run, state: types.TaskState.ValueType, message: str = "", code: int = 0
-    ) -> None:
-        task_id = run.directory.task_id
-        run.status = TaskStatus(task_id=task_id, state=state, message=message, exit_code=code)
-        log.info("task changed", task=task_id, state=types.TaskState.Name(state), message=message)
+    def _set_status(self, run: Run, state: types.TaskState.ValueType, message: str = "") -> None:
+        self._publish(run, TaskStatus(task_id=run.directory.task_id, state=state, message=message))
+
+    def _publish(self, run: Run, status: TaskStatus) -> None:
+        run.status, state = status, types.TaskState.Name(status.state)
+        log.info("task changed", task=status.task_id, state=state, message=status.message)
         self._changed()
 
 
@@ -538,6 +564,13 @@ def _is_running(directory: TaskDirectory) -> bool:
         alive, status = directory.poll()
         return alive and status.state == "running"
     return False
+
+
+def _result(directory: TaskDirectory) -> TaskStatus | None:
+    """Return the final status of a task that ended without a worker, or None if it has not ended."""
+    with suppress(OSError):  # its supervision reports the error
+        return None if directory.has_processes() else directory.conclude(stopping=False)
+    return None
 
 
 def _move_shim_out_of_worker_cgroup(directory: TaskDirectory) -> None:

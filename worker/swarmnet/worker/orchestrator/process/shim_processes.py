@@ -13,6 +13,7 @@ from typing import Final
 from swarmnet.worker.orchestrator.process.private import is_host_root_process
 
 _SHIM: Final = "shim.run()"
+_PF_EXITING: Final = 0x4
 
 
 def directory_of(pid: int) -> Path | None:
@@ -30,6 +31,14 @@ def _is_on_this_host(pid: int) -> bool:
     may use the same directory names.
     """
     return Path("/proc", str(pid), "ns/net").samefile("/proc/self/ns/net")
+
+
+def is_exiting(pid: int) -> bool:
+    """Report whether a process is in the middle of its exit, where a keeper waits for its pid namespace."""
+    with suppress(OSError, IndexError):  # the process has exited
+        stat = Path("/proc", str(pid), "stat").read_bytes().rpartition(b")")[2].split()
+        return stat[0] != b"Z" and bool(int(stat[6]) & _PF_EXITING)
+    return False
 
 
 def by_directory() -> dict[Path, int]:

@@ -12,7 +12,7 @@ import select
 import signal
 import socket
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Final
 
@@ -75,11 +75,14 @@ class ShimStarter:
         with suppress(OSError):  # `start` tries again, and reports the error
             self._server_for(_request(_shim_command(example)))
 
-    def start(self, directory: TaskDirectory, launch: Launch, files: int) -> tuple[int, int]:
+    def start(
+        self, directory: TaskDirectory, launch: Launch, files: int, confirm: Callable[[], None] = lambda: None
+    ) -> tuple[int, int]:
         """Create the task directory and start its shim.
 
         Return the shim's pid and a pipe that reaches EOF once the task is running or has failed to start.
-        `files` is the memfd with the task's secrets and configs, or -1.
+        `files` is the memfd with the task's secrets and configs, or -1. `confirm` is called after the
+        slow work on the disk, and may raise to prevent the start.
         """
         directory.create(launch)
         command = _shim_command(directory)
@@ -90,6 +93,7 @@ class ShimStarter:
                 directory.error_log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600
             )
             cleanup.callback(os.close, error_log)
+            confirm()
             return self._fork(command, lock, error_log, files) or _spawn_shim(command, lock, error_log, files)
 
     def close(self) -> None:

@@ -30,6 +30,13 @@ def in_progress(state_dir: Path) -> bool:
     return (state_dir / _MARKER).exists()
 
 
+def began_at(state_dir: Path) -> float | None:
+    """Return the Unix time at which `stop_tasks` ran, or None if it has not since the last `clear`."""
+    with suppress(OSError):
+        return (state_dir / _MARKER).stat().st_mtime
+    return None
+
+
 def clear(state_dir: Path) -> None:
     """Remove the marker of a host shutdown, so that the worker starts tasks again."""
     with suppress(OSError):  # on a read-only disk, no task could start anyway

@@ -10,6 +10,7 @@
   log.*         the task's stdout and stderr; see tasklog.py
   trouble       the shim's own stdout and stderr
   interrupted   present if the task was stopped because the host shut down
+  lost          present if the shim was killed while the host stayed up
 
 Workers and shims of different releases share these files, so their names and keys must not change.
 """
@@ -21,8 +22,9 @@ import os
 import shutil
 import signal
 import subprocess
+import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -30,12 +32,14 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.limits import STOP_GRACE_PERIOD_S
 from swarmnet.host.system.boot import boot_id
+from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process import shim_processes, volumes
 from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.shim import shim
 
 _KILLED: Final = 128 + signal.SIGKILL
-_LOST: Final = "the task's exit status was lost: its host restarted or its shim was killed"
+_LOST: Final = "the task's exit status was lost: its shim was killed"
+HOST_RESTARTED: Final = "stopped because its host shut down or lost power"
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +100,6 @@ class Status:
     error: str = ""
     init: int = 0
     unhealthy: str = ""
-    interrupted: bool = False
     check_output: str = ""
 
 
@@ -104,20 +107,14 @@ UNREADABLE: Final = Status(state="unreadable")
 """The status of a task whose status file is corrupt, as after a power failure."""
 
 
-def final_status(task_id: str, last: Status, *, stopping: bool) -> TaskStatus:
-    """Convert a task's last shim status to the final status for the managers.
-
-    `stopping` is true if the worker asked the task to stop.
-    """
-    state, message = _state(task_id, last, stopping=stopping)
-    return TaskStatus(task_id=task_id, state=state, message=message, exit_code=last.code)
+def booted_at() -> float:
+    """Return the Unix time of this boot, for the tasks that have no record of theirs."""
+    return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def _state(task_id: str, last: Status, *, stopping: bool) -> tuple[types.TaskState.ValueType, str]:
     if last.state != "ended":
         return (types.TASK_STATE_SHUTDOWN, "") if stopping else (types.TASK_STATE_FAILED, _LOST)
-    if last.stopped and last.interrupted and not stopping:  # a failure, so that `on-failure` restarts it
-        return types.TASK_STATE_FAILED, "stopped because its host shut down"
     if last.stopped:
         return types.TASK_STATE_SHUTDOWN, ""
     if last.error:
@@ -136,7 +133,7 @@ class SavedSpec:
     """The parts of a task's spec file that a worker needs to adopt the task."""
 
     grace_s: float = STOP_GRACE_PERIOD_S
-    volumes: frozenset[str] = frozenset()
+    claim: Claim = field(default_factory=Claim)
     root: Path = Path("/")
     hidden: frozenset[Path] = frozenset()
     namespace: Path = Path("/")
@@ -187,7 +184,7 @@ class TaskDirectory:
             fields = shim.decode((self.path / "spec").read_bytes())  # older releases wrote fewer fields
             return SavedSpec(
                 grace_s=float(fields.get("grace_s", [str(STOP_GRACE_PERIOD_S)])[0]),
-                volumes=frozenset(fields.get("volume", ())),
+                claim=_claim(fields),
                 root=Path(fields.get("root", ["/"])[0]),
                 hidden=frozenset(map(Path, fields.get("hidden", ()))),
                 namespace=Path(fields.get("namespace", ["/"])[0]),
@@ -253,7 +250,6 @@ class TaskDirectory:
                 init=int(last.get("init", "0")),
                 unhealthy=last.get("unhealthy", ""),
                 check_output=last.get("check_output", ""),
-                interrupted=(self.path / "interrupted").exists(),
             )
         except FileNotFoundError:
             return Status()
@@ -263,6 +259,37 @@ class TaskDirectory:
     def mark_interrupted(self) -> None:
         """Record that the task is being stopped because the host shuts down."""
         (self.path / "interrupted").touch()
+
+    def has_processes(self) -> bool:
+        """Report whether any process of the task is left. They outlast the lock if the shim was killed."""
+        alive, status = self.poll()
+        return alive or (status.state != "ended" and shim_processes.is_exiting(status.init))
+
+    def conclude(self, *, stopping: bool) -> TaskStatus:
+        """Return the final status of a task without processes. `stopping`: the worker asked it to stop."""
+        last = self.status()
+        end = TaskStatus(task_id=self.task_id, exit_code=last.code)
+        if not stopping and (last.stopped or last.state != "ended") and self._host_went_down():
+            end.state, end.host_restarted = types.TASK_STATE_FAILED, True
+            end.message = "stopped because its host shut down" if last.stopped else HOST_RESTARTED
+            return end
+        if last.state != "ended":
+            with suppress(OSError):  # so that a later reboot is not taken for the cause
+                (self.path / "lost").touch()
+        end.state, end.message = _state(self.task_id, last, stopping=stopping)
+        return end
+
+    def _host_went_down(self) -> bool:
+        with suppress(OSError):
+            names = os.listdir(self.path)
+            if "lost" in names:
+                return False
+            if "interrupted" in names:
+                return True
+            if any(each.startswith("boot-") for each in names):
+                return self._boot_marker.name not in names
+            return self.path.stat().st_mtime < booted_at()
+        return False
 
     def poll(self) -> tuple[bool, Status]:
         """Return whether the task is alive, and its status. If the task is not alive, the status is final."""
@@ -289,6 +316,14 @@ class TaskDirectory:
         except RecursionError:  # the task nested its directories too deeply for Python
             if subprocess.run(["rm", "-rf", "--", self.path], check=False).returncode:
                 raise OSError(f"cannot remove {self.path}") from None
+
+
+def _claim(fields: dict[str, list[str]]) -> Claim:
+    """Return the claim in a spec file. Up to release 0.5.0, only the environment has the task's name."""
+    variables = (each.partition("=") for each in fields.get("variable", ()))
+    names = fields.get("name") or [value for key, _, value in variables if key == "SWARMNET_TASK_NAME"]
+    volume_names = frozenset(filter(None, fields.get("volume", ())))
+    return Claim(names[0] if names else "", fields.get("service_id", [""])[0], volume_names)
 
 
 def recover(state_dir: Path) -> list[tuple[TaskDirectory, SavedSpec]]:
