@@ -17,6 +17,7 @@ from swarmnet.core.network.numbering import Numbering
 from swarmnet.core.orchestrator.last_rules import LastRules
 from swarmnet.core.orchestrator.placement import Placement, node_conflict_keys
 from swarmnet.core.orchestrator.references import References, service_conflict_keys
+from swarmnet.core.orchestrator.slots.homes import Homes
 from swarmnet.core.orchestrator.task_endpoints import (
     index_stored,
     index_task,
@@ -33,6 +34,7 @@ SCHEMA: Final = Schema(
         References: {"service": References.replace},
         Placement: {"task": Placement.replace, "endpoint": Placement.replace_attachment},
         LastRules: {"service": LastRules.replace_service, "task": LastRules.replace_task},
+        Homes: {"service": Homes.replace_service, "task": Homes.replace_task},
         EndpointIndex: {
             "network": EndpointIndex.replace_network,
             "task": index_task,
@@ -54,7 +56,7 @@ SCHEMA: Final = Schema(
         "scope_secrets": client_conflict_keys,
     },
     audit=Audit,
-    saved={"addresses": TakenAddresses, "last_rules": LastRules},
+    saved={"addresses": TakenAddresses, "last_rules": LastRules, "homes": Homes},
 )
 ENDPOINT_KINDS: Final = (types.Task, types.NetworkEndpoint)
 """The kinds of objects that have endpoints. A loop that follows the endpoint index subscribes to them."""

@@ -22,6 +22,12 @@ def host_ports(task: types.Task) -> set[tuple[int, int]]:
     return {(port.protocol, port.published) for port in ports if port.mode == types.PUBLISH_MODE_HOST}
 
 
+def needs_room(spec: types.ServiceSpec) -> bool:
+    """Report whether a task reserves resources or host ports, or limits its replicas per node."""
+    has_ports = any(port.mode == types.PUBLISH_MODE_HOST for port in spec.endpoint.ports)
+    return bool(spec.reservations.ByteSize() or has_ports or spec.max_replicas_per_node)
+
+
 def node_conflict_keys(old: types.Node | None, new: types.Node) -> list[tuple[str, ...]]:
     """Return the conflict key of a new hostname, in lower case because constraints ignore case."""
     return [("node", new.hostname.lower())] if old is None or old.hostname != new.hostname else []
@@ -154,6 +160,11 @@ class Placement:
     def tasks_of(self, service_id: str) -> Mapping[str, types.Task]:
         """Return a service's tasks by id, oldest first. The service id "" selects attachments."""
         return self._services.get(service_id, {})
+
+    def in_slot(self, task: types.Task) -> list[types.Task]:
+        """Return the stored tasks of a task's slot, oldest first."""
+        tasks = self.tasks_of(task.service_id)
+        return [tasks[id_] for id_ in self.names.in_slot(task.service_id, str(task.slot or task.node_id))]
 
     def services(self) -> Iterable[str]:
         """Return the ids of the services that have tasks, including services that were removed."""

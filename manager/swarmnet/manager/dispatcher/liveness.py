@@ -50,6 +50,8 @@ class _Outage:
     heard_from: float
     """Workers that were last heard before this time had failed already."""
     until: float
+    is_ambiguous: bool = False
+    """The silent hosts may as well be dead, so the worker on this host stands in for them."""
 
     def excuses(self, last_contact: float, now: float) -> bool:
         return last_contact >= self.heard_from and now < self.until
@@ -65,9 +67,9 @@ class Liveness:
     after one silent heartbeat period, and down three periods after it must have found this leader. Any
     contact makes it ready again, even if its session began while it was being marked unknown.
 
-    In two cases, silent workers are unknown instead of down until they have had time to return: if all fall
-    silent together, so that none could take over their tasks, and if `uplink` suggests that this host is cut
-    off from all others.
+    In two cases, silent workers are excused instead of down until they have had time to return: if all fall
+    silent together, so that the first to return would take over all tasks, and if `uplink` suggests that this
+    host is cut off from all others. Like a down worker, an excused one must register and report again.
     """
 
     def __init__(self, uplink: Uplink | None = None) -> None:
@@ -86,6 +88,8 @@ class Liveness:
         self._reconnect_limit_s = 0.0
         self._unknown: set[str] = set()
         """Nodes whose stored state is unknown."""
+        self._excused: dict[str, str] = {}
+        """The stored stand-in of each excused node among them, or ""."""
         self._processing: Counter[str] = Counter()
         self._local: set[str] = set()
         """The workers on this host."""
@@ -102,6 +106,7 @@ class Liveness:
         self._never_seen.clear()
         self._stranded.clear()
         self._unknown.clear()
+        self._excused.clear()
         self._local.clear()
         self._outage = self._isolation = None
 
@@ -143,7 +148,8 @@ class Liveness:
             self._isolation = _Outage(last - quiet_s, now + self._timeout.limit_s + FIND_LEADER_S)
         elif link is Link.UNKNOWN and together:
             limit = max(last, self._link_down_at) + _OUTAGE_LIMIT_S
-            self._isolation = _Outage(last - quiet_s, min(now + FIND_LEADER_S, limit))
+            is_ambiguous = now >= self._link_down_at + FIND_LEADER_S
+            self._isolation = _Outage(last - quiet_s, min(now + FIND_LEADER_S, limit), is_ambiguous)
         elif link is Link.WORKS and self._link_down_at < last and now < last + self._timeout.limit_s:
             self._isolation = None  # it began only because the probes had not answered yet
         return now + _PROCESSING_RECHECK_S
@@ -190,9 +196,12 @@ class Liveness:
         ]
         dues.append(self._mark_down(updates, self._stranded, now, self._reconnect_limit_s))
         dues.append(self._mark_unknown(updates, cluster, now))
-        if cluster is not None and cluster.stranded and not self._never_seen:
+        if cluster is None or not cluster.stranded:
+            self._mark_excused(updates, now)
+        elif not self._never_seen:
             _end_stranding(transaction, cluster)
-        updates.all([each for each in self._unknown if self._is_heard(each, now)], types.NODE_STATE_READY, "")
+        heard = [each for each in self._unknown - self._excused.keys() if self._is_heard(each, now)]
+        updates.all(heard, types.NODE_STATE_READY, "")
         return min((each for each in dues if each is not None), default=None)
 
     def _adopt_reconnect_limit(self, limit_s: float, now: float) -> None:
@@ -219,6 +228,7 @@ class Liveness:
 
     def _track(self, node_id: str, node: types.Node | None, now: float) -> None:
         self._unknown.discard(node_id)
+        self._excused.pop(node_id, None)
         self._local.discard(node_id)
         if node is None or not _is_awaited(node):
             self._last_contact.pop(node_id, None)
@@ -231,6 +241,8 @@ class Liveness:
             self._never_seen.setdefault(node_id, now)
         if node.state == types.NODE_STATE_UNKNOWN:
             self._unknown.add(node_id)
+            if node.absence == types.ABSENCE_EXCUSED:
+                self._excused[node_id] = node.stand_in_node_id
         if self._uplink is not None and self._uplink.is_local(node):
             self._local.add(node_id)
 
@@ -247,11 +259,28 @@ class Liveness:
         due = [each for each in due if each in silent]
         why = f"no heartbeat for {self._timeout.limit_s + finding_s:g} s"
         overdue = [each for each in due if each not in self._processing]
-        excused = {each for each in overdue if self._is_excused(each, silent[each], now)}
-        updates.all([each for each in overdue if each not in excused], types.NODE_STATE_DOWN, why)
-        unknown = sorted(excused - self._unknown)
-        updates.all(unknown, types.NODE_STATE_UNKNOWN, "no heartbeat since the leader lost all workers")
+        down = [each for each in overdue if not self._is_excused(each, silent[each], now)]
+        updates.all(down, types.NODE_STATE_DOWN, why)
         return now + _PROCESSING_RECHECK_S if due else next_at
+
+    def _mark_excused(self, updates: _NodeUpdates, now: float) -> None:
+        """Mark the nodes that have missed their heartbeats during an outage, and name their stand-in."""
+        if not any(each is not None and now < each.until for each in (self._outage, self._isolation)):
+            return
+        is_ambiguous = self._isolation is not None and self._isolation.is_ambiguous
+        stand_in = min(
+            (each for each in self._local if is_ambiguous and self._is_heard(each, now)), default=""
+        )
+        for silent in self._last_contact, self._never_seen:
+            due, _ = _due(silent, lambda since: self._timeout.down_at(since, 0), now)
+            unmarked = (e for e in due if e not in self._processing and self._excused.get(e) != stand_in)
+            updates.all(
+                [each for each in unmarked if self._is_excused(each, silent[each], now)],
+                types.NODE_STATE_UNKNOWN,
+                "no heartbeat since the leader lost all workers",
+                absence=types.ABSENCE_EXCUSED,
+                stand_in=stand_in,
+            )
 
     def _mark_unknown(self, updates: _NodeUpdates, cluster: types.Cluster | None, now: float) -> float | None:
         due, next_at = _due(self._never_seen, self._timeout.unknown_at, now)
@@ -287,6 +316,8 @@ class _NodeUpdates:
         message: str,
         *,
         stranded: bool = False,
+        absence: types.Absence.ValueType = types.ABSENCE_UNSPECIFIED,
+        stand_in: str = "",
     ) -> None:
         for node_id in node_ids:
             if self._batch.full:
@@ -294,9 +325,11 @@ class _NodeUpdates:
             node = self.transaction.get(types.Node, node_id)
             if node is None or not _is_awaited(node):
                 continue
-            if (node.state, node.stranded) != (state, stranded):
+            stored = node.state, node.stranded, node.absence, node.stand_in_node_id
+            if stored != (state, stranded, absence, stand_in):
                 changed = self.transaction.edit(node)
                 changed.state, changed.message, changed.stranded = state, message, stranded
+                changed.absence, changed.stand_in_node_id = absence, stand_in
                 self.transaction.put(changed)
                 self._batch.add(changed)
 

@@ -15,6 +15,7 @@ from typing import Final
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Unavailable
+from swarmnet.core.orchestrator.slots.nodes import Presence, presence_of
 from swarmnet.core.store.state import Event
 from swarmnet.manager.dispatcher.assignment import KINDS, Assignments
 from swarmnet.manager.dispatcher.session import WorkerSession, closing_message
@@ -174,7 +175,7 @@ class Pusher:
             return 0
         if node is None:
             session.remove(closing_message(self._store.state.get(types.Node, node_id)))
-        elif node.fenced or node.state == types.NODE_STATE_DOWN:
+        elif node.fenced or node.state == types.NODE_STATE_DOWN or presence_of(node) is Presence.EXCUSED:
             why = f"this node was marked down: {node.message}"
             session.close(Unavailable(why, hint="The worker registers again automatically."))
         else:

@@ -178,7 +178,7 @@ def register(
     list_if_unsigned(transaction, changed)
     changed.capabilities.CopyFrom(hello.capabilities)
     changed.state = types.NODE_STATE_READY
-    changed.message = ""
+    changed.message, changed.absence, changed.stand_in_node_id = "", types.ABSENCE_UNSPECIFIED, ""
     changed.fenced = changed.demoted = changed.stranded = False
     if credential is not None and awaits_report(node) and is_enabled(transaction, Feature.LISTED_KEYS):
         confirm_node_key(changed, credential, types.ROLE_WORKER)

@@ -20,6 +20,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput
+from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -31,6 +32,7 @@ from swarmnet.core.errors import (
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.slots.nodes import SILENT, presence_of
 from swarmnet.core.orchestrator.task_table import find_task, put_task
 from swarmnet.core.orchestrator.tasks import is_ended
 from swarmnet.core.store.state import State, Transaction
@@ -353,7 +355,7 @@ def _leave(transaction: Transaction, node_id: str, leave: dispatcher.Leave, now:
     if node is not None:
         changed = transaction.edit(node)
         changed.state = types.NODE_STATE_DOWN
-        changed.message = LEFT
+        changed.message, changed.absence = LEFT, types.ABSENCE_LEFT
         transaction.put(changed)
         request_limited_rotation(transaction, (GOSSIP_SCOPE,), "node left", now)
 
@@ -387,6 +389,7 @@ class Statuses:
                         state=status.state,
                         message=_message_of(status),
                         exit_code=status.exit_code,
+                        host_restarted=status.host_restarted and status.state == types.TASK_STATE_FAILED,
                         container_id=status.container_id
                         if _CONTAINER_ID.fullmatch(status.container_id)
                         else "",
@@ -404,11 +407,13 @@ class Statuses:
             task = find_task(transaction, task_id)
             if task is not None and leases.is_suspended(task):
                 continue  # a returning worker reports before its leases resume
-            if task is None or not _is_newer(status, task):
+            if task is None or not _is_newer(status, task) or _predates_silence(transaction, status, task):
                 del self._pending[task_id]
                 continue
             changed = transaction.edit(task)
-            changed.state = status.state
+            changed.state, changed.unreachable = status.state, False
+            if status.host_restarted and task.service_id and is_enabled(transaction, Feature.HOST_RESTARTS):
+                changed.state, changed.host_restarted = types.TASK_STATE_SHUTDOWN, True
             changed.message = _message_of(status)
             changed.exit_code = status.exit_code
             changed.container_id = status.container_id or task.container_id
@@ -427,9 +432,16 @@ def _message_of(status: dispatcher.TaskStatus) -> str:
     return status.message[:_LONGEST_MESSAGE]
 
 
+def _predates_silence(transaction: Transaction, status: dispatcher.TaskStatus, task: types.Task) -> bool:
+    """Report whether a queued status would adopt a task whose node has fallen silent since."""
+    is_adoption = task.unreachable and status.state <= types.TASK_STATE_RUNNING
+    return is_adoption and presence_of(transaction.peek(types.Node, task.node_id)) in SILENT
+
+
 def _is_newer(status: dispatcher.TaskStatus, task: types.Task) -> bool:
     if not is_on_node(task) or is_ended(task) or status.state > types.TASK_STATE_REJECTED:
         return False
     if status.state == task.state and is_external(task) and leases.is_use_changed(task, status):
         return True
-    return status.state > task.state or (status.state == task.state and _message_of(status) != task.message)
+    is_news = task.unreachable or _message_of(status) != task.message
+    return status.state > task.state or (status.state == task.state and is_news)

@@ -92,7 +92,7 @@ class _Pass:
             if self.batch.full:
                 return True
             if task.state == types.TASK_STATE_NEW and is_wanted(task):
-                changed |= self._allocate_task(task, {} if is_attachment(task) else problems)
+                changed |= self._allocate_task(task, {} if is_attachment(task) or task.stand_in else problems)
         return changed
 
     def _allocate_service(self, service: types.Service) -> bool:
@@ -134,10 +134,21 @@ class _Pass:
 
     def _attach(self, task: types.Task, network_id: str) -> str:
         """Add an address on the network to the task. Return an error message, or "" on success."""
-        if (taken := self._take(network_id, task.service_id)) is None:
+        if (taken := self._take(network_id, task.service_id) or self._inherit(task, network_id)) is None:
             return self._addresses.explain_failure(network_id)
         task.attachments.append(taken)
         return ""
+
+    def _inherit(self, task: types.Task, network_id: str) -> types.Attachment | None:
+        """Return the address of the task that a replacement retires, for use on a full network."""
+        is_replacement = task.stand_in == types.STAND_IN_REPLACEMENT
+        for other in self._transaction.get_index(Placement).in_slot(task) if is_replacement else ():
+            for each in other.attachments if other.unreachable else ():
+                if each.network_id == network_id:
+                    return types.Attachment(
+                        network_id=network_id, address=each.address, address_v6=each.address_v6, mac=each.mac
+                    )
+        return None
 
     def _take(self, network_id: str, service_id: str) -> types.Attachment | None:
         """Allocate an address, or record that the service waits for one and return None."""

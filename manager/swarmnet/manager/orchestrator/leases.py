@@ -19,8 +19,9 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.orchestrator.attached import is_external, owner_of
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.slots.nodes import is_lost
 from swarmnet.core.orchestrator.task_table import put_task
-from swarmnet.core.orchestrator.tasks import is_lost, is_wanted
+from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.network.endpoint_keys import sign_endpoints

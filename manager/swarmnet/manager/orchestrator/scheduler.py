@@ -16,12 +16,15 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.attached import task_view
 from swarmnet.core.orchestrator.generic_resources import choose
-from swarmnet.core.orchestrator.placement import Placement, host_ports, is_on_node
+from swarmnet.core.orchestrator.placement import Placement, host_ports, is_on_node, needs_room
+from swarmnet.core.orchestrator.slots.destination import Destinations
 from swarmnet.core.orchestrator.slots.start_first import Predecessors, starts_first
 from swarmnet.core.orchestrator.task_names import endpoint_names
 from swarmnet.core.orchestrator.tasks import is_wanted, waiting_message
+from swarmnet.core.store.objects import copy_of
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
+from swarmnet.manager.compat.orphans import orphan_wait_s
 from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue, soonest
@@ -40,7 +43,7 @@ from swarmnet.manager.orchestrator.scheduler_filters import (
 from swarmnet.manager.orchestrator.scheduler_usage import Spread, Usage
 from swarmnet.manager.orchestrator.unschedulable import TaskGroup, Unschedulable, group_of
 
-KINDS = (types.Task, types.Node, types.Network, types.NetworkEndpoint)
+KINDS = (types.Task, types.Node, types.Network, types.NetworkEndpoint, types.Service)
 
 _FAILURE_THRESHOLD: Final = 3
 """The number of recent failures of a service on a node at which that node is ranked last for the service."""
@@ -56,6 +59,10 @@ class Scheduler:
         self._changed: set[str] = set()
         """The ids of the nodes that changed or lost a task since the last pass."""
         self._unschedulable = Unschedulable()
+        self._watchers: dict[str, set[str]] = defaultdict(set)
+        """The ids of the services with a pending task whose destination depends on a node, by node id."""
+        self._held: set[tuple[str, str]] = set()
+        """The node and task ids of the room that was held in the last pass."""
         self._restart_at: dict[str, dict[str, float]] = {}
         """The end of each task's restart delay on the queue's clock, fixed when first seen, by service and
         task id.
@@ -66,9 +73,13 @@ class Scheduler:
         if self._queue.begin(transaction, now):
             self._unschedulable.clear()
             self._restart_at.clear()
-        self._unschedulable.changed(self._changed)
-        self._changed.clear()
         work, unexplained = _Pass(transaction, now), list[_Unexplained]()
+        held = {(each.node_id, each.meta.id) for each in work.held.values()}
+        self._changed.update(node_id for node_id, _ in self._held - held)
+        self._held = held
+        self._unschedulable.changed(self._changed)
+        self._queue.add(*sorted(id_ for each in self._changed for id_ in self._watchers.pop(each, ())))
+        self._changed.clear()
         for service_id in self._queue:
             self._schedule_service(service_id, work, unexplained)
             if work.is_full:
@@ -84,7 +95,9 @@ class Scheduler:
             case types.Task() as old, (types.Task() | None) as new if is_on_node(old):
                 if new is not None and is_on_node(new):
                     runs = new.state == types.TASK_STATE_RUNNING != old.state
-                    waiting = runs and transaction.get_index(Placement).unplaced_of(new.service_id)
+                    waiting = (runs or new.unreachable != old.unreachable) and transaction.get_index(
+                        Placement
+                    ).unplaced_of(new.service_id)
                     return (new.service_id,) if waiting else ()
                 self._changed.add(old.node_id)
                 return (old.service_id,)
@@ -98,6 +111,10 @@ class Scheduler:
                 self._changed.update(
                     each.meta.id for each in transaction.scan(types.Node)
                 )  # a new policy mode
+            case types.Service() as was, types.Service() as service if (
+                was.spec.stateful != service.spec.stateful
+            ):
+                return (service.meta.id,)
         return ()
 
     def _schedule_service(self, service_id: str, work: _Pass, unexplained: list[_Unexplained]) -> None:
@@ -108,26 +125,30 @@ class Scheduler:
         groups: dict[TaskGroup, int] = defaultdict(int)
         settled = True
         for task in work.pending(service_id):
-            if (left_s := self._left_s(task, recorded, work.now)) > 0:
+            if (left_s := max(self._left_s(task, recorded, work.now), work.orphan_wait_s(task))) > 0:
                 until[task.meta.id] = self._queue.time_s + left_s
                 continue
-            if work.waits_for_predecessor(task):
+            for node_id in work.destinations.deciding_nodes(task):
+                self._watchers[node_id].add(service_id)
+            if (destination := work.destinations.of(task, work.would_fit)) is None:
                 continue
-            group = group_of(task)
+            bound = _bound_to(task, destination.node_id)
+            group = group_of(bound)
             if not (reason := self._unschedulable.reason(group)):
                 if work.is_full:
                     self._restart_at[service_id] = {**recorded, **until}
                     return
-                settled &= bool(reason := work.place(task, group))
+                settled &= bool(reason := work.place(bound, group))
                 if not reason:
                     continue
-                self._unschedulable.note(group, task, reason, work.now)
+                self._unschedulable.note(group, bound, reason, work.now)
             if starts_first(task) and (
-                not self._unschedulable.is_up_to_date(group) or work.stop_predecessor_first(task)
+                not self._unschedulable.is_up_to_date(group) or work.stop_predecessor_first(task, bound)
             ):
                 settled = False
                 continue
             groups[group] += 1
+            reason = "; ".join(filter(None, [reason, destination.advice]))
             if task.message != reason:
                 unexplained.append((task, reason))
                 settled = False
@@ -150,6 +171,15 @@ class Scheduler:
 
 _Unexplained: TypeAlias = tuple[types.Task, str]
 """An unschedulable task and the reason to write to its status."""
+
+
+def _bound_to(task: types.Task, node_id: str) -> types.Task:
+    """Return the task as one that fits only on this node, like a global service's. "" changes nothing."""
+    if not node_id:
+        return task
+    bound = copy_of(task)
+    bound.node_id = node_id
+    return bound
 
 
 def _all_waiting(transaction: Transaction) -> Iterable[str]:
@@ -200,10 +230,21 @@ class _Pass:
         self._fixed: dict[tuple[object, ...], Filtered] = {}
         """The results of the FIXED filters, cached by `Requirements.fixed`, which most services share."""
         self._predecessors: dict[str, Predecessors] = {}
+        self.destinations = Destinations(transaction)
+        self.held = {(each.service_id, each.slot): each for each in self.destinations.held_room()}
+        """The ended tasks whose room only their own slot may use, by service id and slot."""
 
     @cached_property
     def _usage(self) -> Usage:
-        return Usage(self._transaction.get_index(Placement), self.now)
+        usage = Usage(self._transaction.get_index(Placement), self.now)
+        for task in self.held.values():
+            usage.add(task)
+        return usage
+
+    def _held_for(self, task: types.Task) -> list[types.Task]:
+        """Return the ended task whose room a task may use on the node that it is bound to, if any."""
+        last = self.held.get((task.service_id, task.slot))
+        return [last] if last is not None and last.node_id == task.node_id else []
 
     @cached_property
     def _workers(self) -> list[types.Node]:
@@ -227,14 +268,14 @@ class _Pass:
             if task.state == types.TASK_STATE_PENDING and is_wanted(task):
                 yield task
 
-    def waits_for_predecessor(self, task: types.Task) -> bool:
-        """Report whether the task must still wait for its predecessor in the slot to stop."""
-        before = self._transaction.peek(types.Task, task.after) if task.after else None
-        return before is not None and is_on_node(before)
+    def orphan_wait_s(self, task: types.Task) -> float:
+        return orphan_wait_s(self._transaction, task, self.now)
 
     def place(self, task: types.Task, group: TaskGroup) -> str:
         """Assign the task to a node and return "", or return the reason why no node is suitable."""
         needs = self._requirements_of(task, group)
+        if self._held_for(task) and self.fits(task, task.node_id):
+            self._usage.remove(self.held.pop((task.service_id, task.slot)))
         if (candidates := self._candidates.get(group)) is None:
             candidates = self._candidates[group] = self._find_candidates(needs)
         if (node := candidates.least_loaded(needs)) is None:
@@ -250,6 +291,8 @@ class _Pass:
                 interface.names[:] = endpoint_names(assigned, node)
         if needs.generic:
             assigned.generic_resources.extend(choose(generic_left(needs, node), needs.generic))
+        if (event := self.destinations.record_move(assigned, node)) is not None:
+            self._transaction.add_event(event)
         self._usage.add(assigned)
         for spread in self._spreads[task.service_id].values():
             spread.add(node, 1)
@@ -257,7 +300,7 @@ class _Pass:
         self._batch.add(assigned)
         return ""
 
-    def stop_predecessor_first(self, task: types.Task) -> bool:
+    def stop_predecessor_first(self, task: types.Task, bound: types.Task) -> bool:
         """Make an unschedulable task wait for its predecessor to stop, if that would free enough capacity.
 
         Report whether the task was changed.
@@ -272,8 +315,8 @@ class _Pass:
             self._predecessors[task.service_id] = known
 
         def would_fit(before: types.Task) -> bool:
-            with self._usage.without(before):
-                return self.fits(task, before.node_id)
+            with self._usage.without([before]):
+                return self.fits(bound, before.node_id)
 
         if (before := known.find_blocker(task, would_fit)) is None:
             return False
@@ -286,18 +329,33 @@ class _Pass:
     def fits(self, task: types.Task, node_id: str) -> bool:
         """Report whether the node can run the task now."""
         self._evaluations += 1
+        return self._fits(task, node_id)
+
+    def _fits(self, task: types.Task, node_id: str) -> bool:
         node = self._transaction.peek(types.Node, node_id)
-        return (
-            node is not None
-            and node.role == types.ROLE_WORKER
-            and fits(self._requirements_of(task, group_of(task)), node)
-        )
+        if node is None or node.role != types.ROLE_WORKER or task.node_id not in ("", node_id):
+            return False
+        with self._usage.without(self._held_for(task)):
+            return fits(self._requirements_of(task, group_of(task)), node)
+
+    def would_fit(self, task: types.Task, node_id: str) -> bool:
+        """Report whether the node can run the task once the slot's tasks and all stopping ones are gone."""
+        there = self._transaction.get_index(Placement).tasks_on(node_id) if needs_room(task.spec) else {}
+        slot = task.service_id, task.slot
+        leaving = [
+            each for each in there.values() if not is_wanted(each) or (each.service_id, each.slot) == slot
+        ]
+        with self._usage.without(leaving):
+            return self._fits(_bound_to(task, node_id), node_id)
 
     def explain(self, task: types.Task) -> str:
         self._evaluations += self.count
         needs = self._requirements_of(task, group_of(task))
         nodes, reasons = self._apply_fixed_filters(needs)
-        return no_suitable_node([*reasons, *apply_filters(BY_LOAD, needs, nodes)[1]])
+        if task.node_id and not (nodes or reasons):
+            reasons = ["its node is no longer a worker"]
+        with self._usage.without(self._held_for(task)):
+            return no_suitable_node([*reasons, *apply_filters(BY_LOAD, needs, nodes)[1]])
 
     def write_reasons(self, unexplained: Iterable[_Unexplained]) -> None:
         """Write the reasons to the unschedulable tasks' status messages, until the batch is full."""
@@ -319,9 +377,9 @@ class _Pass:
         return self._requirements[group]
 
     def _find_candidates(self, needs: Requirements) -> _Candidates:
-        self._evaluations += self.count
+        self._evaluations += 1 if needs.task.node_id else self.count
         task, nodes = needs.task, self._apply_fixed_filters(needs)[0]
-        if needs.needs_room:
+        if needs_room(task.spec):
             nodes = [node for node in nodes if has_room(needs, node)]
         preferences, tasks = tuple(task.spec.placement_preferences), self._usage.of_service[task.service_id]
         spread = self._spreads[task.service_id].get(preferences) or Spread(preferences, tasks, self._workers)
@@ -337,7 +395,7 @@ class _Pass:
         return _Candidates(nodes, load)
 
     def _apply_fixed_filters(self, needs: Requirements) -> Filtered:
-        """Apply the filters that do not depend on load. A global service's task tries only its node."""
+        """Apply the filters that do not depend on load. A task that names a node tries only that one."""
         if node_id := needs.task.node_id:
             node = self._transaction.peek(types.Node, node_id)
             return apply_filters(

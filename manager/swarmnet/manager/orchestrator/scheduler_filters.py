@@ -89,12 +89,6 @@ class Requirements:
         return self.encrypted, policies, self.image, spec.mesh, self.features, placement
 
     @property
-    def needs_room(self) -> bool:
-        """True if the task reserves resources or host ports, or limits its replicas per node."""
-        limit = self.task.spec.max_replicas_per_node
-        return bool(self.nano_cpus or self.memory_bytes or self.generic or self.host_ports or limit)
-
-    @property
     def generic(self) -> Mapping[str, int]:
         """The number of generic resources that the task reserves, by kind."""
         return self.task.spec.reservations.generic
@@ -189,6 +183,14 @@ def _at_max_replicas(needs: Requirements, node: types.Node) -> bool:
     return bool(limit) and needs.usage.of_service[needs.task.service_id][node.meta.id] >= limit
 
 
+def _is_available(needs: Requirements, node: types.Node) -> bool:
+    """Report whether a node's availability admits a task. A paused node takes back its own slots."""
+    task = needs.task
+    if node.availability == types.AVAILABILITY_PAUSE and task.slot and task.node_id and not task.stand_in:
+        return True
+    return task.spec.mesh or node.availability == types.AVAILABILITY_ACTIVE
+
+
 def has_image(capabilities: types.NodeCapabilities, image: str) -> bool:
     """Report whether a node can run an image: it is `host`, it is in the store, or Docker can pull it."""
     names = {image, untagged(image)}
@@ -204,7 +206,7 @@ READY: Final = Filter(
     lambda _, nodes: f"{_count(nodes)} not ready: {_format_nodes(nodes, lambda n: n.message)}",
 )
 AVAILABLE: Final = Filter(
-    lambda needs, node: needs.task.spec.mesh or node.availability == types.AVAILABILITY_ACTIVE,
+    _is_available,
     lambda _, nodes: f"{_count(nodes)} paused or drained: {_format_nodes(nodes)}",
 )
 ROLE: Final = Filter(
@@ -266,7 +268,9 @@ MAX_REPLICAS: Final = Filter(
     ),
 )
 HOST_PORTS: Final = Filter(
-    lambda needs, node: not needs.host_ports or not needs.host_ports & needs.usage.host_ports[node.meta.id],
+    lambda needs, node: (
+        not needs.host_ports or needs.host_ports.isdisjoint(needs.usage.host_ports[node.meta.id])
+    ),
     lambda _, nodes: f"host-mode port already in use on {_count(nodes)}",
 )
 FIXED: Final = (

@@ -47,7 +47,7 @@ class Usage:
         self.tasks = _LazyDict(lambda node_id: len(placement.tasks_on(node_id)))
         self.nano_cpus = _LazyDict(load(lambda each: each.nano_cpus, int))
         self.memory_bytes = _LazyDict(load(lambda each: each.memory_bytes, int))
-        self.host_ports = _LazyDict(load(lambda each: set(each.host_ports), set[tuple[int, int]]))
+        self.host_ports = _LazyDict(load(lambda each: Counter(each.host_ports), Counter[tuple[int, int]]))
         """The (protocol, port) pairs published in host mode on each node."""
         self.generic = _LazyDict(
             lambda node_id: [
@@ -74,32 +74,31 @@ class Usage:
         return task.state in _FAILED_STATES and abs(self._now - seconds(task.state_at)) < _FAILURE_WINDOW_S
 
     @contextmanager
-    def without(self, task: types.Task) -> Iterator[None]:
-        """Leave a task's reservations, ports and replica out of the usage for the duration of the context."""
-        node_id, reserved, ports = task.node_id, task.spec.reservations, host_ports(task)
-        before = self.generic[node_id]
-        self.generic[node_id] = left = list(before)
-        for each in task.generic_resources:
-            left.remove(each)
-        self.nano_cpus[node_id] -= reserved.nano_cpus
-        self.memory_bytes[node_id] -= reserved.memory_bytes
-        self.host_ports[node_id] -= ports
-        self.of_service[task.service_id][node_id] -= 1
+    def without(self, tasks: Sequence[types.Task]) -> Iterator[None]:
+        """Leave these tasks out of the usage for the duration of the context."""
+        for task in tasks:
+            self.remove(task)
         try:
             yield
         finally:
-            self.generic[node_id] = before
-            self.nano_cpus[node_id] += reserved.nano_cpus
-            self.memory_bytes[node_id] += reserved.memory_bytes
-            self.host_ports[node_id] |= ports
-            self.of_service[task.service_id][node_id] += 1
+            for task in tasks:
+                self.add(task)
+
+    def remove(self, task: types.Task) -> None:
+        self.tasks[task.node_id] -= 1
+        self.nano_cpus[task.node_id] -= task.spec.reservations.nano_cpus
+        self.memory_bytes[task.node_id] -= task.spec.reservations.memory_bytes
+        self.host_ports[task.node_id] -= Counter(host_ports(task))
+        for each in task.generic_resources:
+            self.generic[task.node_id].remove(each)
+        self.of_service[task.service_id][task.node_id] -= 1
 
     def add(self, task: types.Task) -> None:
         """Count a newly assigned task, with its reservations and host ports, against its node."""
         self.tasks[task.node_id] += 1
         self.nano_cpus[task.node_id] += task.spec.reservations.nano_cpus
         self.memory_bytes[task.node_id] += task.spec.reservations.memory_bytes
-        self.host_ports[task.node_id] |= host_ports(task)
+        self.host_ports[task.node_id].update(host_ports(task))
         if task.generic_resources:
             self.generic[task.node_id].extend(task.generic_resources)
         self.of_service[task.service_id][task.node_id] += 1

@@ -24,7 +24,7 @@ _PAUSE_S: Final = 10.0
 class TaskGroup(NamedTuple):
     """The key of a group of tasks that fit on exactly the same nodes.
 
-    A task without a service is a group of its own, and a global service has one group per node.
+    A task without a service, or for one particular node, is a group of its own.
     """
 
     service_id: str
@@ -35,7 +35,10 @@ class TaskGroup(NamedTuple):
 
 def group_of(task: types.Task) -> TaskGroup:
     return TaskGroup(
-        task.service_id, "" if task.service_id else task.meta.id, task.spec_version, task.node_id
+        task.service_id,
+        "" if task.service_id and not task.node_id else task.meta.id,
+        task.spec_version,
+        task.node_id,
     )
 
 

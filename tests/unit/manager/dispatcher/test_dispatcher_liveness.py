@@ -9,10 +9,12 @@ import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.dispatcher_pb2 import Hello
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import duration
 from swarmnet.manager.dispatcher.liveness import FIND_LEADER_S, STORM_RECONNECTS, STORM_S_PER_WORKER, Liveness
+from swarmnet.manager.dispatcher.registration import register
 from swarmnet.manager.network.acks import up
 
 READY, UNKNOWN, DOWN = types.NODE_STATE_READY, types.NODE_STATE_UNKNOWN, types.NODE_STATE_DOWN
@@ -39,6 +41,13 @@ def in_state(state: State, wanted: types.NodeState.ValueType) -> set[str]:
     return {node.meta.id for node in state.all(types.Node) if node.state == wanted}
 
 
+def beat(state: State, liveness: Liveness, node_id: str, at: float) -> None:
+    """Record a heartbeat. An excused worker has lost its session, and so registers first."""
+    if (node := state.get(types.Node, node_id)) is not None and node.absence:
+        local.commit(state, lambda transaction: register(transaction, node_id, Hello(hostname=node.hostname)))
+    liveness.record_contact(node_id, at)
+
+
 def replay(
     state: State, liveness: Liveness, heartbeats: Iterable[tuple[float, str]], until: float
 ) -> dict[str, float]:
@@ -51,7 +60,7 @@ def replay(
             down |= dict.fromkeys(in_state(state, DOWN) - down.keys(), now)
             due = until if wanted is None else max(wanted, now + 0.01)
         if node_id:
-            liveness.record_contact(node_id, at)
+            beat(state, liveness, node_id, at)
     local.settle(state, liveness.plan, now=until)
     return down | dict.fromkeys(in_state(state, DOWN) - down.keys(), until)
 

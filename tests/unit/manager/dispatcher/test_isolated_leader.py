@@ -17,6 +17,7 @@ from tests.unit.manager.dispatcher.test_dispatcher_liveness import (
     FIRST_S,
     LIMIT_S,
     READY,
+    beat,
     beating,
     in_state,
     swarm,
@@ -68,7 +69,7 @@ def marked_down(
             down |= dict.fromkeys(in_state(state, DOWN) - down.keys(), now)
             due = math.inf if wanted is None else max(wanted, now + 0.01)
         if node_id:
-            liveness.record_contact(node_id, at)
+            beat(state, liveness, node_id, at)
     assert len(in_state(state, READY)) == workers - len(down)
     return down
 
@@ -147,6 +148,22 @@ def test_worker_that_failed_during_the_outage_is_marked_down_after_it(workers, l
     returning = [each for each in others(workers, 97, 200) if each[1] != "node-w2"]
     down = marked_down(workers, link, beating(OWN, 0, 200) + others(workers, 0, 5) + returning, 200)
     assert down == {"node-w2": pytest.approx(100 + wait_s, abs=1)}
+
+
+@pytest.mark.parametrize("were_heard", [True, False], ids=["running leader", "restarted leader"])
+@pytest.mark.parametrize(("link", "stand_in"), [(Link.UNKNOWN, OWN), (Link.DOWN, "")])
+def test_own_worker_stands_in_unless_the_fault_is_known_to_be_the_leaders(link, stand_in, were_heard):
+    state, liveness = swarm(3), Liveness(FakeUplink(lambda _: link, recovered=False))
+    for node_id in ("node-w2", "node-w3") if were_heard else ():
+        liveness.record_contact(node_id, 0)
+    for now in range(int(LIMIT_S) + 1):
+        assert not any(node.absence for node in state.all(types.Node))
+        liveness.record_contact(OWN, now)
+        local.settle(state, liveness.plan, now=now)
+    excused = {
+        n.meta.id: n.stand_in_node_id for n in state.all(types.Node) if n.absence == types.ABSENCE_EXCUSED
+    }
+    assert excused == {"node-w2": stand_in, "node-w3": stand_in}
 
 
 def test_worker_is_local_by_the_managers_report_or_by_its_address():

@@ -10,7 +10,7 @@ policy allows no more restarts, the next slot starts, and the job stays incomple
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import max_concurrent
@@ -41,15 +41,6 @@ def due(service: types.Service, slots: Sequence[Slot]) -> list[Slot]:
     if service.spec.mode == types.SERVICE_MODE_REPLICATED_JOB:
         free = free[: max(0, max_concurrent(service.spec) - len(active))]
     return active + free
-
-
-def redundant_tasks(service: types.Service, slots: Iterable[Slot]) -> Iterator[types.Task]:
-    """Yield replacement tasks in slots that are already done, because a task completed before it could be
-    stopped.
-    """
-    for slot in slots:
-        if completed(service, slot.tasks):
-            yield from (task for task in slot.tasks if is_wanted(task) and not is_ended(task))
 
 
 def completed(service: types.Service, tasks: Iterable[types.Task]) -> int:

@@ -28,7 +28,7 @@ class Predecessors:
         waited_for = {task.after for task in tasks}
         self._busy = False
         """True if one of the tasks is starting or about to stop."""
-        for task in filter(is_on_node, tasks):
+        for task in (each for each in tasks if is_on_node(each) and not each.unreachable):
             in_slot = self._by_slot[_slot_key(task)]
             self._busy |= bool(in_slot) or not _runs(task) or task.meta.id in waited_for
             in_slot.append(task)

@@ -18,7 +18,7 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import UPDATE_MONITOR_S, UPDATE_PACE_S
-from swarmnet.core.orchestrator.tasks import is_ended, is_wanted
+from swarmnet.core.orchestrator.tasks import is_ended, is_running, is_wanted
 from swarmnet.core.text.timestamps import seconds, stamp
 
 _ROLLBACK_STATES: Final = frozenset(
@@ -175,7 +175,7 @@ def step(
 
 
 def catch_up(service: types.Service, slots: Sequence[Slot], now: float) -> Step:
-    """Return the next step for slots that a finished update skipped because their nodes were paused.
+    """Return the next step for slots on paused or silent nodes that a finished update skipped.
 
     They are replaced at the update's pace, without affecting the update's status.
     """
@@ -245,19 +245,19 @@ def _slot_progress(slot: Slot, version: int) -> _Progress:
 def _settle_times(tasks: Iterable[types.Task]) -> Iterator[float]:
     """Yield the time at which each task first ran or failed.
 
-    Tasks that were orphaned or are being moved off their node are skipped, so the update waits for their
-    replacements.
+    Tasks that are unreachable, were orphaned or are being moved off their node are skipped, so the update
+    waits for them or their replacements.
     """
     for task in tasks:
         if task.state in _EXITED:
             yield seconds(task.started_at if task.HasField("started_at") else task.state_at)
-        elif is_wanted(task) and not is_ended(task) and task.HasField("started_at"):
+        elif is_wanted(task) and is_running(task) and task.HasField("started_at"):
             yield seconds(task.started_at)
 
 
 def _runs(slot: Slot) -> bool:
     """Report whether the slot has a running task. Slots without one are updated first."""
-    return any(task.state == types.TASK_STATE_RUNNING and is_wanted(task) for task in slot.tasks)
+    return any(is_running(task) and is_wanted(task) for task in slot.tasks)
 
 
 def _describe_failed(failed: Sequence[types.Task]) -> str:

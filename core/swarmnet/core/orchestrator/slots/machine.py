@@ -1,0 +1,340 @@
+"""A slot's life cycle: when its task is kept, stopped, replaced or adopted, and in which order.
+
+A slot is a number from 1 in a replicated service, or a node in a global one. Its phase follows from its
+wanted tasks, so a new leader continues where the previous one stopped.
+
+    VACANT ──create──► FILLED ──exit──► ENDED ──restart policy──► FILLED
+                         ├──drain, constraint──► VACANT
+                         ├──stop-first update──► FILLED
+                         ├──start-first update──► HANDOVER ──new task runs──► FILLED
+                         └──silent node──► UNREACHABLE ──stand-in placed, or node reports──► RESOLVED
+
+A RESOLVED slot keeps either the stand-in or the original. goals.py says what the service wants of each slot,
+and destination.py when and where a new task may start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Final, TypeAlias
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator import restarts
+from swarmnet.core.orchestrator.modes import is_job
+from swarmnet.core.orchestrator.mounts import has_writable_mounts
+from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.slots.nodes import SILENT, Nodes, Presence, may_keep
+from swarmnet.core.orchestrator.slots.updates import Slot, policy_of
+from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_running, is_wanted
+from swarmnet.core.store.objects import copy_of
+from swarmnet.core.text.timestamps import stamp
+
+Changes: TypeAlias = list[types.Task]
+"""The new and changed tasks to store."""
+
+
+class Goal(Enum):
+    """What a service wants of one slot."""
+
+    RUN = auto()
+    UPDATE = auto()
+    """Replace the task with one of the current spec."""
+    HOLD = auto()
+    """Keep the tasks, and start none."""
+    STOP = auto()
+    """Stop the tasks, and keep their records and logs."""
+    CLOSE = auto()
+    """Stop the tasks, and delete them."""
+
+
+class Phase(Enum):
+    VACANT = auto()
+    FILLED = auto()
+    ENDED = auto()
+    HANDOVER = auto()
+    UNREACHABLE = auto()
+    RESOLVED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """The inputs that all slots of a service share."""
+
+    service: types.Service
+    nodes: Nodes
+    now: float
+    new_id: Callable[[], str]
+
+
+@dataclass(frozen=True, slots=True)
+class _Turn:
+    """The inputs of one transition. It decides about `wanted`, and marks new tasks with `stand_in`."""
+
+    context: Context
+    slot: Slot
+    goal: Goal
+    wanted: Sequence[types.Task]
+    stand_in: types.StandIn.ValueType = types.STAND_IN_NONE
+
+
+def step(slot: Slot, goal: Goal, context: Context) -> Changes:
+    """Return the changes of the slot's next transition, or none if the slot is at rest."""
+    if changes := [each for task in slot.tasks for each in _follow_node(task, context)]:
+        return changes
+    if goal is Goal.HOLD:
+        return []
+    if goal is Goal.CLOSE:
+        return _close(slot, context)
+    wanted = list(filter(is_wanted, slot.tasks))
+    if goal is Goal.STOP:  # a job's ended tasks record its results
+        return stop(task for task in wanted if not (is_ended(task) and is_job(task.spec)))
+    if (phase := _phase(wanted)) is Phase.FILLED and goal is Goal.RUN:
+        return []
+    return _TRANSITIONS[phase](_Turn(context, slot, goal, wanted))
+
+
+def _phase(wanted: Sequence[types.Task]) -> Phase:
+    has_stand_in = False
+    for task in wanted:
+        if task.unreachable:
+            return Phase.UNREACHABLE
+        has_stand_in |= bool(task.stand_in)
+    return Phase.RESOLVED if has_stand_in else _reachable_phase(wanted)
+
+
+def _reachable_phase(wanted: Sequence[types.Task]) -> Phase:
+    if len(wanted) != 1:
+        return Phase.HANDOVER if wanted else Phase.VACANT
+    return Phase.ENDED if is_ended(wanted[0]) else Phase.FILLED
+
+
+def _follow_node(task: types.Task, context: Context) -> Changes:
+    """Apply the state of a task's node to the task. Only the node's own report ends `unreachable`."""
+    nodes, node_id = context.nodes, task.node_id
+    if is_ended(task) or not node_id or (nodes.is_untroubled(node_id) and not task.spec.constraints):
+        return []
+    node, presence, spec = nodes.get(node_id), nodes.presence(node_id), context.service.spec
+    if not is_placed(task):
+        return stop([task]) if presence is Presence.DOWN else []
+    is_retired = presence is Presence.DOWN and not is_wanted(task) and not spec.stateful
+    if node is None or presence is Presence.GONE or is_retired:
+        return [orphan(task, node, context.now)]
+    if is_wanted(task) and not may_keep(node, task.spec):
+        return stop([task])
+    return _mark_unreachable(task, node, spec) if presence in SILENT else []
+
+
+def _mark_unreachable(task: types.Task, node: types.Node, spec: types.ServiceSpec) -> Changes:
+    message = f"node {node.hostname} is {'down' if node.state == types.NODE_STATE_DOWN else 'silent'}"
+    if spec.stateful and task.slot:
+        message += f"; {waiting_advice(node)}"
+    if task.unreachable and task.message == message:
+        return []
+    changed = copy_of(task)
+    changed.unreachable, changed.message = True, message
+    return [changed]
+
+
+def _close(slot: Slot, context: Context) -> Changes:
+    """Remove a slot's tasks, except the record that a stateful one may still run."""
+    kept = unconfirmed_orphan(slot.tasks, context.nodes) if context.service.spec.stateful else None
+    removed = stop((task for task in slot.tasks if task is not kept), types.TASK_STATE_REMOVE)
+    return removed if kept is None else removed + stop([kept])
+
+
+def _create(turn: _Turn, delay_s: float = 0.0) -> Changes:
+    """Create a task with the service's current spec."""
+    service, now = turn.context.service, turn.context.now
+    task = types.Task(
+        meta=types.Meta(id=turn.context.new_id()),
+        service_id=service.meta.id,
+        slot=turn.slot.slot,
+        node_id=turn.slot.node_id,
+        state=types.TASK_STATE_NEW,
+        desired_state=types.TASK_STATE_RUNNING,
+        state_at=stamp(now),
+        stand_in=turn.stand_in,
+    )
+    give_spec(task, service)
+    if delay_s > 0:
+        task.not_before.CopyFrom(stamp(now + delay_s))
+    if not _starts_first(service):
+        earlier = filter(is_on_node, reversed(turn.slot.tasks))
+        task.after = next((each.meta.id for each in earlier if not (each.unreachable and turn.stand_in)), "")
+    return [task]
+
+
+def _update(turn: _Turn) -> Changes:
+    """Create the successor of outdated tasks if it is the slot's turn. Under stop-first, stop them now."""
+    service, nodes = turn.context.service, turn.context.nodes
+    if turn.goal is not Goal.UPDATE or any(task.spec_version == service.spec_version for task in turn.wanted):
+        return []
+    if any(nodes.presence(task.node_id) is Presence.AWAITED for task in turn.wanted):
+        return []  # a new leader would move every slot to the first worker that finds it
+    return ([] if _starts_first(service) else stop(turn.wanted)) + _create(turn)
+
+
+def _restart(turn: _Turn) -> Changes:
+    """Replace an ended task, if an update or the restart policy asks for that."""
+    (task,), service = turn.wanted, turn.context.service
+    if (changes := _update(turn)) or not restarts.may_restart(task, turn.slot.tasks, service.spec.restart):
+        return changes
+    is_current = task.spec_version == service.spec_version
+    return stop([task]) + _create(turn, restarts.delay_s(task, service.spec.restart) if is_current else 0)
+
+
+def _hand_over(turn: _Turn) -> Changes:
+    """Keep the best task of the newest spec, and one older task until the best one runs."""
+    if changes := _update(turn):
+        return changes
+    service, ranked = (
+        turn.context.service,
+        sorted(turn.wanted, key=lambda task: (is_ended(task), -task.state)),
+    )
+    newest = [task for task in ranked if task.spec_version == service.spec_version]
+    older = [task for task in ranked if task.spec_version != service.spec_version]
+    best, *surplus = newest or older
+    if newest:
+        needs_room = service.spec.stateful or best.after in {task.meta.id for task in older}
+        surplus += older if is_running(best) or needs_room else older[1:]
+    if surplus:
+        return stop(surplus, superseded=is_running(best))
+    return _restart(replace(turn, wanted=[best], goal=Goal.RUN)) if is_ended(best) else []
+
+
+def _stand_in(turn: _Turn) -> Changes:
+    """Retire the unreachable tasks if another has taken their place, or else maintain their stand-in."""
+    spec, nodes = turn.context.service.spec, turn.context.nodes
+    others = [task for task in turn.wanted if not task.unreachable]
+    silent = [task for task in turn.wanted if task.unreachable]
+    if any(map(_has_replaced, others)):
+        return stop(silent)
+    down = [task for task in silent if nodes.presence(task.node_id) is Presence.DOWN]
+    if down and any(map(is_on_node, others)):
+        return stop(down)
+    kind = stand_in_kind(spec, silent, nodes)
+    if obsolete := [task for task in others if _is_obsolete(task, kind, spec)]:
+        return stop(obsolete)
+    return _TRANSITIONS[_reachable_phase(others)](replace(turn, wanted=others, stand_in=kind)) if kind else []
+
+
+def _is_obsolete(task: types.Task, kind: types.StandIn.ValueType, spec: types.ServiceSpec) -> bool:
+    """Report whether a task must make way for the kind of stand-in that its slot needs now."""
+    if is_on_node(task):  # an extra task serves until the original is known to be alive
+        return bool(task.stand_in) and not may_run_twice(spec)
+    return task.stand_in != kind
+
+
+def _resolve(turn: _Turn) -> Changes:
+    """Choose between the stand-ins and the originals, none of which is unreachable any longer."""
+    stand_ins = [task for task in turn.wanted if task.stand_in]
+    originals = [task for task in turn.wanted if not task.stand_in]
+    if unplaced := [task for task in stand_ins if not is_placed(task)]:
+        return stop(unplaced)
+    if originals and any(map(_has_replaced, stand_ins)):  # the replacement may have written data already
+        return stop(originals)
+    policy = turn.context.service.spec.restart
+    if any(is_ended(task) and not restarts.may_restart(task, turn.slot.tasks, policy) for task in originals):
+        return stop(stand_ins)
+    # If the original is alive, a handover follows, which the older of two equal tasks wins.
+    promoted = list(map(copy_of, stand_ins))
+    for task in promoted:
+        task.ClearField("stand_in")
+    return promoted
+
+
+def _has_replaced(task: types.Task) -> bool:
+    return task.stand_in == types.STAND_IN_REPLACEMENT and is_placed(task)
+
+
+def _starts_first(service: types.Service) -> bool:
+    return policy_of(service).order == types.UPDATE_ORDER_START_FIRST
+
+
+_TRANSITIONS: Final[Mapping[Phase, Callable[[_Turn], Changes]]] = {
+    Phase.VACANT: _create,
+    Phase.FILLED: _update,
+    Phase.ENDED: _restart,
+    Phase.HANDOVER: _hand_over,
+    Phase.UNREACHABLE: _stand_in,
+    Phase.RESOLVED: _resolve,
+}
+
+
+def stand_in_kind(
+    spec: types.ServiceSpec, silent: Sequence[types.Task], nodes: Nodes
+) -> types.StandIn.ValueType:
+    """Return the kind of stand-in that a slot with these unreachable tasks should have now."""
+    if spec.stateful or not silent or not silent[0].slot:
+        return types.STAND_IN_NONE
+    if all(nodes.presence(task.node_id) is Presence.DOWN for task in silent):
+        return types.STAND_IN_REPLACEMENT
+    is_harmless = may_run_twice(spec) and not any(has_writable_mounts(task.spec) for task in silent)
+    return types.STAND_IN_EXTRA if is_harmless and extra_node(silent, nodes) else types.STAND_IN_NONE
+
+
+def extra_node(silent: Iterable[types.Task], nodes: Nodes) -> str:
+    """Return the id of the node that runs extra tasks for these unreachable ones, or "" if none does."""
+    excused = (nodes.get(task.node_id) for task in silent if nodes.presence(task.node_id) is Presence.EXCUSED)
+    return next((node.stand_in_node_id for node in excused if node is not None), "")
+
+
+def may_run_twice(spec: types.ServiceSpec) -> bool:
+    """Report whether a second task of a slot is harmless beside one that may still be alive."""
+    return not (spec.stateful or is_job(spec) or has_writable_mounts(spec))
+
+
+def unconfirmed_orphan(tasks: Sequence[types.Task], nodes: Nodes) -> types.Task | None:
+    """Return a slot's last placed task if it may still run, on a node that the operator has not removed."""
+    last = next(filter(is_placed, reversed(tasks)), None)
+    is_orphan = last is not None and last.state == types.TASK_STATE_ORPHANED
+    return last if last is not None and is_orphan and nodes.get(last.node_id) is not None else None
+
+
+def waiting_advice(node: types.Node) -> str:
+    """Return the advice for a stateful slot that waits for a node."""
+    force = "" if node.state == types.NODE_STATE_DOWN else "--force "
+    return (
+        f"the service is stateful, so the slot waits for node {node.hostname}. To give up that node and its "
+        f"data, turn its host off and run `swarmnet node rm {force}{node.meta.id}`"
+    )
+
+
+def give_spec(task: types.Task, service: types.Service) -> None:
+    """Copy the service's current spec into a task."""
+    task.spec.CopyFrom(service.spec)
+    task.spec.ClearField("as_given")
+    task.spec.ClearField("sent")
+    task.spec_version = service.spec_version
+
+
+def stop(
+    tasks: Iterable[types.Task],
+    desired: types.TaskState.ValueType = types.TASK_STATE_SHUTDOWN,
+    *,
+    superseded: bool = False,
+) -> Changes:
+    """Raise the tasks' desired state. Tasks that never had a node are removed."""
+    changes = []
+    for task in tasks:
+        if task.desired_state < (target := desired if is_placed(task) else types.TASK_STATE_REMOVE):
+            changes.append(changed := copy_of(task))
+            changed.desired_state, changed.superseded = target, superseded
+            changed.ClearField("stand_in")
+    return changes
+
+
+def orphan(task: types.Task, node: types.Node | None, now: float) -> types.Task:
+    """Return the task as ended without its node's report."""
+    changed = copy_of(task)
+    changed.state, changed.unreachable = types.TASK_STATE_ORPHANED, False
+    changed.state_at.CopyFrom(stamp(now))
+    if node is None:
+        changed.message = "its node was removed"
+    else:
+        changed.message = (
+            f"node {node.hostname} {'was drained by force' if node.drained_by_force else 'is down'}"
+        )
+    return changed

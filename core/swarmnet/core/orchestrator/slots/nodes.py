@@ -1,0 +1,95 @@
+"""What a node's state means for its tasks."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
+from swarmnet.core.identity.roles import is_being_promoted
+from swarmnet.core.orchestrator.attached import EXTERNAL_IMAGE
+from swarmnet.core.orchestrator.constraints import allowed
+from swarmnet.core.store.state import Transaction
+
+
+class Presence(Enum):
+    """What the leader knows about a node."""
+
+    HEARD = auto()
+    AWAITED = auto()
+    """It has yet to find this leader."""
+    STRANDED = auto()
+    """It waits for an operator, after a restore or a change of all managers' addresses."""
+    EXCUSED = auto()
+    """It is silent, but the fault may be the leader's."""
+    DOWN = auto()
+    """It is silent, and may still run its tasks."""
+    GONE = auto()
+    """It has no right to tasks: it was removed, drained by force, fenced or promoted, or it left."""
+
+
+SILENT: Final = (Presence.DOWN, Presence.EXCUSED)
+
+
+def presence_of(node: types.Node | None) -> Presence:
+    if node is None or node.fenced or node.drained_by_force or node.role == types.ROLE_MANAGER:
+        return Presence.GONE
+    if node.state == types.NODE_STATE_READY:
+        return Presence.HEARD
+    if node.state == types.NODE_STATE_DOWN:
+        return Presence.GONE if node.absence == types.ABSENCE_LEFT else Presence.DOWN
+    if node.stranded or node.unconfirmed:
+        return Presence.STRANDED
+    return Presence.EXCUSED if node.absence == types.ABSENCE_EXCUSED else Presence.AWAITED
+
+
+def is_lost(node: types.Node | None) -> bool:
+    """Report whether a node is down or gone, so that it gets no assignment and its attachments end."""
+    return presence_of(node) in (Presence.DOWN, Presence.GONE)
+
+
+def is_drained(node: types.Node, spec: types.ServiceSpec | None = None) -> bool:
+    """Report whether tasks must leave a node: it is drained, is network-only, or is becoming a manager.
+
+    Tasks of the routing mesh stay on drained nodes, and leases also on network-only ones.
+    """
+    if spec is not None and spec.image == EXTERNAL_IMAGE:
+        return is_being_promoted(node)
+    drained = node.availability == types.AVAILABILITY_DRAIN and not (spec is not None and spec.mesh)
+    return drained or node.capabilities.network_only or is_being_promoted(node)
+
+
+def may_keep(node: types.Node, spec: types.ServiceSpec) -> bool:
+    """Report whether a task with this spec may stay on the node."""
+    return not is_drained(node, spec) and allowed(spec.constraints, node)
+
+
+class Nodes:
+    """The nodes as one transaction sees them."""
+
+    def __init__(self, transaction: Transaction) -> None:
+        self._transaction = transaction
+        self._is_reversible = is_enabled(transaction, Feature.UNREACHABLE_TASKS)
+        self._untroubled: dict[str, bool] = {}
+
+    def get(self, node_id: str) -> types.Node | None:
+        return self._transaction.peek(types.Node, node_id)
+
+    def all(self) -> list[types.Node]:
+        return self._transaction.scan(types.Node)
+
+    def presence(self, node_id: str) -> Presence:
+        found = presence_of(self.get(node_id))
+        if self._is_reversible:
+            return found
+        # Workers before 0.6.0 would keep sending to the replaced tasks of a node that still has others.
+        return {Presence.DOWN: Presence.GONE, Presence.EXCUSED: Presence.AWAITED}.get(found, found)
+
+    def is_untroubled(self, node_id: str) -> bool:
+        """Report whether a node is heard and not drained. Cached, as it is asked for every task."""
+        if node_id not in self._untroubled:
+            node = self.get(node_id)
+            is_heard = presence_of(node) is Presence.HEARD
+            self._untroubled[node_id] = node is not None and is_heard and not is_drained(node)
+        return self._untroubled[node_id]

@@ -1,0 +1,133 @@
+"""The leader's orchestration loops with simulated hosts, whose processes outlive their contact with it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from tests.unit import local_raft as local
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
+from swarmnet.core.compat.version import CURRENT
+from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.slots import updates
+from swarmnet.core.schema import new_state
+from swarmnet.manager.dispatcher.service import Statuses
+from swarmnet.manager.orchestrator import allocator, orchestrator, reaper, scheduler
+
+RUNNING = types.TASK_STATE_RUNNING
+VOLUME = [types.Mount(type=types.MOUNT_TYPE_VOLUME, source="data", target="/srv")]
+
+
+@dataclass
+class Host:
+    is_connected: bool = True
+    processes: dict[str, types.Task] = field(default_factory=dict)
+    results: dict[str, TaskStatus] = field(default_factory=dict)
+
+    def end(self, task_id, state, **fields):
+        self.processes.pop(task_id, None)
+        self.results[task_id] = TaskStatus(task_id=task_id, state=state, **fields)
+
+    def reboot(self):
+        for task_id in list(self.processes):
+            self.end(task_id, types.TASK_STATE_FAILED, host_restarted=True)
+
+
+class World:
+    def __init__(self, *objects, workers=3, version=CURRENT):
+        self.state, self.now = new_state(), local.NOW
+        self.hosts = {f"w{n}": Host() for n in range(1, workers + 1)}
+        self.starts: list[types.Task] = []
+        capabilities = types.NodeCapabilities(cluster_version=version, memory_bytes=100)
+        nodes = [local.node(name, int(name[1:]), capabilities=capabilities) for name in self.hosts]
+        local.fill(self.state, *nodes, *objects, version=version)
+        self.elect()
+        self.settle()
+
+    def elect(self, snapshot=None):
+        """Continue on another manager, which has only a snapshot."""
+        snapshot, self.state = snapshot or self.state.freeze()(), new_state()
+        self.state.restore(snapshot)
+        self.statuses = Statuses(self.state)
+        loops = scheduler.Scheduler(), orchestrator.Orchestrator(), allocator.Allocator(), reaper.Reaper()
+        self.plans = [each.plan for each in (self.statuses, *loops)]
+
+    def work(self, name):
+        """Let a connected worker follow its assignment, stopping before it starts, and report."""
+        host, node = self.hosts[name], self.node(name)
+        if not host.is_connected or node is None:
+            return
+        assigned = {} if node.drained_by_force else self.state.get_index(Placement).tasks_on(node.meta.id)
+        wanted = {id_: task for id_, task in assigned.items() if task.desired_state == RUNNING}
+        for id_ in [*host.processes, *assigned]:
+            if id_ not in wanted and id_ not in host.results:
+                host.end(id_, types.TASK_STATE_SHUTDOWN)
+        for id_, task in wanted.items():
+            if id_ not in host.results and id_ not in host.processes:
+                host.processes[id_] = task
+                self.starts.append(task)
+        reports = [host.results.get(id_) or TaskStatus(task_id=id_, state=RUNNING) for id_ in assigned]
+        self.statuses.offer(node.meta.id, reports)
+
+    def settle(self, *, waits=True):
+        """Run until nothing changes. With `waits`, also let all delays pass."""
+        for _ in range(200):
+            before = self.state.index
+            for name in self.hosts:
+                self.work(name)
+            due = local.settle(self.state, *self.plans, now=self.now)
+            if self.state.index == before:
+                if due is None or not waits:
+                    return
+                self.now = max(due, self.now) + 0.001
+        raise AssertionError("the swarm does not come to rest")
+
+    def node(self, name):
+        return self.state.get(types.Node, f"node-{name}")
+
+    def set_node(self, name, **fields):
+        local.commit(self.state, lambda t: t.put(_with(t.edit(self.node(name)), fields)), self.now)
+
+    def mark_down(self, name):
+        self.hosts[name].is_connected = False
+        self.set_node(name, state=types.NODE_STATE_DOWN, absence=0, stand_in_node_id="")
+
+    def excuse(self, name, stand_in):
+        self.hosts[name].is_connected = False
+        self.set_node(
+            name,
+            state=types.NODE_STATE_UNKNOWN,
+            absence=types.ABSENCE_EXCUSED,
+            stand_in_node_id=f"node-{stand_in}",
+        )
+
+    def reconnect(self, name):
+        self.hosts[name].is_connected = True
+        self.set_node(name, state=types.NODE_STATE_READY, absence=0, stand_in_node_id="")
+
+    def set_spec(self, name, **fields):
+        local.edit(self.state, types.Service, f"svc-{name}", lambda service: _with(service.spec, fields))
+
+    def update(self, name):
+        def change(service):
+            service.spec.force_update += 1
+            updates.begin(service, self.now)
+
+        local.edit(self.state, types.Service, f"svc-{name}", change)
+
+    def tasks(self, name):
+        return list(self.state.get_index(Placement).tasks_of(f"svc-{name}").values())
+
+    def processes(self, name):
+        return [t for host in self.hosts.values() for t in host.processes.values() if t.spec.name == name]
+
+    def running_on(self, name):
+        """Return the hosts on which the service really has processes."""
+        return [task.node_id.removeprefix("node-") for task in self.processes(name)]
+
+
+def _with(message, fields):
+    for name, value in fields.items():
+        setattr(message, name, value)
+    return message

@@ -1,0 +1,151 @@
+"""Slots under random outages, reboots, drains, updates and leader changes, with loops that commit late.
+
+SLOT_SEEDS=N runs more seeds, and SEED=N one of them.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from random import Random
+
+import pytest
+from tests.sim.slot_world import RUNNING, VOLUME, World
+from tests.unit import local_raft as local
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.timestamps import stamp
+
+SEEDS = (
+    [int(os.environ["SEED"])] if os.environ.get("SEED") else range(int(os.environ.get("SLOT_SEEDS", "12")))
+)
+GOES_ON = {"parallelism": 1, "failure_action": types.FAILURE_ACTION_CONTINUE}
+CHANGING = {
+    "web": {"networks": ["net-net"]},
+    "first": {"update": GOES_ON | {"order": types.UPDATE_ORDER_START_FIRST}, "max_replicas_per_node": 1},
+    "sticky": {"mounts": VOLUME, "reservations": {"memory_bytes": 50}},
+    "db": {"mounts": VOLUME, "stateful": True},
+    "single": {"stateful": True},
+}
+PINNED = {"constraints": ["node.hostname==w1"]}
+"""w1 is never drained, so only a reboot may interrupt its pinned tasks."""
+
+
+class Run:
+    def __init__(self, seed):
+        self.rng = Random(seed)
+        self.world = World(
+            local.network("net"),
+            *(local.service(name, 2, **{"update": GOES_ON} | spec) for name, spec in CHANGING.items()),
+            local.service("agent", 0, mode=types.SERVICE_MODE_GLOBAL, update=GOES_ON),
+            local.service("pinned", restart={"max_attempts": 1}, **PINNED),
+            local.service(
+                "job",
+                mode=types.SERVICE_MODE_REPLICATED_JOB,
+                restart={"condition": types.RESTART_CONDITION_NONE},
+                **PINNED,
+            ),
+        )
+        self.proposed = {}
+        self.interrupted = Counter()
+        self.homes = {task.slot: task.node_id for task in self.world.tasks("sticky")}
+        self.placed = {task.meta.id for task in self.world.tasks("sticky")}
+
+    def turn(self):
+        """Let one loop plan, or commit what it planned earlier."""
+        world, plan = self.world, self.rng.choice(self.world.plans)
+        if (command := self.proposed.pop(plan, None)) is not None:
+            world.state.apply(world.state.index + 1, command.SerializeToString())
+            for task in world.tasks("sticky"):
+                if task.node_id and task.meta.id not in self.placed:
+                    self.placed.add(task.meta.id)
+                    self.homes[task.slot] = task.node_id
+            return
+        plan(transaction := Transaction(world.state), world.now)
+        self.proposed[plan] = transaction.command(stamp(world.now))
+        for task in transaction.put_objects(types.Task):
+            if task.spec.name == "sticky" and task.node_id and task.meta.id not in self.placed:
+                self.check_placement(task)
+
+    def check_placement(self, task):
+        home = self.world.state.get(types.Node, self.homes[task.slot])
+        if task.node_id != home.meta.id:
+            assert home.state == types.NODE_STATE_DOWN or home.availability == types.AVAILABILITY_DRAIN
+            assert task.left_behind.node_id == home.meta.id
+
+    def disturb_host(self):
+        world, name = self.world, self.rng.choice(list(self.world.hosts))
+        host = world.hosts[name]
+        match self.rng.choice(
+            ["down", "excuse", "back", "back", "back", "reboot", "drain", "activate", "exit"]
+        ):
+            case "down":
+                world.mark_down(name)
+            case "excuse" if name != "w3" and host.is_connected:
+                world.excuse(name, "w3")
+            case "back":
+                world.reconnect(name)
+            case "reboot":
+                self.interrupted.update(task.spec.name for task in host.processes.values())
+                host.reboot()
+            case "drain" if name != "w1":
+                force = world.node(name).drained_by_force or self.rng.random() < 0.3
+                world.set_node(name, availability=types.AVAILABILITY_DRAIN, drained_by_force=force)
+            case "activate":
+                world.set_node(name, availability=types.AVAILABILITY_ACTIVE, drained_by_force=False)
+            case "exit" if tasks := [each for each in host.processes.values() if each.spec.name != "pinned"]:
+                task = self.rng.choice(tasks)
+                host.end(
+                    task.meta.id,
+                    types.TASK_STATE_COMPLETE if task.spec.name == "job" else types.TASK_STATE_FAILED,
+                )
+
+    def operate(self):
+        match self.rng.choice(["update", "update", "scale", "scale", "elect"]):
+            case "update":
+                self.world.update(self.rng.choice([*CHANGING, "agent"]))
+            case "scale":
+                self.world.set_spec(self.rng.choice(list(CHANGING)), replicas=self.rng.choice([0, 1, 2, 2]))
+            case "elect":
+                self.world.elect()
+
+    def work(self):
+        self.world.now += 0.5
+        self.world.work(self.rng.choice(list(self.world.hosts)))
+        for name in "db", "single":
+            slots = [task.slot for task in self.world.processes(name)]
+            assert len(slots) == len(set(slots)), f"a slot of {name} runs twice"
+
+    def recover(self):
+        world = self.world
+        for name in world.hosts:
+            world.reconnect(name)
+            world.set_node(name, availability=types.AVAILABILITY_ACTIVE, drained_by_force=False)
+        for name in CHANGING:
+            world.set_spec(name, replicas=2)
+        world.settle()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_slots_keep_their_promises_and_converge(seed):
+    run = Run(seed)
+    calm = run.rng.choice([1, 3, 8])
+    for action in run.rng.choices(
+        [run.turn, run.work, run.disturb_host, run.operate], [15 * calm, 4 * calm, 3, 1], k=1500
+    ):
+        action()
+    run.recover()
+    world = run.world
+    starts = Counter(task.spec.name for task in world.starts)
+    assert (starts["pinned"], starts["job"]) == (1 + run.interrupted["pinned"], 1 + run.interrupted["job"])
+    assert len({(task.slot, task.node_id) for task in world.starts if task.spec.name == "db"}) == 2
+    for name, slots in (dict.fromkeys(CHANGING, (1, 2)) | {"agent": (0, 0, 0), "pinned": (1,)}).items():
+        service = world.state.get(types.Service, f"svc-{name}")
+        live = [task for task in world.tasks(name) if task.state <= RUNNING]
+        assert {task.meta.id for task in live} == {task.meta.id for task in world.processes(name)}, name
+        assert tuple(sorted(task.slot for task in live)) == slots, name
+        assert {(t.spec_version, t.unreachable, t.stand_in) for t in live} == {
+            (service.spec_version, False, 0)
+        }, name
+        assert service.update_status.state in (0, types.UPDATE_STATE_COMPLETED), name
