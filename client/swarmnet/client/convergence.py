@@ -12,6 +12,7 @@ from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, NotFound
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.restarts import may_restart
 from swarmnet.core.orchestrator.task_display import state_name, task_name
+from swarmnet.core.orchestrator.tasks import is_running
 
 SCHEDULING_S: Final = 1.0
 """The time in which the managers create a new global service's tasks, if any node is eligible."""
@@ -46,6 +47,8 @@ class Convergence:
         self._service = types.Service()
         self._requested: types.ServiceSpec | None = None
         self._desired = 0
+        self._uncounted: set[Place] = set()
+        """The places that were unreachable when `_desired` was read, which omits them."""
         self._tasks: dict[str, types.Task] = {}
         self._reason = ""
         """The managers' reason for rolling the service back."""
@@ -83,6 +86,7 @@ class Convergence:
     def take(self, view: control_pb2.ServiceView, tasks: Iterable[types.Task]) -> None:
         self._service, self._desired = view.service, view.desired + view.completed
         self._tasks = {task.meta.id: task for task in tasks}
+        self._uncounted = self._unreachable()
         self._consistent = True
 
     def apply_event(self, event: control_pb2.WatchEvent) -> None:
@@ -161,11 +165,15 @@ class Convergence:
         return "".join(f"; {each}" for each in changes)
 
     def _places(self) -> dict[Place, types.Task]:
-        """Return the newest task that should run in each slot, or on each node for a global service."""
+        """Return the newest task that should run in each slot, or on each reachable node if global."""
         live = [task for task in self._tasks.values() if task.desired_state == types.TASK_STATE_RUNNING]
+        live = [task for task in live if task.slot or not task.unreachable]
         if self.watched or is_job(self._service.spec):
             live = [task for task in live if task.spec_version == self._service.spec_version]
         return {place_of(task): task for task in sorted(live, key=age_of)}
+
+    def _unreachable(self) -> set[Place]:
+        return {place_of(task) for task in self._tasks.values() if task.unreachable}
 
     def _is_converged(self, task: types.Task) -> bool:
         """Report whether the task has completed and needs no restart, or is running and not a job's."""
@@ -179,11 +187,7 @@ class Convergence:
             return self._service.spec.replicas
         if self.watched and self._service.update_status.state not in _IN_PROGRESS:
             return len(self._places())  # the remaining outdated tasks are on paused nodes
-        return max(self._desired, len(self._places()))
-
-
-def is_running(task: types.Task) -> bool:
-    return task.state == types.TASK_STATE_RUNNING
+        return max(self._desired - len(self._unreachable() - self._uncounted), len(self._places()))
 
 
 def place_of(task: types.Task) -> Place:

@@ -68,8 +68,12 @@ async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) 
         if node.HasField("certificate_expires_at"):
             ends[node.hostname,] = seconds(node.certificate_expires_at)
     tasks: Counter[int] = Counter()
+    unreachable: Counter[tuple[str]] = Counter()
     async for task in in_slices(all_tasks(state)):
-        tasks[task.state] += 1
+        if task.unreachable:
+            unreachable["unreachable",] += 1
+        else:
+            tasks[task.state] += 1
     due: dict[tuple[str], float] = {}
     waiting: dict[tuple[str], int] = {}
     async for scope in in_slices(list(state.all(types.KeyScope))):
@@ -80,7 +84,7 @@ async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) 
             due[name,] = seconds(scope.due_at)
     return SwarmReading(
         workers=_by_state_name(types.NodeState, "NODE_STATE_", +workers),
-        tasks=_by_state_name(types.TaskState, "TASK_STATE_", tasks),
+        tasks=_by_state_name(types.TaskState, "TASK_STATE_", tasks) | unreachable,
         rotations_due_s=due,
         waiting=waiting,
         certificates_end_s=ends,
@@ -146,7 +150,7 @@ def _swarm_metrics(swarm: SwarmReading) -> Iterator[Metric]:
 
     ends_s = swarm.certificates_end_s
     yield gauges("workers", "Workers of the swarm.", ("state",), swarm.workers)
-    yield gauges("tasks", "Tasks of the swarm.", ("state",), swarm.tasks)
+    yield gauges("tasks", "Tasks of the swarm; `unreachable` on a silent node.", ("state",), swarm.tasks)
     help_ = "1 while a worker reports the condition. If blocked, `subject` from `peer` does not reach `node`."
     yield gauges("node_condition", help_, ("node", "kind", "peer", "subject"), swarm.conditions)
     due = "Time of the scope's next scheduled key rotation."

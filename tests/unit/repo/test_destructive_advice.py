@@ -125,6 +125,12 @@ REVIEWED: Final = {
         "demoted: no swarmnet-worker",
     ): "A former manager's host has no worker.",
     ("cli/doctor/swarm_health.py", "Check the network of the leader's"): "Only for a worker that is lost.",
+    (
+        "cli/doctor/swarm_health.py",
+        "Bring that node back.",
+    ): "It is down. The message names the loss of data.",
+    ("core/orchestrator/slots/machine.py", "the service is stateful"): "The message names the loss of data.",
+    ("manager/control/networks.py", "Try again when that node"): "Only for a worker that is down and lost.",
     ("cli/commands/node.py", "The worker of {} stays"): "The manager is out of Raft, or `node rm` refuses.",
     ("cli/commands/swarm/command.py", "conflicting options"): "Only names the option that was given.",
     ("manager/server/reissue.py", "Run `swarmnet swarm leave` on"): "A worker's expired key is not listed.",

@@ -14,7 +14,7 @@ from swarmnet.cli.dashboard.snapshot import memoized
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.orchestrator.modes import mode_name
 from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE
-from swarmnet.core.orchestrator.task_display import state_name
+from swarmnet.core.orchestrator.task_display import shown_state
 from swarmnet.core.text.plain import plain
 from swarmnet.core.text.timestamps import seconds
 
@@ -116,7 +116,7 @@ def _problem_tasks(tasks: Iterable[types.Task]) -> Mapping[str, list[types.Task]
             and not task.after
             and task.message not in ("", RESTART_DELAY_MESSAGE)
         )
-        if failed or waiting:
+        if failed or waiting or task.unreachable:
             affected[task.service_id].append(task)
     return {id_: sorted(each, key=_age)[:_MAX_PROBLEMS] for id_, each in affected.items()}
 
@@ -131,7 +131,7 @@ def _problem(task: types.Task, hostnames: Mapping[str, str]) -> TaskProblem:
         "task": task.meta.id[:SHORT_ID_LENGTH],
         "slot": task.slot,
         "node": hostnames.get(task.node_id, ""),
-        "state": state_name(task.state),
+        "state": shown_state(task),
         "ended": task.state in ENDED,
         "message": plain(task.message),
         "at": seconds(task.state_at),

@@ -97,7 +97,7 @@ def _holders(tasks: Iterable[types.Task]) -> Mapping[str, set[str]]:
     """Return the IDs of the nodes with live tasks on each network."""
     holders: dict[str, set[str]] = defaultdict(set)
     for task in tasks:
-        if task.node_id and task.state <= types.TASK_STATE_RUNNING:
+        if task.node_id and task.state <= types.TASK_STATE_RUNNING and not task.unreachable:
             for attachment in task.attachments:
                 holders[attachment.network_id].add(task.node_id)
     return holders

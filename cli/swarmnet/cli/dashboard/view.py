@@ -27,7 +27,8 @@ from swarmnet.cli.doctor import swarm_health
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.limits import ROTATION_DEADLINE_S
 from swarmnet.core.network.keys.rotation import number_of
-from swarmnet.core.orchestrator.task_display import state_name
+from swarmnet.core.orchestrator.task_display import shown_state
+from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.text.timestamps import seconds
 
 
@@ -196,7 +197,7 @@ def _tasks(tasks: Sequence[types.Task]) -> Mapping[str, list[Task]]:
     for task in sorted(live, key=lambda each: (each.spec.name, each.slot)):
         id_, service = task.meta.id[:SHORT_ID_LENGTH], task.spec.name
         by_node[task.node_id].append(
-            {"id": id_, "service": service, "slot": task.slot, "state": state_name(task.state)}
+            {"id": id_, "service": service, "slot": task.slot, "state": shown_state(task)}
         )
     return by_node
 
@@ -245,7 +246,7 @@ def _not_ready_reason(node: types.Node) -> str:
 def _networks(snapshot: Snapshot) -> list[Network]:
     tasks: dict[str, int] = defaultdict(int)
     for task in snapshot.tasks:
-        if task.state == types.TASK_STATE_RUNNING:
+        if is_running(task):
             for attachment in task.attachments:
                 tasks[attachment.network_id] += 1
     networks: list[Network] = [

@@ -55,6 +55,12 @@ async def list_tasks(request: web.Request) -> web.Response:
     by_id = {each.service.meta.id: each.service for each in known.services}
     shown = (each for each in listed.tasks if each.service_id in by_id and not each.spec.mesh)
     chosen = select(shown, filters, task_filters(by_id), CHOICES)
+    if _WAITING in filters:  # the client would count an unreachable task's last state as progress
+        chosen = [each for each in chosen if not each.unreachable]
+    elif "running" in map(str.lower, filters.get("desired-state", ())):
+        # Proxies find their backends with this filter. An unreachable task is only their last resort.
+        served = {each.service.meta.id for each in known.services if each.running}
+        chosen = [each for each in chosen if not (each.unreachable and each.service_id in served)]
     return json_response(await _documents(gateway_of(request), chosen, awaited=_WAITING in filters))
 
 

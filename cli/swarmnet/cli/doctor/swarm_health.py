@@ -22,7 +22,12 @@ from swarmnet.core.limits import QUIC_MTU, RECONNECT_LIMIT_S
 from swarmnet.core.network import conditions
 from swarmnet.core.network.encrypting import describe_unfinished, needs_esp
 from swarmnet.core.network.networks import OPEN_EGRESS, has_open_egress
-from swarmnet.core.orchestrator.task_display import NETWORK_INCOMPLETE
+from swarmnet.core.orchestrator.task_display import (
+    NETWORK_INCOMPLETE,
+    describe_left_behind,
+    return_advice,
+    task_name,
+)
 from swarmnet.core.text.timestamps import seconds
 
 CLOCK_SKEW_S: Final = 1.0
@@ -84,6 +89,8 @@ def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
         yield from _unfinished_encryption(swarm)
         yield _keys(swarm, now_s)
         yield _services(swarm)
+        yield from _waiting_slots(swarm)
+        yield from _left_behind(swarm)
         yield from _task_hints(swarm)
         yield _certificates(swarm, now_s)
         yield from _narrow_hosts(swarm)
@@ -173,7 +180,8 @@ def _workers(swarm: Swarm) -> Finding:
 def _workers_fix(swarm: Swarm, not_ready: Sequence[types.Node]) -> str:
     """Return the first applicable fix for workers that are not ready.
 
-    Removing a worker is suggested only if none is refused, or waits for confirmation or a manager's address.
+    Removing a worker is suggested only if none is refused, holds a slot's data, or waits for confirmation or
+    a manager's address.
     """
     if waiting := [each.hostname for each in not_ready if each.unconfirmed]:
         confirm = f"`swarmnet node update --availability active {shlex.quote(waiting[0])}`"
@@ -189,7 +197,14 @@ def _workers_fix(swarm: Swarm, not_ready: Sequence[types.Node]) -> str:
         )
     if refused := [each.hostname for each in not_ready if each.message.startswith("refused: ")]:
         return f"Follow the advice in the refusal, or run `swarmnet info` on {first_few(refused)}."
-    if any(each.state == types.NODE_STATE_UNKNOWN for each in not_ready):
+    in_doubt = any(each.state == types.NODE_STATE_UNKNOWN for each in not_ready)
+    needed = {slot.node_id for view in swarm.services for slot in (*view.waiting, *view.left_behind)}
+    if holders := [each.hostname for each in not_ready if each.meta.id in needed]:
+        first = "Check the network of the leader's host first. " if in_doubt else ""
+        return (
+            f"{first}Bring back {first_few(holders)}, where services have state. Run `swarmnet info` there."
+        )
+    if in_doubt:
         return (
             "Check the network of the leader's host first: these workers keep their tasks meanwhile. "
             "If one is permanently lost, remove it with `swarmnet node rm --force`."
@@ -272,6 +287,43 @@ def _services(swarm: Swarm) -> Finding:
     names = ", ".join(f"{each.service.spec.name} {each.running}/{each.desired}" for each in short)
     fix = f"Run `swarmnet service ps {short[0].service.spec.name}` to see why." if short else ""
     return make_finding("services", count, f"{count}: {names}" if short else "", fix)
+
+
+def _waiting_slots(swarm: Swarm) -> Iterator[Finding]:
+    """Yield a problem for each node that stateful slots wait for."""
+    waiting: dict[str, list[str]] = {}
+    for view in swarm.services:
+        for slot in view.waiting:
+            name = task_name(view.service.spec.name, slot.slot, slot.node_id)
+            volumes = f" (volume {', '.join(slot.volumes)})" if slot.volumes else ""
+            waiting.setdefault(slot.node_id, []).append(name + volumes)
+    for node in (each.node for each in swarm.nodes):
+        if slots := waiting.get(node.meta.id):
+            message = f"{first_few(slots)} {'wait' if slots[1:] else 'waits'} for node {node.hostname}"
+            yield Finding("stateful", message, "problem", _waiting_fix(node))
+
+
+def _waiting_fix(node: types.Node) -> str:
+    """Return the fix for an awaited node. It uses the ID, because the name can also mean a manager."""
+    if node.state == types.NODE_STATE_DOWN:
+        return (
+            "Bring that node back. Only if it is switched off for good, give it up with "
+            f"`swarmnet node rm {node.meta.id}`: its replicas then start elsewhere, without their local data."
+        )
+    if node.availability == types.AVAILABILITY_DRAIN:
+        return f"To end its drain, run `swarmnet node update --availability active {node.meta.id}`."
+    return "Run `swarmnet service ps SERVICE` to see why."
+
+
+def _left_behind(swarm: Swarm) -> Iterator[Finding]:
+    """Yield a hint for each service whose slots have moved away from their volumes."""
+    for view in (each for each in swarm.services if each.left_behind):
+        spec = view.service.spec
+        moves = [
+            f"{spec.name}.{each.slot}: {describe_left_behind(each.volumes, swarm.hostname(each.node_id))}"
+            for each in view.left_behind
+        ]
+        yield Finding("volumes", first_few(moves), fix=return_advice(spec, view.left_behind[0].node_id))
 
 
 def _task_hints(swarm: Swarm) -> Iterator[Finding]:

@@ -49,11 +49,11 @@ def _services(session: Session) -> list[str]:
 
 def _tasks(session: Session) -> list[str]:
     """Return the names of running tasks, as `swarmnet exec` accepts them."""
-    from swarmnet.api.v1 import types_pb2 as types
     from swarmnet.core.orchestrator.task_display import task_name
+    from swarmnet.core.orchestrator.tasks import is_running
 
     found = _call(session, "ListTasks", "ListTasksRequest").tasks
-    running = [each for each in found if each.state == types.TASK_STATE_RUNNING]
+    running = [each for each in found if is_running(each)]
     return [task_name(each.spec.name, each.slot, each.node_id) for each in running]
 
 

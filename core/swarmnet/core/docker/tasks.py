@@ -76,6 +76,8 @@ def task_document(task: types.Task, networks: Mapping[str, str], *, awaited: boo
         status["Message"] = task.message  # progress, which clients would show as a failure in Err
     elif task.message:
         status["Err"] = with_docker_commands(task.message)
+    if task.unreachable:
+        status |= {"Unreachable": True, "Err": with_docker_commands(task.message)}
     # Rejected tasks have this field too, because Ansible reads it.
     if task.container_id or task.state >= types.TASK_STATE_RUNNING:
         status["ContainerStatus"] = {"ContainerID": task.container_id, "PID": 0, "ExitCode": task.exit_code}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Iterable
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -38,7 +40,9 @@ def is_starting(task: types.Task) -> bool:
 
 
 def shown_state(task: types.Task) -> str:
-    """Return the display name of a task's current state, including docker's `Starting`."""
+    """Return the display name of a task's current state, including `Unreachable` and docker's `Starting`."""
+    if task.unreachable:
+        return "Unreachable"
     return "Starting" if is_starting(task) else state_name(task.state)
 
 
@@ -53,3 +57,17 @@ def published_on_node(task: types.Task) -> list[types.PublishedPort]:
     if task.state != types.TASK_STATE_RUNNING:
         return []
     return [port for port in task.spec.endpoint.ports if port.mode == types.PUBLISH_MODE_HOST]
+
+
+def describe_left_behind(volumes: Iterable[str], hostname: str) -> str:
+    return f"its data in volume {', '.join(volumes)} stayed behind on node {hostname}"
+
+
+def return_advice(spec: types.ServiceSpec, node_id: str) -> str:
+    """Return how a slot gets back to the data that it has left on a node."""
+    if spec.replicas > 1 or spec.stateful:  # a constraint would move all slots, or none
+        return "To use that data, stop the service and copy it; `swarmnet volume inspect` shows the paths."
+    return (
+        "To return to it, leaving what was written since, make that node available and run "
+        f"`swarmnet service update --constraint-add node.id=={node_id} {shlex.quote(spec.name)}`."
+    )

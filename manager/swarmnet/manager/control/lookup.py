@@ -11,6 +11,7 @@ from swarmnet.core.identity import hosts
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_display import is_starting, task_name
 from swarmnet.core.orchestrator.task_table import find_task
+from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.store.state import TABLES, State, Transaction
 
 T = TypeVar("T", types.Network, types.Config, types.Secret, types.Service, types.Node, types.Task)
@@ -87,11 +88,19 @@ def task(state: State, ref: str) -> types.Task:
 def running_tasks(state: State, ref: str) -> list[types.Task]:
     """Return the running tasks that match `ref`: a name such as web.1 if it has a dot, else an ID prefix.
 
-    If there are none, return those whose process runs but is not healthy yet.
+    If there are none, return those whose process runs but is not healthy yet, or else the unreachable ones.
     """
     matches = named_tasks(state, ref) if "." in ref else tasks_with_prefix(state, ref)
-    running = [task for task in matches if task.state == types.TASK_STATE_RUNNING]
-    return running or list(filter(is_starting, matches))
+    return (
+        list(filter(is_running, matches))
+        or [task for task in matches if is_starting(task) and not task.unreachable]
+        or [task for task in matches if task.unreachable]
+    )
+
+
+def down_nodes(state: State) -> set[str]:
+    """Return the IDs of the nodes that are down. They can still have tasks and keys."""
+    return {each.meta.id for each in state.all(types.Node) if each.state == types.NODE_STATE_DOWN}
 
 
 def named_tasks(state: State, name: str) -> list[types.Task]:

@@ -180,9 +180,17 @@ def _stuck_task_reason(transaction: Transaction, task: types.Task) -> tuple[str,
     Return None if the task is about to stop.
     """
     service = transaction.peek(types.Service, task.service_id)
-    if service is None or not is_wanted(task):
+    if service is None:
         return None
     name, node = service.spec.name, transaction.peek(types.Node, task.node_id)
+    is_kept = task.unreachable and (is_wanted(task) or service.spec.stateful)
+    if is_kept and node is not None and node.state == types.NODE_STATE_DOWN:
+        return (
+            f"its node {node.hostname} is down, and may still run it",
+            f"Try again when that node is back. If it is lost for good: `swarmnet node rm {node.meta.id}`.",
+        )
+    if not is_wanted(task):
+        return None
     if is_paused(service):
         return (
             f"the update of service {name} is paused",

@@ -14,6 +14,7 @@ from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.orchestrator.slots import jobs, updates
 from swarmnet.core.orchestrator.task_table import find_task, task_ids
+from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.store.calls import Call, call_of, check_same_call
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
@@ -22,6 +23,7 @@ from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.keys import missed_key_hint
 from swarmnet.manager.control.paging import Position, list_page
 from swarmnet.manager.control.policy import check_nodes_confine, check_rules
+from swarmnet.manager.control.slot_data import left_volumes, slot_hint, waiting_slots
 from swarmnet.manager.control.specs.image_digests import Lookup, Resolver
 from swarmnet.manager.control.specs.ports import keep_allocated_ports, resolve_ports
 from swarmnet.manager.control.specs.registry_auth import check_same_credentials, store_credentials
@@ -222,7 +224,8 @@ class ServiceHandlers(HandlerGroup):
             task = find_task(state, id_)
             if task is None or (nodes and task.node_id not in nodes):
                 return None
-            hint = missed_key_hint(state, task) or self._context.hint(task)
+            hints = missed_key_hint(state, task) or self._context.hint(task), slot_hint(state, task)
+            hint = "; ".join(filter(None, hints))
             return control.ListTasksResponse(tasks=[task], hints={id_: hint} if hint else {})
 
         def order(id_: str) -> Position:
@@ -241,6 +244,8 @@ class ServiceHandlers(HandlerGroup):
         export_service(view.service)
         tasks = self._store.state.get_index(Placement).tasks_of(service.meta.id).values()
         view.hints.extend(sorted({hint for task in tasks if (hint := self._context.hint(task))}))
+        view.waiting.extend(waiting_slots(self._store.state, service, seconds(self._store.now())))
+        view.left_behind.extend(left_volumes(self._store.state, tasks))
         return view
 
 
@@ -349,6 +354,7 @@ def _check_immutable_fields(service: types.Service, spec: types.ServiceSpec) -> 
 def _view(state: State, service: types.Service) -> control.ServiceView:
     tasks = state.get_index(Placement).tasks_of(service.meta.id).values()
     wanted = [task for task in tasks if task.desired_state == types.TASK_STATE_RUNNING]
+    wanted = [task for task in wanted if not task.unreachable]  # a global service does not wait for these
     if is_job(service.spec):
         done = jobs.completed(service, tasks)
         unfinished = sum(task.state != types.TASK_STATE_COMPLETE for task in wanted)
@@ -356,12 +362,12 @@ def _view(state: State, service: types.Service) -> control.ServiceView:
         return control.ServiceView(
             service=service,
             desired=min(left, max_concurrent(service.spec) or left),
-            running=sum(task.state == types.TASK_STATE_RUNNING for task in wanted),
+            running=sum(map(is_running, wanted)),
             completed=done,
         )
     replicated = service.spec.mode == types.SERVICE_MODE_REPLICATED
     return control.ServiceView(
         service=service,
         desired=service.spec.replicas if replicated else len(wanted),
-        running=sum(task.state == types.TASK_STATE_RUNNING for task in wanted),
+        running=sum(map(is_running, wanted)),
     )

@@ -46,6 +46,7 @@ class Nodes:
 def swarm() -> Store:
     """Tasks of the encrypted network on both workers."""
     made = make_swarm()
+    edit(made.state, types.Node, "node-w2", lambda node: setattr(node, "state", types.NODE_STATE_READY))
     for name in ("w1", "w2"):
         task = types.Task(
             meta=types.Meta(id=f"task-{name}"),

@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 import pytest
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
-from tests.unit.local_raft import node, put
+from tests.unit.local_raft import edit, node, put
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -34,6 +34,7 @@ async def ask(node_ids: Collection[str], question: dispatcher.Question) -> dict[
 def api() -> Control:
     """Tasks of the network on both workers."""
     swarm = make_swarm()
+    edit(swarm.state, types.Node, "node-w2", lambda node: setattr(node, "state", types.NODE_STATE_READY))
     for name in ("w1", "w2"):
         task = types.Task(meta=types.Meta(id=f"task-{name}"), node_id=f"node-{name}")
         task.state = task.desired_state = types.TASK_STATE_RUNNING

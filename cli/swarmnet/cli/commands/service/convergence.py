@@ -9,9 +9,10 @@ from typing import Final
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client import convergence
-from swarmnet.client.convergence import Place, age_of, is_running, place_of
+from swarmnet.client.convergence import Place, age_of, place_of
 from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE
 from swarmnet.core.orchestrator.task_display import shown_state, state_name, task_name
+from swarmnet.core.orchestrator.tasks import is_running
 
 _LISTED_TASKS: Final = 20
 """Maximum number of tasks listed individually. Above it only the total is shown, as in docker."""

@@ -591,18 +591,15 @@ def apply_settings(spec: types.ServiceSpec, given: Mapping[str, Any]) -> None:
     if given.get("log_driver") is not None:
         spec.log_driver.ClearField("options")  # they belong to the previous driver
     spec.log_driver.options.update(parse_pairs(given.get("log_opt", ()), "--log-opt"))
-    for name in ("tty", "stateful"):
-        if given.get(name) is not None:
-            setattr(spec, name, given[name])
     if given["no_healthcheck"]:
         if checked:
             raise InvalidArgument(
                 "--no-healthcheck conflicts with --health-* options", hint="Use one or the other."
             )
         spec.health.CopyFrom(types.HealthCheck(test=[NO_CHECK]))
-    for flag in SWITCHES:
+    for flag in (*SWITCHES, "tty", "stateful"):
         name = flag.replace("-", "_")
-        if given[name] is not None:
+        if given.get(name) is not None:
             setattr(spec, name, given[name])
     if given["init"] is not None:
         spec.no_init = not spec.init

@@ -21,6 +21,7 @@ from swarmnet.core.orchestrator.task_display import (
     state_name,
     task_name,
 )
+from swarmnet.core.orchestrator.tasks import is_wanted
 
 SERVICES: Final = Listing(
     {
@@ -97,10 +98,12 @@ def service_row(view: control_pb2.ServiceView, *, no_trunc: bool) -> Row:
 def task_rows(
     tasks: Iterable[types.Task], hostnames: Mapping[str, str], hints: Mapping[str, str] = _NO_HINTS
 ) -> list[Row]:
-    """Return an untruncated row for each task, sorted by name and newest first, with older tasks indented."""
+    """Return an untruncated row for each task, sorted by name, with a slot's former tasks indented."""
     rows: list[Row] = []
     previous = ""
-    newest_first = sorted(tasks, key=lambda task: -task.meta.created_at.ToNanoseconds())
+    newest_first = sorted(
+        tasks, key=lambda task: (not is_wanted(task), -task.meta.created_at.ToNanoseconds())
+    )
     for task in sorted(
         newest_first, key=lambda task: (task.spec.name, task.slot, "" if task.slot else task.node_id)
     ):
@@ -119,13 +122,14 @@ def _desired(task: types.Task) -> types.TaskState.ValueType:
 
 
 def _task_row(task: types.Task, name: str, hostnames: Mapping[str, str]) -> Row:
+    since = "" if task.unreachable else ago(task.state_at)  # the time is that of its last reported state
     return {
         "ID": task.meta.id,
         "Name": name,
         "Image": task.spec.image,
         "Node": hostnames.get(task.node_id, task.node_id),
         "DesiredState": state_name(_desired(task)),
-        "CurrentState": f"{shown_state(task)} {ago(task.state_at)}".strip(),
+        "CurrentState": f"{shown_state(task)} {since}".strip(),
         "Error": _quoted(task.message),
         "Ports": ",".join(port_text(port) for port in published_on_node(task)),
         "NodeID": task.node_id,
@@ -144,7 +148,7 @@ def hint_lines(rows: Iterable[Row]) -> Iterator[str]:
     names: dict[str, list[str]] = {}
     for row in rows:
         if row["Hint"]:
-            names.setdefault(row["Hint"], []).append(row["Name"])
+            names.setdefault(row["Hint"], []).append(row["Name"].removeprefix(HISTORY_PREFIX))
     for hint, tasks in names.items():
         yield f"{first_few(tasks, _NAMED_TASKS)}: {hint}"
 

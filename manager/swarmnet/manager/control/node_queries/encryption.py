@@ -86,6 +86,7 @@ class EncryptionHandlers(HandlerGroup):
         self, request: control.VerifyEncryptionRequest, context: object
     ) -> control.VerifyEncryptionResponse:
         network = self._find_encrypted(request.network)
+        down = lookup.down_nodes(self._store.state)
         nodes = sorted(self._holders(network))
         if len(nodes) < 2:
             raise FailedPrecondition(
@@ -98,7 +99,9 @@ class EncryptionHandlers(HandlerGroup):
         answers = await self._context.ask(nodes, question)
         parts = []
         async for node in in_slices(nodes):
-            part = control.VerifyEncryptionResponse(nodes=[await self._node_probes(node, answers[node])])
+            part = control.VerifyEncryptionResponse(
+                nodes=[await self._node_probes(node, answers[node], down)]
+            )
             parts.append(part.SerializeToString())
         return join_parts(control.VerifyEncryptionResponse, parts)
 
@@ -135,9 +138,15 @@ class EncryptionHandlers(HandlerGroup):
                 tunnel.peer_hostname = names.get(tunnel.peer_node_id, "")
         return view
 
-    async def _node_probes(self, node_id: str, answer: dispatcher.Answer) -> encryption.NodeProbes:
+    async def _node_probes(
+        self, node_id: str, answer: dispatcher.Answer, down: set[str]
+    ) -> encryption.NodeProbes:
         probes = answer.probes
         probes.node_id, probes.hostname, probes.error = node_id, self._hostname(node_id), answer.error
+        if down:
+            peers = [e for e in probes.peers if e.peer_node_id not in down or e.plaintext_out]
+            probes.ClearField("peers")
+            probes.peers.extend(peers)
         async for peer in in_slices(probes.peers):
             peer.peer_hostname = self._hostname(peer.peer_node_id)
         return probes

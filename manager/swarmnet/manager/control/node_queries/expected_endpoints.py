@@ -22,7 +22,7 @@ class Phase(Enum):
     """A stored task's state, by what it demands of the nodes on its networks."""
 
     STARTING = auto()
-    """Nothing."""
+    """Nothing. This includes an unreachable task, which only some nodes may still reach."""
     SERVING = auto()
     """It is in their forwarding, DNS and load balancing."""
     STOPPING = auto()
@@ -34,6 +34,8 @@ class Phase(Enum):
 def phase_of(task: types.Task | None) -> Phase:
     if task is None or is_ended(task) or task.retained:
         return Phase.ENDED
+    if task.unreachable:
+        return Phase.STARTING
     if not is_wanted(task):
         return Phase.STOPPING
     return Phase.SERVING if task.state == types.TASK_STATE_RUNNING else Phase.STARTING

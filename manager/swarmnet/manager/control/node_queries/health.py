@@ -54,7 +54,8 @@ class HealthHandlers(HandlerGroup):
     async def TestConnectivity(
         self, request: control.TestConnectivityRequest, context: object
     ) -> control.TestConnectivityResponse:
-        """Make each node probe every other node that shares a network with it."""
+        """Make each node probe every other node that shares a network with it, unless one is down."""
+        down = lookup.down_nodes(self._store.state)
         networks = [lookup.network(self._store.state, ref) for ref in request.networks]
         holders, pairs = set[str](), 0
         async for network in in_slices(networks or list(self._store.state.all(types.Network))):
@@ -70,7 +71,7 @@ class HealthHandlers(HandlerGroup):
         parts = [control.TestConnectivityResponse(incomplete_tasks=incomplete).SerializeToString()]
         async for node_id in in_slices(sorted(holders)):
             result = control.TestConnectivityResponse(
-                nodes=[await self._connectivity_of(node_id, answers[node_id])]
+                nodes=[await self._connectivity_of(node_id, answers[node_id], down)]
             )
             parts.append(result.SerializeToString())
         return join_parts(control.TestConnectivityResponse, parts)
@@ -86,10 +87,16 @@ class HealthHandlers(HandlerGroup):
         tasks = [task for each in node_ids for task in placement.tasks_on(each).values()]
         return await incomplete_tasks(tasks, hint_of, self._hostname)
 
-    async def _connectivity_of(self, node_id: str, answer: dispatcher.Answer) -> health.NodeReach:
+    async def _connectivity_of(
+        self, node_id: str, answer: dispatcher.Answer, down: set[str]
+    ) -> health.NodeReach:
         """Return a node's connectivity results with network names and hostnames filled in."""
         view = answer.reach
         view.node_id, view.hostname, view.error = node_id, self._hostname(node_id), answer.error
+        if down:
+            reaches = [each for each in view.reaches if each.peer_node_id not in down]
+            view.ClearField("reaches")
+            view.reaches.extend(reaches)
         async for reach in in_slices(view.reaches):
             network = self._store.state.get(types.Network, reach.network_id)
             reach.network = network.name if network is not None else ""

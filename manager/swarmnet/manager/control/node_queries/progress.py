@@ -15,6 +15,7 @@ from swarmnet.core.ids import NO_SERVICE
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.rotation import STABLE
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.store.state import State
 from swarmnet.manager.control.node_queries.expected_endpoints import ExpectedEndpoints, Lacks
 
@@ -178,7 +179,7 @@ class AppliedProgress(KernelProgress):
         """Yield the ids of the tasks whose reports are on their way, or that the worker is still adopting."""
         running, ended = set(answer.running_tasks), set(answer.ended_tasks)
         for task in self._tasks(node_id):
-            runs = task.state == types.TASK_STATE_RUNNING and not task.retained
+            runs = is_running(task) and not task.retained
             if (runs, task.retained) != (task.meta.id in running, task.meta.id in ended):
                 yield task.meta.id
 

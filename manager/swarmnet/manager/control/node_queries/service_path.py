@@ -25,6 +25,7 @@ from swarmnet.core.network import policy
 from swarmnet.core.network.addresses import bare
 from swarmnet.core.network.datapath.ports import is_published_on
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
@@ -201,7 +202,7 @@ def _is_tcp(port: types.PublishedPort) -> bool:
 
 
 def _is_running(task: types.Task) -> bool:
-    return task.state == task.desired_state == types.TASK_STATE_RUNNING and not task.retained
+    return is_running(task) and task.desired_state == types.TASK_STATE_RUNNING and not task.retained
 
 
 def _is_ready_worker(node: types.Node) -> bool:

@@ -13,6 +13,7 @@ from swarmnet.api.v1.usage_pb2 import TaskUsage, UsageQuestion
 from swarmnet.core.errors import NotFound
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_table import all_tasks
+from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
@@ -54,7 +55,7 @@ class UsageHandlers(HandlerGroup):
 def _selected_tasks(state: State, refs: Sequence[str]) -> Iterable[types.Task]:
     """Return the running tasks that match task IDs, task names or services; all if `refs` is empty."""
     if not refs:
-        return (task for task in all_tasks(state) if task.state == types.TASK_STATE_RUNNING)
+        return (task for task in all_tasks(state) if is_running(task))
     return (task for ref in refs for task in lookup.running_tasks(state, ref) or _of_service(state, ref))
 
 
@@ -66,4 +67,4 @@ def _of_service(state: State, ref: str) -> list[types.Task]:
             f"no such running task or service: {ref}", hint="Run `swarmnet service ps SERVICE` to list tasks."
         ) from None
     tasks = state.get_index(Placement).tasks_of(service_id).values()
-    return [task for task in tasks if task.state == types.TASK_STATE_RUNNING]
+    return [task for task in tasks if is_running(task)]

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots.updates import specs_held
 from swarmnet.core.orchestrator.tasks import is_wanted
+from swarmnet.core.orchestrator.templates import OPENING, expand, task_context
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
 
@@ -22,14 +25,22 @@ def uses_on(
     """
     users: dict[str, set[str]] = defaultdict(set)
     for task in state.get_index(Placement).tasks_on(node_id).values():
-        for name in names_in(task.spec):
+        for name in expand_names(state, task, names_in(task.spec)):
             users[name].add(lookup.title(state, task) or task.meta.id)
     for task_id in state.get_index(Placement).ended_on(node_id):
         if (ended := state.get(types.Task, task_id)) is not None:
             upcoming = {name for spec in _replacement_specs(state, ended) for name in names_in(spec)}
-            for name in upcoming.intersection(names_in(ended.spec)):
+            for name in expand_names(state, ended, upcoming.intersection(names_in(ended.spec))):
                 users[name].add(lookup.title(state, ended) or ended.meta.id)
     return {name: sorted(titles) for name, titles in users.items()}
+
+
+def expand_names(state: State, task: types.Task, names: Iterable[str]) -> Iterator[str]:
+    """Yield names such as `data-{{.Task.Slot}}` as they are for a task on its node."""
+    node = state.get(types.Node, task.node_id) or types.Node()
+    for name in names:
+        with suppress(InvalidArgument):  # the task is rejected, and has no such volume
+            yield expand(name, task_context(task, node)) if OPENING in name else name
 
 
 def _replacement_specs(state: State, ended: types.Task) -> Iterator[types.ServiceSpec]:
