@@ -117,9 +117,9 @@ class Engine:
 
 
 @contextmanager
-def running(folder: Path, popen: Start = subprocess.Popen) -> Iterator[Engine]:
+def running(folder: Path, popen: Start = subprocess.Popen, *, live_restore: bool = True) -> Iterator[Engine]:
     """Yield a running engine that has the test image. Remove its containers and mounts on exit."""
-    engine = Engine(folder, popen)
+    engine = Engine(folder, popen, live_restore=live_restore)
     try:
         engine.start()
         engine.docker("import", "-", IMAGE, given=tools())

@@ -1,5 +1,6 @@
 """Container and process tasks through shutdowns and power cuts of a lab host whose engine starts late."""
 
+import pytest
 from tests.e2e.labs import Swarm
 from tests.engine import engine as engines
 from tests.engine.engine import IMAGE
@@ -11,16 +12,14 @@ SERVER = "trap 'exit 0' TERM; echo >> /mnt/$SWARMNET_SERVICE; sleep 9999 & wait"
 JOB = "echo >> /mnt/$SWARMNET_SERVICE; until [ -e /mnt/go ]; do sleep 0.1; done"
 
 
-def test_host_restart_replaces_running_tasks_but_not_finished_ones(tmp_path_factory):
+@pytest.mark.parametrize("live_restore", [False, True])
+def test_host_restart_replaces_running_tasks_but_not_finished_ones(tmp_path_factory, live_restore):
     folder, shared, logs = map(tmp_path_factory.mktemp, ("engine", "shared", "logs"))
     shared.chmod(0o777)
     with (
         running(managers=1, workers=0, hosts=["e1"], logs=logs) as lab,
-        engines.running(folder, engines.host_of(lab, "e1")) as engine,
+        engines.running(folder, engines.host_of(lab, "e1"), live_restore=live_restore) as engine,
     ):
-        engine.stop()
-        engine.live_restore = False
-        engine.start()
         swarm = Swarm(lab)
         swarm.ask("swarm update --dispatcher-heartbeat 60s")  # so that the node is never marked down
         address = next(each.address for each in lab.hosts if each.name == "e1")

@@ -47,7 +47,8 @@ class Host:
             worker.start(spec("t", service))
             await until(lambda: worker.statuses()["t"].state == types.TASK_STATE_RUNNING)
         self.patch.setattr(containers, "boot_id", lambda: b"another")
-        self.engine.containers = [LISTED | {"State": "exited"}]
+        net = {"Id": "n", "Labels": {containers.TASK_LABEL: "t", containers.HOLDER_LABEL: "1"}}
+        self.engine.containers = [LISTED | {"State": "exited"}, net]
 
 
 @pytest.fixture
@@ -91,12 +92,20 @@ async def test_rebooted_worker_reports_its_task_and_stays_fit_without_the_engine
 async def test_job_that_finished_unobserved_keeps_its_result(host):
     await host.run_and_reboot(ONCE)
     host.engine.container["State"] = exited(0, 1)
+    del host.engine.containers[1]  # the fake engine would show the same state for the holder
     async with host.worker() as worker:
         assert not worker.statuses()
         async with host.engine.serving():
             await until(lambda: worker.ready)
     async with host.worker() as worker:
         assert worker.statuses()["t"].state == types.TASK_STATE_COMPLETE
+
+
+async def test_clean_exit_together_with_the_holder_is_a_host_restart(host):
+    await host.run_and_reboot(ONCE)
+    host.engine.container["State"] = exited(0, 1)
+    async with host.engine.serving(), host.worker() as worker:
+        assert (worker.ready, worker.statuses()["t"].host_restarted) == (True, True)
 
 
 async def test_engine_that_never_starts_gives_up_its_tasks(host, monkeypatch):

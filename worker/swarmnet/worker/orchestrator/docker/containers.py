@@ -224,10 +224,11 @@ class EngineContainers:
             for each in containers
             if HOLDER_LABEL not in each["Labels"] and each["State"] != "created"
         }
+        # Found first, because inspecting a container replaces its listed fields.
+        unstarted = [each for each in containers if each["Labels"].get(TASK_LABEL) not in ran]
         saved = [await self._adopt_task(id_, each, holders.get(id_)) for id_, each in ran.items()]
-        for container in containers:
-            if container["Labels"].get(TASK_LABEL) not in ran:
-                await delete(container)
+        for container in unstarted:
+            await delete(container)
         for task_id in [id_ for id_, e in self._records.items() if id_ not in ran and e.result is None]:
             await self._drop_record(task_id)
         await self._try_write(self._record_files.mark_answered)
