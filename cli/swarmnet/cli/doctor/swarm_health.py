@@ -317,13 +317,18 @@ def _waiting_fix(node: types.Node) -> str:
 
 def _left_behind(swarm: Swarm) -> Iterator[Finding]:
     """Yield a hint for each service whose slots have moved away from their volumes."""
+    nodes = {each.node.meta.id: each.node for each in swarm.nodes}
     for view in (each for each in swarm.services if each.left_behind):
         spec = view.service.spec
         moves = [
             f"{spec.name}.{each.slot}: {describe_left_behind(each.volumes, swarm.hostname(each.node_id))}"
             for each in view.left_behind
         ]
-        yield Finding("volumes", first_few(moves), fix=return_advice(spec, view.left_behind[0].node_id))
+        yield Finding(
+            "volumes",
+            first_few(moves),
+            fix=return_advice(spec, nodes.get(view.left_behind[0].node_id, types.Node())),
+        )
 
 
 def _task_hints(swarm: Swarm) -> Iterator[Finding]:

@@ -63,11 +63,15 @@ def describe_left_behind(volumes: Iterable[str], hostname: str) -> str:
     return f"its data in volume {', '.join(volumes)} stayed behind on node {hostname}"
 
 
-def return_advice(spec: types.ServiceSpec, node_id: str) -> str:
+def return_advice(spec: types.ServiceSpec, node: types.Node) -> str:
     """Return how a slot gets back to the data that it has left on a node."""
+    from swarmnet.core.orchestrator.constraints import allowed  # deferred for start-up time
+
+    if not allowed(spec.constraints, node):
+        return "If the move was not intended, change the service's constraints to select that node."
     if spec.replicas > 1 or spec.stateful:  # a constraint would move all slots, or none
         return "To use that data, stop the service and copy it; `swarmnet volume inspect` shows the paths."
     return (
         "To return to it, leaving what was written since, make that node available and run "
-        f"`swarmnet service update --constraint-add node.id=={node_id} {shlex.quote(spec.name)}`."
+        f"`swarmnet service update --constraint-add node.id=={node.meta.id} {shlex.quote(spec.name)}`."
     )

@@ -53,7 +53,7 @@ def slot_hint(state: State, task: types.Task) -> str:
     if (node := state.get(types.Node, left.node_id)) is None:
         return f"{describe_left_behind(left.names, left.node_id)}, which was removed"
     spec = (state.get(types.Service, task.service_id) or task).spec
-    return f"{describe_left_behind(left.names, node.hostname)}. {return_advice(spec, left.node_id)}"
+    return f"{describe_left_behind(left.names, node.hostname)}. {return_advice(spec, node)}"
 
 
 def _is_pending(task: types.Task) -> bool:
