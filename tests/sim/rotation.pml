@@ -4,7 +4,8 @@
  * Workers 0 and 1 are honest and arbitrarily slow. Worker 2 is hostile: at each pass of the leader (`look`) it
  * reports anything. Workers crash and are marked down, the leader changes, and the managers' state is rolled back.
  * Until that rollback, installs fail too: either honest worker keeps what it had and reports an error, and worker 0
- * may lack the network altogether. A worker that is not `up` loses all its tasks, also those of other scopes.
+ * may lack the network altogether. A worker that is not `up` gets no assignment, but its tasks keep their traffic
+ * until a rotation runs without it. Retiring a task of any of the three workers requests a deferred rotation.
  * An epoch's number stands for its secret; pair keys are not modelled.
  * The final wait and the grace period last one tick, the deadline two.
  * The rate limit is not modelled: the hostile worker may cause every rotation.
@@ -15,6 +16,7 @@
  *   never_returns   no worker installs a key that it has retired                 -DACCEPT_RETIRED  (as 0.2.0)
  *   ends_in_time    every rotation ends within a bounded number of ticks         -DRESTART_STEP    (as 0.2.0)
  *   stays_local     no step stops a task, or harms a worker that acknowledged    -DFENCE           (as 0.3.0)
+ *   spares_silent   a deferred rotation starts only while no worker is down      -DREKEY_AT_ONCE   (as 0.5.0)
  *
  * rotation_model.py runs the searches. test_rotation_model.py replays the printed lines against the code.
  */
@@ -57,6 +59,7 @@ byte phase = STABLE, older = 1, newest = 1;
 bit rotation_aged, phase_aged;          /* a tick has passed since the rotation or phase began */
 byte up = 3;                            /* a set of workers */
 byte skipped;                           /* workers that missed the deadline of this rotation */
+bit deferred;
 #define BIT(n) (1 << (n))
 #define CURRENT (phase == PREPARE -> older : newest)
 #define LIVE (BIT(older) | BIT(newest))
@@ -75,7 +78,7 @@ bit refusing[2];
 bit absent;                             /* worker 0 has its keys, but could not set up the network */
 
 /* Bookkeeping of the model. */
-byte steady = 3;                        /* workers that have caught up since they were down, skipped or rolled back */
+byte steady = 3;                        /* workers that have caught up since a rotation without them, or a rollback */
 byte rotations, skips, ticks;
 bit rolled_back;
 
@@ -88,11 +91,11 @@ bit rolled_back;
 
 /* Scratch variables: zero between two events. */
 byte lie, waiting, late, was_up, healthy;
-bit requested, receivable, never_returns, ends_in_time, stays_local;
+bit requested, receivable, never_returns, ends_in_time, stays_local, spares_silent;
 
 inline check(property, holds) { property = (holds); assert(property); property = 0 }
 
-inline mark_down(set) { up = up & ~set; steady = steady & ~set; reported = reported & ~set }
+inline mark_down(set) { up = up & ~set; reported = reported & ~set }
 
 inline forget_timers() { final_wait = NOT_BEGUN; silent = 0; lagging = 0; draining = 0; settled = 0 }
 
@@ -104,13 +107,19 @@ inline enter(next) {
 #endif
 }
 
+#ifdef REKEY_AT_ONCE
+#define RELEASED deferred
+#else
+#define RELEASED (deferred && up == 3 && lie != DOWN)
+#endif
+
 inline start() {
   if
   :: AHEAD(0) || AHEAD(1) || lie == RETIRED_ALL -> skips++; newest = skips * SKIP
-  :: else -> if :: requested -> newest++ :: else fi
+  :: else -> if :: requested || RELEASED -> newest++; check(spares_silent, requested || up == 3) :: else fi
   fi;
   if
-  :: newest != older -> rotations++; enter(PREPARE)
+  :: newest != older -> rotations++; deferred = 0; enter(PREPARE)
   :: else -> settled = 1
   fi
 }
@@ -142,6 +151,7 @@ inline wait_or_step() {
 #define LAGS ((waiting & reported) != 0 || (IN(waiting, 2) && lie == OLD_EPOCH))
 
 inline advance() {
+  steady = steady & up;
   waiting = (LATE(0) | LATE(1) << 1 | (lie == NO_REPORT || lie == OLD_EPOCH) << 2) & ~skipped;
 #ifdef SWITCH_EARLY
   if :: phase == PREPARE -> waiting = 0 :: else fi;
@@ -227,7 +237,7 @@ inline crash(w) {
 inline roll_back() {
   printf("rollback\n");
   if :: installed[0] != installed[1] || installed[0] != BIT(oldest[0]) -> steady = 0 :: else fi;
-  rolled_back = 1; older = 1; newest = 1; rotation_aged = 0; enter(STABLE); new_leader()
+  rolled_back = 1; deferred = 0; older = 1; newest = 1; rotation_aged = 0; enter(STABLE); new_leader()
 }
 
 #define EVENT(body) d_step { body; abstract_time() }
@@ -249,6 +259,7 @@ end:
   WORKER(1)
 #if defined(UNTIMED) || defined(FAULTS)  /* in the timed search, RETIRED_ALL stands for any report that ends a wait */
   :: EVENT(MAY_FAIL && IN(up, 0) && !rolled_back -> FAIL; lack_network())
+  :: EVENT(!deferred && rotations < ROTATIONS -> printf("orphan\n"); deferred = 1)
 #endif
   LOOK(NO_REPORT, 0)
   LOOK(OLD_EPOCH, 0)

@@ -24,6 +24,7 @@ _SEARCHES: Final = {
     f"{_UNTIMED} -DACCEPT_RETIRED": "never_returns",
     f"{_UNTIMED} -DSWITCH_EARLY": "receivable",
     f"{_UNTIMED} -DFENCE": "stays_local",
+    f"{_UNTIMED} -DREKEY_AT_ONCE": "spares_silent",
 }
 """The switches of each search, and the property that it has to find violated."""
 _ENCRYPTING_SEARCHES: Final = {

@@ -82,6 +82,7 @@ def interruptions(names: Sequence[str]) -> Iterator[list[Event]]:
         yield [("breaks", name)]
         yield [("breaks", name), ("silent", name), ("plan",)]
         yield [("breaks", name), ("silent", name), ("plan",), ("plan",), ("register", name), ("plan",)]
+        yield [("breaks", name), ("silent", name), ("orphan", name), ("plan",)]
         yield [("breaks", name), ("register", name)]
         yield [("restart", name)]
         yield [("restart", name), ("register", name), ("plan",)]
@@ -186,6 +187,7 @@ def _any_event(random: Random, names: Sequence[str]) -> Event:
             ("deliver twice", name),
             ("breaks", name),
             ("silent", name),
+            ("orphan", name),
             ("restart", name),
             ("upgrade", name),
             ("raise version",),

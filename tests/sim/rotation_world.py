@@ -45,7 +45,7 @@ from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.registration import register
 from swarmnet.manager.dispatcher.session import message_of
 from swarmnet.manager.network.acks import Acknowledgements, up
-from swarmnet.manager.network.keymanager import KeyManager, request_rotation
+from swarmnet.manager.network.keymanager import KeyManager, rekey_after_silence, request_rotation
 
 NET = "net-net"
 INDEX, PORT = 1, 20001
@@ -174,6 +174,25 @@ class World:
                 self.state, types.Node, _id(name), lambda n: setattr(n, "state", types.NODE_STATE_DOWN)
             )
             self._went_away(name)
+
+    def orphan(self, name: str) -> None:
+        """Request the rotation that follows the replacement of some other task of a down worker."""
+        if self._is_down(name):
+            self._commit(lambda t: rekey_after_silence(t, [NET], self.now))
+
+    def _is_down(self, name: str) -> bool:
+        node = self.state.get(types.Node, _id(name))
+        return node is not None and node.state == types.NODE_STATE_DOWN
+
+    def has_tunnel(self, one: str, other: str) -> bool:
+        """Report whether each of two kernels can decrypt what the other sends."""
+        for sender, receiver in permutations((one, other)):
+            policy = self._policy(sender, receiver)
+            id_ = SaId(self.workers[receiver].address, policy.spi if policy else 0)
+            outbound, inbound = self._sas(sender).get(id_), self._sas(receiver).get(id_)
+            if outbound is None or inbound is None or outbound.fingerprint != inbound.fingerprint:
+                return False
+        return True
 
     def _went_away(self, name: str) -> None:
         self.catching_up[name] = _NEVER
@@ -492,7 +511,7 @@ class World:
                 if (
                     scope.phase == rotation.STABLE
                     and not any(map(self._is_joining, self.holders()))
-                    and not scope.again
+                    and not (scope.again or scope.deferred_for)
                     and len(self.sessions) == len(self.workers)
                 ):
                     self.check_at_rest()

@@ -67,16 +67,22 @@ class Replay:
         self._scope.again = bool(requested)
         self._scope.ClearField("budget_full_at")
         timers = self._memory.of(self._scope)
-        step = rotation.advance(self._scope, up, acks, self.now, _TERMS, timers=timers)
+        has_silent, is_deferred = (
+            len(up) < 3,
+            self._scope.phase == rotation.STABLE and bool(self._scope.deferred_for),
+        )
+        step = rotation.advance(self._scope, up, acks, self.now, _TERMS, timers=timers, has_silent=has_silent)
         if step.scope is not None and step.scope.phase == self._scope.phase:  # it only unlisted skipped nodes
             self._scope = step.scope
-            step = rotation.advance(self._scope, up, acks, self.now, _TERMS)
+            step = rotation.advance(self._scope, up, acks, self.now, _TERMS, has_silent=has_silent)
         if step.scope is None:
             self._memory.note(self._scope, step.timers)
         else:
             self._scope = step.scope
         if step.create > numbers[-1] + 1:
             self._skipped_to.append(step.create)
+        self.seen["deferred"] += is_deferred and not step.create
+        self.seen["released"] += bool(step.create) and self._scope.reason == rotation.NODE_DOWN
         self.seen["late"] += bool(step.late)
         self.seen["absent"] += any(not each.late for each in self._scope.epochs[-1].skipped)
         self.seen["error"] += any(
@@ -126,6 +132,9 @@ class Replay:
     async def down(self, worker: int) -> None:
         self._up.remove(str(worker))
 
+    async def orphan(self) -> None:
+        self._scope.deferred_for[:] = [1]
+
     async def register(self, worker: int) -> None:
         self._up.add(str(worker))
         self._acks.pop(str(worker), None)
@@ -171,6 +180,8 @@ async def _replay(runs: list[list[str]]) -> Counter[str]:
 
 async def test_code_follows_the_model(runs: list[list[str]]) -> None:
     assert (await _replay(runs)).keys() == {
+        "deferred",
+        "released",
         "late",
         "absent",
         "error",

@@ -83,6 +83,33 @@ async def test_rotation_survives_a_kill_at_any_kernel_change(name: str, then: li
                 await scenarios.interrupted(SCRIPT, at, [("kill in", name, str(changes)), *after])
 
 
+_SILENCE = [("breaks", "w2"), ("silent", "w2"), ("orphan", "w2")]
+_WITHOUT_W2 = [("plan",), ("exchange", "w1"), ("time", "60")] * 5
+
+
+async def test_silent_worker_keeps_its_tunnel_through_ordinary_events_and_its_return():
+    async with scenarios.world(TWO) as world:
+        script = [*_SILENCE, *_WITHOUT_W2]
+        for fault in ("restart", "w1"), ("leader dies",), ("restart", "w2"):
+            script += [fault, ("register", "w1"), *_WITHOUT_W2]
+        script += [("register", "w2"), *[("plan",), ("exchange", *TWO), ("time", "10")] * 6]
+        for event in script:
+            await scenarios.apply_event(world, event)
+            assert world.has_tunnel(*TWO), event
+        assert world.current() == 2
+
+
+@pytest.mark.parametrize("missed", [1, 8, 16])  # an SPI has four bits of the epoch
+async def test_silent_worker_is_cut_off_by_other_rotations_and_catches_up(missed):
+    async with scenarios.world(TWO) as world:
+        for event in _SILENCE + [("rotate",), *_WITHOUT_W2] * missed:
+            await scenarios.apply_event(world, event)
+        assert not world.has_tunnel(*TWO)
+        await world.settles()
+        assert world.has_tunnel(*TWO)
+        assert world.current() == 1 + missed
+
+
 def _derivations(world: World) -> list[int]:
     return [each.derivation for each in world.scope().epochs]
 

@@ -16,9 +16,10 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.encrypting import progress_word
-from swarmnet.core.network.entitlement import entitled, may_hold_networks, scopes_of
+from swarmnet.core.network.entitlement import entitled, holders, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.rotation import NODE_DOWN
 from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.orchestrator.attached import task_view
 from swarmnet.core.store.events import CollectedEvents, Facts, Subject
@@ -67,10 +68,12 @@ class Audit:
             if (before := self._before.get(node_id)) is None:  # only its endpoints changed
                 node = self._state.get(types.Node, node_id)
                 before = after ^ moves[node_id] if node is not None and may_hold_networks(node) else after
-            for scope_id in sorted(after - before):
+            has_returned = _has_returned(change) and is_enabled(self._state, Feature.UNREACHABLE_TASKS)
+            for scope_id in sorted(after if has_returned else after - before):
+                why = "node returned" if scope_id in before else _why_gained(change, scope_id)
                 gained.add((scope_id, node_id))
                 for subject in self._live_epochs(scope_id):
-                    events.add(_KEY, "issue", subject, (node_id,), _why_gained(change, scope_id))
+                    events.add(_KEY, "issue", subject, (node_id,), why)
             action, why = _why_lost(change)
             for scope_id in sorted(before - after):
                 for subject in self._live_epochs(scope_id):
@@ -92,6 +95,21 @@ def _id_of(change: Event) -> str:
 def _name_of(state: State, scope_id: str) -> str:
     network = None if scope_id == GOSSIP_SCOPE else state.get(types.Network, scope_id)
     return network.name if network is not None else scope_id
+
+
+def _has_returned(change: Event | None) -> bool:
+    """Report whether a node stops being down, and so is sent the epochs that were created without it."""
+    if change is None or change.old is None or change.new is None:
+        return False
+    old, new = cast("types.Node", change.old), cast("types.Node", change.new)
+    return old.state == types.NODE_STATE_DOWN != new.state
+
+
+def _recipients(state: State, scope_id: str) -> frozenset[str]:
+    """Return the nodes that a new epoch is issued to. Managers before 0.6.0 also list those that are down."""
+    if is_enabled(state, Feature.UNREACHABLE_TASKS):
+        return entitled(state, scope_id)
+    return frozenset([each.meta.id for each in holders(state, scope_id)])
 
 
 def _why_gained(change: Event | None, scope_id: str) -> str:
@@ -127,7 +145,7 @@ def _add_scope_events(
     after = {each.number for each in new.epochs} if new is not None else set()
     for number in sorted(after - before):
         events.add(_KEY, "create", (scope_id, name, number), (), reason)
-        if nodes := [n for n in entitled(state, scope_id) if (scope_id, n) not in gained]:
+        if nodes := [n for n in _recipients(state, scope_id) if (scope_id, n) not in gained]:
             events.add(_KEY, "issue", (scope_id, name, number), nodes, reason)
     if old is not None and new is not None:
         current = _current(new)
@@ -135,7 +153,7 @@ def _add_scope_events(
             events.add(_KEY, "switch", (scope_id, name, current), (), reason)
         if new.phase == types.ROTATION_PHASE_RETIRE != old.phase:
             left_out = skipped(new.epochs[-1:])
-            up = [n for n in entitled(state, scope_id).difference(left_out) if _is_up(state, n)]
+            up = list(entitled(state, scope_id).difference(left_out))
             # Managers before 0.4.0 always record it, and all managers must give events the same ids.
             if up or not left_out or not is_enabled(state, Feature.OMITTED_ACKNOWLEDGE):
                 events.add(_KEY, "acknowledge", (scope_id, name, current), up, reason)
@@ -143,6 +161,8 @@ def _add_scope_events(
             events.add(
                 _KEY, "rotate", (scope_id, name, current), (), new.again_reason or reason or _DEFAULT_REASON
             )
+        elif new.deferred_for and not old.deferred_for:
+            events.add(_KEY, "rotate", (scope_id, name, current), (), NODE_DOWN)
     if old is not None and before & after:  # the change that ends a rotation may begin the next one
         reason = old.reason or reason
     for number in sorted(before - after):
@@ -174,11 +194,6 @@ def _reason(old: types.KeyScope | None, new: types.KeyScope | None) -> str:
 
 def _current(scope: types.KeyScope) -> int:
     return next((each.number for each in scope.epochs if each.role == types.EPOCH_ROLE_CURRENT), 0)
-
-
-def _is_up(state: State, node_id: str) -> bool:
-    node = state.get(types.Node, node_id)
-    return node is not None and node.state != types.NODE_STATE_DOWN
 
 
 def _add_object_events(events: CollectedEvents, change: Event) -> None:

@@ -20,6 +20,7 @@ from swarmnet.core.network import egress_policy
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Peer
 from swarmnet.core.network.dns_names import EndpointGroup
+from swarmnet.core.network.endpoints import KeptEndpoints
 from swarmnet.core.network.enforcement.egress import EgressPolicy
 from swarmnet.core.network.enforcement.rules import policy_of
 from swarmnet.core.network.leases import Grants
@@ -127,9 +128,9 @@ def split_assignment(
 
 
 def _mtu_exempt(assignment: dispatcher.Assignment) -> frozenset[str]:
-    """Return the drained and down peers. A drained node follows all its paths, since nobody follows it."""
+    """Return the drained peers. A drained node follows all its paths, since nobody follows it."""
     peers = (peer for each in assignment.networks for peer in each.peers)
-    return frozenset(each.node_id for each in peers if each.down or (each.drained and not assignment.drained))
+    return frozenset(each.node_id for each in peers if each.drained and not assignment.drained)
 
 
 class Attached(NamedTuple):
@@ -174,7 +175,12 @@ def _network(assigned: dispatcher.AssignedNetwork, services: _Services) -> Assig
         for each in assigned.peers
     )
     policy = policy_of(assigned, services.encoded)
-    return AssignedNetwork(assigned.network, tuple(peers), services.groups, policy)
+    kept = {
+        each.node_id: KeptEndpoints(frozenset(each.kept.ids), each.kept.last_number)
+        for each in assigned.peers
+        if each.HasField("kept")
+    }
+    return AssignedNetwork(assigned.network, tuple(peers), services.groups, policy, kept)
 
 
 def _group(service: dispatcher.NetworkService) -> EndpointGroup:

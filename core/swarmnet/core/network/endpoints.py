@@ -95,6 +95,16 @@ class Endpoint:
         return b"".join(parts)
 
 
+class KeptEndpoints(NamedTuple):
+    """The endpoints that a down node still has on a network, among those numbered up to `last_number`."""
+
+    ids: frozenset[str]
+    last_number: int
+
+    def is_retired(self, endpoint: Endpoint) -> bool:
+        return endpoint.number <= self.last_number and endpoint.id not in self.ids
+
+
 def mac_of(address: str) -> str:
     """Return the MAC for an overlay address as docker does: 02:42 followed by the address's last
     four bytes."""

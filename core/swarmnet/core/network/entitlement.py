@@ -2,7 +2,7 @@
 
 Every worker holds the gossip keys, and the keys of each network on which it has an endpoint. A worker that is
 unconfirmed, or that a leader before 0.4.0 fenced, holds none; one that was drained by force holds only the
-gossip keys.
+gossip keys. A worker that is down remains a holder of the keys that it has, but is entitled to no new one.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def may_hold_networks(node: types.Node) -> bool:
 
 
 def holders(view: View, scope_id: str) -> list[types.Node]:
-    """Return the nodes that are entitled to the keys of a scope: one network, or gossip."""
+    """Return the nodes that may hold keys of a scope (one network, or gossip), even if they are down."""
     if scope_id == GOSSIP_SCOPE:
         node_ids, may_hold = view.ids(types.Node), may_gossip
     else:
@@ -46,12 +46,12 @@ def holders(view: View, scope_id: str) -> list[types.Node]:
 
 
 def entitled(view: View, scope_id: str) -> frozenset[str]:
-    """Return the ids of the nodes that are entitled to the scope's keys."""
-    return frozenset([node.meta.id for node in holders(view, scope_id)])
+    """Return the ids of the nodes that are sent the scope's keys: its holders that are not down."""
+    return frozenset([e.meta.id for e in holders(view, scope_id) if e.state != types.NODE_STATE_DOWN])
 
 
 def scopes_of(view: View, node_id: str) -> frozenset[str]:
-    """Return the ids of the scopes whose keys the node is entitled to: the inverse of `entitled`."""
+    """Return the ids of the scopes whose keys the node may hold: the inverse of `holders`."""
     node = view.peek(types.Node, node_id)
     if node is None or not may_gossip(node):
         return frozenset()

@@ -18,24 +18,26 @@ from swarmnet.core.identity.roles import is_being_promoted
 from swarmnet.core.ids import service_mark
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S
 from swarmnet.core.network import policy
-from swarmnet.core.network.entitlement import entitled, holders, may_hold_networks, scopes_of
+from swarmnet.core.network.entitlement import holders, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.last_rules import task_rules
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
+from swarmnet.core.orchestrator.slots.nodes import is_lost
 from swarmnet.core.orchestrator.task_table import as_task_change
-from swarmnet.core.orchestrator.tasks import is_lost, is_wanted
+from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Event, Object, State
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.roots import trusted_roots
 from swarmnet.manager.dispatcher.assigned_tasks import AssignedTasks, filled_blobs
+from swarmnet.manager.dispatcher.displaced import DisplacedWorkers
 from swarmnet.manager.dispatcher.kept_images import KeptImages
 from swarmnet.manager.dispatcher.network_view import NetworkView, Peer
 from swarmnet.manager.dispatcher.service_names import ServiceNames
 from swarmnet.manager.dispatcher.workers import Workers
-from swarmnet.manager.network.endpoint_keys import Vouchers
+from swarmnet.manager.network.endpoint_keys import Vouchers, last_number_sent
 
 KINDS: Final[tuple[type[Object], ...]] = (
     types.Cluster,
@@ -109,6 +111,7 @@ class Assignments:
         self._names = ServiceNames(state)
         self._images = KeptImages(state.all(types.Service))
         self._workers = Workers(state.all(types.Node))
+        self._displaced = DisplacedWorkers(state.all(types.Node))
         self._endpoints_version = state.get_index(EndpointIndex).version
         self._seeds: dict[str, list[dispatcher.GossipPeer]] = {}
         self._vouchers = Vouchers(state)
@@ -127,7 +130,7 @@ class Assignments:
             elif event.kind in (types.KeyScope, store.ScopeSecrets):
                 node_ids |= self._note_key(event)
             else:
-                concerned = {*self._note(event), *self._note_marks(_changed(event))}
+                concerned = {*self._note(event), *self._note_owner(_changed(event))}
                 for node_id in concerned:
                     self._cached.pop(node_id, None)
                 node_ids.update(concerned)
@@ -162,10 +165,10 @@ class Assignments:
             self._cached.pop(node_id, None)
         return node_ids
 
-    def _note_marks(self, changed: Object) -> Iterator[str]:
-        """Invalidate each network with a policy on which the object's node gained or lost a service.
+    def _note_owner(self, changed: Object) -> Iterator[str]:
+        """Invalidate each network whose peers must learn of a change of the object's endpoint there.
 
-        Yield the ids of the nodes on those networks.
+        That is if its node is down, or gained or lost a service under a policy. Yield those networks' nodes.
         """
         if isinstance(changed, types.Task):
             network_ids: Sequence[str] = changed.spec.networks
@@ -173,7 +176,11 @@ class Assignments:
             network_ids = [changed.interface.network_id]
         else:
             return
+        node = self._workers.get(changed.node_id)
+        is_down = node is not None and node.state == types.NODE_STATE_DOWN
         for network_id in network_ids:
+            if is_down:
+                yield from self._invalidate_network(network_id)
             sent = self._marks.get(network_id, {}).get(changed.node_id)
             if sent is not None and sent != self._marks_of(network_id, changed.node_id):
                 del self._marks[network_id][changed.node_id]
@@ -183,12 +190,12 @@ class Assignments:
         return frozenset(map(service_mark, self._state.get_index(EndpointIndex).ids_on(network_id, node_id)))
 
     def _note_key(self, event: Event) -> frozenset[str]:
-        """Handle a key scope's change. Return the nodes entitled to its keys, if the keys changed."""
+        """Handle a key scope's change. Return the nodes that hold its keys, if the keys changed."""
         scope_id = _changed(event).meta.id
         before = self._keys.pop(scope_id, None)
         if before is not None and event.new is not None and self._keys_of(scope_id) == before:
             return frozenset()
-        return entitled(self._state, scope_id)
+        return frozenset([each.meta.id for each in holders(self._state, scope_id)])
 
     def _note(self, event: Event) -> Collection[str]:
         changed = _changed(event)
@@ -238,9 +245,11 @@ class Assignments:
         for each in node_ids:
             self._seeds.pop(each, None)
         self._invalidate_bases(node_ids)
-        now = self._workers.get(node_id)
-        if _as_peer(before) != _as_peer(now):
-            for network_id in self._state.get_index(EndpointIndex).networks_on(node_id):
+        peer_ids = self._displaced.replace(node_id, new)
+        if _as_peer(before) != _as_peer(self._workers.get(node_id)):
+            peer_ids |= {node_id}
+        for each in peer_ids:
+            for network_id in self._state.get_index(EndpointIndex).networks_on(each):
                 node_ids |= self._invalidate_network(network_id)
         return node_ids
 
@@ -377,16 +386,25 @@ class Assignments:
     def _with_all_holders(self, network_id: str) -> NetworkView | None:
         if (network := self._state.get(types.Network, network_id)) is None:
             return None
-        nodes = {e.meta.id: e for e in sorted(holders(self._state, network_id), key=lambda node: node.index)}
+        ordered = sorted(holders(self._state, network_id), key=lambda node: node.index)
+        nodes = {each.meta.id: each for each in ordered if each.meta.id not in self._displaced.ids}
         known, marks = self._marks.pop(network_id, {}), {}
         if policy.mode_of(network.options) is not policy.Mode.OFF:
             marks = {id_: known.get(id_) or self._marks_of(network_id, id_) for id_ in nodes}
             self._marks[network_id] = marks
         peers = {
-            id_: Peer(_peer(node).SerializeToString(), marks.get(id_, frozenset()))
+            id_: Peer(
+                _peer(node, self._kept(network_id, node)).SerializeToString(), marks.get(id_, frozenset())
+            )
             for id_, node in nodes.items()
         }
         return NetworkView(network, peers, self._names.on(network_id), self._names.leaving(network_id, marks))
+
+    def _kept(self, network_id: str, node: types.Node) -> dispatcher.KeptEndpoints | None:
+        if node.state != types.NODE_STATE_DOWN:
+            return None
+        ids = self._state.get_index(EndpointIndex).ids_on(network_id, node.meta.id)
+        return dispatcher.KeptEndpoints(ids=sorted(ids), last_number=last_number_sent(self._state, node))
 
     def _keys_of(self, scope_id: str) -> SecretBytes:
         """Return a key scope's keys as an encoded Keys message. Such messages can be concatenated."""
@@ -439,7 +457,7 @@ def _has_blobs(spec: types.ServiceSpec) -> bool:
     return bool(spec.secrets or spec.configs or spec.registry_auth)
 
 
-def _peer(node: types.Node) -> dispatcher.NetworkPeer:
+def _peer(node: types.Node, kept: dispatcher.KeptEndpoints | None) -> dispatcher.NetworkPeer:
     return dispatcher.NetworkPeer(
         node_id=node.meta.id,
         node_index=node.index,
@@ -448,6 +466,7 @@ def _peer(node: types.Node) -> dispatcher.NetworkPeer:
         data_path_translated=node.data_path_translated,
         pair_key=node.pair_key,
         down=node.state == types.NODE_STATE_DOWN,
+        kept=kept,
         drained=node.availability == types.AVAILABILITY_DRAIN,
     )
 
@@ -458,7 +477,7 @@ def _as_peer(node: types.Node | None) -> tuple[object, ...] | None:
         return None
     down, drained = node.state == types.NODE_STATE_DOWN, node.availability == types.AVAILABILITY_DRAIN
     data_path = node.data_path_address, node.data_path_udp, node.data_path_translated
-    return node.index, *data_path, node.pair_key, down, drained
+    return node.index, *data_path, node.pair_key, down, drained, down and node.meta.version
 
 
 def _common(cluster: types.Cluster | None) -> _Common:

@@ -105,6 +105,12 @@ def sign_endpoints(transaction: Transaction, owners: Sequence[HasEndpoints]) -> 
             interface.signature, interface.signed_by = signature, cluster.endpoint_keys.number + 1
 
 
+def last_number_sent(state: State, node: types.Node) -> int:
+    """Return an endpoint number that separates those that a down node knows from those that it gets later."""
+    era = (state.cluster() or types.Cluster()).endpoint_keys.era
+    return (era << _ERA_BITS) + min(node.meta.version, state.history.ends)
+
+
 def replace_endpoint_key(transaction: Transaction, now: float, *, older_state: bool = False) -> None:
     """Start replacing the key that signs endpoints. A next key that is already announced is replaced too.
 

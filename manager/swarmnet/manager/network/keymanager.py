@@ -13,8 +13,10 @@ import structlog
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.limits import (
     EPOCH_SECRET_BYTES,
+    HEARTBEAT_PERIOD_S,
     KEY_ROTATION_PERIOD_S,
     RETIRE_GRACE_S,
     ROTATION_DEADLINE_S,
@@ -43,6 +45,8 @@ _EXAMINED_PER_PASS: Final = 50
 """The most scopes that one pass examines, for the same reason."""
 _REQUESTS_PER_COMMAND: Final = 500
 """The most rotations that one command requests. If a node holds more scopes, all scopes rotate in batches."""
+_CALM_HEARTBEATS: Final = 2
+"""Workers that fall silent together are marked down up to one heartbeat period apart."""
 
 
 def create_scope(transaction: Transaction, scope_id: str, now: float, period_s: float) -> None:
@@ -89,8 +93,40 @@ def request_limited_rotation(
 
 
 def rekey_after_silence(transaction: Transaction, network_ids: Iterable[str], now: float) -> None:
-    """Request key rotations of the networks on which this transaction retires endpoints of a down node."""
-    request_limited_rotation(transaction, network_ids, "node down", now)
+    """Request key rotations of the networks on which this transaction retires endpoints of a down node.
+
+    They are deferred while they would cut off unreachable tasks, unless the node has left the swarm.
+    """
+    may_defer = is_enabled(transaction, Feature.UNREACHABLE_TASKS)
+    for network_id in network_ids:
+        # The endpoint index follows commits, so the node is still among the holders.
+        down = [each for each in holders(transaction, network_id) if each.state == types.NODE_STATE_DOWN]
+        if not (may_defer and down) or any(map(_has_left, down)):
+            request_limited_rotation(transaction, (network_id,), rotation.NODE_DOWN, now)
+        elif (scope := transaction.get(types.KeyScope, network_id)) is not None:
+            changed = transaction.edit(scope)
+            changed.deferred_for[:] = sorted({*scope.deferred_for, *(each.index for each in down)})
+            if changed != scope:
+                _put_request(transaction, changed)
+
+
+def _rekey_if_left(transaction: Transaction, scope_id: str, now: float) -> bool:
+    """Request a deferred rotation if a node that it excludes has left the swarm. Report a change."""
+    scope = transaction.peek(types.KeyScope, scope_id)
+    if scope is None or not scope.deferred_for:
+        return False
+    if any(_has_left(each) and each.index in scope.deferred_for for each in transaction.scan(types.Node)):
+        request_limited_rotation(transaction, (scope_id,), "node left", now)
+    return transaction.peek(types.KeyScope, scope_id) is not scope
+
+
+def _has_left(node: types.Node) -> bool:
+    return node.absence == types.ABSENCE_LEFT
+
+
+def _deferred_for(transaction: Transaction, node: types.Node) -> list[str]:
+    """Return the scopes whose keys a worker may know without an endpoint, because their rotation waits."""
+    return [each.meta.id for each in transaction.scan(types.KeyScope) if node.index in each.deferred_for]
 
 
 def _put_request(transaction: Transaction, scope: types.KeyScope) -> None:
@@ -135,7 +171,7 @@ def rekey_without(
     if node is not None and node.role == types.ROLE_MANAGER:
         _rekey_all(transaction, reason, keep_gossip=stays)
         return ()
-    held = _held_by(transaction, node_id)
+    held = _held_by(transaction, node_id).union(_deferred_for(transaction, node) if node is not None else ())
     if (
         len(held) + len(transaction.put_objects(types.KeyScope)) > _REQUESTS_PER_COMMAND
     ):  # too much for one command
@@ -170,7 +206,8 @@ def _rekey_some(transaction: Transaction) -> None:
 def terms_of(cluster: types.Cluster) -> Terms:
     period_s = seconds(cluster.key_rotation_period) or KEY_ROTATION_PERIOD_S
     deadline_s = seconds(cluster.rotation_deadline) or ROTATION_DEADLINE_S
-    return Terms(period_s, deadline_s, seconds(cluster.retire_grace) or RETIRE_GRACE_S)
+    calm_s = _CALM_HEARTBEATS * (seconds(cluster.heartbeat_period) or HEARTBEAT_PERIOD_S)
+    return Terms(period_s, deadline_s, seconds(cluster.retire_grace) or RETIRE_GRACE_S, calm_s)
 
 
 class KeyManager:
@@ -218,11 +255,15 @@ class KeyManager:
         reports = self._acks.of(scope_id)
         before = transaction.peek(store.ScopeSecrets, scope_id)
         retry_at = self._publisher.publish(transaction, scope_id, waited_on, now)
-        taken, stepped = 0, self._steps.advance(transaction, scope_id, nodes, now, terms.deadline_s)
+        taken = int(_rekey_if_left(transaction, scope_id, now))
+        stepped = self._steps.advance(transaction, scope_id, nodes, now, terms.deadline_s)
         if isinstance(stepped, types.Network):
             batch.add(stepped)
         while (scope := transaction.peek(types.KeyScope, scope_id)) is not None:
-            step = rotation.advance(scope, waited_on, reports, now, terms, timers=self._timers.of(scope))
+            timers, has_silent = self._timers.of(scope), any(map(_is_silent, nodes))
+            step = rotation.advance(
+                scope, waited_on, reports, now, terms, timers=timers, has_silent=has_silent
+            )
             if step.scope is None:
                 self._acks.expect(scope_id, step.decisive if stepped == math.inf else None)
                 if not taken:
@@ -256,19 +297,21 @@ def _concerned(change: Event, transaction: Transaction) -> Iterable[str] | None:
             return (scope.meta.id,)
         case (types.Node() | None) as old, (types.Node() | None) as new if _rights(old) != _rights(new):
             known = new if new is not None else old
-            return (
-                ()
-                if known is None
-                else (GOSSIP_SCOPE, *transaction.get_index(EndpointIndex).networks_on(known.meta.id))
-            )
+            if known is not None:
+                held = transaction.get_index(EndpointIndex).networks_on(known.meta.id)
+                return GOSSIP_SCOPE, *held, *(_deferred_for(transaction, known) if _has_left(known) else ())
     return ()
 
 
+def _is_silent(node: types.Node) -> bool:
+    return node.state != types.NODE_STATE_READY
+
+
 def _rights(node: types.Node | None) -> tuple[bool, ...]:
-    """Return whether key rotations wait for the node, and whether it may hold gossip and network keys."""
+    """Return all that key rotations depend on in a node."""
     if node is None:
-        return False, False, False
-    return is_up(node), may_gossip(node), may_hold_networks(node)
+        return ()
+    return is_up(node), _is_silent(node), _has_left(node), may_gossip(node), may_hold_networks(node)
 
 
 def _all_scopes(transaction: Transaction) -> Iterable[str]:

@@ -92,20 +92,23 @@ def _fit(network: types.Network, nodes: Collection[types.Node], *, exempts: bool
     """Return the MTU that fits all paths between the nodes, or 0 if no node's interface allows more.
 
     With `exempts`, ignore drained nodes, and interfaces and paths that cannot carry the network at all.
+    A down node counts with its last report, because its tasks may still serve.
     """
-    live = {each.meta.id: each for each in nodes if each.state != types.NODE_STATE_DOWN}
+    by_id = {each.meta.id: each for each in nodes}
     version = 6 if any(":" in each.data_path_address for each in nodes) else 4
     leaves = cache(partial(largest_mtu, ip_version=version, encrypted=needs_esp(network)))
     least = smallest_mtu(each.cidr for each in network.subnets)
     has_lanes = bool(network.lane_indices)
     encap = has_lanes or any(each.data_path_udp for each in nodes)
     # Workers leave room for the fallback to any peer, and all must arrive at the same MTU.
-    in_udp = encap or any(_between(live, types.CONDITION_KIND_ESP_IN_UDP))
+    in_udp = encap or any(_between(by_id, types.CONDITION_KIND_ESP_IN_UDP))
 
     def counts(mtu: int) -> bool:
         return mtu > 0 and (not exempts or leaves(mtu, encap=encap) >= least)
 
-    members = {id_: e for id_, e in live.items() if not exempts or e.availability != types.AVAILABILITY_DRAIN}
+    members = {
+        id_: e for id_, e in by_id.items() if not exempts or e.availability != types.AVAILABILITY_DRAIN
+    }
     interfaces = {id_: mtu for id_, each in members.items() if counts(mtu := each.capabilities.underlay_mtu)}
     if len(members) < 2 or not interfaces:
         return _Fit()
@@ -114,7 +117,7 @@ def _fit(network: types.Network, nodes: Collection[types.Node], *, exempts: bool
     # With steps, a worker's interfaces follow only its own option for ESP in UDP, and not its peers'.
     # Without steps, some workers may not know lanes, and must be told to leave room for them.
     own = (
-        leaves(mtu, encap=has_lanes or live[id_].data_path_udp if exempts else encap and not has_lanes)
+        leaves(mtu, encap=has_lanes or by_id[id_].data_path_udp if exempts else encap and not has_lanes)
         for id_, mtu in interfaces.items()
     )
     if fits >= max(own):
@@ -173,7 +176,6 @@ def _concerned(event: Event, transaction: Transaction) -> Iterable[str] | None:
 def _inputs(node: types.Node) -> tuple[object, ...]:
     reported = node.capabilities.underlay_mtu, list(node.capabilities.conditions)
     return (
-        node.state,
         node.availability,
         may_hold_networks(node),
         node.data_path_address,

@@ -68,7 +68,7 @@ class NetworkSteps:
 def _unsure(view: View, network: types.Network, acks: Acknowledgements) -> Iterator[types.Node]:
     """Yield the workers that may still have the network in plaintext, once it is being retired.
 
-    A worker that is down has lost its endpoints here, but its tasks may be running. So all workers count.
+    A worker that is down may still run tasks whose endpoints here were retired. So all workers count.
     """
     if not network.HasField("encrypting") or network.encrypting.phase not in (RETIRE, STABLE):
         return

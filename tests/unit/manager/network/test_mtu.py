@@ -110,6 +110,14 @@ def test_mtu_does_not_follow_a_drained_node_that_stays_on_the_network():
     assert (swarm.blamed(1), swarm.mtu(60), swarm.mtu(61)) == ([], 616, 1316)
 
 
+def test_mtu_still_fits_a_down_node_that_keeps_a_task():
+    swarm = Swarm(on=(1, 2, 4))
+    report(swarm.state, "w4", underlay_mtu=700)
+    assert swarm.mtu() == 616
+    local.edit(swarm.state, types.Node, "node-w4", lambda node: setattr(node, "state", types.NODE_STATE_DOWN))
+    assert (swarm.mtu(1), swarm.mtu(100)) == (616, 616)
+
+
 def test_workers_learn_that_a_node_is_drained():
     swarm = Swarm()
     assignments, before = Assignments(swarm.state, []), swarm.state.get(types.Node, "node-w2")

@@ -80,3 +80,18 @@ def test_remote_endpoint_yields_to_a_newer_local_one() -> None:
     old, peers, remote = endpoint(WEB, 10), frozenset("a"), RemoteEndpoints()
     assert remote.update(NET, (old,), peers, peers, 1) == (old,)
     assert remote.update(NET, (old,), peers, peers, 2, local=[replace(old, node_id="me", number=1)]) == ()
+
+
+def test_down_node_that_gossips_ranks_between_live_and_dead_ones():
+    groups, services = NetworkGroups("net", SUBNETS[:1]), (WEB,)
+    heard, dead = (endpoint(WEB, 10, "a"), endpoint(WEB, 11, "b")), (endpoint(WEB, 12, "c"),)
+
+    def backends(remote, down):
+        groups.update(services, (), remote, dead, down=frozenset(down))
+        assert groups.ports[0].targets == groups.virtuals[0].targets
+        return {int(each[-2:]) for each in groups.virtuals[0].targets}
+
+    assert backends(heard, "bc") == {10}
+    assert backends(heard, "c") == {10, 11}
+    assert backends(heard[1:], "bc") == {11}
+    assert backends((), "bc") == {12}

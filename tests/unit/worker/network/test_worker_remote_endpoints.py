@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmnet.core.network.endpoints import Endpoint, mac_of
+from swarmnet.core.network.endpoints import Endpoint, KeptEndpoints, mac_of
 from swarmnet.worker.network.remote_endpoints import (
     LINGER_S,
     EndpointsFile,
@@ -111,3 +111,28 @@ def test_endpoints_are_saved_and_a_damaged_file_is_ignored(tmp_path: Path) -> No
     assert (load(path).unconfirmed(NET), load(path).versions(NET)) == ((), {})
     erase(path)
     assert not list(tmp_path.iterdir())
+
+
+RETIRED = replace(endpoint("10.0.1.5", task="t3"), number=7)
+KEPT = {HERE: KeptEndpoints(frozenset({ONE.id}), last_number=7)}
+
+
+@pytest.mark.parametrize("gossips", [True, False])
+def test_down_nodes_retired_endpoint_is_dropped_and_stays_so_when_it_returns(gossips):
+    remote, stale = RemoteEndpoints(), (ONE, RETIRED)
+    assert remote.update(NET, stale, BOTH, BOTH, 1) == stale
+    heard = (stale, BOTH, BOTH) if gossips else ((), BOTH, frozenset())
+    assert remote.update(NET, *heard, 2, kept=KEPT) == (ONE,)
+    assert remote.update(NET, *heard, 3) == (ONE,)
+    assert remote.update(NET, stale, BOTH, BOTH, 4) == (ONE,)
+    assert remote.update(NET, (ONE,), BOTH, BOTH, 5) == (ONE,)
+
+
+def test_restarted_worker_drops_a_saved_endpoint_that_was_retired():
+    remote = RemoteEndpoints([ONE, RETIRED])
+    assert remote.update(NET, (), BOTH, frozenset(), 1, kept=KEPT) == remote.unconfirmed(NET) == (ONE,)
+
+
+def test_endpoint_that_is_signed_after_the_return_is_used_before_the_managers_report_that():
+    resumed = replace(RETIRED, number=8)
+    assert RemoteEndpoints().update(NET, (resumed,), BOTH, BOTH, 1, kept=KEPT) == (resumed,)

@@ -32,6 +32,7 @@ class NetworkGroups:
         self._outdated_names: set[str] = set()
         self._peer_marks: PeerMarks | None = None
         """None unless a policy is enforced."""
+        self._down: frozenset[str] = frozenset()
 
     def update(
         self,
@@ -40,11 +41,18 @@ class NetworkGroups:
         remote: Sequence[Endpoint],
         unconfirmed: Sequence[Endpoint],
         policy: NetworkPolicy | None = None,
+        *,
+        down: frozenset[str] = frozenset(),
     ) -> None:
-        """Bring `virtuals` and `ports` up to date. `unconfirmed` endpoints are on silent nodes."""
+        """Bring `virtuals` and `ports` up to date. `unconfirmed` endpoints are on silent nodes.
+
+        `down` has the ids of the peers that the managers do not hear, although gossip may.
+        """
         changed = self._groups.update(groups) | self._local.update(local)
         changed |= self._remote.update(remote) | self._unconfirmed.update(unconfirmed)
-        before = self._peer_marks
+        if moved := down ^ self._down:
+            changed.update(_mark(each) for each in remote if each.node_id in moved)
+        before, self._down = self._peer_marks, down
         self._peer_marks = policy.peer_marks if policy and policy.mode is Mode.ENFORCE else None
         if before is not None and self._peer_marks is not None:
             changed |= changed_marks(before, self._peer_marks)
@@ -58,21 +66,29 @@ class NetworkGroups:
     def update_zone(self) -> None:
         """Write the changed groups' DNS records to `zone`, which the DNS thread is already serving."""
         for mark in sorted(self._outdated_names):
-            self.zone.update(mark, self._group(mark), self._confirmed(mark), self._silent(mark))
+            self.zone.update(mark, self._group(mark), *self._endpoints(mark))
         self._outdated_names.clear()
 
     def has_serving(self, mark: str) -> bool:
         """Report whether a group has an endpoint that accepts new connections."""
-        return any(each.serving for each in (*self._confirmed(mark), *self._silent(mark)))
+        return any(each.serving for each in chain(*self._endpoints(mark)))
 
     def _group(self, mark: str) -> EndpointGroup | None:
         return next(iter(self._groups[mark]), None)
 
-    def _confirmed(self, mark: str) -> tuple[Endpoint, ...]:
-        return self._local[mark] + self._identified(mark, self._remote[mark])
+    def _endpoints(self, mark: str) -> tuple[tuple[Endpoint, ...], tuple[Endpoint, ...]]:
+        """Return a group's preferred endpoints, and those that get connections only if none of these serves.
 
-    def _silent(self, mark: str) -> tuple[Endpoint, ...]:
-        return self._identified(mark, self._unconfirmed[mark])
+        A down node that gossips is alive, but may lack this node's address, the current key or a new rule. So
+        it ranks below the nodes that are up, and above those that gossip does not hear.
+        """
+        confirmed = self._local[mark] + self._identified(mark, self._remote[mark])
+        silent = self._identified(mark, self._unconfirmed[mark])
+        if self._down:
+            up = tuple(each for each in confirmed if each.node_id not in self._down)
+            if any(each.serving for each in up):
+                return up, silent + tuple(each for each in confirmed if each.node_id in self._down)
+        return confirmed, silent
 
     def _identified(self, mark: str, remote: tuple[Endpoint, ...]) -> tuple[Endpoint, ...]:
         """Leave out the endpoints that only gossip has announced, whose packets the policy would drop."""
@@ -97,9 +113,10 @@ class NetworkGroups:
         return True
 
     def _select(self, mark: str, *, prefer_local: bool) -> dict[int, tuple[str, ...]]:
-        local = self._local[mark]
-        confirmed = local if prefer_local and any(each.serving for each in local) else self._confirmed(mark)
-        candidates = with_ipv6(confirmed, self._subnets), with_ipv6(self._silent(mark), self._subnets)
+        confirmed, silent = self._endpoints(mark)
+        if prefer_local and any(each.serving for each in self._local[mark]):
+            confirmed = self._local[mark]
+        candidates = with_ipv6(confirmed, self._subnets), with_ipv6(silent, self._subnets)
         selected, before = select_backends(*candidates).get(mark, ()), self._backends.get(mark, {})
         return {
             version: keep_positions(

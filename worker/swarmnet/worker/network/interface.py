@@ -20,6 +20,7 @@ from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import ForeignNamespace, LocalEndpoint, Peer
 from swarmnet.core.network.dns_names import EndpointGroup
+from swarmnet.core.network.endpoints import KeptEndpoints
 from swarmnet.core.network.enforcement.egress import EgressPolicy
 from swarmnet.core.network.enforcement.rules import NetworkPolicy
 from swarmnet.core.network.keys.epochs import Epochs
@@ -74,6 +75,8 @@ class AssignedNetwork:
     peers: tuple[Peer, ...] = ()
     groups: tuple[EndpointGroup, ...] = ()
     policy: NetworkPolicy | None = None
+    kept: Mapping[str, KeptEndpoints] = field(default_factory=dict)
+    """The remaining endpoints of each peer that is down, by node id."""
 
     @property
     def peer_ids(self) -> frozenset[str]:

@@ -383,6 +383,7 @@ class NetworkReconciler:
                 now,
                 local=self._announcer.local(id_),
                 versions=discovery.versions(id_),
+                kept=each.kept,
             )
             for id_, each in assignment.networks.items()
         }
@@ -394,7 +395,9 @@ class NetworkReconciler:
             subnets = tuple(subnet.cidr for subnet in each.network.subnets)
             groups[id_] = self._groups.of(id_, each.network.name, subnets)
             remote = self._remote.confirmed(id_), self._remote.unconfirmed(id_)
-            groups[id_].update(each.groups, self._announcer.local(id_), *remote, each.policy)
+            groups[id_].update(
+                each.groups, self._announcer.local(id_), *remote, each.policy, down=frozenset(each.kept)
+            )
         return groups
 
     async def _update_dns(

@@ -11,6 +11,9 @@ containers may still be running, because its worker only programs the kernel. So
 It is dropped immediately when its node leaves the network, or when another endpoint proves an equally recent
 or newer assignment of its address. Every retained endpoint had its signature verified when it was received.
 
+A down node does not know which of its endpoints the managers have retired, so they list the others. Retired
+ones are dropped whatever gossip says, also after the node's return, until it has withdrawn them itself.
+
 The versions of the nodes' lists are saved with the endpoints, so that gossip does not take an older list for
 the complete one after a restart.
 """
@@ -27,7 +30,7 @@ from typing import Final, NamedTuple
 
 from swarmnet.core.differences import Index, removed_and_added
 from swarmnet.core.network.dns_names import Address
-from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.endpoints import Endpoint, KeptEndpoints
 from swarmnet.host.system.files import replace_file
 
 LINGER_S: Final = 30.0
@@ -64,11 +67,33 @@ class _Network:
         self._winners: dict[Address, list[Endpoint]] = {}
         self._confirmed: dict[int, Endpoint] = {}
         """The same endpoints by `id`, from which a tuple is built fastest."""
+        self._kept: Mapping[str, KeptEndpoints] = {}
+        self._outdated: set[Address] = set()
+
+    def set_kept(
+        self,
+        kept: Mapping[str, KeptEndpoints],
+        listed: Sequence[Endpoint],
+        peers: frozenset[str],
+        complete: frozenset[str],
+    ) -> None:
+        """Take the down peers' endpoints. A returned peer's last list applies until it has caught up."""
+        if kept == self._kept:
+            return
+        behind = (peers - complete) | {each.node_id for each in listed if self._is_retired(each)}
+        before = self._kept
+        self._kept = {id_: each for id_, each in before.items() if id_ in behind} | dict(kept)
+        if changed := {id_ for id_, _ in before.items() ^ self._kept.items()}:
+            self._outdated |= {each.ip for each in (*listed, *self.effective) if each.node_id in changed}
+
+    def _is_retired(self, endpoint: Endpoint) -> bool:
+        return (kept := self._kept.get(endpoint.node_id)) is not None and kept.is_retired(endpoint)
 
     def update(
         self, listed: Sequence[Endpoint], local: Sequence[Endpoint], may_retain: Callable[[_Retained], bool]
     ) -> None:
-        changed = self._listed.update(listed) | self._local.update(local)
+        changed = self._listed.update(listed) | self._local.update(local) | self._outdated
+        self._outdated = set()
         changed |= {ip for ip, each in self.retained.items() if not may_retain(each)}
         for ip in sorted(changed, key=int):
             self._resolve(ip, may_retain)
@@ -81,10 +106,13 @@ class _Network:
         previous = self.retained.pop(ip, None)
         for each in self._winners.pop(ip, ()):
             previous = _Retained(self._confirmed.pop(id(each)))
-        highest = max((each.number for each in self._listed[ip] + self._local[ip]), default=-1)
+        if previous is not None and self._is_retired(previous.endpoint):
+            previous = None
+        listed = tuple(each for each in self._listed[ip] if not self._is_retired(each))
+        highest = max((each.number for each in listed + self._local[ip]), default=-1)
         if previous is not None and previous.endpoint.number > highest and may_retain(previous):
             self.retained[ip] = previous
-        elif winners := [each for each in self._listed[ip] if each.number == highest]:
+        elif winners := [each for each in listed if each.number == highest]:
             self._winners[ip] = winners
             self._confirmed |= {id(each): each for each in winners}
 
@@ -115,14 +143,16 @@ class RemoteEndpoints:
         *,
         local: Sequence[Endpoint] = (),
         versions: Mapping[str, int] | None = None,
+        kept: Mapping[str, KeptEndpoints] | None = None,
     ) -> tuple[Endpoint, ...]:
         """Return a network's remote endpoints: those `listed` by gossip, and missing ones that may still
         exist. Leave out those whose address was assigned more recently to another, such as a `local` one.
 
-        `complete` are the nodes whose whole lists are in `listed`.
+        `complete` are the nodes whose whole lists are in `listed`. `kept` has the peers that are down.
         """
         network = self._networks[network_id]
         network.versions = versions or {}
+        network.set_kept(kept or {}, listed, peers, complete)
         network.update(
             listed,
             local,

@@ -106,7 +106,7 @@ class Row:
 
     The row is complete up to the Lamport time `known`. Tombstones up to `reaped` may be missing. When a full
     row arrives in pieces, `awaited` holds the old entries that later pieces may renew, until `known` reaches
-    `full_at`.
+    `full_at`. `unsigned` has the ids of the entries that were dropped with their signing key.
     """
 
     __slots__ = (
@@ -122,6 +122,7 @@ class Row:
         "known",
         "owner",
         "reaped",
+        "unsigned",
     )
 
     def __init__(self, owner: str) -> None:
@@ -137,8 +138,12 @@ class Row:
         self.gaps: dict[int, int] = {}
         self.awaited: dict[str, Entry] = {}
         self.full_at = 0
+        self.unsigned: tuple[str, ...] = ()
 
     def merge(self, delta: Delta, now: float) -> None:
+        if self.unsigned:
+            renewed = {entry.endpoint_id for entry in delta.entries}
+            self.unsigned = tuple([each for each in self.unsigned if delta.since and each not in renewed])
         if not delta.since:
             self.awaited |= {id_: each for id_, each in self.entries.items() if each.time <= delta.until}
             self.full_at = delta.until + delta.rest
@@ -271,7 +276,10 @@ class Table:
 
     def is_complete(self, owner: str) -> bool:
         """Report whether `visible` has all of the owner's endpoints, as of the newest version ever shown."""
-        return self.is_shown(owner) and self._rows[owner].known > 0 and self._rows[owner].is_whole
+        row = self._rows.get(owner)
+        return (
+            row is not None and self.is_shown(owner) and row.known > 0 and row.is_whole and not row.unsigned
+        )
 
     def versions(self) -> dict[str, int]:
         """Return the newest version of each other owner's row that this node has heard of."""
@@ -360,6 +368,7 @@ class Table:
         """Drop other nodes' endpoints whose signature fails `is_valid`. Return True if any were dropped.
 
         Their owners publish them again once the managers have signed them with the new endpoint signing key.
+        Until then the row is incomplete: a node that is down gets no new signatures, but its tasks run on.
         """
         lost = 0
         for row in self._rows.values():
@@ -370,6 +379,7 @@ class Table:
             ]
             for endpoint_id in invalid:
                 del row.entries[endpoint_id]
+            row.unsigned += tuple(invalid)
             self._size -= len(invalid)
             lost += len(invalid) + len(row.awaited)
             row.awaited.clear()

@@ -20,6 +20,10 @@ holders report. Those that never acknowledged during it are late, and the remain
 them. No step waits for a holder on which the network is absent. Both kinds are listed in the new epoch as
 skipped until they catch up. Nothing else happens to them, so a fault in one scope harms no other.
 
+A holder that is down gets no new epoch and is not waited for, so a rotation cuts off the tasks that it keeps.
+The rotation after the retirement of a down node's endpoints is therefore deferred until no holder is silent.
+Any other rotation starts as usual, and replaces it.
+
 The state has wall-clock times, and clocks can be stepped, so a leader uses a monotonic clock (moment.py).
 
 Invariants: there are at most three epochs, in ascending order, and exactly one is current. An epoch becomes
@@ -77,6 +81,7 @@ class Ack:
 FINAL_WAIT_S: Final = 60.0
 """The length of a step's final wait, unless the deadline is shorter."""
 ROLLED_BACK: Final = "state was rolled back"
+NODE_DOWN: Final = "node down"
 _MAX_CLOCK_ERROR_S: Final = 10 * 365 * 86400
 """Bounds the epoch number that a holder's report can lead to, so that none can use up the numbers."""
 MAX_ERROR_CHARS: Final = 300
@@ -94,6 +99,10 @@ class Terms:
     period_s: float
     deadline_s: float
     grace_s: float = RETIRE_GRACE_S
+    calm_s: float = 0.0
+    """The time without a silent holder before a deferred rotation starts. Nodes that fall silent together are
+    noticed one after another.
+    """
 
 
 class FinalWait(NamedTuple):
@@ -117,6 +126,8 @@ class Timers:
     """In RETIRE: a holder reports that it still sends with the old epoch."""
     drained_at: float | None = None
     """In RETIRE: when the last packets of a holder that lagged will have arrived."""
+    calm_since: float | None = None
+    """In STABLE with a deferred rotation: since when no holder has been silent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,14 +259,27 @@ def advance(
     terms: Terms,
     *,
     timers: Timers | None = None,
+    has_silent: bool = False,
 ) -> Step:
     """Take at most one step of the scope's rotation. `up` has its holders that are not down.
 
-    `timers` come from this leader's previous Step in the same phase (ScopeTimers).
+    `timers` come from this leader's previous Step in the same phase (ScopeTimers). `has_silent` says that the
+    leader does not hear some holder, whether or not it is down yet.
     """
-    if scope.phase == STABLE:
-        return _advance_stable(scope, up, acks, now, terms)
     timers = timers or Timers()
+    if scope.phase == STABLE:
+        stable = _advance_stable(scope, up, acks, now, terms)
+        if stable.scope is not None or has_silent or not scope.deferred_for:
+            return stable
+        calm_since = _began(timers.calm_since, now, now)
+        left_s = max(calm_since + terms.calm_s - steady(now), rotation_budget.available_at(scope, now) - now)
+        if left_s > 0:
+            return replace(
+                stable, wake_at=min(stable.wake_at, now + left_s), timers=Timers(calm_since=calm_since)
+            )
+        requested = _in_phase(scope, STABLE, now)
+        rotation_budget.request(requested, NODE_DOWN, now)
+        return _start(requested, up, acks, now, terms)
     rotation_began = _began(timers.rotation_began, seconds(scope.epochs[-1].created_at), now)
     phase_began = _began(timers.phase_began, seconds(scope.phase_started_at), now)
     timers = replace(timers, rotation_began=rotation_began, phase_began=phase_began)
@@ -366,6 +390,7 @@ def _start(
     changed.epochs.add(number=next_epoch, role=types.EPOCH_ROLE_NEXT, created_at=stamp(now))
     changed.due_at.CopyFrom(stamp(now + terms.period_s))
     changed.reason, changed.again, changed.again_reason = reason, False, ""
+    changed.ClearField("deferred_for")
     if cause or (scope.again_reason and not scope.again):  # the latter: a request that the limit delayed
         rotation_budget.spend(changed, now)
     return Step(now, changed, create=next_epoch, cause=cause)

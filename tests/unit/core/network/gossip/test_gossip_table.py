@@ -284,3 +284,15 @@ def test_awaited_entries_are_dropped_with_their_signing_key() -> None:
     other.apply(pieces[0], 0.0)
     assert other.drop_unless(lambda *_: False)
     assert (endpoint_ids(other), len(other)) == (set(), 0)
+
+
+@pytest.mark.parametrize("in_full", [False, True])
+def test_row_is_incomplete_until_the_entries_of_a_retired_signing_key_are_replaced(in_full):
+    mine, other = table(), table("other")
+    other.apply(publish(mine, "10.0.1.3", "10.0.1.4"), 0.0)
+    other.drop_unless(lambda *_: False)
+    other.apply(publish(mine, "10.0.1.3"), 0.0)
+    assert not other.is_complete("me")
+    change = publish(mine, "10.0.1.5")
+    other.apply(mine.reissue(0.0) if in_full else change, 0.0)
+    assert other.is_complete("me")
