@@ -133,6 +133,21 @@ def test_move_is_reported_and_not_undone():
     assert not world.tasks("db")[-1].HasField("left_behind")
 
 
+@pytest.mark.parametrize(("starts", "home"), [(True, "w2"), (False, "w1")])
+def test_start_first_update_moves_the_home_only_if_the_new_task_runs(starts, home):
+    world = database(update=START_FIRST)
+    local.edit(world.state, types.Service, "svc-db", lambda s: s.spec.constraints.append("node.hostname==w2"))
+    update(world)
+    local.settle(world.state, *world.plans)
+    if not starts:
+        world.hosts["w2"].end(world.tasks("db")[-1].meta.id, types.TASK_STATE_FAILED)
+    world.settle(waits=False)
+    local.edit(world.state, types.Service, "svc-db", lambda s: s.spec.ClearField("constraints"))
+    update(world)
+    world.settle()
+    assert world.running_on("db") == [home]
+
+
 def test_node_that_rejects_the_task_does_not_become_its_home():
     world = database()
     world.mark_down("w1")
@@ -154,7 +169,7 @@ def test_stateful_slot_waits_until_its_node_is_given_up(change, give_up):
     assert {task.node_id for task in world.starts} == {"node-w1"}
     message = world.tasks("db")[-1].message
     assert "waits for node w1" in message
-    assert f"`swarmnet node rm {'--force ' * ('state' not in change)}node-w1`" in message
+    assert "`swarmnet node rm --force node-w1`" in message
     if give_up == "node rm":
         local.remove(world.state, types.Node, "node-w1")
     else:

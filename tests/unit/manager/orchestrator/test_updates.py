@@ -382,3 +382,10 @@ def test_update_moves_no_task_from_a_node_that_the_leader_may_only_have_lost() -
     assert len(local.tasks(state)) == 4
     set_state(types.NODE_STATE_READY)
     assert len(local.tasks(state)) == 6
+
+
+def test_empty_sections_that_dockers_client_adds_replace_no_task() -> None:
+    assert not updates.needs_update(
+        types.ServiceSpec(), types.ServiceSpec(limits={}, reservations={}, dns={})
+    )
+    assert updates.needs_update(types.ServiceSpec(), types.ServiceSpec(limits={"swap_bytes": 0}))

@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.restarts import may_restart
 from swarmnet.core.orchestrator.slots import machine
@@ -130,12 +129,7 @@ class Destinations:
         return (self._transaction.peek(types.Service, task.service_id) or task).spec
 
     def _home(self, task: types.Task) -> Home | None:
-        """Return the home of a task's slot. A task that still serves outranks a newer one that failed."""
-        home = self._transaction.get_index(Homes).of(task)
-        for each in self._placement.in_slot(task) if home is not None else ():
-            if is_on_node(each) and is_wanted(each) and (volumes := local_volumes(each.spec)):
-                return Home(each.node_id, tuple(volumes), each.meta.id)
-        return home
+        return self._transaction.get_index(Homes).of(task)
 
     def _home_node(self, task: types.Task) -> types.Node | None:
         home = self._home(task)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.mounts import local_volumes
-from swarmnet.core.orchestrator.placement import is_on_node, needs_room
+from swarmnet.core.orchestrator.placement import needs_room
 from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_wanted
 
 
@@ -24,6 +24,12 @@ class Home(NamedTuple):
     task_id: str
 
 
+def _uses_home(task: types.Task) -> bool:
+    return bool(
+        task.slot and is_placed(task) and task.stand_in != types.STAND_IN_EXTRA and local_volumes(task.spec)
+    )
+
+
 class Homes:
     """The slots' homes, updated while a command is applied."""
 
@@ -32,6 +38,8 @@ class Homes:
         """By service and slot: the home, then the previous one, in case the node rejects the task."""
         self._alive: set[str] = set()
         """The ids of the tasks that use local volumes now."""
+        self._heirs: set[str] = set()
+        """The ids of the tasks of start-first updates, which move the home only once they run."""
         self._ended: dict[str, types.Task] = {}
         """The ended tasks that used local volumes and needed room on their node."""
 
@@ -47,35 +55,34 @@ class Homes:
         return self._homes.get(task.service_id, {}).get(task.slot, ())
 
     def replace_task(self, old: types.Task | None, new: types.Task | None) -> None:
-        if old is not None:
+        if new is not None and _uses_home(new):
+            self._follow(old, new)
+        if old is not None and (new is None or is_ended(new)):
             self._alive.discard(old.meta.id)
+            self._heirs.discard(old.meta.id)
+        if old is not None and new is None:
             self._ended.pop(old.meta.id, None)
-        if new is None or not new.slot or not is_placed(new) or not (volumes := local_volumes(new.spec)):
-            return
-        id_, known = new.meta.id, self._known(new)
-        is_last = bool(known) and known[0].task_id == id_
-        if new.state == types.TASK_STATE_REJECTED and not new.HasField("started_at"):
-            if is_last and (len(known) == 1 or known[1].node_id != new.node_id):
+
+    def _follow(self, old: types.Task | None, new: types.Task) -> None:
+        id_, known, has_run = new.meta.id, self._known(new), new.HasField("started_at")
+        is_new = (
+            old is None or not is_placed(old) or (old.stand_in == types.STAND_IN_EXTRA and is_wanted(new))
+        )
+        if new.state == types.TASK_STATE_REJECTED and not has_run:
+            if self._is_last(new) and (len(known) == 1 or known[1].node_id != new.node_id):
                 self._set(new, known[1:])
-        elif not is_last and self._takes_over(old, new):
-            self._set(new, (Home(new.node_id, tuple(volumes), id_), *known[:1]))
+        elif is_new and known and known[0].task_id in self._alive and not (new.stand_in or has_run):
+            self._heirs.add(id_)
+        elif is_new or (has_run and id_ in self._heirs):
+            self._heirs.discard(id_)
+            self._set(new, (Home(new.node_id, tuple(local_volumes(new.spec)), id_), *known[:1]))
         if not is_ended(new):
             self._alive.add(id_)
-        elif needs_room(new.spec) and any(each.task_id == id_ for each in self._known(new)[:1]):
+        elif needs_room(new.spec) and self._is_last(new):
             self._ended[id_] = new
 
-    def _takes_over(self, old: types.Task | None, new: types.Task) -> bool:
-        """Report whether this change makes the task the last user of its slot's volumes."""
-        if new.stand_in == types.STAND_IN_EXTRA:
-            return False
-        if old is None or not is_placed(old):
-            return True
-        if old.stand_in == types.STAND_IN_EXTRA:
-            return is_wanted(new)
-        # After a failed start-first update, the older task outlives the newer one.
-        has_exited = is_on_node(old) and is_ended(new) and new.state != types.TASK_STATE_ORPHANED
-        is_in_use = any(each.task_id in self._alive for each in self._known(new)[:1])
-        return has_exited and not new.superseded and not is_in_use
+    def _is_last(self, task: types.Task) -> bool:
+        return any(each.task_id == task.meta.id for each in self._known(task)[:1])
 
     def _set(self, task: types.Task, homes: tuple[Home, ...]) -> None:
         for each in self._known(task):

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from shlex import quote
 from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -295,10 +296,10 @@ def unconfirmed_orphan(tasks: Sequence[types.Task], nodes: Nodes) -> types.Task 
 
 def waiting_advice(node: types.Node) -> str:
     """Return the advice for a stateful slot that waits for a node."""
-    force = "" if node.state == types.NODE_STATE_DOWN else "--force "
+    until = " to be active again" if node.availability == types.AVAILABILITY_DRAIN else ""
     return (
-        f"the service is stateful, so the slot waits for node {node.hostname}. To give up that node and its "
-        f"data, turn its host off and run `swarmnet node rm {force}{node.meta.id}`"
+        f"the service is stateful, so the slot waits for node {node.hostname}{until}. To give up that node "
+        f"and its data, turn its host off and run `swarmnet node rm --force {quote(node.meta.id)}`"
     )
 
 

@@ -91,6 +91,9 @@ def task_template(spec: types.ServiceSpec) -> types.ServiceSpec:
     ports = [port for port in spec.endpoint.ports if port.mode == types.PUBLISH_MODE_HOST]
     for name in (*_SERVICE_FIELDS, *_PLACEMENT_FIELDS):
         out.ClearField(name)
+    for part in ("limits", "reservations", "dns"):
+        if not getattr(out, part).ByteSize():  # Docker's client adds these when it edits a spec
+            out.ClearField(part)
     if ports:
         out.endpoint.ports.extend(ports)
         for port in out.endpoint.ports:
