@@ -16,7 +16,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.encrypting import progress_word
-from swarmnet.core.network.entitlement import entitled, holders, may_hold_networks, scopes_of
+from swarmnet.core.network.entitlement import holders, may_hold_networks, recipients, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.rotation import NODE_DOWN
@@ -105,10 +105,10 @@ def _has_returned(change: Event | None) -> bool:
     return old.state == types.NODE_STATE_DOWN != new.state
 
 
-def _recipients(state: State, scope_id: str) -> frozenset[str]:
+def _issued_to(state: State, scope_id: str) -> frozenset[str]:
     """Return the nodes that a new epoch is issued to. Managers before 0.6.0 also list those that are down."""
     if is_enabled(state, Feature.UNREACHABLE_TASKS):
-        return entitled(state, scope_id)
+        return recipients(state, scope_id)
     return frozenset([each.meta.id for each in holders(state, scope_id)])
 
 
@@ -145,7 +145,7 @@ def _add_scope_events(
     after = {each.number for each in new.epochs} if new is not None else set()
     for number in sorted(after - before):
         events.add(_KEY, "create", (scope_id, name, number), (), reason)
-        if nodes := [n for n in _recipients(state, scope_id) if (scope_id, n) not in gained]:
+        if nodes := [n for n in _issued_to(state, scope_id) if (scope_id, n) not in gained]:
             events.add(_KEY, "issue", (scope_id, name, number), nodes, reason)
     if old is not None and new is not None:
         current = _current(new)
@@ -153,7 +153,7 @@ def _add_scope_events(
             events.add(_KEY, "switch", (scope_id, name, current), (), reason)
         if new.phase == types.ROTATION_PHASE_RETIRE != old.phase:
             left_out = skipped(new.epochs[-1:])
-            up = list(entitled(state, scope_id).difference(left_out))
+            up = list(recipients(state, scope_id).difference(left_out))
             # Managers before 0.4.0 always record it, and all managers must give events the same ids.
             if up or not left_out or not is_enabled(state, Feature.OMITTED_ACKNOWLEDGE):
                 events.add(_KEY, "acknowledge", (scope_id, name, current), up, reason)

@@ -2,7 +2,7 @@
 
 Every worker holds the gossip keys, and the keys of each network on which it has an endpoint. A worker that is
 unconfirmed, or that a leader before 0.4.0 fenced, holds none; one that was drained by force holds only the
-gossip keys. A worker that is down remains a holder of the keys that it has, but is entitled to no new one.
+gossip keys. A worker that is down remains a holder of the keys that it has, but is sent no new one.
 """
 
 from __future__ import annotations
@@ -45,9 +45,16 @@ def holders(view: View, scope_id: str) -> list[types.Node]:
     return [node for node in nodes if node is not None and may_hold(node)]
 
 
-def entitled(view: View, scope_id: str) -> frozenset[str]:
+def recipients(view: View, scope_id: str) -> frozenset[str]:
     """Return the ids of the nodes that are sent the scope's keys: its holders that are not down."""
     return frozenset([e.meta.id for e in holders(view, scope_id) if e.state != types.NODE_STATE_DOWN])
+
+
+def entitled(view: View, scope_id: str) -> frozenset[str]:
+    """Return the ids of the nodes that the API lists for a scope. For gossip, these include down workers."""
+    if scope_id == GOSSIP_SCOPE:
+        return frozenset([node.meta.id for node in holders(view, scope_id)])
+    return recipients(view, scope_id)
 
 
 def scopes_of(view: View, node_id: str) -> frozenset[str]:

@@ -2815,7 +2815,7 @@ class KeyView(_message.Message):
     def scope(self) -> _types_pb2.KeyScope: ...
     @_builtins.property
     def entitled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """IDs of the nodes that are entitled to the scope's keys, and not down"""
+        """IDs of the nodes that are entitled to the scope's keys; for a network, none that is down"""
 
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
