@@ -15,10 +15,10 @@ and destination.py when and where a new task may start.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from shlex import quote
 from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -299,7 +299,7 @@ def waiting_advice(node: types.Node) -> str:
     until = " to be active again" if node.availability == types.AVAILABILITY_DRAIN else ""
     return (
         f"the service is stateful, so the slot waits for node {node.hostname}{until}. To give up that node "
-        f"and its data, turn its host off and run `swarmnet node rm --force {quote(node.meta.id)}`"
+        f"and its data, turn its host off and run `swarmnet node rm --force {shlex.quote(node.meta.id)}`"
     )
 
 
