@@ -65,6 +65,7 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_other_programs.py::test_unencrypted_networks_coexist_with_other_programs",
         "e2e/test_cluster_store_zookeeper_consul.py",  # kv, and the same lab with etcd
         "e2e/test_long_running_clients.py::test_example_survives_faults_expiry_and_a_rotation",
+        "e2e/test_lab_power.py::test_swarm_returns_after_a_power_cut_and_a_shutdown",  # explore
         "e2e/test_policy_adoption.py",  # explore, and test_policy_confirmation.py
         "e2e/test_policy_guide.py",  # the same
         "e2e/test_raft_full_disk.py",  # unit/manager/raft/test_raft_full_disk.py

@@ -72,7 +72,8 @@ def kill_all(lab: Instance, host: Host) -> None:
     """Kill the host's processes after `freeze_all`, and wait until they have ended."""
     while found := on_host(lab, host):
         # Those that still run go first. Then children, because the kernel resumes an orphaned process group.
-        for each in sorted(found[::-1], key=lambda process: bool(process.parent)):
+        found.reverse()
+        for each in sorted(found, key=lambda process: bool(process.parent)):
             send(each.path, signal.SIGKILL)
         if not _wait_for_end(found, COMMAND_TIMEOUT_S):
             raise DeadlineExceeded(f"a process has survived SIGKILL for {COMMAND_TIMEOUT_S:.0f} s")
