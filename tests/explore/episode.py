@@ -26,10 +26,10 @@ from tests.explore.driver.observer import Observer
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.traffic import Traffic
 from tests.explore.driver.wire import Wire
-from tests.explore.invariants import bystanders, egress, files, kernel, orchestration, packets, reports
+from tests.explore.invariants import bystanders, egress, files, kernel, orchestration, packets, reports, slots
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.history import Round, Step
-from tests.explore.model.state import DOCKER_CONTAINERS, Model
+from tests.explore.model.state import DOCKER_CONTAINERS, Fault, Kind, Model
 
 from swarmnet.lab import Lab
 
@@ -48,6 +48,13 @@ INVARIANTS: Final = (
     orchestration.nodes_stay_up,
     orchestration.tasks_do_not_fail,
     orchestration.rotations_finish,
+    slots.tasks_start_once,
+    slots.successors_wait,
+    slots.slots_find_their_data,
+    slots.moves_are_reported,
+    slots.jobs_run_once,
+    slots.reboots_fail_no_task,
+    slots.adopted_tasks_keep_their_logs,
     files.tasks_have_their_files,
     reports.logs_have_no_errors,
 )
@@ -67,7 +74,7 @@ class Episode:
             hosts.prepare(swarm)
         self.evidence = Evidence(swarm, Observer(swarm), Wire(), random.Random(str(plan)))
         if plan.setup.engine:  # on a busy machine, the worker's restart for the engine marks it down
-            list(orchestration.nodes_marked_down(self.evidence))
+            self.evidence.read_events()
         if plan.setup.esp:
             self.evidence.wire.capture()
         self.failures: list[Failure] = []
@@ -101,6 +108,7 @@ class Episode:
         for host in self.swarm.model.moved:
             self._perform(f"readdress {host}")
         self.swarm.model = Model(self.swarm.model.setup)
+        self.swarm.journal.clear()
         self.swarm.placement = self.swarm.settle()
         self._begin_round()
 
@@ -119,6 +127,7 @@ class Episode:
 
     def _begin_round(self) -> None:
         self._first_step = len(self.evidence.steps)
+        self._alive = frozenset(each.task for each in self.swarm.journal.alive())
         self._advance(plans.after(self.swarm.model, plans.CHECK), time.monotonic())
         self.evidence.traffic = Traffic(self.swarm.model, self.swarm.placement, self.evidence.connections)
 
@@ -139,7 +148,11 @@ class Episode:
         _say("    " + " ".join(map(str, swarm.placement.endpoints)))
         started = evidence.observer.services_with_new_tasks(before.ids())
         started |= {each.owner for each in swarm.placement.endpoints if each.id not in before.ids()}
-        evidence.round = Round(evidence.steps[self._first_step :], before, swarm.placement, started)
+        evidence.read_events()
+        steps, down = evidence.steps[self._first_step :], frozenset(e.name for e in evidence.marked_down())
+        evidence.rounds.append(
+            Round(steps, before, swarm.placement, started, self._alive, down, evidence.reported_moves())
+        )
         self._release_namespaces()
         for invariant in INVARIANTS:
             self._verify(invariant)
@@ -166,10 +179,13 @@ class Episode:
         model = self.swarm.model
         lines = list(map(ending, model.containers))
         lines += [f"service rm {each}" for each in model.services]
+        lines += [f"job rm {each}" for each in model.jobs]
         lines += [f"files rm {each}" for each in model.files]
         for line in (*lines, *(f"network rm {each}" for each in model.networks)):
             self._perform(line)
         self.swarm.settle()
+        for volume in self.swarm.command("volume", "ls", "--format=--node={{.Node}} {{.Name}}").splitlines():
+            self.swarm.command("volume", "rm", *volume.split())
         if model.ingress:
             self.swarm.attempt("service", "rm", "ingress")  # it exists only if a port was ever published
             self.swarm.command("network", "rm", "ingress")
@@ -216,12 +232,17 @@ def save_state(swarm: Swarm, file: Path) -> None:
     """Save what an operator would look at, because the lab ends with the episode."""
     with file.open("w") as out:
         print(swarm.model, *map(repr, swarm.placement.endpoints), sep="\n", file=out)
-        commands = "status", "node ls", "ps", "key ls", "events --since=1h --until=0s"
+        for run in swarm.journal.runs():
+            print(f"{run} started {time.monotonic() - run.started:.1f} s ago, beside", *run.beside, file=out)
+        commands = ["status", "node ls", "ps", "key ls", "events --since=1h --until=0s"]
+        for name in swarm.model.workloads:
+            commands += f"service ps --no-trunc {name}", f"service logs --tail=5 {name}"
         for command in commands if swarm.model.serving_manager() else ():
             result = swarm.attempt(*command.split())
             print(f"$ swarmnet {command}\n{result.out}{result.err}", file=out)
         for host in swarm.model.setup.workers:
-            print(f"$ kernel of {host}\n{kernel.dump(swarm, host)}", file=out)
+            if Fault(Kind.OFF, host) not in swarm.model.faults:
+                print(f"$ kernel of {host}\n{kernel.dump(swarm, host)}", file=out)
 
 
 if __name__ == "__main__":

@@ -19,14 +19,17 @@ from dataclasses import asdict, dataclass
 from typing import Final, Self
 
 from tests.explore.actions import (  # noqa: F401  they register
+    absences,
     containers,
     docker,
     faults,
     files,
     hosts,
+    jobs,
     lookups,
     networks,
     nodes,
+    power,
     services,
     updates,
 )

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from tests.explore.model.state import CONTAINERS, NETWORKS, SERVICES
+from tests.explore.model.state import CONTAINERS, JOBS, NETWORKS, SERVICES
 from tests.explore.plan import CHECK, Plan, split
 
 
@@ -38,7 +38,7 @@ def _cuts(lines: list[str], evidence: str) -> Iterator[list[str]]:
     last = max((at + 1 for at, line in enumerate(lines[:-1]) if line == CHECK), default=0)
     merged = [line for line in lines[:last] if line != CHECK and not split(line)[0].is_fault]
     merged += [CHECK, *lines[last:]]
-    unnamed = {each for each in (*SERVICES, *CONTAINERS) if not re.search(rf"\b{each}\b", evidence)}
+    unnamed = {each for each in (*SERVICES, *JOBS, *CONTAINERS) if not re.search(rf"\b{each}\b", evidence)}
     yield _without(merged, unnamed)
     yield merged
     yield _without(lines, unnamed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import struct
 import subprocess
 import sys
@@ -10,12 +11,15 @@ from pathlib import Path
 import pytest
 from tests.explore import plan as plans
 from tests.explore.actions.action import ACTIONS
+from tests.explore.driver.journal import Journal
 from tests.explore.driver.prober import SECRET
 from tests.explore.driver.wire import Wire
 from tests.explore.model.history import Round, Step, mtu_range
+from tests.explore.model.slots import Run, Slot, forbidden_overlaps, running_during_silence, successions
 from tests.explore.model.state import Endpoint, Model, Network, Placement, Setup
 from tests.explore.plan import CHECK, Plan
 from tests.explore.shrink import shrink
+from tests.waiting import eventually
 
 
 def steps_of(*lines, managers=1):
@@ -29,7 +33,9 @@ def steps_of(*lines, managers=1):
 
 
 def test_model_and_plans_use_no_code_of_the_product():
-    modules = "tests.explore.plan, tests.explore.model.routes, tests.explore.model.names"
+    modules = (
+        "tests.explore.plan, tests.explore.model.routes, tests.explore.model.names, tests.explore.model.slots"
+    )
     program = f"import sys, {modules}; print(*(each for each in sys.modules if each.startswith('swarmnet')))"
     root = Path(__file__).parents[2]
     assert subprocess.check_output([sys.executable, "-c", program], cwd=root, text=True).split() == []
@@ -37,7 +43,7 @@ def test_model_and_plans_use_no_code_of_the_product():
 
 def test_seeds_use_every_action_and_their_plans_survive_as_text():
     drawn = [plans.draw(seed, Setup(1 + 2 * (seed % 2), esp=seed % 5 == 0), 12) for seed in range(30)]
-    drawn += [plans.draw(seed, Setup(3, worker_count=5, soak=True), 40) for seed in range(3)]
+    drawn += [plans.draw(seed, Setup(3, worker_count=5, soak=True), 40) for seed in range(5)]
     drawn += [plans.draw(seed, Setup(engine=True), 12) for seed in range(12)]
     assert {plans.split(line)[0].verb for each in drawn for line in each.lines if line != CHECK} == {*ACTIONS}
     assert Plan.parse(str(drawn[0]).replace("\n", "  # a remark\r\n")) == drawn[0]
@@ -87,6 +93,119 @@ def test_an_update_excuses_only_the_tasks_that_it_replaces(change, ended, excuse
     steps = steps_of("service create sa --replicas=3", CHECK, f"service update sa {change}")
     tasks = tuple(Endpoint(f"id{slot}", f"sa.{slot}", "sa", "w1", {}) for slot in (1, 2, 3))
     assert (not Round(steps[2:], Placement(tasks), Placement(tasks[ended:])).lost_without_cause()) == excused
+
+
+VOLUME = "--mount=source=data,target=/srv"
+ON_W1 = "--constraint=node.hostname==w1"
+SILENCE = "partition w1 m1 both", "wait 30", "heal"
+ISOLATION = "partition m1 w1,w2 both", "wait 30", "heal"
+REBOOT = "power-off w1", "boot w1"
+
+
+def rounds_of(creation, lines, alive=("old",)):
+    """Return a round that starts the task `old` on w1, and one with the lines, which ends with `new`."""
+    steps, name = steps_of(creation, "wait 1", CHECK, *lines), creation.split()[2]
+    old, new = (Placement((Endpoint(each, f"{name}.1", name, "w1", {}),)) for each in ("old", "new"))
+    second = Round(steps[3:], old, new, alive_before=frozenset(alive), marked_down=frozenset(["w1"]))
+    return [Round(steps[:3], Placement(), old), second]
+
+
+def runs_of(name, host):
+    old = Run("old", Slot(name, 1, "1"), "w1", "w1", 0, ("old",))
+    return old, Run("new", old.slot, host, host, 99, ("new",), beside=(old,))
+
+
+@pytest.mark.parametrize(
+    ("options", "lines", "excused"),
+    [
+        ("", SILENCE, True),
+        ("", ISOLATION, False),
+        (ON_W1, SILENCE, False),
+        ("--mode=global", SILENCE, False),
+        ("--stateful", SILENCE, False),
+        ("--stateful", REBOOT, True),
+        ("", ("power-off m1", "wait 30", "boot m1"), False),
+    ],
+)
+def test_silence_excuses_only_a_task_that_can_be_replaced(options, lines, excused):
+    assert (not rounds_of(f"service create sa {options}", lines)[-1].lost_without_cause()) == excused
+
+
+@pytest.mark.parametrize(
+    ("options", "lines", "excused"),
+    [
+        ("", ["service update sa --force"], False),
+        ("", REBOOT, False),
+        ("", ISOLATION, False),
+        ("", ["node maintain w2"], False),
+        ("", ["wait 100", "node maintain w1"], False),
+        ("", ["node maintain w1"], True),
+        ("", ["service update sa --constraint-add=node.hostname!=w1"], True),
+        ("", SILENCE, True),
+        ("--stateful", SILENCE, False),
+        ("--stateful", ["node maintain w1 --force"], False),
+        ("--stateful", ["node rejoin w1 evict"], True),
+    ],
+)
+def test_a_slot_leaves_its_data_only_after_a_cause_on_that_node(options, lines, excused):
+    (move,) = successions(runs_of("sa", "w2"), rounds_of(f"service create sa {VOLUME} {options}", lines))
+    assert (move.leaves_data, move.may_move()) == (True, excused)
+
+
+@pytest.mark.parametrize(
+    ("options", "host", "excused"),
+    [
+        ("", "w1", False),
+        ("", "w2", True),
+        ("--update-order=start-first", "w1", True),
+        ("--stateful", "w2", False),
+    ],
+)
+def test_overlap_needs_start_first_or_another_node_and_no_stateful_slot(options, host, excused):
+    round_ = rounds_of(f"service create sa {options}", SILENCE)[-1]
+    assert (not forbidden_overlaps(round_, runs_of("sa", host)[1])) == excused
+
+
+@pytest.mark.parametrize(
+    ("options", "lines", "alive", "excused"),
+    [
+        ("", SILENCE, ["old"], True),
+        ("", ISOLATION, ["old"], False),
+        (ON_W1, SILENCE, ["old"], False),
+        (ON_W1, REBOOT, ["old"], True),
+        (ON_W1, REBOOT, [], False),
+    ],
+)
+def test_a_job_runs_again_only_if_it_was_replaced_or_interrupted(options, lines, alive, excused):
+    rounds = rounds_of(f"job create ja --mode=replicated-job {options}", lines, alive)
+    assert [each.may_repeat_job() for each in successions(runs_of("ja", "w1"), rounds)] == [excused]
+
+
+@pytest.mark.parametrize(
+    ("options", "counts"),
+    [("", [3, 3]), (VOLUME, [3, 1]), ("--stateful", [2, 1]), ("--mode=global", [2, 1])],
+)
+def test_silent_tasks_count_only_through_their_stand_ins(options, counts):
+    model = steps_of(f"service create sa --replicas=3 {options}")[-1].model
+    service, hosts = model.services["sa"], model.setup.workers
+    assert [running_during_silence(model, service, hosts, each) for each in ({"w1"}, {"w1", "w2"})] == counts
+
+
+def test_journal_records_an_overlap_only_while_the_earlier_process_lives(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # a socket's path is limited
+    journal = Journal(Path("journal"))
+
+    def start(task):
+        sock = socket.socket(socket.AF_UNIX)
+        sock.connect("journal/socket")
+        sock.sendall(f"{task} sa 1 1 w1 id\n".encode())
+        eventually(lambda: task in [each.task for each in journal.runs()])
+        return sock
+
+    start("a").close()
+    with start("b"), start("c"):
+        assert [[one.task for one in each.beside] for each in journal.runs()] == [[], [], ["b"]]
+    assert journal.alive() == []
 
 
 def test_mtu_may_follow_only_an_active_host_and_only_for_a_while():

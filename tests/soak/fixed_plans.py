@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tests.explore import plan as plans
-from tests.explore.model.state import Setup
+from tests.explore.model.state import DATA_FOLDER, Setup
 
 OPENING: Final = (
     "network create ingress --ingress --opt=encrypted=false",
@@ -44,12 +44,13 @@ def closing(setup: Setup) -> list[str]:
         "from=10.133.0.0/28,host-ip=any"
         for number, protocol, mode in ((8081, "tcp", "ingress"), (8082, "udp", "host"))
     )
+    volume = f"--mount=source=data-sb,target={DATA_FOLDER}"
     subnets = "--subnet=10.51.0.0/26 --subnet=fd00:51::/64"
     return [
         f"network create ingress --ingress {encryption} --subnet=10.59.0.0/26 --subnet=fd00:59::/64",
         f"network create n1 {encryption} {subnets} --attachable --opt=policy=enforce",
         f"service create sa --network=name=n1 --mode=global --update-parallelism=0 --publish={port} {egress}",
-        f"service create sb --network=name=n1 --mode=global {' '.join(limited)}",
+        f"service create sb --network=name=n1 --mode=global {volume} {' '.join(limited)}",
         *[f"raft transfer-leader m{setup.managers}"] * (setup.managers > 1),
         "files give sa f1",
         *(f"container connect b{host} {host} n1" for host in setup.workers),

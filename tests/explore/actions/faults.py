@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 _GOSSIP_PORT: Final = 7946
 _LINK_FAULTS: Final = (Kind.CUT, Kind.IMPAIRED, Kind.GOSSIP_IMPAIRED, Kind.NARROWED)
+_ENDINGS: Final = {Kind.STOPPED: "start", Kind.RESTARTING: "start", Kind.PAUSED: "resume"}
 _FLUSHES: Final = {
     "nftables": "nft flush ruleset",
     "iptables": "for table in filter nat mangle raw; do iptables-legacy -w -F -t $table; done",
@@ -27,6 +28,12 @@ def _draw_worker(dice: Dice, model: Model) -> str:
     """Pick a worker. One that is drained or faulty already is more likely, since states interact."""
     special = {*model.drained, *(each.host for each in model.faults)} & set(model.setup.workers)
     return dice.pick(special if special and dice.chance(0.4) else model.setup.workers)
+
+
+def _add_daemon_fault(model: Model, fault: Fault) -> None:
+    require(all((each.host, each.daemon) != (fault.host, fault.daemon) for each in model.faults))
+    require(fault.kind is Kind.PAUSED or (fault.host, fault.daemon) not in model.setup.spared)
+    model.faults.append(fault)
 
 
 class _Fault(Action):
@@ -45,15 +52,13 @@ class _DaemonFault(_Fault):
             yield f"{self.verb} {_draw_worker(dice, model)} worker"
 
     def expect(self, model: Model, host: str, daemon: str) -> None:
-        require(all((each.host, each.daemon) != (host, daemon) for each in model.faults))
-        require(self.kind is Kind.PAUSED or (host, daemon) not in model.setup.spared)
-        model.faults.append(Fault(self.kind, host, daemon))
+        _add_daemon_fault(model, Fault(self.kind, host, daemon))
 
     def perform(self, swarm: Swarm, host: str, daemon: str) -> None:
         getattr(swarm.lab, self.verb)(host, daemon=daemon)
 
     def undo(self, host: str, daemon: str) -> str:
-        return f"{'resume' if self.kind is Kind.PAUSED else 'start'} {host} {daemon}"
+        return f"{_ENDINGS[self.kind]} {host} {daemon}"
 
 
 class Kill(_DaemonFault):
@@ -64,6 +69,25 @@ class Stop(_DaemonFault):
     verb, weight = "stop", 1.5
 
 
+class Restart(_Fault):
+    """`restart HOST stop|kill` ends a worker, and keeps its DNS sockets until `start`, as systemd does."""
+
+    verb, weight, lasts_s = "restart", 2, (0, 0, 2)
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        yield f"{self.verb} {_draw_worker(dice, model)} {dice.pick(['stop', 'kill'])}"
+
+    def expect(self, model: Model, host: str, how: str) -> None:
+        require(how in ("stop", "kill"))
+        _add_daemon_fault(model, Fault(Kind.RESTARTING, host, "worker"))
+
+    def perform(self, swarm: Swarm, host: str, how: str) -> None:
+        getattr(swarm.lab, how)(host, daemon="worker", keep_sockets=True)
+
+    def undo(self, host: str, _how: str) -> str:
+        return f"start {host} worker"
+
+
 class Pause(_DaemonFault):
     verb, weight, kind = "pause", 1, Kind.PAUSED
 
@@ -72,8 +96,9 @@ class Start(_DaemonFault):
     verb = "start"
 
     def expect(self, model: Model, host: str, daemon: str) -> None:
-        require(Fault(self.kind, host, daemon) in model.faults)
-        model.faults.remove(Fault(self.kind, host, daemon))
+        fault = next((each for each in model.faults if (each.host, each.daemon) == (host, daemon)), None)
+        require(fault and _ENDINGS[fault.kind] == self.verb)
+        model.faults.remove(fault)
 
     def perform(self, swarm: Swarm, host: str, daemon: str) -> None:
         if self.kind is Kind.PAUSED:
@@ -198,5 +223,5 @@ def recovery(model: Model) -> list[str]:
     """Return the lines that end all faults."""
     lines = ["heal"] if any(each.kind in _LINK_FAULTS for each in model.faults) else []
     lines += ["engine start"] * (model.engine is EngineState.DOWN)
-    verbs = {Kind.STOPPED: "start", Kind.PAUSED: "resume"}
-    return lines + [f"{verbs[each.kind]} {each.host} {each.daemon}" for each in model.faults if each.daemon]
+    lines += [f"boot {each.host}" for each in model.faults if each.kind is Kind.OFF]
+    return lines + [f"{_ENDINGS[e.kind]} {e.host} {e.daemon}" for e in model.faults if e.daemon]

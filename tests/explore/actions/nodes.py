@@ -30,6 +30,7 @@ class SetAvailability(Action):
             force = model.drained.pop(host)
         else:
             require(not model.drained)
+            require(not any(each.is_pinned for each in model.services.values()))  # see `node maintain`
             model.drained[host] = bool(force)
             model.changes.drained.add(host)
         if force:
@@ -51,6 +52,7 @@ class Rejoin(Action):
         require(all(each.host != host for each in model.containers.values()))
         require((host, "worker") not in model.setup.spared)
         model.drained.pop(host, None)
+        model.changes.removed.add(host)
         model.changes.evicted.add(host)
 
     def perform(self, swarm: Swarm, host: str, how: str) -> None:

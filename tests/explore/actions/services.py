@@ -11,6 +11,7 @@ from tests.explore.actions import rules
 from tests.explore.actions.action import Action, Dice, fields, options
 from tests.explore.model.state import (
     ALIASES,
+    DATA_FOLDER,
     OUTSIDE_ADDRESS,
     PORT_KEYS,
     SERVICES,
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
 
 _SHORT_WAITS: Final = ("--restart-delay=1s", "--update-monitor=1s", "--rollback-monitor=1s")
+_RESTART_POLICIES: Final = ("max-attempts=1", "max-attempts=2", "condition=none", "condition=on-failure")
 
 
 # Each aspect returns the options of `service update` that change it at random.
@@ -86,6 +88,10 @@ def _constraint(dice: Dice, model: Model, service: Service) -> str:
     return f"--constraint-add=node.hostname{dice.pick(['==', '!='])}{dice.pick(model.setup.workers)}"
 
 
+def _stateful(_dice: Dice, _model: Model, service: Service) -> str:
+    return "" if service.replicas is None else f"--{'no-' * service.stateful}stateful"
+
+
 _ASPECTS: Final[dict[Callable[[Dice, Model, Service], str], tuple[float, str]]] = {
     _network: (2, ""),
     _port: (3, "ports"),
@@ -96,6 +102,7 @@ _ASPECTS: Final[dict[Callable[[Dice, Model, Service], str], tuple[float, str]]] 
     _locality: (0.5, ""),
     _stack: (0.7, ""),
     _constraint: (0.7, ""),
+    _stateful: (0.4, "stateful"),
 }
 """The weight and the feature of each aspect."""
 
@@ -126,7 +133,13 @@ def _apply(service: Service, words: Sequence[str]) -> None:
 
 
 _SETTINGS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
-    "mode": ("replicas", lambda _: None),
+    "mode": ("replicas", lambda value: None if value.startswith("global") else 1),
+    "mount": ("volume", lambda value: fields(value)["source"]),
+    "stateful": ("stateful", lambda _: True),
+    "no-stateful": ("stateful", lambda _: False),
+    "update-order": ("start_first", lambda value: value == "start-first"),
+    "restart-max-attempts": ("restart_limit", int),
+    "restart-condition": ("restart_limit", lambda value: 0 if value == "none" else None),
     "egress-policy": ("egress_policy", str),
     "endpoint-mode": ("dnsrr", lambda value: value == "dnsrr"),
     "endpoint-locality": ("prefers_node", lambda value: value == "prefer-node"),
@@ -166,6 +179,12 @@ def _task_spec(service: Service) -> object:
 def _store(model: Model, name: str, new: Service) -> None:
     old, changes = model.services[name], model.changes
     require(new != old)
+    if new.is_pinned:  # a plan cannot know where the data is, so no node may become unfit for good
+        require(
+            new.constraint in ("", old.constraint)
+            if old.is_pinned
+            else model.eligible(new) == model.setup.workers
+        )
     if _task_spec(new) != _task_spec(old):
         changes.replaced.add(name)
     if new.replicas != old.replicas:
@@ -175,6 +194,12 @@ def _store(model: Model, name: str, new: Service) -> None:
         model.previous[name] = old
     changes.edited.add(name)
     model.services[name] = new
+
+
+def new_service(model: Model, words: Sequence[str]) -> Service:
+    service = Service(model.next_serial())
+    _apply(service, words)
+    return service
 
 
 class CreateService(Action):
@@ -190,20 +215,25 @@ class CreateService(Action):
         words += [each for each in _draw_options(dice, model, service, 4) if "-rm=" not in each]
         words += ["--health-cmd=true", "--health-interval=2s"] * dice.chance(0.2, "health")
         words += ["--update-parallelism=0"] * dice.chance(0.7)
-        words += ["--update-order=start-first"] * dice.chance(0.3)
+        if dice.chance(0.4, "volumes"):
+            words.append(
+                f"--mount=source=data-{name}{dice.pick(['', '{{.Task.Slot}}'])},target={DATA_FOLDER}"
+            )
+            words += ["--stateful"] * bool(service.replicas and dice.chance(0.4, "stateful"))
+        words += [f"--restart-{dice.pick(_RESTART_POLICIES)}"] * dice.chance(0.3, "restart limits")
+        words += ["--update-order=start-first"] * (dice.chance(0.3) and "--stateful" not in words)
         yield " ".join([self.verb, name, *words]).replace("-add=", "=")
 
     def expect(self, model: Model, name: str, *words: str) -> None:
         require(name not in model.services)
-        model.services[name] = Service(model.next_serial())
-        _apply(model.services[name], words)
+        model.services[name] = new_service(model, words)
         model.changes.edited.add(name)
         model.changes.replaced.add(name)
 
     def perform(self, swarm: Swarm, name: str, *words: str) -> None:
-        swarm.command(
-            "service", "create", "-d", f"--name={name}", *words, *_SHORT_WAITS, "host", *swarm.server
-        )
+        task = swarm.journal.task_arguments(name, new_service(swarm.model.copy(), words), swarm.program)
+        task += map(str, TARGET_PORTS)
+        swarm.command("service", "create", "-d", f"--name={name}", *words, *_SHORT_WAITS, *task)
 
 
 class UpdateService(Action):
@@ -262,6 +292,9 @@ class CrashTask(Action):
     def expect(self, model: Model, name: str, _number: str) -> None:
         require(name in model.services and name not in model.changes.edited)  # that would pause an update
         model.changes.lost_tasks[name] += 1
+        service = model.services[name]
+        model.crashes[service.serial] += 1
+        require(service.restart_limit is None or model.crashes[service.serial] <= service.restart_limit)
 
     def perform(self, swarm: Swarm, name: str, number: str) -> None:
         for task in swarm.placement.of(name)[int(number) :][:1]:

@@ -39,6 +39,7 @@ class BreakService(Action):
 
     def expect(self, model: Model, name: str, _action: str) -> None:
         _require_tasks_on_sound_workers(model, name)
+        require(model.services[name].restart_limit is None)
         model.previous.pop(name, None)
         for each in (model.changes.edited, model.changes.replaced):
             each.add(name)
@@ -71,8 +72,8 @@ class RollService(Action):
     def expect(self, model: Model, name: str) -> None:
         _require_tasks_on_sound_workers(model, name)
         service = model.services[name]
-        require(not service.dnsrr and not any(each.host_mode for each in service.ports.values()))
-        _store(model, name, replace(service, forced=model.next_serial()))
+        require(not service.dnsrr and not service.has_host_port)
+        _store(model, name, replace(service, start_first=True, forced=model.next_serial()))
 
     def perform(self, swarm: Swarm, name: str) -> dict[str, int]:
         from tests.explore.driver.requests import ANSWERED, none_may_fail

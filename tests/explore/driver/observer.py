@@ -39,7 +39,7 @@ class Observer:
         self._vacancies: defaultdict[str, list[Vacancy]] = defaultdict(list)
         self._polled_at = 0.0
         self._services: dict[str, str] = {}
-        """The service of each task that was ever seen."""
+        """The service of each task that was ever seen on a node."""
         threading.Thread(target=self._run, daemon=True).start()
 
     def services_with_new_tasks(self, old: set[str]) -> frozenset[str]:
@@ -81,4 +81,6 @@ class Observer:
             for latest in self._vacancies.get(address, [])[-1:]:
                 latest.until = self._polled_at
         self._holders, self._polled_at = holders, began
-        self._services.update({each.meta.id: each.spec.name for each in tasks if each.service_id})
+        self._services.update(
+            {each.meta.id: each.spec.name for each in tasks if each.service_id and each.node_id}
+        )

@@ -36,9 +36,13 @@ def start(lab: Lab, server: Sequence[str], workers: Sequence[str]) -> None:
     sock.bind((OUTSIDE_ADDRESS, 53))
     lab.run(OUTSIDE, ["ip", "route", "add", "local", ROTATING_POOL, "dev", "lo"]).check_returncode()
     threading.Thread(target=_serve_dns, args=[sock], daemon=True).start()
-    (settings := lab.folder / "resolv.conf").write_text(f"nameserver {OUTSIDE_ADDRESS}\n")
+    (lab.folder / "resolv.conf").write_text(f"nameserver {OUTSIDE_ADDRESS}\n")
     for host in workers:
-        lab.run(host, ["mount", "--bind", str(settings), "/etc/resolv.conf"]).check_returncode()
+        set_name_server(lab, host)
+
+
+def set_name_server(lab: Lab, host: str) -> None:
+    lab.run(host, ["mount", "--bind", str(lab.folder / "resolv.conf"), "/etc/resolv.conf"]).check_returncode()
 
 
 def forward_published_ports(lab: Lab, host: str) -> None:

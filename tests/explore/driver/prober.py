@@ -25,6 +25,7 @@ SECRET: Final = b"must-be-encrypted"
 """The start of every request that crosses an encrypted network."""
 _HOME: Final = f"/proc/self/fd/{os.open('/proc/self/ns/net', os.O_RDONLY)}"
 _LARGE_BYTES: Final = 3000
+_DNS_HEADER_BYTES: Final = 12
 _BURST: Final = 100
 _NUMBERS: Final = count()
 
@@ -136,6 +137,8 @@ class Prober:
             if not (data := probe.sock.recv(9999)):
                 probe.error = "closed"
             elif isinstance(probe.target, Lookup):
+                if not data[_DNS_HEADER_BYTES:].startswith(probe.request[_DNS_HEADER_BYTES:]):
+                    return  # a worker that was away answers another question, which came from the same port
                 probe.reply = _addresses(data)
             elif probe.request in data:
                 probe.reply = data.decode()[:80]

@@ -14,6 +14,7 @@ from tests.e2e.cli import Result, run_cli
 from tests.explore.driver.containers import Containers
 from tests.explore.driver.docker import Docker
 from tests.explore.driver.failure import Stuck
+from tests.explore.driver.journal import Journal
 from tests.explore.driver.prober import Probe, Prober, inside
 from tests.explore.model.names import Lookup
 from tests.explore.model.state import (
@@ -46,6 +47,7 @@ class _Listing:
     nodes: dict[str, types.Node]
     networks: dict[str, str]
     services: list[types.Service]
+    jobs: list[control.ServiceView]
     tasks: list[types.Task]
 
 
@@ -56,8 +58,9 @@ class Swarm:
         """The state before the action that is being performed."""
         self.placement = Placement()
         """The placement at the last check."""
-        program = Path(__file__).with_name("server.py").read_text()
-        self.server = ["/usr/bin/python3", "-ISc", program, *map(str, TARGET_PORTS)]
+        self.program = Path(__file__).with_name("server.py").read_text()
+        self.server = ["/usr/bin/python3", "-ISc", self.program, *map(str, TARGET_PORTS)]
+        self.journal = Journal(lab.run_dir(OUTSIDE) / "journal")
         self.containers = Containers(lab, self.server)
         self.docker: Docker
         """Set only in a lab with an engine."""
@@ -137,10 +140,12 @@ class Swarm:
         self._await_leader()
         if self.model.setup.engine and not self.model.drained.get(ENGINE_HOST):
             self._in_docker = list(self.docker.inspect(self.model))
+        views = self.api.ListServices(control.ListRequest()).services
         return _Listing(
             {each.node.meta.id: each.node for each in self.api.ListNodes(control.ListNodesRequest()).nodes},
             {each.meta.id: each.name for each in self.api.ListNetworks(control.ListRequest()).networks},
-            [each.service for each in self.api.ListServices(control.ListRequest()).services],
+            [each.service for each in views if each.service.spec.name not in self.model.jobs],
+            [each for each in views if each.service.spec.name in self.model.jobs],
             [each for each in self.api.ListTasks(control.ListTasksRequest()).tasks if each.state <= _RUNNING],
         )
 
@@ -152,6 +157,11 @@ class Swarm:
             if not task.state == task.desired_state == _RUNNING or task.meta.id in self._crashed:
                 states = map(types.TaskState.Name, (task.state, task.desired_state))
                 yield "{}.{} is {}, to be {}: {}".format(task.spec.name, task.slot, *states, task.message)
+            elif task.unreachable or task.stand_in:
+                yield f"{task.spec.name}.{task.slot} is still unreachable, or stands in for such a task"
+        yield from self._wrong_processes(listing)
+        for view in listing.jobs:
+            yield from (f"{view.service.spec.name} {each}" for each in self._job_lacks(view, listing))
         for each in self._in_docker if ENGINE_HOST in self.model.with_keys() else ():
             if isinstance(each, str) or each.id in self._crashed:
                 yield f"{each} has not restarted"
@@ -162,6 +172,25 @@ class Swarm:
         }
         if leased != {each[0] for container in self._connected() for each in container.addresses.values()}:
             yield f"containers have the leases {sorted(leased)}"
+
+    def _wrong_processes(self, listing: _Listing) -> Iterator[str]:
+        listed = {each.meta.id for each in listing.tasks if each.spec.name in self.model.workloads}
+        alive = {each.task: each for each in self.journal.alive()}
+        yield from (f"{alive[each]} still runs" for each in alive.keys() - listed)
+        yield from (f"task {each} has no process" for each in listed - alive.keys())
+
+    def _job_lacks(self, view: control.ServiceView, listing: _Listing) -> Iterator[str]:
+        name = view.service.spec.name
+        job, is_finished = self.model.jobs[name], name in self.model.finished
+        runs = self.journal.runs() if is_finished else self.journal.alive()
+        slots = {each.slot.number for each in runs if each.slot.serial == job.serial}
+        wanted, running = self.model.task_count(job), sum(each.spec.name == name for each in listing.tasks)
+        if job.replicas is None:
+            slots &= {id_ for id_, each in listing.nodes.items() if each.hostname in self.model.eligible(job)}
+        if len(slots) != wanted:
+            yield f"has processes for {len(slots)} of {wanted} slots"
+        if (running or view.completed < wanted) if is_finished else (running != wanted or view.completed):
+            yield f"has {running} running and {view.completed} completed tasks"
 
     def _lacks(self, service: types.Service, listing: _Listing) -> Iterator[str]:
         tasks = [each for each in listing.tasks if each.service_id == service.meta.id]
@@ -201,7 +230,9 @@ class Swarm:
 
     def _placement(self, listing: _Listing) -> Placement:
         tasks = []
-        for task in (each for each in listing.tasks if each.service_id and each.spec.name != "ingress"):
+        for task in (
+            each for each in listing.tasks if each.service_id and each.spec.name in self.model.services
+        ):
             host, service, id_ = listing.nodes[task.node_id].hostname, task.spec.name, task.meta.id
             addresses = self._addresses(task.attachments, listing)
             in_order = {each: addresses[each] for each in self.model.services[service].networks}

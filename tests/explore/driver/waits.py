@@ -12,13 +12,15 @@ from tests.explore.driver.swarm import Swarm
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 
-_LIMIT_S: Final = 60.0
+LIMIT_S: Final = 60.0
 _POLL_S: Final = 0.3
 
 
-def until_none(swarm: Swarm, invariant: str, problems: Callable[[], list[str]]) -> None:
+def until_none(
+    swarm: Swarm, invariant: str, problems: Callable[[], list[str]], seconds: float = LIMIT_S
+) -> None:
     """Wait until there are no problems, or raise Stuck."""
-    deadline = time.monotonic() + swarm.limit_s(_LIMIT_S)
+    deadline = time.monotonic() + swarm.limit_s(seconds)
     while found := problems():
         if time.monotonic() > deadline:
             raise Stuck(invariant, "; ".join(found[:5]))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import time
 from collections.abc import Iterator
 from typing import Final
@@ -37,7 +39,9 @@ def _is_wrong(round_: Round, route: Route, was_answered: bool) -> bool:
         return False
     if was_answered:
         return verdicts == {Verdict.DENIED}
-    if round_.loses_gateway(route.source, route.network):
+    if round_.loses_gateway(route.source, route.network) or round_.suspends(route.source, *route.servers):
+        return False
+    if route.encrypted and round_.withholds_key(route.hosts()):
         return False
     return route.service not in round_.churned and not round_.breaks_path(route.hosts())
 
@@ -49,7 +53,11 @@ def bystanders_keep_resolving(evidence: Evidence) -> Iterator[str]:
         lookup, model = probe.target, round_.models[0]
         if not isinstance(lookup, Lookup):
             continue
-        if _is_steady(round_, lookup) and not _is_excused(round_, lookup, probe.reply):
+        if not _is_steady(round_, lookup) or round_.suspends(lookup.source):
+            continue
+        if probe.error == os.strerror(errno.ECONNREFUSED) and round_.keeps_dns_sockets(lookup.source.host):
+            yield f"{_when(probe)} {lookup}: refused, although the sockets were kept"
+        elif not _is_excused(round_, lookup, probe.reply):
             yield f"{_when(probe)} {lookup}: {lookup.mistake(model, probe.reply)}"
 
 
@@ -70,9 +78,9 @@ def _is_steady(round_: Round, lookup: Lookup) -> bool:
 def _is_excused(round_: Round, lookup: Lookup, reply: Answer | None) -> bool:
     if reply is None or lookup.label == OUTSIDE_NAME:
         return lookup.source.host in round_.disturbed and not reply
-    holders = (each for owner in lookup.owners(round_.models[0]) for each in round_.before.of(owner))
+    holders = [each for owner in lookup.owners(round_.models[0]) for each in round_.before.of(owner)]
     hosts = {lookup.source.host, *(each.host for each in holders)}
-    if hosts & (round_.at_risk | round_.model.changes.evicted):
+    if hosts & round_.model.changes.evicted or round_.suspends(*holders):
         return True
     is_hidden = bool(hosts & round_.cut_off)
     return bool(hosts & round_.disturbed) and (

@@ -16,6 +16,9 @@ from tests.explore.driver.traffic import Connection, Traffic
 from tests.explore.driver.wire import Wire
 from tests.explore.model.history import Round, Step
 
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+
 T = TypeVar("T")
 
 
@@ -25,7 +28,7 @@ class Evidence:
     observer: Observer
     wire: Wire
     rng: random.Random
-    round: Round = field(init=False)
+    rounds: list[Round] = field(default_factory=list)
     steps: list[Step] = field(default_factory=list)
     """All steps of the episode."""
     traffic: Traffic = field(init=False)
@@ -34,9 +37,32 @@ class Evidence:
     counts: Counter[str] = field(default_factory=Counter)
     log_offsets: Counter[str] = field(default_factory=Counter)
     last_event: str = ""
+    events: list[types.Event] = field(default_factory=list)
+    """The round's events of nodes and services."""
     failed_tasks: set[str] = field(default_factory=set)
     epochs: dict[str, int] = field(default_factory=dict)
     """The newest epoch of each key scope at the last check."""
+
+    @property
+    def round(self) -> Round:
+        return self.rounds[-1]
+
+    def read_events(self) -> None:
+        """Replace `events` with those since the last call."""
+        self.events, more = [], True
+        kinds = types.EVENT_TYPE_NODE, types.EVENT_TYPE_SERVICE
+        while more:
+            page = self.swarm.api.ListEvents(control.EventsRequest(types=kinds, after=self.last_event))
+            self.events += page.events
+            self.last_event, more = self.events[-1].meta.id if self.events else self.last_event, page.more
+
+    def marked_down(self) -> list[types.EventSubject]:
+        return [one for e in self.events if e.attributes.get("state.new") == "down" for one in e.subjects]
+
+    def reported_moves(self) -> frozenset[str]:
+        return frozenset(
+            one.name for e in self.events if e.action == "data-left-behind" for one in e.subjects
+        )
 
     def sample(self, items: Sequence[T], limit: int) -> list[T]:
         return self.rng.sample(items, min(limit, len(items)))

@@ -22,18 +22,9 @@ def nodes_stay_up(evidence: Evidence) -> Iterator[str]:
     excused = evidence.round.at_risk | evidence.round.model.changes.evicted
     views = evidence.swarm.api.ListNodes(control.ListNodesRequest()).nodes
     managers = {each.node.meta.id for each in views if each.manager_status}
-    for node in nodes_marked_down(evidence):
+    for node in evidence.marked_down():
         if not (evidence.round.may_silence_managers if node.id in managers else node.name in excused):
             yield f"{node.name} was marked down"
-
-
-def nodes_marked_down(evidence: Evidence) -> Iterator[types.EventSubject]:
-    """Yield the nodes that were marked down since the last call."""
-    request = control.EventsRequest(types=[types.EVENT_TYPE_NODE], after=evidence.last_event)
-    for event in evidence.swarm.api.ListEvents(request).events:
-        evidence.last_event = event.meta.id
-        if event.attributes.get("state.new") == "down":
-            yield from event.subjects
 
 
 def tasks_do_not_fail(evidence: Evidence) -> Iterator[str]:

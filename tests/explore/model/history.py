@@ -43,6 +43,12 @@ class Round:
     after: Placement
     started: frozenset[str] = frozenset()
     """The services that had a new task at any time."""
+    alive_before: frozenset[str] = frozenset()
+    """The tasks, also of jobs, whose processes ran at the earlier check."""
+    marked_down: frozenset[str] = frozenset()
+    """The hosts that an event calls down."""
+    reported_moves: frozenset[str] = frozenset()
+    """The services of which an event says that they left data behind."""
 
     @property
     def model(self) -> Model:
@@ -52,9 +58,9 @@ class Round:
     def models(self) -> list[Model]:
         return [each.model for each in self.steps]
 
-    @cached_property
+    @property
     def faults(self) -> set[Fault]:
-        return {each for model in self.models for each in model.faults}
+        return self.model.changes.faults
 
     def hosts_with(self, *kinds: Kind) -> set[str]:
         return {each.host for each in self.faults if each.kind in kinds and each.daemon != "manager"}
@@ -67,7 +73,8 @@ class Round:
     @cached_property
     def cut_off(self) -> set[str]:
         """The workers that may not reach some other host at all."""
-        return self.hosts_with(Kind.CUT, Kind.NARROWED) | {one for each in self.faults for one in each.others}
+        others = {one for each in self.faults for one in each.others}
+        return self.hosts_with(Kind.CUT, Kind.NARROWED, Kind.OFF) | others
 
     @cached_property
     def at_risk(self) -> set[str]:
@@ -80,6 +87,37 @@ class Round:
         return {each for each in setup.workers if self._may_be_down(each)}
 
     @property
+    def down(self) -> set[str]:
+        """The workers that were marked down with good reason."""
+        return self.at_risk if self.model.setup.loses_events else self.at_risk & self.marked_down
+
+    def may_replace(self, name: str, host: str) -> bool:
+        """Report whether the host was down, and another could take over a task of the service or job."""
+        for model in self.models if host in self.down else ():
+            service = model.workloads.get(name)
+            if service and service.replicas is not None and not service.stateful:
+                others = set(model.eligible(service)) - {host}
+                holds_ports = (
+                    service.has_host_port and model.changes.spares(name) and not model.changes.rebooted
+                )
+                if len(others) >= (service.replicas if holds_ports else 1):
+                    return True
+        return False
+
+    def suspends(self, *endpoints: Endpoint) -> bool:
+        """Report whether one is a container on a down node. Unlike a task, it loses its networks."""
+        return any(each.owner == ATTACHED and each.host in self.down for each in endpoints)
+
+    def withholds_key(self, hosts: set[str]) -> bool:
+        """Report whether one of the hosts was down in a round whose rekeying waits for no silent node."""
+        return bool(hosts & self.down and self.model.changes.evicted)
+
+    def keeps_dns_sockets(self, host: str) -> bool:
+        """Report whether the host's name server may delay queries, but never refuses them."""
+        closed = self.hosts_with(Kind.STOPPED, Kind.OFF, Kind.FLUSHED) | self.model.changes.evicted
+        return host in self.hosts_with(Kind.RESTARTING) - closed
+
+    @property
     def may_silence_managers(self) -> bool:
         """True if a leader may have gone without a message from another manager."""
         managers = self.model.setup.manager_hosts
@@ -90,7 +128,7 @@ class Round:
         managers = [] if worker in setup.manager_hosts else setup.manager_hosts
 
         def is_absent(fault: Fault) -> bool:
-            return (fault.host, fault.daemon) == (worker, "worker")
+            return (fault.host, fault.daemon) == (worker, "worker") or fault == Fault(Kind.OFF, worker)
 
         def is_silenced(fault: Fault) -> bool:
             if fault.kind in (Kind.IMPAIRED, Kind.NARROWED):
@@ -108,7 +146,7 @@ class Round:
 
     def loses_state(self, hosts: set[str]) -> bool:
         """Report whether one of the hosts may lose its networks or its address translations."""
-        return bool(hosts & (self.hosts_with(Kind.FLUSHED) | self.at_risk | self.model.changes.evicted))
+        return bool(hosts & (self.hosts_with(Kind.FLUSHED, Kind.OFF) | self.model.changes.evicted))
 
     def breaks_path(self, hosts: set[str]) -> bool:
         """Report whether packets between these hosts may be lost. A daemon's outage alone loses none."""
@@ -137,9 +175,12 @@ class Round:
 
     def lost_without_cause(self) -> list[Endpoint]:
         changes = self.model.changes
-        hosts = self.at_risk | changes.drained | changes.evicted
         suspects = [
-            e for e in self.ended if e.owner not in (ATTACHED, *changes.replaced) and e.host not in hosts
+            e
+            for e in self.ended
+            if e.owner not in (ATTACHED, *changes.replaced)
+            and e.host not in changes.emptied
+            and not self.may_replace(e.owner, e.host)
         ]
         excess = Counter(each.owner for each in suspects) - changes.lost_tasks
         containers = [e for e in self.ended if e.name in DOCKER_CONTAINERS and e.name not in changes.replaced]

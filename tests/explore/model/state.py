@@ -17,6 +17,8 @@ ROTATING_NAME: Final = "store.pool.test"
 ROTATING_POOL: Final = "198.18.0.0/15"
 """Further addresses of OUTSIDE. Each answer for the name has eight new ones, and never the first."""
 SERVICES: Final = ("sa", "sb", "sc", "sd")
+JOBS: Final = ("ja", "jb")
+DATA_FOLDER: Final = "/srv"
 NETWORKS: Final = ("n1", "n2", "n3")
 CONTAINERS: Final = ("b1", "b2", "b3")
 DOCKER_CONTAINERS: Final = ("d1", "d2", "d3", "d4")
@@ -81,6 +83,19 @@ class Setup:
     def workers(self) -> list[str]:
         names = ["m1"] * (self.managers == 1) + [f"w{number + 1}" for number in range(self.worker_count)]
         return names[: self.worker_count]
+
+    @property
+    def remote_workers(self) -> list[str]:
+        return [each for each in self.workers if each not in self.manager_hosts]
+
+    def isolates_manager(self, silent: set[str]) -> bool:
+        """Report whether a sole manager cannot tell these workers' silence from a fault of its own."""
+        return self.managers == 1 and len(silent) > 1 and silent == set(self.remote_workers)
+
+    @property
+    def loses_events(self) -> bool:
+        """True if the event log may overflow within a round, because a soak fills it."""
+        return self.soak
 
     @property
     def spared(self) -> list[tuple[str, str]]:
@@ -148,6 +163,21 @@ class Service:
     forced: int = 0
     files: str = ""
     """The name of the secret and of the config that the tasks have."""
+    volume: str = ""
+    """The name of the local volume at DATA_FOLDER."""
+    stateful: bool = False
+    start_first: bool = False
+    restart_limit: int | None = None
+    """The number of crashes after which a slot is still sure to restart."""
+
+    @property
+    def has_host_port(self) -> bool:
+        return any(each.host_mode for each in self.ports.values())
+
+    @property
+    def is_pinned(self) -> bool:
+        """True if each slot waits for the node that has its data."""
+        return self.stateful and bool(self.volume)
 
 
 @dataclass
@@ -171,7 +201,9 @@ class EngineState(StrEnum):
 
 class Kind(StrEnum):
     STOPPED = "stopped"
+    RESTARTING = "stopped, with its sockets kept"
     PAUSED = "paused"
+    OFF = "off"
     CUT = "cut"
     IMPAIRED = "impaired"
     GOSSIP_IMPAIRED = "gossip impaired"
@@ -206,6 +238,11 @@ class Changes:
     drained: set[str] = field(default_factory=set)
     evicted: set[str] = field(default_factory=set)
     """The workers that lost all their networks, by leaving the swarm or by a forced drain."""
+    removed: set[str] = field(default_factory=set)
+    """The workers that the operator gave up with `node rm`."""
+    rebooted: set[str] = field(default_factory=set)
+    faults: set[Fault] = field(default_factory=set)
+    """The faults at any time."""
     ports: set[PortKey] = field(default_factory=set)
     """The ports that were published at any time."""
     rotated: set[str] = field(default_factory=set)
@@ -217,6 +254,15 @@ class Changes:
     engine_was_down: bool = False
     narrowed: bool = False
     """True if a worker's MTU was lowered, which the managers may believe for a while."""
+
+    @property
+    def emptied(self) -> set[str]:
+        """The hosts whose tasks were all told to end, or ended with the host."""
+        return self.drained | self.evicted | self.rebooted
+
+    def spares(self, name: str) -> bool:
+        """Report whether no command or crash can have moved the service's tasks."""
+        return not (name in self.edited or self.lost_tasks[name] or self.drained or self.evicted)
 
 
 @dataclass
@@ -239,6 +285,18 @@ class Model:
     moved: dict[str, str] = field(default_factory=dict)
     """The hosts that have another address than at first."""
     engine: EngineState = EngineState.UP
+    jobs: dict[str, Service] = field(default_factory=dict)
+    finished: set[str] = field(default_factory=set)
+    """The jobs whose tasks were told to complete."""
+    crashes: Counter[int] = field(default_factory=Counter)
+    """The crashes of each service, by its serial."""
+
+    @property
+    def workloads(self) -> dict[str, Service]:
+        return self.services | self.jobs
+
+    def running_jobs(self) -> list[str]:
+        return [each for each in self.jobs if each not in self.finished]
 
     def docker_containers(self) -> list[str]:
         return [each for each in self.containers if each in DOCKER_CONTAINERS]
@@ -280,7 +338,7 @@ class Model:
     def serving_manager(self) -> str | None:
         """Return a manager that is sure to accept commands, or None."""
         managers = self.setup.manager_hosts
-        faulty = {each.host for each in self.faults if each.daemon == "manager"}
+        faulty = {each.host for each in self.faults if each.daemon == "manager" or each.kind is Kind.OFF}
         for each in self.faults if len(managers) > 1 else ():
             if each.kind in (Kind.IMPAIRED, Kind.NARROWED) or each.others & set(managers):
                 faulty.add(each.host)
@@ -300,11 +358,20 @@ class Model:
         self.changes.ports.update(ports)
         for fault in (each for each in self.faults if each.daemon != "manager"):
             self.changes.faulty |= {fault.host, *fault.others, *self.setup.workers * (fault.host[0] == "m")}
-        for each in self.services.values():
+        self.changes.faults.update(self.faults)
+        off = {each.host for each in self.faults if each.kind is Kind.OFF}
+        require(
+            off.isdisjoint(e.host for e in self.faults if e.daemon or e.kind in (Kind.NARROWED, Kind.FLUSHED))
+        )
+        for name, each in self.services.items():
+            if each.restart_limit is not None and self.changes.narrowed:  # a rejected task uses an attempt
+                require(self.changes.spares(name) and not self.changes.rebooted)
+        for each in self.workloads.values():
+            require(not (each.stateful and each.start_first))
+            require(not (each.is_pinned and each.has_host_port))  # two slots may have their data on one node
             in_mesh = any(not port.host_mode for port in each.ports.values())
-            has_host_port = any(port.host_mode for port in each.ports.values())
             require(self.eligible(each) and set(each.networks) <= set(self.networks))
-            require(not has_host_port or self.task_count(each) <= len(self.eligible(each)))
+            require(not each.has_host_port or self.task_count(each) <= len(self.eligible(each)))
             require(not (each.dnsrr and (in_mesh or each.prefers_node)))
             require(all(rule[-2:] in each.networks for rule in each.allow_from if rule[-3:-1] == "@n"))
             if in_mesh and self.ingress is None:

@@ -1,0 +1,71 @@
+"""Checks of what the swarm runs and reports while a node cannot run its tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from tests.explore.driver import waits
+from tests.explore.driver.swarm import Swarm
+from tests.explore.model.slots import running_during_silence
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+
+_EXTRA_TASKS_S: Final = 30.0
+
+
+def await_silence(swarm: Swarm, silent: set[str]) -> None:
+    """Wait until the managers have noticed the silence, and have replaced exactly the tasks that they may."""
+    model = swarm.model
+    is_excused = model.setup.isolates_manager(silent)
+    state = types.NODE_STATE_UNKNOWN if is_excused else types.NODE_STATE_DOWN
+
+    def problems() -> list[str]:
+        views = swarm.api.ListNodes(control.ListNodesRequest()).nodes
+        nodes = [each.node for each in views if each.node.hostname in silent and not each.manager_status]
+        early = [f"{e.hostname} is {types.NodeState.Name(e.state)}" for e in nodes if e.state != state]
+        steady = (each for each in model.services if model.changes.spares(each))
+        return early or [text for name in steady for text in _miscounts(swarm, name, silent)]
+
+    waits.until_none(swarm, "silence_is_handled", problems, _EXTRA_TASKS_S if is_excused else waits.LIMIT_S)
+
+
+def _miscounts(swarm: Swarm, name: str, silent: set[str]) -> Iterator[str]:
+    service, hosts = swarm.model.services[name], [each.host for each in swarm.placement.of(name)]
+    wanted = running_during_silence(swarm.model, service, hosts, silent)
+    alive = [e for e in swarm.journal.alive() if e.slot.service == name and e.host not in silent]
+    if len(alive) != wanted:
+        yield f"{name} has {len(alive)} processes on the other hosts, not {wanted}"
+        return
+    if f"{name} {wanted}/" not in (out := swarm.command("service", "ls", "--format={{.Name}} {{.Replicas}}")):
+        yield f"{name} has {wanted} reachable tasks, but `service ls` says: {out}"
+    if (out := swarm.command("service", "ps", "--format={{.CurrentState}}", name)).count("Running") != wanted:
+        yield f"{name} has {wanted} reachable tasks, but `service ps` says: {out}"
+    if wanted < (service.replicas or 0):
+        if not (result := swarm.attempt("status")).status or name not in result.out:
+            yield f"{name} lacks tasks, but `status` says: {result.out}"
+        for host in silent.intersection(hosts) if service.stateful else ():
+            yield from _missing_advice(swarm, name, host)
+
+
+def await_departure(swarm: Swarm, host: str, names: Iterable[str], command: str) -> None:
+    """Run a command that bars these services from a host. Wait until they have left, or wait for it."""
+    present = {each.owner for each in swarm.settle().endpoints if each.host == host}.intersection(names)
+    swarm.command(*command.split())
+
+    def problems() -> list[str]:
+        waiting = {each for each in present if swarm.model.services[each].is_pinned}
+        # An update stops at the first slot that waits, so the service's other slots may still run.
+        staying = (e for e in swarm.journal.alive() if e.host == host and e.slot.service in present - waiting)
+        unexplained = [text for name in waiting for text in _missing_advice(swarm, name, host)]
+        return [*(f"{each} still runs" for each in staying), *unexplained]
+
+    waits.until_none(swarm, "stateful_slots_wait", problems)
+
+
+def _missing_advice(swarm: Swarm, name: str, host: str) -> Iterator[str]:
+    tasks = swarm.api.ListTasks(control.ListTasksRequest()).tasks
+    messages = [e.message for e in tasks if e.spec.name == name and e.state <= types.TASK_STATE_RUNNING]
+    if not any(host in each and "node rm" in each for each in messages):
+        yield f"{name} does not say how to give up {host}: {messages}"

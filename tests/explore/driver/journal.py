@@ -1,0 +1,92 @@
+"""The tasks' own record of where and when they ran. No fault of the lab's network reaches its Unix socket."""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from tests.explore.model.slots import Run, Slot
+from tests.explore.model.state import DATA_FOLDER, Service
+
+_RECORDER: Final = Path(__file__).with_name("recorder.py").read_text()
+JOB: Final = "journal.recv(1)"
+"""The program of a job, which completes when the journal tells it to."""
+
+
+class Journal:
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir()
+        self._folder = folder
+        self._listener = socket.create_server(str(folder / "socket"), family=socket.AF_UNIX)
+        (folder / "socket").chmod(0o666)  # the tasks are not root
+        self._lock = threading.Lock()
+        self._runs: list[Run] = []
+        self._open: dict[Run, socket.socket] = {}
+        self._finished: set[int] = set()
+        threading.Thread(target=self._serve, daemon=True).start()
+
+    def task_arguments(self, name: str, service: Service, program: str) -> list[str]:
+        """Return the end of a `service create` command whose tasks report here, and then run the program."""
+        return [
+            f"--mount=type=bind,source={self._folder},target=/mnt,readonly",  # a writable one forbids extras
+            f"--env=SLOT={name} {service.serial} {{{{.Task.Slot}}}}",
+            "--env=NODE={{.Node.Hostname}} {{.Node.ID}}",
+            f"--env=DATA={DATA_FOLDER if service.volume else ''}",
+            f"--env=SLOW_STOP={'1' if service.volume or service.stateful else ''}",
+            *("host", "/usr/bin/python3", "-ISc", _RECORDER + program),
+        ]
+
+    def runs(self) -> list[Run]:
+        """Return all runs, in the order of their starts."""
+        with self._lock:
+            return list(self._runs)
+
+    def alive(self) -> list[Run]:
+        with self._lock:
+            self._close_ended()
+            return list(self._open)
+
+    def finish(self, job: Service) -> None:
+        """Let the job's tasks complete, also those that start later."""
+        with self._lock:
+            self._finished.add(job.serial)
+            self._release_jobs()
+
+    def clear(self) -> None:
+        with self._lock:
+            self._runs, self._finished = [], set()
+
+    def _serve(self) -> None:
+        while True:
+            sock, _ = self._listener.accept()
+            with sock.makefile() as file:
+                line = file.readline()
+            if line:
+                self._add(sock, *line.split())
+            else:
+                sock.close()
+
+    def _add(self, sock: socket.socket, task: str, *words: str) -> None:
+        name, serial, number, host, node, *writers = words
+        slot = Slot(name, int(serial), number)
+        with self._lock:
+            self._close_ended()
+            beside = tuple(each for each in self._open if each.slot == slot)
+            self._runs.append(run := Run(task, slot, host, node, time.monotonic(), tuple(writers), beside))
+            self._open[run] = sock
+            self._release_jobs()
+
+    def _release_jobs(self) -> None:
+        for run, sock in self._open.items():
+            if run.slot.serial in self._finished:
+                sock.shutdown(socket.SHUT_WR)
+
+    def _close_ended(self) -> None:
+        for run, sock in list(self._open.items()):
+            with suppress(BlockingIOError):
+                sock.recv(1, socket.MSG_DONTWAIT)
+                self._open.pop(run).close()

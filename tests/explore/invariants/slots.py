@@ -1,0 +1,93 @@
+"""Invariants of the tasks' processes and data, as the tasks themselves recorded them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from tests.explore.invariants.evidence import Evidence
+from tests.explore.model.slots import Run, Succession, forbidden_overlaps, successions
+from tests.explore.model.state import JOBS
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+
+
+def _new_runs(evidence: Evidence) -> list[Run]:
+    return [each for each in evidence.swarm.journal.runs() if each.started >= evidence.round.steps[0].began]
+
+
+def _successions(evidence: Evidence) -> Iterator[Succession]:
+    return successions(evidence.swarm.journal.runs(), evidence.rounds)
+
+
+def tasks_start_once(evidence: Evidence) -> Iterator[str]:
+    """A task that keeps its ID is the same process, whatever happened to its node."""
+    starts = Counter(each.task for each in evidence.swarm.journal.runs())
+    return (
+        f"{each} started {starts[each.task]} times" for each in _new_runs(evidence) if starts[each.task] > 1
+    )
+
+
+def successors_wait(evidence: Evidence) -> Iterator[str]:
+    """A stateful slot never runs twice, and a stop-first slot never twice on one node."""
+    for run in _new_runs(evidence):
+        yield from (f"{run} started while {each} ran" for each in forbidden_overlaps(evidence.round, run))
+
+
+def slots_find_their_data(evidence: Evidence) -> Iterator[str]:
+    """A slot stays with its newest data while that node can run it, so it never drifts back either."""
+    for each in (each for each in _successions(evidence) if each.new.writers):
+        evidence.counts["moves from data" if each.leaves_data else "returns to data"] += 1
+        if each.leaves_data and not each.may_move():
+            yield f"{each.new} left the data of {each.old}"
+        elif (
+            not each.leaves_data and each.old.task not in each.new.writers and each.old not in each.new.beside
+        ):
+            yield f"{each.new} lacks the data of {each.old}"
+
+
+def moves_are_reported(evidence: Evidence) -> Iterator[str]:
+    """A move has an event. Until the next update, `service ps` and `status` name the volume."""
+    model, swarm = evidence.round.model, evidence.swarm
+    for move in (each for each in _successions(evidence) if each.leaves_data):
+        name = move.new.slot.service
+        if not model.setup.loses_events and not any(name in each.reported_moves for each in move.rounds):
+            yield f"no event says that {move.new} left the data of {move.old}"
+        if name in model.changes.edited or move.new.task not in evidence.round.after.ids():
+            continue
+        volume = model.services[name].volume.replace("{{.Task.Slot}}", move.new.slot.number)
+        for command in ("status", f"service ps --no-trunc {name}"):
+            if volume not in (result := swarm.attempt(*command.split())).out + result.err:
+                yield f"{move.new} left {volume} on {move.old.host}, but `{command}` says: {result.out}"
+
+
+def jobs_run_once(evidence: Evidence) -> Iterator[str]:
+    for each in _successions(evidence):
+        if each.new.slot.service in JOBS and not each.may_repeat_job():
+            yield f"{each.new} repeats {each.old}"
+
+
+def reboots_fail_no_task(evidence: Evidence) -> Iterator[str]:
+    """A task that ends with its host has not failed. `Swarm.settle` awaits its successor, at any limit."""
+    changes = evidence.round.model.changes
+    ended = {
+        each.id: each
+        for each in evidence.round.ended
+        if each.host in changes.rebooted and not changes.lost_tasks[each.owner]
+    }
+    evidence.counts["tasks ended by reboots"] += len(ended)
+    for task in evidence.swarm.api.ListTasks(control.ListTasksRequest()).tasks if ended else ():
+        if task.meta.id in ended and task.state == types.TASK_STATE_FAILED:
+            yield f"{ended[task.meta.id]} failed: {task.message}"
+
+
+def adopted_tasks_keep_their_logs(evidence: Evidence) -> Iterator[str]:
+    round_ = evidence.round
+    tasks = (each for each in round_.before.endpoints if each.owner in round_.model.services)
+    adopted = [each for each in tasks if each.host in round_.down and round_.survived(each)]
+    evidence.counts["tasks adopted"] += len(adopted)
+    for task in adopted:
+        result = evidence.swarm.attempt("service", "logs", task.owner)
+        if f"started {task.id}" not in result.out:
+            yield f"{task} ({task.id}) has lost its log: {result.err}"

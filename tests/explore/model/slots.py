@@ -1,0 +1,130 @@
+"""When a slot may run twice, move or run again, judged by what its tasks recorded (docs/services.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from tests.explore.model.history import Round
+from tests.explore.model.state import Model, Service
+
+
+class Slot(NamedTuple):
+    service: str
+    serial: int
+    number: str
+    """The node's ID for a global service."""
+
+
+@dataclass(frozen=True, eq=False)
+class Run:
+    """A task's process."""
+
+    task: str
+    slot: Slot
+    host: str
+    node: str
+    """The node's ID, which changes when the host joins again."""
+    started: float
+    writers: tuple[str, ...] = ()
+    """The tasks of the slot whose data it found in its volume."""
+    beside: tuple[Run, ...] = ()
+    """The processes of the slot that were alive when it started."""
+
+    def __str__(self) -> str:
+        return f"{self.slot.service}.{self.slot.number[:5]}@{self.host} ({self.task})"
+
+
+@dataclass(frozen=True)
+class Succession:
+    """Two consecutive runs of a slot, and the rounds since the last check that saw the first alive."""
+
+    old: Run
+    new: Run
+    rounds: Sequence[Round]
+
+    def specs(self) -> list[tuple[Model, Service]]:
+        return [each for round_ in self.rounds for each in specs(round_, self.new)]
+
+    @property
+    def leaves_data(self) -> bool:
+        return self.old.node != self.new.node and bool(self.new.writers)
+
+    def may_move(self) -> bool:
+        """Report whether the old run's node was removed, or was down or unfit for a movable slot."""
+        host = self.old.host
+        if any(host in model.changes.removed for model, _ in self.specs()):
+            return True
+        was_down = any(host in each.down for each in self.rounds)
+        return any(
+            not service.stateful and (was_down or _may_be_unfit(model, self.new.slot.service, host))
+            for model, service in self.specs()
+        )
+
+    def may_repeat_job(self) -> bool:
+        """Report whether the old run, or its result, was lost before a check had seen the job complete."""
+        round_, host, name = self.rounds[-1], self.old.host, self.old.slot.service
+        if self.old.slot.number == self.old.node and host in round_.models[0].drained:
+            round_ = self.rounds[0]  # a global job's run waits for the end of the drain that stopped it
+        if self.old.started < round_.steps[0].began and self.old.task not in round_.alive_before:
+            return False
+        return host in round_.model.changes.emptied or round_.may_replace(name, host)
+
+
+def _may_be_unfit(model: Model, name: str, host: str) -> bool:
+    service, changes = model.services[name], model.changes
+    # A new host port, or a slot that returns after scaling, may find the port taken.
+    may_lack_port = service.has_host_port and name in changes.edited
+    return may_lack_port or host in changes.drained or host not in model.eligible(service)
+
+
+def specs(round_: Round, run: Run) -> Iterator[tuple[Model, Service]]:
+    """Yield the round's states up to the start of the run, each with the spec of the run's service."""
+    for step in round_.steps:
+        service = step.model.workloads.get(run.slot.service)
+        if service and service.serial == run.slot.serial and step.began <= run.started:
+            yield step.model, service
+
+
+def successions(runs: Sequence[Run], rounds: Sequence[Round]) -> Iterator[Succession]:
+    """Yield those whose new run started in the last round."""
+    last: dict[Slot, Run] = {}
+    for run in runs:
+        if run.writers and _may_be_outdated(run, rounds):
+            continue
+        if (old := last.get(run.slot)) and run.started >= rounds[-1].steps[0].began:
+            first = max(
+                at
+                for at, each in enumerate(rounds)
+                if old.task in each.alive_before or each.steps[0].began <= old.started
+            )
+            yield Succession(old, run, rounds[first:])
+        last[run.slot] = run
+
+
+def _may_be_outdated(run: Run, rounds: Sequence[Round]) -> bool:
+    """Report whether a returning worker may have started the task before it learned of its replacement."""
+    round_ = next(each for each in reversed(rounds) if each.steps[0].began <= run.started)
+    return run.task not in round_.after.ids() and round_.may_replace(run.slot.service, run.host)
+
+
+def forbidden_overlaps(round_: Round, run: Run) -> list[Run]:
+    """Return the runs that had to end before this one started."""
+    states = list(specs(round_, run))
+    if all(service.stateful for _, service in states):
+        given_up = {host for model, _ in states for host in model.changes.removed}
+        return [e for e in run.beside if e.node == run.node or given_up.isdisjoint({e.host, run.host})]
+    if any(service.start_first for _, service in states):
+        return []
+    return [each for each in run.beside if each.node == run.node]
+
+
+def running_during_silence(model: Model, service: Service, hosts: Sequence[str], silent: set[str]) -> int:
+    """Return how many tasks count as running once workers are silent. Before, the tasks were on `hosts`."""
+    others = set(model.eligible(service)) - silent
+    if service.replicas is None:
+        return len(others)
+    if service.stateful or not others or (service.volume and model.setup.isolates_manager(silent)):
+        return sum(each not in silent for each in hosts)
+    return min(service.replicas, len(others)) if service.has_host_port else service.replicas
