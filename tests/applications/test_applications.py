@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import shlex
 from collections.abc import Iterator
 from functools import partial
@@ -14,6 +15,7 @@ import pytest
 from tests import registries
 from tests.e2e.cli import run_cli
 from tests.e2e.labs import Swarm, run_dir
+from tests.waiting import eventually
 
 from swarmnet.lab import running
 
@@ -32,6 +34,21 @@ IMAGES = {
     },
     "etcd": {"Cmd": ["etcd", "--data-dir", "/data"], "Volumes": {"/data": {}}},
 }
+WITNESSED_POSTGRES = """
+exec 9>>/witness/lock
+if flock -n 9; then echo "alone on $NODE"; else echo "twice on $NODE"; fi >>/witness/starts
+exec /entrypoint postgres -c 'listen_addresses=*'
+"""
+"""Every process of the server inherits a lock on a file that all hosts share, so any overlap shows."""
+WRITER = r"""
+server='host=ledger user=postgres connect_timeout=20 tcp_user_timeout=20000 keepalives_idle=5'
+while sleep 1; do
+  psql -qAt "$server" >>/witness/acknowledged <<END
+insert into entries values (gen_random_uuid()) returning id \watch 0.1
+END
+done
+"""
+RECOVERY_S = 600
 
 
 @pytest.fixture(scope="module")
@@ -114,3 +131,91 @@ def test_etcd_members_find_each_other_before_they_are_healthy(swarm: Swarm) -> N
     for slot in (2, 3):
         read = f"exec etcd.1 etcdctl --endpoints etcd-{slot}:2379 get --print-value-only colour"
         assert cli(swarm, read) == "green\n"
+
+
+class Ledger:
+    """A stateful PostgreSQL without constraints, and a client on the other worker that inserts rows."""
+
+    def __init__(self, swarm: Swarm, witness: Path) -> None:
+        self._swarm, self._witness = swarm, witness
+        (witness / "acknowledged").touch()
+        common = f"--network apps --mount type=bind,source={witness},target=/witness --entrypoint sh"
+        data = "--mount source=ledger,target=/var/lib/postgresql/data --env NODE={{.Node.Hostname}}"
+        server = f"postgres -c {shlex.quote(WITNESSED_POSTGRES)}"
+        cli(swarm, f"service create --name ledger --stateful {common} {data} {server}")
+        (self.home,) = (task["Node"] for task in swarm.running_tasks("ledger"))
+        client = f"--no-healthcheck --stop-signal KILL postgres -c {shlex.quote(WRITER)}"
+        cli(swarm, f"service create --name writer --constraint node.hostname!={self.home} {common} {client}")
+        self._query("create table entries (id uuid primary key)")
+
+    def is_running(self) -> bool:
+        """Report whether a process of the server exists on any host."""
+        with (self._witness / "lock").open() as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return False
+
+    def check(self, *, starts: int, new_rows: int = 20) -> None:
+        """Wait for new rows. Then check all rows through a new connection, and all starts of the server."""
+        wanted = len(self._acknowledged()) + new_rows
+        eventually(lambda: len(self._acknowledged()) >= wanted, "new rows are acknowledged", RECOVERY_S)
+        eventually(lambda: self._swarm.running_tasks("writer"), "the writer is reported", RECOVERY_S)
+        assert not self._acknowledged() - set(self._query("select id from entries").split())
+        assert (self._witness / "starts").read_text().splitlines() == [f"alone on {self.home}"] * starts
+        assert self.is_running()
+
+    def _acknowledged(self) -> set[str]:
+        return set((self._witness / "acknowledged").read_text().rpartition("\n")[0].split())
+
+    def _query(self, sql: str) -> str:
+        return cli(self._swarm, f"exec writer.1 psql -h ledger -U postgres -Atc '{sql}'")
+
+
+# The last test of the lab, because the power cut also ends the registry.
+@pytest.mark.timeout(2400)
+def test_stateful_postgres_loses_no_row_and_never_runs_twice(swarm: Swarm, tmp_path: Path) -> None:
+    lab, ledger = swarm.lab, Ledger(swarm, tmp_path)
+    home = ledger.home
+    # These tasks make the other worker the scheduler's first choice.
+    swarm.ask(f"service create --name ballast --replicas 2 --constraint node.hostname=={home} host sleep 1d")
+    ledger.check(starts=1)
+
+    swarm.ask("service update --env-add RELEASE=2 ledger")
+    ledger.check(starts=2)
+
+    def waits_for_home() -> bool:
+        tasks = swarm.rows("service ps ledger")
+        return any(task["CurrentState"].startswith("Pending") and home in task["Error"] for task in tasks)
+
+    swarm.ask(f"node update --availability drain {home}")
+    eventually(lambda: waits_for_home() and not ledger.is_running(), "the task waits", RECOVERY_S)
+    swarm.ask(f"node update --availability active {home}")
+    ledger.check(starts=3)
+
+    def is_down() -> bool:
+        return any((node["Hostname"], node["Status"]) == (home, "Down") for node in swarm.rows("node ls"))
+
+    (task,) = swarm.running_tasks("ledger")
+    lab.partition([home], ["managers"])
+    eventually(lambda: is_down() and not swarm.running_tasks("ledger"), "it is unreachable", RECOVERY_S)
+    ledger.check(starts=3, new_rows=450)  # at least 45 s, so that a delayed cut-off shows too
+    lab.heal()
+    eventually(lambda: swarm.running_tasks("ledger"), "the task is adopted", RECOVERY_S)
+    assert [each["ID"] for each in swarm.running_tasks("ledger")] == [task["ID"]]
+    ledger.check(starts=3)
+
+    lab.shutdown(home)
+    assert not ledger.is_running()
+    lab.boot(home)
+    ledger.check(starts=4)
+
+    others = [host.name for host in lab.hosts if host.name != home]
+    lab.power_off(home, *others)
+    assert not ledger.is_running()
+    lab.boot(*others)
+    eventually(is_down, "the late host is marked down", RECOVERY_S, ignoring=(AssertionError,))
+    lab.boot(home)
+    ledger.check(starts=5)
+    swarm.ask("encryption verify apps")
