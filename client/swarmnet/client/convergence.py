@@ -170,7 +170,13 @@ class Convergence:
         live = [task for task in live if task.slot or not task.unreachable]
         if self.watched or is_job(self._service.spec):
             live = [task for task in live if task.spec_version == self._service.spec_version]
+        live += filter(self._holds_up_slot, self._tasks.values())
         return {place_of(task): task for task in sorted(live, key=age_of)}
+
+    def _holds_up_slot(self, task: types.Task) -> bool:
+        """Report whether a slot waits for this unreachable task, even if the task is outdated or surplus."""
+        is_kept = task.desired_state == types.TASK_STATE_RUNNING or self._service.spec.stateful
+        return bool(task.slot) and task.unreachable and is_kept
 
     def _unreachable(self) -> set[Place]:
         return {place_of(task) for task in self._tasks.values() if task.unreachable}

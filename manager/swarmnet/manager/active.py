@@ -175,6 +175,7 @@ class ActiveManager:
             self._dispatcher.hints.of,
             self._security.key_exchange,
             partial(awaited_nodes, self.store.state, acks),
+            self._dispatcher.has_reported,
         )
         issuer = Issuer(self.store, self.peers.addresses)
         return {

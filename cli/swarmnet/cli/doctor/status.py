@@ -9,7 +9,7 @@ import click
 
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor import swarm_health
-from swarmnet.cli.doctor.findings import EXIT_DEGRADED, Finding, is_degraded, print_findings
+from swarmnet.cli.doctor.findings import EXIT_DEGRADED, is_degraded, print_findings
 from swarmnet.cli.output.durations import now_s, parse_duration_ns
 from swarmnet.cli.output.printing import table_format_option
 from swarmnet.cli.parsing.groups import DockerCommand
@@ -38,7 +38,8 @@ def status(session: Session, *, wait: bool, wait_duration: str, format_: str) ->
     until = time.monotonic() + parse_duration_ns(wait_duration) / 1e9
     while True:
         try:
-            findings: list[Finding] = list(swarm_health.findings(swarm_health.read(session.manager), now_s()))
+            swarm = swarm_health.read(session.manager)
+            findings = [*swarm_health.findings(swarm, now_s()), *swarm_health.awaited(swarm, waits=wait)]
             if not is_degraded(findings) or not wait or time.monotonic() > until:
                 break
         except (Unavailable, OutcomeUnknown):

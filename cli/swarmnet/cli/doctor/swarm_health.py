@@ -97,6 +97,14 @@ def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
         yield from condition_findings(conditions.current(swarm.workers))
 
 
+def awaited(swarm: Swarm, *, waits: bool) -> Iterator[Finding]:
+    """Yield a finding if ready workers have yet to report. That is routine, so it only prolongs a wait."""
+    if names := [each.node.hostname for each in swarm.nodes if each.awaited]:
+        message = f"waiting for {first_few(names)}, whose tasks may have ended"
+        fix = "Workers reconnect by themselves. If this lasts, run `swarmnet info` on that host."
+        yield Finding("reports", message, "warning" if waits else "ok", fix)
+
+
 def versions(swarm: Swarm) -> Finding:
     """Report the cluster version, and the nodes that are below it or keep it from rising."""
     version, nodes = swarm.cluster.cluster_version, [each.node for each in swarm.nodes]
@@ -292,6 +300,7 @@ def _services(swarm: Swarm) -> Finding:
 def _waiting_slots(swarm: Swarm) -> Iterator[Finding]:
     """Yield a problem for each node that stateful slots wait for."""
     waiting: dict[str, list[str]] = {}
+    services = {slot.node_id: view.service.spec.name for view in swarm.services for slot in view.waiting}
     for view in swarm.services:
         for slot in view.waiting:
             name = task_name(view.service.spec.name, slot.slot, slot.node_id)
@@ -300,10 +309,10 @@ def _waiting_slots(swarm: Swarm) -> Iterator[Finding]:
     for node in (each.node for each in swarm.nodes):
         if slots := waiting.get(node.meta.id):
             message = f"{first_few(slots)} {'wait' if slots[1:] else 'waits'} for node {node.hostname}"
-            yield Finding("stateful", message, "problem", _waiting_fix(node))
+            yield Finding("stateful", message, "problem", _waiting_fix(node, services[node.meta.id]))
 
 
-def _waiting_fix(node: types.Node) -> str:
+def _waiting_fix(node: types.Node, service: str) -> str:
     """Return the fix for an awaited node. It uses the ID, because the name can also mean a manager."""
     if node.state == types.NODE_STATE_DOWN:
         return (
@@ -312,7 +321,7 @@ def _waiting_fix(node: types.Node) -> str:
         )
     if node.availability == types.AVAILABILITY_DRAIN:
         return f"To end its drain, run `swarmnet node update --availability active {node.meta.id}`."
-    return "Run `swarmnet service ps SERVICE` to see why."
+    return f"Run `swarmnet service ps {shlex.quote(service)}` to see why."
 
 
 def _left_behind(swarm: Swarm) -> Iterator[Finding]:

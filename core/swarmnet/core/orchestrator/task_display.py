@@ -68,10 +68,15 @@ def return_advice(spec: types.ServiceSpec, node: types.Node) -> str:
     from swarmnet.core.orchestrator.constraints import allowed  # deferred for start-up time
 
     if not allowed(spec.constraints, node):
-        return "If the move was not intended, change the service's constraints to select that node."
-    if spec.replicas > 1 or spec.stateful:  # a constraint would move all slots, or none
-        return "To use that data, stop the service and copy it; `swarmnet volume inspect` shows the paths."
+        how = "change the service's constraints to select that node"
+    elif spec.replicas > 1 or spec.stateful:  # a constraint would move all slots, or none
+        how = "stop the service and copy it (`swarmnet volume inspect` shows the paths)"
+    else:
+        how = (
+            "make that node available and run "
+            f"`swarmnet service update --constraint-add node.id=={node.meta.id} {shlex.quote(spec.name)}`"
+        )
     return (
-        "To return to it, leaving what was written since, make that node available and run "
-        f"`swarmnet service update --constraint-add node.id=={node.meta.id} {shlex.quote(spec.name)}`."
+        f"If you need that copy instead of the current one, {how}. "
+        "Otherwise do nothing: the next update that replaces the task ends this hint."
     )

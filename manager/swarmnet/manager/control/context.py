@@ -99,6 +99,8 @@ class ControlContext:
     """Returns the TLS key exchange group that this manager's Raft transport prefers."""
     awaited: Callable[[types.Network], list[types.AwaitedNode]] = lambda network: []
     """Returns the nodes that a network's encryption waits for."""
+    has_reported: Callable[[str], bool] = lambda node_id: True
+    """Reports whether a worker is connected and has reported its tasks."""
 
 
 B = TypeVar("B", bound=Callable[..., object])

@@ -44,6 +44,8 @@ class NodeHandlers(HandlerGroup):
             view.self = node.meta.id == (current_caller().via or self._context.node_id)
             if (cluster := self._store.state.cluster()) is not None:
                 view.lock = lock_status(cluster, node)
+        elif node.state == types.NODE_STATE_READY:
+            view.awaited = not self._context.has_reported(node.meta.id)
         return view
 
     async def UpdateNode(self, request: control.UpdateNodeRequest, context: object) -> control.NodeView:

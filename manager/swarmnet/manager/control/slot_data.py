@@ -21,9 +21,9 @@ def waiting_slots(state: State, service: types.Service, now: float) -> Iterator[
     if not service.spec.stateful:
         return
     placement, destinations = state.get_index(Placement), Destinations(Transaction(state))
-    for task in filter(is_wanted, placement.tasks_of(service.meta.id).values()):
-        node_id = next((each.node_id for each in placement.in_slot(task) if each.unreachable), "")
-        if not node_id and _is_pending(task) and seconds(task.not_before) <= now:
+    for task in placement.tasks_of(service.meta.id).values():
+        node_id = task.node_id if task.unreachable else ""
+        if is_wanted(task) and _is_pending(task) and seconds(task.not_before) <= now:
             node_id = (destinations.of(task, lambda *_: True) or ANYWHERE).node_id
         if node_id:
             placed = types.Task(service_id=task.service_id, slot=task.slot, node_id=node_id, spec=task.spec)
@@ -45,6 +45,8 @@ def slot_hint(state: State, task: types.Task) -> str:
     """Return what a task waits for, which tables truncate, or else which data it has left behind."""
     if task.unreachable:
         return task.message
+    if task.stand_in == types.STAND_IN_EXTRA:
+        return "it has an extra task until its unreachable one returns or is replaced"
     if _is_pending(task) and (state.get(types.Service, task.service_id) or task).spec.stateful:
         return task.message
     if not task.HasField("left_behind") or not is_wanted(task):

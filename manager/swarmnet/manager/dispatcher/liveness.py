@@ -277,7 +277,7 @@ class Liveness:
             updates.all(
                 [each for each in unmarked if self._is_excused(each, silent[each], now)],
                 types.NODE_STATE_UNKNOWN,
-                "no heartbeat since the leader lost all workers",
+                "no heartbeat since the leader lost all workers of other hosts",
                 absence=types.ABSENCE_EXCUSED,
                 stand_in=stand_in,
             )

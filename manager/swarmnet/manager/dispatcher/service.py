@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from contextlib import AsyncExitStack, ExitStack, aclosing, contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar
+from weakref import WeakSet
 
 import structlog
 
@@ -31,7 +32,7 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.orchestrator.attached import is_external
-from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.slots.nodes import SILENT, presence_of
 from swarmnet.core.orchestrator.task_table import find_task, put_task
 from swarmnet.core.orchestrator.tasks import is_ended
@@ -99,6 +100,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._store = store
         self._monotonic = monotonic
         self._sessions: dict[str, WorkerSession] = {}
+        self._reported: WeakSet[WorkerSession] = WeakSet()
         self._pusher = Pusher(store, managers, self._sessions, self._forget)
         self.queries = NodeQueries(self._sessions, self._pusher.flush)
         self._attachments = Attachments(store, refused)
@@ -130,6 +132,13 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._statuses.begin()
         self._refusal = None
         return self._writer, self._watch, self._pusher, self._notices
+
+    def has_reported(self, node_id: str) -> bool:
+        """Report whether a worker has a session, and has told this leader in it which of its tasks run."""
+        session, tasks = self._sessions.get(node_id), self._store.state.get_index(Placement).tasks_on(node_id)
+        return session is not None and (
+            session in self._reported or not any(e.service_id for e in tasks.values())
+        )
 
     def close_sessions(self, error: SwarmnetError) -> None:
         """End every worker's session with the error, and refuse new ones until `begin` is called."""
@@ -296,6 +305,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._liveness.record_contact(node_id, self._monotonic())
         kind = message.WhichOneof("message")
         if kind == "tasks":
+            self._reported.add(self._sessions[node_id])
             self.hints.update(node_id, message.tasks.statuses)
             if self._statuses.offer(node_id, message.tasks.statuses):
                 self._writer.wake()

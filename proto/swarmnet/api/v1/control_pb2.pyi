@@ -775,6 +775,7 @@ class NodeView(_message.Message):
     MANAGER_STATUS_FIELD_NUMBER: _builtins.int
     SELF_FIELD_NUMBER: _builtins.int
     LOCK_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
     manager_status: _builtins.str
     """"Leader", "Reachable", "Unreachable", or empty for a worker"""
     self: _builtins.bool
@@ -783,6 +784,8 @@ class NodeView(_message.Message):
     """for a manager, if autolock was ever enabled: "current" if its disk uses the latest lock setting, else
     "behind"
     """
+    awaited: _builtins.bool
+    """A ready worker has no session, or has not reported its tasks in it, so their states may be stale. Since 0.6.0."""
     @_builtins.property
     def node(self) -> _types_pb2.Node: ...
     def __init__(
@@ -792,10 +795,11 @@ class NodeView(_message.Message):
         manager_status: _builtins.str = ...,
         self: _builtins.bool = ...,
         lock: _builtins.str = ...,
+        awaited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lock", b"lock", "manager_status", b"manager_status", "node", b"node", "self", b"self"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "lock", b"lock", "manager_status", b"manager_status", "node", b"node", "self", b"self"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

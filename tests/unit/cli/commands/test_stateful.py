@@ -231,3 +231,10 @@ def test_network_removal_names_the_down_node_that_blocks_it(host, swarm):
     host.swarmnet("service", "update", "-d", "--network-rm=plain", "db")
     edit(swarm.state, types.Service, "svc-db", lambda found: found.ClearField("update_status"))
     assert "its node w2 is down" in host.swarmnet("network", "rm", "plain").err
+
+
+async def test_scale_down_waits_for_an_unreachable_stateful_task(api, swarm):
+    put(swarm.state, service("db", 0, stateful=True))
+    add_task(swarm, "w2", slot=1, desired_state=types.TASK_STATE_REMOVE, **SILENT)
+    assert not (await load_progress(api)).done()
+    assert [each.node_id for each in (await named("GetService", "db")(api)).waiting] == ["node-w2"]

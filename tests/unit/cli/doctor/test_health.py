@@ -177,6 +177,15 @@ def test_status_wait_ends_when_the_swarm_becomes_healthy(host: Host) -> None:
     assert result.out.startswith("ok       managers")
 
 
+def test_status_waits_for_a_ready_worker_that_has_not_reported(host: Host) -> None:
+    answers = _healthy_answers(make_swarm().raft)
+    answers["ListNodes"][0].nodes[-1].awaited = True
+    host.manager().answers.update(answers)
+    assert host.swarmnet("status").status == 0
+    result = host.swarmnet("status", "--wait", "--wait-duration", "50ms")
+    assert (result.status, "whose tasks may have ended" in result.out) == (2, True)
+
+
 def test_status_wait_times_out_and_reports_the_problem(host: Host) -> None:
     host.manager().answers.update({**_healthy_answers(control.RaftStatus())})
     result = host.swarmnet("status", "--wait", "--wait-duration", "50ms")

@@ -57,3 +57,19 @@ async def test_hints_change_without_a_commit() -> None:
         worker.hang_up()
         await worker.ended()
         assert bench.service.hints.of(bench.task("t1")) == ""
+
+
+async def test_worker_is_awaited_until_it_reports_its_tasks_in_this_session() -> None:
+    async with running() as bench:
+        replica = assigned("t1", "node-w1")
+        replica.service_id = "svc-web"
+        await bench.put(replica)
+        worker = bench.worker(1)
+        await worker.until(lambda assignment: len(assignment.tasks) == 1)
+        assert not bench.service.has_reported("node-w1")
+        worker.report("t1", types.TASK_STATE_RUNNING)
+        await bench.until(lambda: bench.task("t1").state == types.TASK_STATE_RUNNING)
+        assert bench.service.has_reported("node-w1")
+        worker.hang_up()
+        await worker.ended()
+        assert not bench.service.has_reported("node-w1")

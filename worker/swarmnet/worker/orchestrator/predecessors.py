@@ -75,5 +75,5 @@ class Occupants:
         if not claim.is_in_slot(other):
             return False
         if self._is_wanted(other_id):  # in a start-first update or rollback, it stops only after this start
-            return task.stand_in == types.STAND_IN_REPLACEMENT
+            return False
         return task.spec.update.order != types.UPDATE_ORDER_START_FIRST or (shares_volume and is_removed)

@@ -131,6 +131,8 @@ def _mark_unreachable(task: types.Task, node: types.Node, spec: types.ServiceSpe
     message = f"node {node.hostname} is {'down' if node.state == types.NODE_STATE_DOWN else 'silent'}"
     if spec.stateful and task.slot:
         message += f"; {waiting_advice(node)}"
+    elif task.slot and node.state != types.NODE_STATE_DOWN and not may_run_twice(spec):
+        message += "; a second task could do harm, so this one is replaced only if the node is marked down"
     if task.unreachable and task.message == message:
         return []
     changed = copy_of(task)
@@ -296,10 +298,15 @@ def unconfirmed_orphan(tasks: Sequence[types.Task], nodes: Nodes) -> types.Task 
 
 def waiting_advice(node: types.Node) -> str:
     """Return the advice for a stateful slot that waits for a node."""
-    until = " to be active again" if node.availability == types.AVAILABILITY_DRAIN else ""
+    if node.state != types.NODE_STATE_READY:
+        remedy = "Bring it back"
+    elif node.availability == types.AVAILABILITY_DRAIN:
+        remedy = "End its drain"
+    else:
+        remedy = "Make the task fit there, or let it move without its data with --stateful=false"
     return (
-        f"the service is stateful, so the slot waits for node {node.hostname}{until}. To give up that node "
-        f"and its data, turn its host off and run `swarmnet node rm --force {shlex.quote(node.meta.id)}`"
+        f"the service is stateful, so the slot waits for node {node.hostname}. {remedy}. Only if its host is "
+        f"off for good, give it up with its data: `swarmnet node rm --force {shlex.quote(node.meta.id)}`"
     )
 
 

@@ -426,7 +426,7 @@ class EngineContainers:
                 run.image.result()
                 await self._hold_during_shutdown(run)
                 if run.stopping:
-                    break
+                    break  # type: ignore[unreachable]  # it can change while this waits
                 record = Record(run.claim, self._boot, _always_restarts(spec))
                 await self._threads.run(self._record_files.save, spec.task_id, record)
                 self._records[spec.task_id] = record
