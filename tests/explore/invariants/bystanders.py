@@ -41,7 +41,7 @@ def _is_wrong(round_: Round, route: Route, was_answered: bool) -> bool:
         return verdicts == {Verdict.DENIED}
     if round_.loses_gateway(route.source, route.network) or round_.suspends(route.source, *route.servers):
         return False
-    if route.encrypted and round_.withholds_key(route.hosts()):
+    if round_.withholds_key(route.hosts(), route.overlay):
         return False
     return route.service not in round_.churned and not round_.breaks_path(route.hosts())
 

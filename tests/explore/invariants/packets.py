@@ -95,7 +95,7 @@ def _must_last(round_: Round, connection: Connection) -> bool:
     is_hit = round_.breaks_path(hosts) if connection.is_busy else round_.loses_state(hosts)
     is_hit |= connection.is_busy and round_.loses_gateway(route.source, route.network)
     is_hit |= round_.suspends(route.source, connection.server)
-    is_hit |= connection.is_busy and route.encrypted and round_.withholds_key(hosts)
+    is_hit |= connection.is_busy and round_.withholds_key(hosts, route.overlay)
     return len(route.outcomes(round_.models)) == 1 and not is_hit
 
 

@@ -48,7 +48,7 @@ def slots_find_their_data(evidence: Evidence) -> Iterator[str]:
 
 
 def moves_are_reported(evidence: Evidence) -> Iterator[str]:
-    """A move has an event. Until the next update, `service ps` and `status` name the volume."""
+    """A move has an event. `service ps` names the volume, and so does `status` unless its node is removed."""
     model, swarm = evidence.round.model, evidence.swarm
     for move in (each for each in _successions(evidence) if each.leaves_data):
         name = move.new.slot.service
@@ -57,7 +57,8 @@ def moves_are_reported(evidence: Evidence) -> Iterator[str]:
         if name in model.changes.edited or move.new.task not in evidence.round.after.ids():
             continue
         volume = model.services[name].volume.replace("{{.Task.Slot}}", move.new.slot.number)
-        for command in ("status", f"service ps --no-trunc {name}"):
+        is_given_up = any(move.old.host in each.model.changes.removed for each in move.rounds)
+        for command in [f"service ps --no-trunc {name}", *["status"] * (not is_given_up)]:
             if volume not in (result := swarm.attempt(*command.split())).out + result.err:
                 yield f"{move.new} left {volume} on {move.old.host}, but `{command}` says: {result.out}"
 

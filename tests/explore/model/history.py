@@ -108,9 +108,12 @@ class Round:
         """Report whether one is a container on a down node. Unlike a task, it loses its networks."""
         return any(each.owner == ATTACHED and each.host in self.down for each in endpoints)
 
-    def withholds_key(self, hosts: set[str]) -> bool:
-        """Report whether one of the hosts was down in a round whose rekeying waits for no silent node."""
-        return bool(hosts & self.down and self.model.changes.evicted)
+    def withholds_key(self, hosts: set[str], network: str) -> bool:
+        """Report whether the operator gave the network a new key, which a down host on the path lacks."""
+        states = (e.ingress if network == "ingress" else e.networks.get(network) for e in self.models)
+        encrypted, changes = {each.encrypted for each in states if each}, self.model.changes
+        is_rekeyed = False in encrypted or changes.evicted or changes.rotated & {"", network}
+        return bool(len(hosts) > 1 and hosts & self.down and True in encrypted and is_rekeyed)
 
     def keeps_dns_sockets(self, host: str) -> bool:
         """Report whether the host's name server may delay queries, but never refuses them."""

@@ -66,6 +66,11 @@ class Route:
         """Return the addresses as which the server may see the client, or None for any."""
         return None
 
+    @property
+    def overlay(self) -> str:
+        """The network that carries the connection between hosts, if any."""
+        return "ingress" if self.via and self.service else self.network
+
     def hosts(self) -> set[str]:
         return {self.source.host, self.via, *(each.host for each in self.servers)} - {""}
 
