@@ -23,7 +23,7 @@ find /sys/fs/cgroup -name litter
 """
 LITTER = """
 ip link add litter type bridge; ip address add 10.9.9.9/24 dev eth0; ip link set eth0 mtu 1300
-ip netns add litter; nft add table litter; ip xfrm policy add dst 10.9.9.1 dir out action block
+ip netns add litter; nft add table bridge litter; ip xfrm policy add dst 10.9.9.1 dir out action block
 mount -t tmpfs litter /mnt; touch /mnt/litter /run/swarmnet/litter /var/lib/swarmnet/kept
 mkdir /sys/fs/cgroup/pids/litter || mkdir /sys/fs/cgroup/litter
 """
