@@ -6,6 +6,7 @@
  * Until that rollback, installs fail too: either honest worker keeps what it had and reports an error, and worker 0
  * may lack the network altogether. A worker that is not `up` gets no assignment, but its tasks keep their traffic
  * until a rotation runs without it. Retiring a task of any of the three workers requests a deferred rotation.
+ * While a routine rotation waits for a down worker, that worker counts as up here, and does not report.
  * An epoch's number stands for its secret; pair keys are not modelled.
  * The final wait and the grace period last one tick, the deadline two.
  * The rate limit is not modelled: the hostile worker may cause every rotation.

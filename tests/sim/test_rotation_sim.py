@@ -99,6 +99,24 @@ async def test_silent_worker_keeps_its_tunnel_through_ordinary_events_and_its_re
         assert world.current() == 2
 
 
+@pytest.mark.parametrize(
+    ("then", "keeps_tunnel"),
+    [([], True), (_WITHOUT_W2 * 2, False), ([("rotate",), *_WITHOUT_W2[:7]], False)],
+    ids=["in time", "deadline", "requested"],
+)
+async def test_scheduled_rotation_waits_for_a_silent_worker(then, keeps_tunnel):
+    async with scenarios.world(TWO) as world:
+        for event in [
+            *_SILENCE,
+            ("time", "43200"),
+            *[("plan",), ("exchange", "w1"), ("time", "10")] * 6,
+            *then,
+        ]:
+            await scenarios.apply_event(world, event)
+        assert world.has_tunnel(*TWO) == keeps_tunnel
+        assert (world.current() == 1) == keeps_tunnel
+
+
 @pytest.mark.parametrize("missed", [1, 8, 16])  # an SPI has four bits of the epoch
 async def test_silent_worker_is_cut_off_by_other_rotations_and_catches_up(missed):
     async with scenarios.world(TWO) as world:

@@ -101,7 +101,9 @@ def rekey_after_silence(transaction: Transaction, network_ids: Iterable[str], no
     for network_id in network_ids:
         # The endpoint index follows commits, so the node is still among the holders.
         down = [each for each in holders(transaction, network_id) if each.state == types.NODE_STATE_DOWN]
-        if not (may_defer and down) or any(map(_has_left, down)):
+        if may_defer and any(map(_has_left, down)):
+            request_limited_rotation(transaction, (network_id,), "node left", now)
+        elif not (may_defer and down):
             request_limited_rotation(transaction, (network_id,), rotation.NODE_DOWN, now)
         elif (scope := transaction.get(types.KeyScope, network_id)) is not None:
             changed = transaction.edit(scope)
@@ -126,7 +128,19 @@ def _has_left(node: types.Node) -> bool:
 
 def _deferred_for(transaction: Transaction, node: types.Node) -> list[str]:
     """Return the scopes whose keys a worker may know without an endpoint, because their rotation waits."""
-    return [each.meta.id for each in transaction.scan(types.KeyScope) if node.index in each.deferred_for]
+    return [
+        each.meta.id
+        for each in transaction.scan(types.KeyScope)
+        if node.index in each.deferred_for or _spared(transaction, each)
+    ]
+
+
+def _spared(transaction: Transaction, scope: types.KeyScope) -> frozenset[str]:
+    """Return the down holders that a network's rotation waits for, so that their tasks keep serving."""
+    if scope.meta.id == GOSSIP_SCOPE or not rotation.is_routine(scope):
+        return frozenset()
+    nodes = holders(transaction, scope.meta.id)
+    return frozenset([each.meta.id for each in nodes if each.state == types.NODE_STATE_DOWN])
 
 
 def _put_request(transaction: Transaction, scope: types.KeyScope) -> None:
@@ -261,8 +275,16 @@ class KeyManager:
             batch.add(stepped)
         while (scope := transaction.peek(types.KeyScope, scope_id)) is not None:
             timers, has_silent = self._timers.of(scope), any(map(_is_silent, nodes))
+            spared = _spared(transaction, scope) if has_silent else frozenset()
+            is_urgent = spared and any(ack.exhausted for ack in reports.values())
             step = rotation.advance(
-                scope, waited_on, reports, now, terms, timers=timers, has_silent=has_silent
+                scope,
+                waited_on if is_urgent else waited_on | spared,
+                reports,
+                now,
+                terms,
+                timers=timers,
+                has_silent=has_silent,
             )
             if step.scope is None:
                 self._acks.expect(scope_id, step.decisive if stepped == math.inf else None)

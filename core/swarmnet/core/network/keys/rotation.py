@@ -20,9 +20,9 @@ holders report. Those that never acknowledged during it are late, and the remain
 them. No step waits for a holder on which the network is absent. Both kinds are listed in the new epoch as
 skipped until they catch up. Nothing else happens to them, so a fault in one scope harms no other.
 
-A holder that is down gets no new epoch and is not waited for, so a rotation cuts off the tasks that it keeps.
-The rotation after the retirement of a down node's endpoints is therefore deferred until no holder is silent.
-Any other rotation starts as usual, and replaces it.
+A holder that is down gets no new epoch, so a rotation without it cuts off the tasks that it keeps. The
+rotation after the retirement of a down node's endpoints is therefore deferred until no holder is silent, or
+until another rotation replaces it. Only a routine rotation waits for a down holder, like for any late one.
 
 The state has wall-clock times, and clocks can be stepped, so a leader uses a monotonic clock (moment.py).
 
@@ -82,6 +82,7 @@ FINAL_WAIT_S: Final = 60.0
 """The length of a step's final wait, unless the deadline is shorter."""
 ROLLED_BACK: Final = "state was rolled back"
 NODE_DOWN: Final = "node down"
+_SCHEDULED: Final = "scheduled"
 _MAX_CLOCK_ERROR_S: Final = 10 * 365 * 86400
 """Bounds the epoch number that a holder's report can lead to, so that none can use up the numbers."""
 MAX_ERROR_CHARS: Final = 300
@@ -251,6 +252,11 @@ def waiting_for(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack
     return frozenset(able).difference(*(each.nodes for each in scope.epochs[-1].skipped if each.late))
 
 
+def is_routine(scope: types.KeyScope) -> bool:
+    """Report whether a rotation is in progress, and no request or revocation waits for its end."""
+    return scope.phase != STABLE and scope.reason in (_SCHEDULED, NODE_DOWN) and not scope.again_reason
+
+
 def advance(
     scope: types.KeyScope,
     up: frozenset[str],
@@ -261,7 +267,7 @@ def advance(
     timers: Timers | None = None,
     has_silent: bool = False,
 ) -> Step:
-    """Take at most one step of the scope's rotation. `up` has its holders that are not down.
+    """Take at most one step of the scope's rotation. `up` has the holders that it waits for.
 
     `timers` come from this leader's previous Step in the same phase (ScopeTimers). `has_silent` says that the
     leader does not hear some holder, whether or not it is down yet.
@@ -377,7 +383,7 @@ def _start(
     if scope.again:
         reason = scope.reason or scope.again_reason or "requested"
     elif now >= seconds(scope.due_at):
-        reason = scope.again_reason or "scheduled"
+        reason = scope.again_reason or _SCHEDULED
     elif not (cause := min((n for n in up if _asks_to_rotate(acks.get(n, _NO_ACK), current)), default="")):
         return _wait_until_due(scope, now, terms)
     elif (available_at := rotation_budget.available_at(scope, now)) > now:
