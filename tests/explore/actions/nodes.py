@@ -30,7 +30,8 @@ class SetAvailability(Action):
             force = model.drained.pop(host)
         else:
             require(not model.drained)
-            require(not any(each.is_pinned for each in model.services.values()))  # see `node maintain`
+            waits = (each.waits_for_drained(force=bool(force)) for each in model.services.values())
+            require(not any(waits))  # see `node maintain`
             model.drained[host] = bool(force)
             model.changes.drained.add(host)
         if force:

@@ -53,9 +53,10 @@ def await_departure(swarm: Swarm, host: str, names: Iterable[str], command: str)
     """Run a command that bars these services from a host. Wait until they have left, or wait for it."""
     present = {each.owner for each in swarm.settle().endpoints if each.host == host}.intersection(names)
     swarm.command(*command.split())
+    force = "--force" in command
 
     def problems() -> list[str]:
-        waiting = {each for each in present if swarm.model.services[each].is_pinned}
+        waiting = {each for each in present if swarm.model.services[each].waits_for_drained(force=force)}
         # An update stops at the first slot that waits, so the service's other slots may still run.
         staying = (e for e in swarm.journal.alive() if e.host == host and e.slot.service in present - waiting)
         unexplained = [text for name in waiting for text in _missing_advice(swarm, name, host)]

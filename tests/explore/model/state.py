@@ -179,6 +179,10 @@ class Service:
         """True if each slot waits for the node that has its data."""
         return self.stateful and bool(self.volume)
 
+    def waits_for_drained(self, *, force: bool) -> bool:
+        """Report whether a slot waits for a drained node. A forced drain confirms no task's end."""
+        return self.is_pinned or (force and self.stateful and self.replicas is not None)
+
 
 @dataclass
 class Container:
