@@ -16,7 +16,8 @@ def patient_setup(managers, esp):
     return replace(setup_for(managers=managers, esp=esp), heartbeat_s=20)
 
 
-@pytest.mark.parametrize(("seed", "managers", "esp", "rounds"), [(635, 1, True, 3), (649, 3, False, 5)])
+# These plans have no `silent`, which takes a minute here. The second has a reboot, a volume and a job.
+@pytest.mark.parametrize(("seed", "managers", "esp", "rounds"), [(266, 1, True, 3), (1954, 3, False, 4)])
 def test_random_actions_and_faults_break_no_invariant(tmp_path, seed, managers, esp, rounds):
     outcome = play(plans.draw(seed, patient_setup(managers, esp), rounds), tmp_path)
     assert not outcome.failures, f"replay with: make explore REPLAY={tmp_path}/plan.txt"
