@@ -58,7 +58,7 @@ def _routes(swarm: Swarm, service: str) -> list[Route]:
         for each in all_routes(swarm.model, swarm.settle())
         if each.service == service != each.source.owner and each.flow is Flow.NEW
     ]
-    allowed = [each for each in routes if each.verdict(swarm.model).passes]
+    allowed = [each for each in routes if each.servers and each.verdict(swarm.model).passes]
     return random.sample(allowed, min(_ROUTES, len(allowed)))
 
 
