@@ -100,10 +100,10 @@ async def test_bind_source_swapped_for_a_link_during_start_is_refused(
     """Another task may have write access to the source's directory."""
     begin = bench.executor._starter.start
 
-    def start_later(directory: TaskDirectory, launch: Launch, files: int) -> tuple[int, int]:
+    def start_later(directory: TaskDirectory, launch: Launch, *rest) -> tuple[int, int]:
         replaced.unlink()
         replaced.symlink_to(usual / "manager/kek")
-        return begin(directory, launch, files)
+        return begin(directory, launch, *rest)
 
     monkeypatch.setattr(bench.executor._starter, "start", start_later)
     mount = types.Mount(type=types.MOUNT_TYPE_BIND, source=str(replaced), target="/run/key")
