@@ -151,7 +151,8 @@ class Swarm:
 
     def _unsettled(self, listing: _Listing) -> Iterator[str]:
         for node in listing.nodes.values():
-            if node.state != types.NODE_STATE_READY:
+            is_stopped = node.role == types.ROLE_MANAGER and node.hostname in self.model.stopped_managers()
+            if node.state != types.NODE_STATE_READY and not is_stopped:
                 yield f"{node.hostname} is not ready"
         for task in listing.tasks:
             if not task.state == task.desired_state == _RUNNING or task.meta.id in self._crashed:

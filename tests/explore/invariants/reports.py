@@ -32,7 +32,9 @@ _DENIED: Final = 2
 def await_green(swarm: Swarm) -> None:
     """Wait until `status` finds no problem, and all nodes have applied the changes."""
     limit = f"{swarm.limit_s(_RECOVERY_S):.0f}s"
-    for command in (f"status --wait --wait-duration={limit}", f"node wait --timeout={limit}"):
+    # Within a round, `status` rightly reports a manager that the plan has stopped.
+    status = [] if swarm.model.stopped_managers() else [f"status --wait --wait-duration={limit}"]
+    for command in (*status, f"node wait --timeout={limit}"):
         if (result := swarm.attempt(*command.split())).status:
             raise Stuck("status_turns_green", f"swarmnet {command}: {result.out}{result.err}")
 

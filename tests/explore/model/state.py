@@ -339,6 +339,9 @@ class Model:
     def task_count(self, service: Service) -> int:
         return len(self.eligible(service)) if service.replicas is None else service.replicas
 
+    def stopped_managers(self) -> set[str]:
+        return {each.host for each in self.faults if (each.kind, each.daemon) == (Kind.STOPPED, "manager")}
+
     def serving_manager(self) -> str | None:
         """Return a manager that is sure to accept commands, or None."""
         managers = self.setup.manager_hosts
