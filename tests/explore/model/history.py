@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import combinations
+from itertools import combinations, pairwise
 from typing import Final
 
 from tests.explore.model.state import (
@@ -208,6 +208,17 @@ def mtu_range(steps: Sequence[Step], network: Network, host: str) -> range:
     return range(lowest, highest + 1)
 
 
+def _watched_since(steps: Sequence[Step], repaired: float) -> float:
+    """Return when the wait for a larger MTU last began: at the repair, or with a new leader meanwhile."""
+    since = repaired
+    for step, following in pairwise(steps):
+        managers = step.model.setup.manager_hosts
+        may_elect = any(each.host in managers and each.daemon != "worker" for each in step.model.faults)
+        if may_elect and step.began < since + _MTU_RISE_S:
+            since = max(since, following.performed)
+    return since
+
+
 def _recent_narrowings(steps: Sequence[Step]) -> list[tuple[Fault, Sequence[Step]]]:
     """Return the lowered MTUs that may still count, each with the steps since it began."""
     narrowings = []
@@ -215,6 +226,6 @@ def _recent_narrowings(steps: Sequence[Step]) -> list[tuple[Fault, Sequence[Step
         for fault in step.model.faults:
             if fault.kind is Kind.NARROWED and fault not in steps[at - 1].model.faults:
                 ended = next(each.performed for each in steps[at:] if fault not in each.model.faults)
-                narrowings.append((fault, steps[at:], steps[-1].performed - ended))
+                narrowings.append((fault, steps[at:], steps[-1].performed - _watched_since(steps, ended)))
     relapsed = len(narrowings) > 1  # then the rise can take 16 minutes
     return [(fault, later) for fault, later, age_s in narrowings if relapsed or age_s < _MTU_RISE_S]
