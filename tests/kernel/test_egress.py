@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import subprocess
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,9 +23,11 @@ from tests.kernel.hosts import (
     task_ip,
     vxlan_datagram,
 )
+from tests.kernel.test_foreign import BACK, FRONT, Box
 from tests.kernel.test_published_ports import publishing
 from tests.timeouts import TIMEOUT_S
 
+from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.worker.network.datapath.datapath import Datapath
@@ -304,6 +306,42 @@ def test_daemon_ports_are_blocked_without_open_egress(hosts: tuple[Host, Host, H
                 tasks = (one.task_socket(task_id(one, slot), kind=socket.SOCK_STREAM) for slot in (1, 2))
                 outcomes = [connects(each, (host.address, port)) for each in tasks]
             assert outcomes == [port == 7947, True], (host.name, port)
+
+
+@pytest.mark.parametrize("kernel", ["this", pytest.param("esp", marks=pytest.mark.kernel)])
+def test_container_keeps_its_connections_when_it_joins_and_leaves_an_open_network(
+    lab: Lab, kernel: str
+) -> None:
+    """In user-mode-linux, the isolation rules are in iptables."""
+    box, outside = Box(lab), lab.bare("x")
+    address = box.apply(FRONT, BACK).egress["box"]
+    with ExitStack() as stack:
+        for host in (box.host, outside):
+            stack.enter_context(host.here(lambda: socket.create_server(("", 2377))))
+
+        def reaches_daemons(id_: str = "box") -> set[bool]:
+            found = set()
+            for each in (box.host, outside):
+                client = box.host.run(box.host.datapath.run_in_sandbox(id_, socket.socket))
+                client.settimeout(TIMEOUT_S)
+                found.add(connects(client, (each.address, 2377)))
+            return found
+
+        listener = stack.enter_context(outside.here(lambda: socket.create_server(("", 80))))
+        near = stack.enter_context(box.host.task_socket("box", kind=socket.SOCK_STREAM))
+        near.connect((outside.address, 80))
+        far = stack.enter_context(listener.accept()[0])
+        box.task_ports = (HostPort("tcp", 8080, 80),)
+        for is_open in (True, False, True):
+            assert box.apply(FRONT, BACK, open_egress=is_open).egress["box"] == address
+            assert (reaches_daemons(), reaches_daemons("task"), box.repairs()) == ({is_open}, {False}, {})
+            far.sendall(b"hello")
+            assert near.recv(10) == b"hello"
+        box.host.restart()
+        assert reaches_daemons() == {True}
+        box.apply()
+        assert box.apply(FRONT, BACK).egress["box"] == address
+        assert reaches_daemons() == {False}
 
 
 def test_installed_egress_rules_need_no_repair(hosts: tuple[Host, Host, Host]) -> None:

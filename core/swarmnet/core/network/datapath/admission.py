@@ -27,7 +27,14 @@ from swarmnet.core.network.datapath.desired import (
     sandbox_name,
     tunnel_name,
 )
-from swarmnet.core.network.datapath.egress import EGRESS, EgressPool, exhausted, is_open, without_address
+from swarmnet.core.network.datapath.egress import (
+    EGRESS,
+    EgressPool,
+    exhausted,
+    is_open,
+    uses_open_range,
+    without_address,
+)
 from swarmnet.core.network.datapath.layout import Layout, largest_mtu, mtu_refusal, smallest_mtu
 from swarmnet.core.network.datapath.xfrm import guards
 
@@ -169,7 +176,8 @@ def _egress_refusals(sandboxes: list[DesiredSandbox], host: Host) -> tuple[dict[
     If the pool has no address for a sandbox that has one now, the bridge and all its sandboxes are held.
     """
     pool = host.pool
-    is_opened = {sandbox_name(each.id): each.open_egress for each in sandboxes if each.egress}
+    named = ((sandbox_name(each.id), each) for each in sandboxes if each.egress)
+    is_opened = {name: uses_open_range(name, each, pool) for name, each in named}
     refused = {}
     if host.egress_refusal:
         names = (name for name in is_opened if not (pool.subnets and name in pool.assigned))

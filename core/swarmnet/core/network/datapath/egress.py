@@ -10,7 +10,7 @@ IPv4 one, as on a network (endpoints.py).
 Sandboxes may not reach link-local addresses or the swarm's own ports: masqueraded, they could pose as the
 host to a cloud metadata service or to managers. Sandboxes on a network with the option `open-egress` get an
 address in the open range, the last eighth of the subnet, which the firewall exempts. So its rules do not
-change as sandboxes come and go.
+change as tasks come and go. Attached containers can change their networks, and are exempted by address.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from typing import Final
 
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
+from swarmnet.core.network.datapath.desired import DesiredSandbox
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.core.text.cidr import ip_of, subnet_of
@@ -171,6 +172,13 @@ def open_ranges(subnets: Sequence[str]) -> tuple[str, ...]:
 def is_open(address: str, subnets: Sequence[str]) -> bool:
     """Report whether an IPv4 egress address is exempt from the egress restrictions."""
     return bool(subnets) and ip_of(address) in _parsed(open_ranges(subnets)[0])
+
+
+def uses_open_range(name: str, sandbox: DesiredSandbox, pool: EgressPool) -> bool:
+    """Report whether a sandbox's address belongs in the open range. Up to 0.5.0, containers got such ones."""
+    if sandbox.open_egress and sandbox.foreign:
+        return is_open(pool.assigned.get(name, "::"), pool.subnets)
+    return sandbox.open_egress
 
 
 @cache

@@ -49,6 +49,7 @@ from swarmnet.core.network.datapath.egress import (
     egress_mac,
     gateway,
     has_ipv6,
+    uses_open_range,
 )
 from swarmnet.core.network.datapath.ingress import port_filter, tunnel_filter
 from swarmnet.core.network.datapath.interface import Interface
@@ -372,7 +373,7 @@ def _add_egress(wanted: Layout, sandboxes: Iterable[DesiredSandbox], pool: Egres
     wanted.egress = replace(bridge, gated=True, vxlan_port=pool.vxlan_port) if pool.gated else bridge
     gateways = tuple(each.partition("/")[0] for each in wanted.egress.addresses)
     for name, addresses in assign_addresses(
-        others, pool, [name for name, each in names.items() if each.open_egress]
+        others, pool, [name for name, each in names.items() if uses_open_range(name, each, pool)]
     ).items():
         mac, through = egress_mac(addresses), gateways[: len(addresses)]
         interface = Interface(EGRESS, addresses, mac, mtu, gateways=through)

@@ -45,15 +45,17 @@ _NO_UNSOLICITED: Final = Rule(
 )
 
 
-def isolation_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) -> RuleSet:
+def isolation_rules(
+    subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT, opened: Sequence[str] = ()
+) -> RuleSet:
     """Return the rules that filter egress traffic and mark admitted packets for the gate (datapath/gate.py).
 
-    `subnets` are those of the egress bridge, IPv4 first.
+    `subnets` are those of the egress bridge, IPv4 first. The addresses `opened` count as in the open range.
     """
     exempt = open_ranges(subnets)
     in_nftables = (
         Rule(_RESTRICTED, "return", direction="reply"),
-        *(Rule(_RESTRICTED, "return", source=each) for each in exempt),
+        *(Rule(_RESTRICTED, "return", source=each) for each in (*exempt, *opened)),
         *_restrict(Rule(_RESTRICTED, "reject")),
         # Tunnel packets leave first, because comparing a link's name costs more than these matches.
         Rule(_INPUT, "accept", protocol="esp"),
@@ -74,7 +76,7 @@ def isolation_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) 
     drop_reply = Rule(_FINAL, "drop", out_link=EGRESS, state="established", direction="reply")
     in_iptables = (
         *(each._replace(chain=Chain("forward", "mangle")) for each in (_NO_INVALID, _NO_UNSOLICITED)),
-        *(_reversed(rule) for each in exempt for rule in _restrict(drop_reply, each)),
+        *map(_reversed, _restrict_except([drop_reply], exempt, opened)),
     )
     rules = (
         *(each._replace(only="nftables") for each in in_nftables),
@@ -85,7 +87,10 @@ def isolation_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) 
 
 
 def egress_rules(
-    subnets: Sequence[str], non_forwarding: Sequence[str] = (), vxlan_port: int = PLAIN_VXLAN_PORT
+    subnets: Sequence[str],
+    non_forwarding: Sequence[str] = (),
+    vxlan_port: int = PLAIN_VXLAN_PORT,
+    opened: Sequence[str] = (),
 ) -> RuleSet:
     """Return the rules that masquerade egress traffic from `subnets`, IPv4 first.
 
@@ -98,7 +103,7 @@ def egress_rules(
     requests = [each._replace(direction="original") for each in _FROM_SANDBOX]
     in_iptables = (
         *_no_vxlan(vxlan_port),
-        *(rule for base in requests for each in open_ranges(subnets) for rule in _restrict(base, each)),
+        *_restrict_except(requests, open_ranges(subnets), opened),
         _NO_UNSOLICITED,
         Rule(_FORWARD, "accept", out_link=EGRESS),
         Rule(_FORWARD, "accept", in_link=EGRESS, last=True),
@@ -147,6 +152,16 @@ def _no_vxlan(vxlan_port: int) -> Iterator[Rule]:
     for chain in (_INPUT, _FORWARD):
         for port in closed_vxlan_ports(vxlan_port):
             yield Rule(chain, "drop", in_link=EGRESS, protocol="udp", port=port)
+
+
+def _restrict_except(bases: Sequence[Rule], ranges: Sequence[str], opened: Sequence[str]) -> Iterator[Rule]:
+    """Yield iptables' restrictions. A rule negates only one source, so single addresses need a chain."""
+    if opened:
+        chain = bases[0].chain._replace(hook="", name="closed")
+        yield from (base._replace(action=chain) for base in bases)
+        yield from (Rule(chain, "return", source=each) for each in opened)
+        bases = [Rule(chain, bases[0].action)]
+    yield from (rule for base in bases for each in ranges for rule in _restrict(base, each))
 
 
 def _restrict(base: Rule, open_range: str = "") -> Iterator[Rule]:

@@ -72,7 +72,7 @@ class Datapath:
         self._guard: firewall.Firewall | None = None
         self._accept_ipsec: firewall.Firewall | None = None
         self._firewall_seen = ""
-        self._gateway = EgressGateway(egress_subnets, partial(self._run, self._writer.read_host))
+        self._gateway = EgressGateway(egress_subnets, partial(self._run, self._writer.read_host), run_dir)
         self._ports = HostPorts(run_dir / "ports.json", self._run)
         self._expiries: Expiries | None = None
         self.on_soft_limit: Callable[[], None] = lambda: None
@@ -111,6 +111,7 @@ class Datapath:
         await self._gateway.update(desired, beside=self._guard)
         self._has_applied = True
         report = await self._run(self._writer.apply, desired, self._host_setup())
+        await self._gateway.exempt(report.egress, beside=self._guard)
         await self._ports.update(desired, report.egress, self._gateway)
         self.on_applied(desired)
         return replace(report, unpublished=self._ports.unpublished, shadowed=self._gateway.shadowed)
@@ -146,6 +147,7 @@ class Datapath:
         repaired = await self._repair_firewall()
         report = await self._run(self._writer.reconcile, self._host_setup())
         if self._has_applied:
+            await self._gateway.exempt(report.egress, beside=self._guard)
             await self._gateway.follow_source_routing()
         notices = ", ".join(filter(None, (repaired, report.repairs.get("", ""))))
         repairs = report.repairs | ({"": notices} if notices else {})

@@ -12,7 +12,7 @@ import structlog
 
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
-from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
 from swarmnet.core.network.datapath.egress import EGRESS, choose_subnets, shadowed
 from swarmnet.core.network.firewall import quotas
 from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
@@ -22,6 +22,7 @@ from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.nat import reply_routes
 from swarmnet.worker.network.nat.egress import HAS_IPV6, non_forwarding_links, read_vxlan_port
+from swarmnet.worker.network.nat.open_containers import OpenContainers
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink
@@ -51,7 +52,13 @@ class EgressGateway:
     egress works. The argument `beside` is an installed rule set, whose back end is known to work.
     """
 
-    def __init__(self, configured: Sequence[str], read_state: Callable[[], Awaitable[HostState]]) -> None:
+    def __init__(
+        self, configured: Sequence[str], read_state: Callable[[], Awaitable[HostState]], run_dir: Path
+    ) -> None:
+        self._open = OpenContainers(run_dir / "open-egress.json")
+        self._sandboxes: Sequence[DesiredSandbox] = ()
+        self._exempted: tuple[str, ...] | None = ()
+        """The addresses that the installed rules exempt, or None if a change of them has failed."""
         self._configured = configured
         self._read_state = read_state
         self._networks: frozenset[str] | None = None
@@ -74,6 +81,8 @@ class EgressGateway:
 
     async def update(self, desired: Desired, beside: firewall.Firewall | None) -> None:
         """Set up egress if a sandbox needs it. Change the egress subnets if a new network overlaps them."""
+        self._sandboxes = desired.sandboxes
+        await self.exempt({}, beside)  # before another sandbox can get an exempt address
         if any(sandbox.egress or sandbox.unplugged for sandbox in desired.sandboxes):
             networks = frozenset(subnet for each in desired.networks for subnet in each.subnets)
             if (networks, desired.vxlan_port) != (self._networks, self._vxlan_port):
@@ -81,6 +90,13 @@ class EgressGateway:
                 await self.follow_source_routing()
         if not any(sandbox.egress for sandbox in desired.sandboxes):
             self._networks = None  # without the bridge's route, another program may take the subnets
+
+    async def exempt(self, assigned: Mapping[str, Sequence[str]], beside: firewall.Firewall | None) -> None:
+        """Make the rules exempt the open containers' addresses. On failure, new sandboxes get no egress."""
+        self._open.follow(self._sandboxes, assigned)
+        if self._open.addresses != self._exempted:
+            self._exempted = None
+            await self._choose_subnets(self._networks or frozenset(), beside)
 
     async def follow_source_routing(self) -> None:
         """Make the replies of published ports follow the host's current source routing rules."""
@@ -99,6 +115,7 @@ class EgressGateway:
         return self._reply_marks != before
 
     async def remove(self) -> None:
+        self._open.follow((), {})
         if self._reply_marks:
             await self._route_replies(())
         for rules in (self.firewall, self.isolation, *self.quotas.values()):
@@ -111,17 +128,20 @@ class EgressGateway:
         host = await self._read_state()
         port = vxlan_port or self._vxlan_port or host.vxlan_port
         self.shadowed = await asyncio.to_thread(shadowed, networks, host.taken)  # a router has many routes
+        opened = self._open.addresses
         versions = (4, 6) if HAS_IPV6.exists() else (4,)
         try:
             current, taken = self.subnets or host.current, host.taken | networks
             subnets = await asyncio.to_thread(choose_subnets, self._configured, current, taken, versions)
             changed = (subnets, port) != (self.subnets, self._vxlan_port)
-            if changed or self.firewall is None or self.isolation is None:
+            is_new = changed or self.firewall is None or self.isolation is None
+            if is_new or opened != self._exempted:
                 await self._isolate(subnets, port, beside)
-                rules = egress_rules(subnets, host.non_forwarding, port)
+                rules = egress_rules(subnets, host.non_forwarding, port, opened)
                 self.firewall = await firewall.update(self.firewall, rules, beside)
-                await self._route_replies(subnets)
-                await self._install_quotas(subnets)
+                if is_new:
+                    await self._route_replies(subnets)
+                    await self._install_quotas(subnets)
                 log.info("egress set up", subnets=subnets, firewall=self.firewall.name)
         except (FailedPrecondition, OSError, firewall.CommandFailed) as error:
             self.subnets = self.subnets or host.current
@@ -132,13 +152,13 @@ class EgressGateway:
                     await self._isolate(self.subnets, port, beside)
         else:
             self.subnets, self._networks, self.refusal = subnets, networks, ""
-            self._vxlan_port = port
+            self._vxlan_port, self._exempted = port, opened
 
     async def _isolate(
         self, subnets: Sequence[str], vxlan_port: int, beside: firewall.Firewall | None
     ) -> None:
         self.isolation = await firewall.update(
-            self.isolation, isolation_rules(subnets, vxlan_port), beside, apart=True
+            self.isolation, isolation_rules(subnets, vxlan_port, self._open.addresses), beside, apart=True
         )
 
     async def _install_quotas(self, subnets: Sequence[str]) -> None:
