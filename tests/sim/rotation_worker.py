@@ -48,6 +48,9 @@ class SimGateway(EgressGateway):
     async def update(self, desired: Desired, beside: Firewall | None) -> None:
         """Do nothing: the subnets never conflict."""
 
+    async def exempt(self, assigned: object, beside: Firewall | None) -> None:
+        """Do nothing: there are no containers."""
+
 
 class NoOffload(Offload):
     def update(self, version: int) -> None:
