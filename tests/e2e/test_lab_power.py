@@ -145,10 +145,10 @@ def test_engine_and_its_containers_end_with_their_host(lab, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory):
-    """A swarm on one host. When its task is stopped, it resolves a name into the logs' file `farewell`."""
+    """A swarm on one host. When its task is stopped, it resolves a name into the logs' file `resolved`."""
     logs = tmp_path_factory.mktemp("logs")
     logs.chmod(0o777)
-    (logs / "app").write_text("trap 'getent hosts app >/mnt/farewell; exit' TERM; sleep 1d & wait")
+    (logs / "app").write_text("trap 'getent hosts app >/mnt/resolved; exit' TERM; sleep 1d & wait")
     with running(managers=1, workers=0, with_worker=True, logs=logs) as lab:
         made, mount = Swarm(lab), f"--mount type=bind,source={logs},target=/mnt"
         made.ask("swarm update --dispatcher-heartbeat 60s")
@@ -185,10 +185,10 @@ def test_swarm_returns_after_a_power_cut_and_a_shutdown(swarm):
     for switch_off, is_orderly in ((lab.power_off, False), (lab.shutdown, True)):
         switch_off("m1")
         assert "sleep" not in programs(lab)
-        assert (lab.logs / "farewell").exists() == is_orderly
+        assert (lab.logs / "resolved").exists() == is_orderly
         lab.boot("m1")
         eventually(lambda: "sleep" in programs(lab), "the task runs again")
-    assert "app" in (lab.logs / "farewell").read_text()
+    assert "app" in (lab.logs / "resolved").read_text()
     worker = Path(f"{lab.root()}/proc", (lab.folder / "pids/m1.worker").read_text().strip())
     assert "--log-format=json" in (worker / "cmdline").read_text()
     assert "COLOUR=green" in (worker / "environ").read_text()
