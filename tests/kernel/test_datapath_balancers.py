@@ -8,7 +8,8 @@ import socket
 import subprocess
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from threading import Event
@@ -302,6 +303,27 @@ def test_udp_flow_follows_backend_changes(task: Task, version: int) -> None:
         )
 
 
+def test_withdrawn_backends_still_answer_their_udp_requests(task: Task, version: int) -> None:
+    """One socket sends a request to each backend in turn, and all replies come after the last has left."""
+    virtual, *backends = ((each, to_ipv6(each))[version == 6] for each in (WEB, *TASKS))
+    with ExitStack() as stack:
+        client = stack.enter_context(task.inside(lambda: bound(backends[0], 5353)))
+        requests = []
+        for backend in backends:
+            server = stack.enter_context(task.inside(partial(bound, backend)))
+            task.put(VirtualIp(virtual, (backend,)))
+            client.sendto(backend.encode(), (virtual, 53))
+            requests.append((server, *server.recvfrom(100)))
+        task.put(VirtualIp(virtual, ()))
+        for server, text, source in requests:
+            server.sendto(text, source)
+            reply, sender = client.recvfrom(100)
+            assert (reply, sender[:2]) == (text, (virtual, 53))
+        task.put(VirtualIp(virtual, (backend,)))
+        client.sendto(b"again", (virtual, 53))
+        assert server.recvfrom(100) == (b"again", source), "a backend that returns sees the same client port"
+
+
 def test_udp_flow_follows_backend_change_after_worker_is_killed(
     task: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -315,7 +337,7 @@ def test_udp_flow_follows_backend_change_after_worker_is_killed(
         task.put(VirtualIp(WEB, TASKS[:1]))
         assert udp_reaches(client, WEB, one)
         with monkeypatch.context() as killed:
-            killed.setattr(balancers, "delete_udp_flows", lambda *_: None)
+            killed.setattr(balancers, "delete_udp_flows", lambda *_, **__: None)
             task.balancers.put("t-1", wanted)
         task.balancers = task.new_balancers()
         assert task.balancers.read(["t-1"]) != {"t-1": wanted}
@@ -329,9 +351,9 @@ def test_conntrack_is_scanned_only_for_tasks_with_udp_flows(
 ) -> None:
     task, listed = Task(tmp_path, 2), []
 
-    def counting_delete(*arguments: Any) -> set[str] | None:
+    def counting_delete(*arguments: Any, **options: Any) -> set[str] | None:
         listed.append(task)
-        return delete_udp_flows(*arguments)
+        return delete_udp_flows(*arguments, **options)
 
     def updates() -> int:
         listed.clear()

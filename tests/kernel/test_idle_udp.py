@@ -108,6 +108,22 @@ def test_late_reply_passes_through_the_mesh(hosts: tuple[Host, Host, Host]) -> N
         assert send_reply(client, server, source) == (two.address, PORT)
 
 
+def test_withdrawn_backend_still_answers_through_the_mesh(hosts: tuple[Host, Host, Host]) -> None:
+    one, two, outside = hosts
+
+    def publish(backend: str) -> None:
+        mesh = MeshPort("udp", PORT, TASK_PORT, (backend,))
+        two.apply(publishing(two, one, HostPort("udp", PORT, PORT), mesh=(mesh,)))
+
+    one.apply(publishing(one, two))
+    publish(task_ip(one))
+    with one.task_socket(task_id(one)) as server, outside.underlay_socket(5353) as client:
+        source = send_request(client, (two.address, PORT), server)
+        publish(task_ip(one, 2))
+        client.sendto(b"for the next backend", (two.address, PORT))
+        assert send_reply(client, server, source) == (two.address, PORT)
+
+
 def with_virtual(wanted: Desired, *targets: str) -> Desired:
     (network,), (task,) = wanted.networks, wanted.sandboxes
     network = replace(network, virtuals=(VirtualIp(VIRTUAL, targets),))

@@ -245,7 +245,7 @@ class Balancers:
         with self._namespaces.entered(sandbox):
             netlink = Netlink(NETLINK_NETFILTER)
             try:
-                installed.udp_destinations = delete_udp_flows(netlink, is_stale)
+                installed.udp_destinations = delete_udp_flows(netlink, is_stale, keep_replies=True)
                 installed.udp_flow_count = count
             finally:
                 close_later(netlink)

@@ -4,6 +4,9 @@ A UDP client that keeps sending keeps its entry alive, even if it leads to a rem
 before there was any. Deleting the entry lets the next datagram pick a backend. TCP connections end on their
 own. Conversely, an idle connection breaks if its entry expires.
 
+The old backend may still owe a reply. So a short-lived copy replaces the entry, with its original direction
+in a conntrack zone that no request uses: the copy translates replies only.
+
 Constants are from linux/netfilter/nfnetlink_conntrack.h.
 """
 
@@ -11,7 +14,8 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Callable, Iterator
+import zlib
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -24,6 +28,8 @@ from swarmnet.worker.network.datapath.settings import Setting, sysctls
 from swarmnet.worker.network.netlink.netlink import (
     AF_INET,
     AF_INET6,
+    CREATE,
+    EXCL,
     Message,
     Netlink,
     NetlinkError,
@@ -44,7 +50,14 @@ SOURCE, DESTINATION = 1, 2
 _SOURCE_V6, _DESTINATION_V6 = 3, 4
 NUMBER, SOURCE_PORT, DESTINATION_PORT = 1, 2, 3
 _BY_PROTOCOL, _BY_PORT = 1 << 3, 1 << 5
-_NESTED: Final = 0x8000
+_ZONE: Final = 3
+_STATUS, _NAT_SOURCE, _TIMEOUT, _NAT_DESTINATION = 3, 6, 7, 13
+_NAT_ADDRESS, _NAT_PORTS, _NAT_ADDRESS_V6, _NAT_PORT = 1, 3, 4, 1
+_CONFIRMED, _TRANSLATED, _FIXED_TIMEOUT = 1 << 3, 1 << 5, 1 << 10
+_ADDRESS_KINDS: Final = {AF_INET: (SOURCE, DESTINATION), AF_INET6: (_SOURCE_V6, _DESTINATION_V6)}
+LATE_REPLY_S: Final = 15
+"""How long a withdrawn backend's replies arrive: its longest delay before the stop signal, and the default
+grace period."""
 
 _SETTINGS: Final = Path("/proc/sys/net/netfilter")
 """The conntrack sysctls of the calling thread's namespace."""
@@ -124,16 +137,19 @@ def restore_half_closed_timeout(memory: Path) -> None:
         memory.unlink()
 
 
-def delete_udp_flows(netlink: Netlink, is_stale: Callable[[Flow], bool], port: int = 0) -> set[str] | None:
+def delete_udp_flows(
+    netlink: Netlink, is_stale: Callable[[Flow], bool], port: int = 0, *, keep_replies: bool = False
+) -> set[str] | None:
     """Delete the stale UDP conntrack entries, only those to `port` if it is set.
 
+    With `keep_replies`, their backends can still reply for LATE_REPLY_S.
     Return the destinations of all UDP flows, or None if they cannot be listed. The dump walks the whole
     host's table once per IP version: 20 ms of CPU for 262,144 buckets, even if they are empty.
     """
     if _has_none():
         return set()
     with suppress(NetlinkError):
-        found = _delete_stale(netlink, is_stale, ORIGINAL, port)
+        found = _delete_stale(netlink, is_stale, ORIGINAL, port, keep_replies)
         return {flow.destination for flow in found}
     return None
 
@@ -149,19 +165,64 @@ def delete_udp_flows_from(netlink: Netlink, is_gone: Callable[[str], bool], port
 
 
 def _delete_stale(
-    netlink: Netlink, is_stale: Callable[[Flow], bool], direction: int, port: int
+    netlink: Netlink, is_stale: Callable[[Flow], bool], direction: int, port: int, keep_replies: bool = False
 ) -> list[Flow]:
     """Delete the stale UDP flows, and return all flows that were found."""
     flows = [
         (family, *each) for family in (AF_INET, AF_INET6) for each in _udp(netlink, family, direction, port)
     ]
-    stale = [
-        Message(DELETE, header(family) + attribute(ORIGINAL | _NESTED, original))
-        for family, flow, original in flows
-        if is_stale(flow)
-    ]
-    netlink.batch(stale)
+    returned, stale = [], []
+    for family, flow, entry in flows:
+        delete = Message(DELETE, header(family) + nested(ORIGINAL, bytes(entry[ORIGINAL])))
+        if keep_replies and _has_status(entry, _FIXED_TIMEOUT):
+            if not is_stale(flow):  # the backend is back, and the copy would cost the client its source port
+                returned.append(delete)
+        elif is_stale(flow):
+            stale.append(delete)
+            if keep_replies and _has_status(entry, _TRANSLATED) and _ZONE not in attributes(entry[ORIGINAL]):
+                stale.append(_reply_only_copy(family, entry))
+    netlink.batch(returned + stale)
     return [flow for _, flow, _ in flows]
+
+
+def _has_status(entry: Mapping[int, memoryview], bit: int) -> bool:
+    return bool(int.from_bytes(entry[_STATUS], "big") & bit)
+
+
+def _reply_only_copy(family: int, entry: Mapping[int, memoryview]) -> Message:
+    """Return the request that recreates a deleted entry for its replies.
+
+    The kernel takes the untranslated reply tuple, and applies the translations itself.
+    """
+    source, destination = _ADDRESS_KINDS[family]
+
+    def ends(direction: int) -> Iterator[tuple[bytes, bytes]]:
+        parts = attributes(entry[direction])
+        for address, port in (source, SOURCE_PORT), (destination, DESTINATION_PORT):
+            yield bytes(attributes(parts[ADDRESSES])[address]), bytes(attributes(parts[PROTOCOL])[port])
+
+    def translation(kind: int, address: bytes, port: bytes) -> bytes:
+        to = attribute(_NAT_ADDRESS if family == AF_INET else _NAT_ADDRESS_V6, address)
+        return nested(kind, to, nested(_NAT_PORTS, attribute(_NAT_PORT, port)))
+
+    (client, frontend), (backend, masqueraded) = ends(ORIGINAL), ends(REPLY)
+    zone = 0x8000 | zlib.crc32(backend[0]) & 0x7FFF  # a flow can leave several backends in a row
+    ports = attribute(SOURCE_PORT, frontend[1]) + attribute(DESTINATION_PORT, client[1])
+    return Message(
+        NEW,
+        header(family)
+        + nested(ORIGINAL, bytes(entry[ORIGINAL]), attribute(_ZONE, zone.to_bytes(2, "big")))
+        + nested(
+            REPLY,
+            nested(ADDRESSES, attribute(source, frontend[0]), attribute(destination, client[0])),
+            nested(PROTOCOL, u8(NUMBER, socket.IPPROTO_UDP), ports),
+        )
+        + translation(_NAT_DESTINATION, *backend)
+        + translation(_NAT_SOURCE, *masqueraded)
+        + attribute(_TIMEOUT, struct.pack("!I", LATE_REPLY_S))
+        + attribute(_STATUS, struct.pack("!I", _CONFIRMED | _FIXED_TIMEOUT)),
+        CREATE | EXCL,
+    )
 
 
 def _has_none() -> bool:
@@ -170,12 +231,14 @@ def _has_none() -> bool:
     return False
 
 
-def _udp(netlink: Netlink, family: int, direction: int, port: int) -> Iterator[tuple[Flow, bytes]]:
-    """Yield each tracked UDP flow to `port` (0 for any) as seen in `direction`, with its original tuple.
+def _udp(
+    netlink: Netlink, family: int, direction: int, port: int
+) -> Iterator[tuple[Flow, Mapping[int, memoryview]]]:
+    """Yield each tracked UDP flow to `port` (0 for any) as seen in `direction`, with its attributes.
 
     Flows are also filtered here, because Linux before 5.8 returns them all.
     """
-    source, destination = {AF_INET: (SOURCE, DESTINATION), AF_INET6: (_SOURCE_V6, _DESTINATION_V6)}[family]
+    source, destination = _ADDRESS_KINDS[family]
     for each in netlink.dump(GET, header(family) + _only_udp(direction, port)):
         parts = attributes(each[4:])
         there, back = attributes(parts[direction]), attributes(parts[ORIGINAL + REPLY - direction])
@@ -190,7 +253,7 @@ def _udp(netlink: Netlink, family: int, direction: int, port: int) -> Iterator[t
                 address_text(bytes(attributes(there[ADDRESSES])[source])),
             )
             if port in (0, flow.number):
-                yield flow, bytes(parts[ORIGINAL])
+                yield flow, parts
 
 
 def _only_udp(direction: int, port: int) -> bytes:
