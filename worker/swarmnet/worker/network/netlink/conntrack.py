@@ -4,8 +4,8 @@ A UDP client that keeps sending keeps its entry alive, even if it leads to a rem
 before there was any. Deleting the entry lets the next datagram pick a backend. TCP connections end on their
 own. Conversely, an idle connection breaks if its entry expires.
 
-The old backend may still owe a reply. So a short-lived copy replaces the entry, with its original direction
-in a conntrack zone that no request uses: the copy translates replies only.
+The old backend may still owe a reply. So a short-lived copy replaces the entry, with an original tuple
+that no request matches: the copy translates replies only.
 
 Constants are from linux/netfilter/nfnetlink_conntrack.h.
 """
@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import socket
 import struct
-import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
+from hashlib import blake2s
 from pathlib import Path
 from typing import Final
 
@@ -205,20 +205,25 @@ def _reply_only_copy(family: int, entry: Mapping[int, memoryview]) -> Message:
         to = attribute(_NAT_ADDRESS if family == AF_INET else _NAT_ADDRESS_V6, address)
         return nested(kind, to, nested(_NAT_PORTS, attribute(_NAT_PORT, port)))
 
+    def between(sender: tuple[bytes, bytes], receiver: tuple[bytes, bytes]) -> bytes:
+        addresses = nested(ADDRESSES, attribute(source, sender[0]), attribute(destination, receiver[0]))
+        ports = attribute(SOURCE_PORT, sender[1]), attribute(DESTINATION_PORT, receiver[1])
+        return addresses + nested(PROTOCOL, u8(NUMBER, socket.IPPROTO_UDP), *ports)
+
     (client, frontend), (backend, masqueraded) = ends(ORIGINAL), ends(REPLY)
-    zone = 0x8000 | zlib.crc32(backend[0]) & 0x7FFF  # a flow can leave several backends in a row
-    ports = attribute(SOURCE_PORT, frontend[1]) + attribute(DESTINATION_PORT, client[1])
+    # A flow can leave several backends in a row, and each copy needs its own original tuple.
+    unique = blake2s(entry[REPLY], digest_size=len(client[0])).digest()
+    if masqueraded == client:
+        original = nested(ORIGINAL, between((unique, bytes(2)), frontend))
+    else:  # replies need the real client, so only a conntrack zone can hide the tuple
+        zone = attribute(_ZONE, bytes((unique[0] | 0x80, unique[1])))
+        original = nested(ORIGINAL, between(client, frontend), zone) + translation(_NAT_SOURCE, *masqueraded)
     return Message(
         NEW,
         header(family)
-        + nested(ORIGINAL, bytes(entry[ORIGINAL]), attribute(_ZONE, zone.to_bytes(2, "big")))
-        + nested(
-            REPLY,
-            nested(ADDRESSES, attribute(source, frontend[0]), attribute(destination, client[0])),
-            nested(PROTOCOL, u8(NUMBER, socket.IPPROTO_UDP), ports),
-        )
+        + original
+        + nested(REPLY, between(frontend, client))
         + translation(_NAT_DESTINATION, *backend)
-        + translation(_NAT_SOURCE, *masqueraded)
         + attribute(_TIMEOUT, struct.pack("!I", LATE_REPLY_S))
         + attribute(_STATUS, struct.pack("!I", _CONFIRMED | _FIXED_TIMEOUT)),
         CREATE | EXCL,
