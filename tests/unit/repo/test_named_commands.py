@@ -59,7 +59,7 @@ NEEDS_NO_QUOTES: Final = {
     # Text that is already shell syntax
     "cli/commands/network/cluster_store.py": {"what"},
     "cli/commands/swarm/backup.py": {"host"},
-    "cli/doctor/other_firewalls.py": {"place", "rule", "' '.join((each.firewalld for each in needs))"},
+    "cli/doctor/other_firewalls.py": {"place", "rule"},
     "cli/doctor/receive_hash.py": {"name", "version"},
     "core/docker/containers.py": {"command_line"},
     "core/errors.py": {"what"},

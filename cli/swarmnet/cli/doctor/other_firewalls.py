@@ -10,6 +10,8 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import groupby
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmnet.cli.doctor.findings import Finding, State
@@ -89,6 +91,11 @@ _DATA_NEEDS: Final = (
     ),
 )
 _DIRECTIONS: Final = {"input": "incoming", "output": "outgoing", "forward": "forwarded"}
+_FIREWALLD_SERVICE: Final = Path("/usr/lib/firewalld/services/swarmnet.xml")
+"""The packages install it, together with a zone for the egress bridge. A wheel installs neither."""
+_PACKAGED: Final = frozenset(
+    {f"{limits.PLAIN_VXLAN_PORT}/udp", *(each.name for each in (*_CONTROL_NEEDS, *_DATA_NEEDS))}
+)
 
 
 def findings(host: Host) -> Iterator[Finding]:
@@ -132,20 +139,31 @@ def _message(chain: BaseChain, needs: Iterable[_Need], state: State) -> str:
 
 def _fix(chain: BaseChain, needs: Sequence[_Need]) -> str:
     if chain.table == "firewalld" and chain.hook != "output":
-        return (
-            f"firewall-cmd --permanent {' '.join(each.firewalld for each in needs)} && firewall-cmd --reload"
-        )
+        return " && ".join(_firewalld_commands(needs))
+    if chain.command != "nft" and chain.chains.keys() & {"ufw-user-input", "ufw6-user-input"}:
+        allow = "ufw allow out" if chain.hook == "output" else "ufw allow"
+        rules = ("proto esp from any" if each.name == _ESP else each.name for each in needs)
+        return " && ".join(f"{allow} {rule}" for rule in rules)
     if chain.command == "nft":
         place = f"{chain.family} {chain.table} {chain.name}"
         commands = [f"nft insert rule {place} {rule} accept" for each in needs for rule in each.nftables]
         configuration = "/etc/nftables.conf"
     else:
         commands = [f"{chain.command} -I {chain.name} {each.iptables} -j ACCEPT" for each in needs]
-        configuration = "with `ufw allow`"
+        configuration = "in /etc/iptables"
     return (
         f"{'; '.join(commands)}. An inserted rule is lost at the next reload or boot: "
         f"add it to the firewall's configuration too (for example {configuration})."
     )
+
+
+def _firewalld_commands(needs: Iterable[_Need]) -> Iterator[str]:
+    """Yield one command for each kind of option, because firewall-cmd refuses a mixture."""
+    packaged = _PACKAGED if _FIREWALLD_SERVICE.exists() else frozenset()
+    wanted = {"--add-service=swarmnet" if each.name in packaged else each.firewalld for each in needs}
+    for _, options in groupby(sorted(wanted), lambda each: each.partition("=")[0]):
+        yield " ".join(("firewall-cmd --permanent", *options))
+    yield "firewall-cmd --reload"
 
 
 def _chains(ip_version: int) -> Iterator[BaseChain]:

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 _PROTOCOLS: Final = {"6": "tcp", "17": "udp", "50": "esp"}
 _CLIENT_PORT: Final = 50000
-_NOT_UNDERLAY: Final = ("lo", "sn-egress", "docker0")
+_NOT_UNDERLAY: Final = ("lo", "sn-egress", "sn-egress*", "docker0")
 _VERDICTS: Final = ("accept", "drop", "reject", "return", "jump", "goto")
 _IPTABLES_HOOKS: Final = ("INPUT", "OUTPUT", "FORWARD")
 
