@@ -4,15 +4,13 @@ SHELL := /bin/bash
 .ONESHELL:
 
 BIN := .venv/bin
-# Most Debian hosts have the package busybox, which conflicts with busybox-static. A lab can use either.
-BUSYBOX := $(shell command -v busybox >/dev/null || echo busybox-static)
 # Packages for `make package`: the compiler is for the compiled wheel.
 BUILD_PACKAGES := ca-certificates python3 $(if $(HATCH_BUILD_NO_HOOKS),,gcc libc6-dev python3-dev)
-# Packages for a lab with encrypted networks. `make demo` and `make test` install only these.
-LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 nftables procps python3 python3-venv tini user-mode-linux zstd
-# On a processor with AMX the lab compiles a small library for user-mode-linux.
-AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
-TEST_PACKAGES := busybox-static chromium-headless-shell containernetworking-plugins cpio dnsmasq-base docker-registry docker.io etcd-server ethtool fish gcc golang-go python3-dev qemu-system-x86 spin strongswan-charon tcpdump wireguard-tools xz-utils zookeeper zsh
+# What a lab needs on any kernel, and what `make test` adds. host/swarmnet/host/system/distribution.py names the packages.
+LAB_NEEDS := ca-certificates ip iptables libseccomp modprobe mount nft nsenter ping ps python3 tc unshare zstd
+TEST_NEEDS := cmp find hostname openssl setpriv tini-static
+# Debian's packages for the other tests.
+TEST_PACKAGES := busybox-static chromium-headless-shell containernetworking-plugins cpio dnsmasq-base docker-registry docker.io etcd-server ethtool fish gcc golang-go python3-dev python3-venv qemu-system-x86 spin strongswan-charon tcpdump wireguard-tools xz-utils zookeeper zsh
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 SUITE = $(BIN)/python -m tests.suites $@ $(ARGS)
 UML := .venv/uml
@@ -23,6 +21,16 @@ BENCH = $(BENCH_VENV)/bin/python -m bench
 ROOTS := proto core host client manager worker cli
 RUN_KERNEL := $(BIN)/swarmnet lab kernel --
 INSTALL := packaging/install-missing
+INSTALL_NEEDS := $(BIN)/python packaging/install-needs
+# This step has no stamp file, because the kernel depends on KERNEL and on the user's privileges.
+PREPARE_KERNEL := $(BIN)/python -m swarmnet.cli.lab.prepare $(INSTALL)
+# People who build Linux have another KERNEL in their environment.
+ifeq ($(origin KERNEL),command line)
+ifneq ($(words $(KERNEL))$(filter-out auto host uml qemu,$(KERNEL)),1)
+$(error KERNEL must be auto, host, uml or qemu)
+endif
+export SWARMNET_LAB_KERNEL := $(KERNEL)
+endif
 # Without its cache, every pytest process rewrites the asserts of all tests and plugins again.
 unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
@@ -31,7 +39,7 @@ export PATH := $(CURDIR)/$(UML):$(PATH):/usr/sbin:/sbin
 .PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-host test-kernel test-vm test-applications test-engine explore-docker test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz fresh package try-package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
-Use:
+Use (KERNEL=host|uml|qemu selects the kernel for encrypted labs, in any target):
   demo                    Show an encrypted network in a lab on this machine
   product                 Install swarmnet in .venv, with a lab's packages
   package                 Build the wheels and Debian package in dist/
@@ -69,7 +77,7 @@ Test:
   test-engine             Run the engine tests on a current Docker, from Debian unstable
   test-compose            Test compose.yaml with Compose 1.29 and v2
   test-docker-tools       Test three Docker clients, the SDK, Traefik and Ansible
-  fresh                   Run the demo on a fresh Debian [RELEASE=trixie RUN_AS=container|user TARGETS="demo test"]
+  fresh                   Run the demo on a fresh Debian [RELEASE=trixie RUN_AS=container|user WITHOUT=user-mode-linux TARGETS="demo test"]
   try-guides              Run the commands of the tutorial and the policy walkthrough
   try-package             Test the packages in dist/, and start their systemd units (installs 1 GiB)
   try-fresh               Install the packages from dist/ on fresh Debian 12 and 13 (needs micromamba)
@@ -128,7 +136,8 @@ help-all: help
 	@:$(info $(MORE_HELP))
 
 # --- setup: each step leaves a stamp file and runs again only when its inputs change
-setup: bytecode .venv/bin/promtool .venv/bin/cnitool $(UML)
+setup: bytecode .venv/bin/promtool .venv/bin/cnitool $(UML) .venv/.qemu
+	@$(PREPARE_KERNEL)
 
 # A lab starts many processes at once, and in user-mode-linux compiling is slow. pytest compiles test_*.py itself.
 bytecode: .venv/.synced
@@ -138,13 +147,21 @@ bytecode: .venv/.synced
 	@packaging/make-venv
 	touch $@
 
-.venv/.lab-packages: Makefile
-	@$(INSTALL) $(BUSYBOX) $(LAB_PACKAGES) $(AMX_PACKAGES)
-	mkdir -p $(@D)
+# The demo works without the optional programs, so it adds no repository for them.
+.venv/.lab-packages: Makefile | .venv/.uv
+	@$(INSTALL_NEEDS) $(LAB_NEEDS) --optional busybox tini-static
 	touch $@
 
-.venv/.packages: .venv/.lab-packages
-	@$(INSTALL) $(TEST_PACKAGES)
+.venv/.test-packages: .venv/.lab-packages
+	@$(INSTALL_NEEDS) $(TEST_NEEDS)
+	touch $@
+
+.venv/.qemu: | .venv/.packages .venv/.synced
+	@SWARMNET_LAB_KERNEL=qemu $(PREPARE_KERNEL)
+	touch $@
+
+.venv/.packages: .venv/.test-packages
+	@$(INSTALL) $(TEST_PACKAGES) $$($(INSTALL) --available user-mode-linux && echo user-mode-linux)
 	# From Debian 13, Docker's client and buildx are separate packages.
 	docker buildx version >/dev/null 2>&1 || ! apt-cache show docker-buildx >/dev/null 2>&1 || $(INSTALL) docker-cli docker-buildx
 	touch $@
@@ -196,7 +213,9 @@ $(UML): packaging/linux.uml | .venv/.packages
 	@folder=$$(mktemp -d)
 	rm -rf $@
 	mkdir -p $@
-	if packaging/from-debian trixie $$folder user-mode-linux libc6; then
+	if [ ! -d /usr/lib/uml ]; then
+	  echo 'This system has no user-mode-linux'
+	elif packaging/from-debian trixie $$folder user-mode-linux libc6; then
 	  mkdir -p $@/root/{dev,host,proc,root}
 	  mv $$folder/usr $@/root
 	  ln -s usr/lib $@/root/lib
@@ -277,8 +296,9 @@ check-extended: setup
 test-quick: bytecode
 	@$(SUITE)
 
-test: .venv/.lab-packages bytecode
-	@$(SUITE)
+test: .venv/.test-packages bytecode
+	@$(PREPARE_KERNEL)
+	$(SUITE)
 
 test-extended: setup
 	@$(MAKE) --no-print-directory check-extended
@@ -344,12 +364,14 @@ test-docker-tools: setup $(TOOLS)/python $(TOOLS)/docker-13 $(TOOLS)/conda
 # --- the product
 product: .venv/.lab-packages .venv/.product
 	@$(BIN)/python -m compileall -q $(ROOTS)
+	$(PREPARE_KERNEL)
 
 demo: product
 	@$(BIN)/swarmnet demo
 
 try-guides: product
-	@packaging/try-guides
+	@$(INSTALL_NEEDS) busybox
+	packaging/try-guides
 
 # --- benchmarks
 bench-%: setup $(BENCH_VENV)/.synced
@@ -430,7 +452,7 @@ soak: setup
 
 fresh:
 	@$(INSTALL) debootstrap
-	PACKAGES='busybox $(LAB_PACKAGES) $(AMX_PACKAGES)' packaging/fresh $(or $(RELEASE),bookworm) $(or $(RUN_AS),root) $(TARGETS)
+	WITHOUT='$(WITHOUT)' packaging/fresh $(or $(RELEASE),bookworm) $(or $(RUN_AS),root) $(TARGETS)
 
 package: .venv/.uv
 	@$(INSTALL) $(BUILD_PACKAGES)

@@ -51,6 +51,8 @@ jobs:
           - targets: attack kills drills fuzz
           - targets: chaos-raft soak
           - targets: hitless
+          - {targets: demo test, run-as: container, without: user-mode-linux}
+          - {targets: attack upgrade, from: 0.5.0, kernel: qemu}
           - {targets: upgrade, from: 0.1.0}
           - {targets: upgrade, from: 0.2.0}
           - {targets: upgrade, from: 0.3.0}
@@ -61,4 +63,7 @@ jobs:
       targets: ${{ matrix.targets }}
       from: ${{ matrix.from || '' }}
       minutes: ${{ matrix.minutes || '' }}
+      run-as: ${{ matrix.run-as || 'root' }}
+      kernel: ${{ matrix.kernel || 'auto' }}
+      without: ${{ matrix.without || '' }}
       micromamba: true

@@ -9,6 +9,8 @@ on:
       run-as: {type: string, default: root}
       from: {type: string, default: ""}
       minutes: {type: string, default: ""}
+      kernel: {type: string, default: auto}
+      without: {type: string, default: ""}
       micromamba: {type: boolean, default: false}
 
 permissions:
@@ -24,6 +26,8 @@ jobs:
       RUN_AS: ${{ inputs.run-as }}
       FROM: ${{ inputs.from }}
       MINUTES: ${{ inputs.minutes }}
+      KERNEL: ${{ inputs.kernel }}
+      WITHOUT: ${{ inputs.without }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -31,4 +35,4 @@ jobs:
       - if: inputs.micromamba
         uses: mamba-org/setup-micromamba@v2
       - run: sudo packaging/install-missing debian-archive-keyring
-      - run: sudo --preserve-env=TARGETS,RELEASE,RUN_AS,FROM,MINUTES env "PATH=$PATH" make fresh
+      - run: sudo --preserve-env=TARGETS,RELEASE,RUN_AS,FROM,MINUTES env "PATH=$PATH" make fresh "KERNEL=$KERNEL" "WITHOUT=$WITHOUT"

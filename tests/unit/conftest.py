@@ -130,6 +130,15 @@ def long_timeouts() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="module", autouse=True)
+def debian_remedies() -> Iterator[None]:
+    """Make remedies name Debian 12's packages on every system."""
+    release = {"ID": "debian", "VERSION_CODENAME": "bookworm"}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("platform.freedesktop_os_release", release.copy)
+        yield
+
+
 @pytest.fixture
 def keep_grpc_timeout(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
     """Return a function that leaves one gRPC option as the product sets it, for a test of that timeout."""

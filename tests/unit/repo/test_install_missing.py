@@ -1,10 +1,12 @@
-"""packaging/install-missing installs only missing packages and never removes one."""
+"""packaging/install-missing and install-needs install only what is missing, and remove nothing."""
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -24,7 +26,25 @@ def host(tmp_path: Path) -> Path:
     }
     for name, script in programs.items():
         _program(tmp_path / name, script)
+    (tmp_path / "real").mkdir()  # not all of /usr/bin, which may have dockerd
+    for name in ("cat", "grep", "id", "ls", "mkdir", "mount", "rm", "sh", "unshare"):
+        (tmp_path / "real" / name).symlink_to(shutil.which(name))
+    (tmp_path / "os-release").write_text("ID=debian\nVERSION_CODENAME=bookworm\n")
     return tmp_path
+
+
+@pytest.fixture
+def rocky(host: Path) -> Path:
+    """Turn the host into Rocky Linux, where iproute is installed and only EPEL has strongswan."""
+    (host / "os-release").write_text('ID="rocky"\nID_LIKE="rhel centos fedora"\n')
+    _program(host / "rpm", '[ "$4" = iproute ]')
+    script = f"""case "$*" in
+        install*) echo "$@" >>{host}/asked ;;
+        *strongswan) grep -s epel-release {host}/asked ;;
+        *epel-release) echo epel-release ;;
+    esac"""
+    _program(host / "dnf", script)
+    return host
 
 
 def _program(path: Path, script: str) -> None:
@@ -32,16 +52,28 @@ def _program(path: Path, script: str) -> None:
     path.chmod(0o755)
 
 
-def _apt_arguments(host: Path, *packages: str) -> str:
-    """Run install-missing and return the arguments of its last apt-get call, or an empty string."""
-    in_own_run = f'mount -t tmpfs run /run && "$@" && [ -z "$(ls -A {PRESETS})" ]'
+def _run(host: Path, *command: str | Path) -> list[str]:
+    """Run a command on the fake host, and return the arguments of each call of its package manager."""
+    mounts = f"mount -t tmpfs run /run && mount --bind {host}/os-release /etc/os-release"
+    script = f'{mounts} && "$@" && [ -z "$(ls -A {PRESETS} 2>/dev/null)" ]'
     subprocess.run(
-        ["unshare", "--mount", "sh", "-c", in_own_run, "sh", ROOT / "packaging/install-missing", *packages],
-        env={"PATH": f"{host}:/usr/bin:/bin"},
+        ["unshare", "--mount", "sh", "-c", script, "sh", *command],
+        env={"PATH": f"{host}:{host}/real"},
         check=True,
     )
     asked = host / "asked"
-    return asked.read_text().splitlines()[-1] if asked.exists() else ""
+    return asked.read_text().splitlines() if asked.exists() else []
+
+
+def _apt_arguments(host: Path, *packages: str) -> str:
+    """Run install-missing and return the arguments of its last apt-get call, or an empty string."""
+    return "".join(_run(host, ROOT / "packaging/install-missing", *packages)[-1:])
+
+
+def _dnf_installs(host: Path, *needs: str) -> list[str]:
+    """Run install-needs and return the packages of each dnf call."""
+    calls = _run(host, sys.executable, ROOT / "packaging/install-needs", *needs)
+    return [each.partition("install_weak_deps=False ")[2] for each in calls]
 
 
 def test_installs_only_missing_packages_and_removes_none(host: Path) -> None:
@@ -78,13 +110,20 @@ def _packages_of(target: str) -> set[str]:
         ["make", "--dry-run", "--always-make", target],
         cwd=ROOT, env=os.environ | {"MAKEFLAGS": ""}, capture_output=True, text=True, check=True,
     )  # fmt: skip
-    return set(" ".join(re.findall(r"install-missing (.*)", made.stdout)).split())
+    return set(" ".join(re.findall(r"install-(?:missing|needs) (.*)", made.stdout)).split())
 
 
 def test_only_the_extended_tests_install_large_packages() -> None:
-    large = {"chromium-headless-shell", "docker.io", "golang-go", "zookeeper"}
+    large = {
+        "chromium-headless-shell",
+        "docker.io",
+        "golang-go",
+        "qemu-system-x86",
+        "user-mode-linux",
+        "zookeeper",
+    }
     assert _packages_of("check") == _packages_of("test-quick") == set()
-    assert _packages_of("test") == _packages_of("demo")
+    assert _packages_of("test") >= _packages_of("demo")
     assert large <= _packages_of("setup") - _packages_of("test")
 
 
@@ -95,7 +134,35 @@ def test_user_other_than_root_is_told_what_to_install(host: Path, capfd: pytest.
     assert capfd.readouterr().err.endswith("sudo apt-get install kmod\n")
 
 
-def test_demo_and_tests_keep_an_installed_busybox(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    _program(host / "busybox", "exit 1")
-    monkeypatch.setenv("PATH", str(host), prepend=":")
-    assert "busybox-static" in _packages_of("setup") - _packages_of("demo") - _packages_of("test")
+def test_package_without_a_candidate_is_not_available(host: Path) -> None:
+    _program(host / "apt-cache", '[ "$4" = kmod ] && echo "Candidate: 30-1" || echo "Candidate: (none)"')
+    _apt_arguments(host, "--available", "iproute2")
+    _apt_arguments(host, "--available", "kmod")
+    with pytest.raises(subprocess.CalledProcessError):
+        _apt_arguments(host, "--available", "user-mode-linux")
+
+
+def test_dnf_installs_its_own_packages_for_what_is_missing(rocky: Path) -> None:
+    assert _dnf_installs(rocky, "iproute", "unshare", "cc") == ["gcc glibc-devel"]
+
+
+def test_epel_is_added_only_for_a_required_program(rocky: Path) -> None:
+    assert _dnf_installs(rocky, "--optional", "charon") == []
+    assert _dnf_installs(rocky, "charon") == ["epel-release", "strongswan"]
+
+
+def test_program_in_no_repository_gets_one_sentence(rocky: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    _program(rocky / "dnf", "true")
+    with pytest.raises(subprocess.CalledProcessError):
+        _dnf_installs(rocky, "charon")
+    (sentence,) = capfd.readouterr().err.splitlines()
+    assert "add EPEL" in sentence
+
+
+@pytest.mark.parametrize(("kernel", "status", "exported"), [("qemu", 0, "qemu\n"), ("xen", 2, "")])
+def test_make_exports_only_a_known_kernel(kernel: str, status: int, exported: str) -> None:
+    made = subprocess.run(
+        ["make", "-s", "--eval=show: ; @echo $$SWARMNET_LAB_KERNEL", "show", f"KERNEL={kernel}"],
+        cwd=ROOT, env=os.environ | {"MAKEFLAGS": ""}, capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    assert (made.returncode, made.stdout) == (status, exported)

@@ -1,4 +1,4 @@
-"""External programs that a host needs, with their Debian packages."""
+"""External programs that a host needs."""
 
 from __future__ import annotations
 
@@ -7,10 +7,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmnet.core.errors import NotSupportedHere
+from swarmnet.host.system import distribution
 
-PACKAGES: Final = {"ip": "iproute2", "tc": "iproute2", "unshare": "util-linux", "nsenter": "util-linux"}
-_ALL: Final = PACKAGES | {"linux.uml": "user-mode-linux", "modprobe": "kmod", "nft": "nftables"}
-"""The packages of the programs that labs need as well."""
+PACKAGES: Final = ("ip", "tc", "unshare", "nsenter")
 
 
 def missing(names: Iterable[str] = PACKAGES) -> list[str]:
@@ -18,7 +17,7 @@ def missing(names: Iterable[str] = PACKAGES) -> list[str]:
 
 
 def install_command(names: Iterable[str]) -> str:
-    return f"apt-get install {' '.join(dict.fromkeys(_ALL.get(name, name) for name in names))}"
+    return distribution.install_command(*names)
 
 
 def require(*names: str) -> None:

@@ -1,4 +1,4 @@
-"""Package names and install commands of this Linux distribution, for remedies and for the set-up of a checkout."""
+"""Package names and install commands of this Linux distribution, for remedies and for make."""
 
 from __future__ import annotations
 
@@ -15,20 +15,27 @@ _PACKAGES: Final = {
     "busybox": ("busybox-static", "busybox"),
     "cc": ("gcc libc6-dev", "gcc glibc-devel"),
     "charon": ("strongswan-charon", "strongswan"),
+    "cmp": ("diffutils", "diffutils"),
+    "depmod": ("kmod", "kmod"),
+    "find": ("findutils", "findutils"),
     "ip": ("iproute2", "iproute"),
     "iptables": ("iptables", "iptables-nft"),
     "libseccomp": ("libseccomp2", "libseccomp"),
     "linux.uml": ("user-mode-linux", "user-mode-linux"),
     "modprobe": ("kmod", "kmod"),
+    "mount": ("mount", "util-linux"),
     "nft": ("nftables", "nftables"),
     "nsenter": ("util-linux", "util-linux"),
     "ping": ("iputils-ping", "iputils"),
     "ps": ("procps", "procps-ng"),
+    "setpriv": ("util-linux", "util-linux"),
     "tc": ("iproute2", "iproute-tc"),
     "unshare": ("util-linux", "util-linux"),
     "xz": ("xz-utils", "xz"),
 }
-_WHOLE_TINI: Final = frozenset({"bullseye", "bookworm", "trixie", "jammy", "noble", "oracular", "plucky", "questing"})
+_WHOLE_TINI: Final = frozenset(
+    {"bullseye", "bookworm", "trixie", "jammy", "noble", "oracular", "plucky", "questing"}
+)
 """The releases whose package tini contains tini-static, which later became a package of its own."""
 _IN_EPEL: Final = frozenset({"busybox", "strongswan", "tini-static"})
 
@@ -44,8 +51,12 @@ class Distribution:
     @classmethod
     def from_os_release(cls, fields: Mapping[str, str], machine: str) -> Distribution:
         names = {fields.get("ID", ""), *fields.get("ID_LIKE", "").split()}
-        codename = fields.get("UBUNTU_CODENAME") or fields.get("DEBIAN_CODENAME") or fields.get("VERSION_CODENAME", "")
-        for family in ("ubuntu", "debian", "amzn", "rhel", "fedora"):  # each before those that it derives from
+        codename = (
+            fields.get("UBUNTU_CODENAME")
+            or fields.get("DEBIAN_CODENAME")
+            or fields.get("VERSION_CODENAME", "")
+        )
+        for family in ("ubuntu", "debian", "amzn", "rhel", "fedora"):  # derivatives first
             if family in names:
                 return cls(family, codename, machine)
         return cls("other", codename, machine)
@@ -57,7 +68,7 @@ class Distribution:
         return "apt-get" if self.family in ("debian", "ubuntu") else "dnf"
 
     def packages(self, *needs: str) -> list[str]:
-        """Return the packages that provide the programs or libraries. An unknown name is taken as a package's."""
+        """Return the packages of the programs or libraries. An unknown name is taken as a package's."""
         return list(dict.fromkeys(package for need in needs for package in self._provider(need).split()))
 
     def repository_package(self, *needs: str) -> str:
@@ -75,6 +86,8 @@ class Distribution:
     def _provider(self, need: str) -> str:
         if need == "tini-static" and self.codename in _WHOLE_TINI:
             return "tini"
+        if need == "virtiofsd" and self.codename in ("bullseye", "bookworm", "jammy"):
+            return "qemu-system-common"
         if need == "qemu":
             if self.manager == "dnf":
                 return "qemu-kvm-core"
@@ -92,5 +105,5 @@ def current() -> Distribution:
 
 
 def install_command(*needs: str) -> str:
-    """Return the command that installs the programs or libraries on this host, such as "nft" or "tini-static"."""
+    """Return the command that installs programs or libraries, such as "nft", on this host."""
     return current().install_command(*needs)
