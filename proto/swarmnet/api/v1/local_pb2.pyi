@@ -81,6 +81,7 @@ class LocalInfo(_message.Message):
     LOCAL_ADDRESS_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     VERSION_HELD_BY_FIELD_NUMBER: _builtins.int
+    ABILITIES_FIELD_NUMBER: _builtins.int
     role: _types_pb2.Role.ValueType
     """the kind of daemon"""
     state: _builtins.str
@@ -131,6 +132,10 @@ class LocalInfo(_message.Message):
     def version_held_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """manager: the nodes that keep the cluster version down, such as "w2 (0.2, down)" """
 
+    @_builtins.property
+    def abilities(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.HostAbility]:
+        """worker in a swarm or in store mode: as in NodeCapabilities"""
+
     def __init__(
         self,
         *,
@@ -154,10 +159,11 @@ class LocalInfo(_message.Message):
         local_address: _builtins.str = ...,
         cluster_version: _builtins.int = ...,
         version_held_by: _abc.Iterable[_builtins.str] | None = ...,
+        abilities: _abc.Iterable[_types_pb2.HostAbility] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "data_path_port", b"data_path_port", "error", b"error", "esp_offload", b"esp_offload", "has_lanes", b"has_lanes", "local_address", b"local_address", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abilities", b"abilities", "advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "data_path_port", b"data_path_port", "error", b"error", "esp_offload", b"esp_offload", "has_lanes", b"has_lanes", "local_address", b"local_address", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1120,6 +1120,7 @@ class NodeCapabilities(_message.Message):
     DOCKER_DRIVER_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     DEPARTURE_FIELD_NUMBER: _builtins.int
+    ABILITIES_FIELD_NUMBER: _builtins.int
     esp: _builtins.bool
     """the kernel supports AES-GCM ESP, tested by adding an SA"""
     esp_reason: _builtins.str
@@ -1181,6 +1182,10 @@ class NodeCapabilities(_message.Message):
     def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """destinations of the host's routes, which automatic subnets avoid"""
 
+    @_builtins.property
+    def abilities(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostAbility]:
+        """What the host can do. `esp`, `esp_reason` and `features` repeat parts of it for older readers. Since 0.6.0"""
+
     def __init__(
         self,
         *,
@@ -1207,14 +1212,54 @@ class NodeCapabilities(_message.Message):
         docker_driver: _builtins.bool = ...,
         cluster_version: _builtins.int = ...,
         departure: Global___Departure.ValueType = ...,
+        abilities: _abc.Iterable[Global___HostAbility] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "cluster_version", b"cluster_version", "conditions", b"conditions", "departure", b"departure", "disk_low", b"disk_low", "docker_driver", b"docker_driver", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "network_only", b"network_only", "os", b"os", "routes", b"routes", "underlay_mtu", b"underlay_mtu", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abilities", b"abilities", "architecture", b"architecture", "cluster_version", b"cluster_version", "conditions", b"conditions", "departure", b"departure", "disk_low", b"disk_low", "docker_driver", b"docker_driver", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "network_only", b"network_only", "os", b"os", "routes", b"routes", "underlay_mtu", b"underlay_mtu", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeCapabilities: _TypeAlias = NodeCapabilities  # noqa: Y015
+
+@_typing.final
+class HostAbility(_message.Message):
+    """The result of an operation that a worker tried when it started."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    AVAILABLE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    BACK_END_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """"esp", "balancing", "ipv6-balancing", "network-policy", "egress-policy", "memory-limit", "swap-limit",
+    "swappiness", "cpu-limit" or "pids-limit"
+    """
+    available: _builtins.bool
+    reason: _builtins.str
+    """if not: what failed"""
+    remedy: _builtins.str
+    """if not: what to do on that host"""
+    back_end: _builtins.str
+    """the implementation that new tasks get, if there are several"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        available: _builtins.bool = ...,
+        reason: _builtins.str = ...,
+        remedy: _builtins.str = ...,
+        back_end: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available", b"available", "back_end", b"back_end", "name", b"name", "reason", b"reason", "remedy", b"remedy"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostAbility: _TypeAlias = HostAbility  # noqa: Y015
 
 @_typing.final
 class Node(_message.Message):
