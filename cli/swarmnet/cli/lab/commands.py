@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar, cast, get_args
 
 import click
 
-from swarmnet.cli.lab import fault_commands, runner, uml
+from swarmnet.cli.lab import fault_commands, runner
 from swarmnet.cli.lab import kernel as kernels
 from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.instance import Layout
@@ -21,18 +21,18 @@ from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import SwarmnetError
 
 _COMMAND_SETTINGS: Final = {"ignore_unknown_options": True, "allow_interspersed_args": False}
-_KERNEL_OPTION: Final = click.option(
+KERNEL_OPTION: Final = click.option(
     "--kernel",
-    type=click.Choice(["auto", "host", "uml"]),
+    type=click.Choice(get_args(kernels.Kernel)),
     default="auto",
     show_default=True,
-    help="Kernel to use. auto: user-mode-linux if ESP or privileges are missing, else the running one.",
+    help="Kernel to use. auto: $SWARMNET_LAB_KERNEL, or else the first that works of host, uml and qemu.",
 )
 _LAB_OPTIONS: Final = (
     click.option("--managers", type=click.IntRange(0), default=3, show_default=True),
     click.option("--workers", type=click.IntRange(0), default=3, show_default=True),
     click.option("--host", "hosts", multiple=True, metavar="NAME", help="Add a host without daemons."),
-    _KERNEL_OPTION,
+    KERNEL_OPTION,
     click.option("--no-join", is_flag=True, help="Start the daemons without forming a swarm."),
     click.option("--both", is_flag=True,
                  help="Start both daemons on every host, so that nodes can be promoted and demoted."),
@@ -123,12 +123,12 @@ def exec_(host: str, command: tuple[str, ...]) -> None:
 
 
 @lab.command(context_settings=_COMMAND_SETTINGS)
-@_KERNEL_OPTION
+@KERNEL_OPTION
 @click.argument("command", nargs=-1, required=True)
 def kernel(kernel: str, command: tuple[str, ...]) -> None:
     """Run COMMAND under a kernel with ESP support, on the same file system, and exit with its status."""
-    if kernels.choose(cast("kernels.Kernel", kernel)) == "uml":
-        sys.exit(uml.run(command))
+    if (chosen := kernels.choose(cast("kernels.Kernel", kernel))) != "host":
+        sys.exit(kernels.BOOT[chosen](command))
     os.execvp(command[0], command)  # noqa: S606  no shell wanted
 
 
@@ -168,6 +168,6 @@ def _run_on_kernel(
         config.check()
         if chosen == "host":
             return runner.run(config, command, report)
-        return uml.run([*config.command_line(), f"--logs={folder}", "--", *command])
+        return kernels.BOOT[chosen]([*config.command_line(), f"--logs={folder}", "--", *command])
 
     return runner.with_logs(logs, start)

@@ -16,7 +16,8 @@ from swarmnet.host.system import libc
 
 _HANDLE: Final = Path("/run/outside")
 """A bind mount of the machine's network namespace. It exists only inside a lab."""
-_ONLY_IN_UML: Final = Path("/proc/exitcode")
+GUEST_DEVICES: Final = Path("/dev/lab")
+"""The channels to the real machine. The directory exists only in user-mode-linux and qemu."""
 
 
 def mount_machine_namespace(namespace: int) -> None:
@@ -30,8 +31,8 @@ def is_lab() -> bool:
 
 
 def has_own_kernel() -> bool:
-    """Report whether the lab runs in user-mode-linux, where browsers need port_forwarding.py."""
-    return _ONLY_IN_UML.exists()
+    """Report whether the lab runs in user-mode-linux or qemu, where browsers need port_forwarding.py."""
+    return GUEST_DEVICES.exists()
 
 
 @contextmanager

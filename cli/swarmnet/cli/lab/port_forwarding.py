@@ -1,4 +1,4 @@
-"""TCP port forwarding from the real machine into a user-mode-linux lab, multiplexed over one console.
+"""TCP port forwarding from the real machine into a lab with its own kernel, multiplexed over one console.
 
 The protocol is line-based, so a reader that starts mid-message resynchronizes at the next line:
 
@@ -24,11 +24,9 @@ from pathlib import Path
 from threading import Lock, Thread
 from typing import BinaryIO, Final
 
-from swarmnet.cli.lab.outside import outside
+from swarmnet.cli.lab.outside import GUEST_DEVICES, outside
 from swarmnet.core.errors import FailedPrecondition
 
-CONSOLE: Final = 3
-"""The console's number. The lab sees it as /dev/tty3."""
 _LOOPBACK: Final = "127.0.0.1"
 _PIECE_BYTES: Final = 3000
 _TIMEOUT_S: Final = 5.0
@@ -137,14 +135,21 @@ class Machine:
                 self._connections.add(self._last, connection, new=True)
 
 
-def publish(port: int, wanted: int, console: Path = Path(f"/dev/tty{CONSOLE}")) -> int:
+def publish(port: int, wanted: int, console: Path = GUEST_DEVICES / "ports") -> int:
     """Forward a loopback port of the real machine to `port` in the lab, and return the machine's port.
 
     `wanted` is the port to use, or 0 for any. Forwarding lasts until this process exits. Raise
     FailedPrecondition if the port is unavailable.
     """
-    lines = open(os.open(console, os.O_RDWR | os.O_NOCTTY), "rb")  # noqa: SIM115  stays open until exit
-    tty.setraw(lines.fileno())
+    try:
+        lines = open(os.open(console, os.O_RDWR | os.O_NOCTTY), "rb")  # noqa: SIM115  stays open until exit
+    except OSError as error:
+        raise FailedPrecondition(
+            f"cannot forward a port out of the lab: {error.strerror}",
+            hint="Run the command as root, and end any other dashboard in this lab.",
+        ) from None
+    if lines.isatty():
+        tty.setraw(lines.fileno())
     connections = _Connections(partial(_write, lines.fileno()))
     try:
         taken = _request_port(lines, connections, wanted)

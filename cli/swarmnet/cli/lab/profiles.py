@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.host.system import distribution
 
 _RULES: Final = Path(__file__).with_name("rules")
 _CHARON: Final = "/usr/lib/ipsec/charon"
@@ -77,7 +78,7 @@ def parse_profiles(likes: Iterable[str], hosts: Sequence[str]) -> dict[str, str]
             raise InvalidArgument(f"this lab has no host {host!r}", hint=f"Hosts: {', '.join(hosts)}.")
         profiles |= dict.fromkeys([host] if host else hosts, profile)
     if "strongswan" in profiles.values() and not Path(_CHARON).exists():
-        raise FailedPrecondition("strongSwan is not installed", hint="apt-get install strongswan-charon")
+        raise FailedPrecondition("strongSwan is not installed", hint=distribution.install_command("charon"))
     return profiles
 
 

@@ -1,38 +1,56 @@
 """Runs a command under Debian's user-mode-linux kernel, with the same file system and terminal.
 
-The kernel boots in about three seconds, needs no KVM, and works inside a virtual machine. Files carry the
-command, its environment and directory in, and its exit status out. stdout and stderr use separate consoles,
-and port_forwarding.py a third. stdin is the terminal or /dev/null, because a console cannot signal EOF.
+The kernel boots in about three seconds, needs no KVM, and works inside a virtual machine. stdout and stderr
+use separate consoles, and port_forwarding.py a third.
+stdin is the terminal or /dev/null, because a console cannot signal EOF.
 The kernel needs no privileges, and dies with this process.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import re
 import resource
-import shlex
 import shutil
 import socket
 import subprocess
-import sys
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from pathlib import Path
 from threading import Thread
 from typing import Final
 
-from swarmnet.cli.lab import port_forwarding, scratch, uml_registers
-from swarmnet.cli.lab.kernel import UML
+from swarmnet.cli.doctor import programs
+from swarmnet.cli.lab import guest, port_forwarding, scratch, stock_kernel, uml_registers
 from swarmnet.core.errors import Internal, NotSupportedHere
 
-_MEMORY_BYTES: Final = 3 << 30
+UML: Final = "linux.uml"
+_MEMORY_BYTES: Final = guest.MEMORY_BYTES
 _POLL_INTERVAL_S: Final = 0.5
 _SWITCH_OFF_S: Final = 5.0
 _NICENESS: Final = -20
-_WATCHDOG: Final = 'read -r group && { read -r _; kill -s KILL -- "-$group"; }'
-"""A script that reads a process group's ID, and kills the group when its input ends."""
+_RELEASES: Final = Path("/usr/lib/uml/modules")
+_PTRACE_SCOPE: Final = Path("/proc/sys/kernel/yama/ptrace_scope")
+MODULES: Final = (
+    "xfrm_user", "esp4", "gcm", "seqiv", "vxlan", "bridge", "veth", "dummy", "nf_tables",
+    "ip_tables", "iptable_filter", "iptable_nat", "xt_policy", "xt_tcpudp", "xt_nat", "xt_statistic",
+    "sch_ingress", "sch_netem", "sch_tbf", "sch_prio", "cls_u32", "overlay",
+)  # fmt: skip
+
+
+def missing() -> list[str]:
+    """Return the programs that must still be installed."""
+    return programs.missing([UML, "modprobe", "iptables", *["cc"] * uml_registers.is_needed()])
+
+
+def obstacle() -> str:
+    """Return why the installed user-mode-linux cannot run a lab, or "" if it can."""
+    releases = list(_RELEASES.glob("*")) or [_RELEASES]
+    if lacking := min((stock_kernel.missing_modules(each, MODULES) for each in releases), key=len):
+        return f"this user-mode-linux lacks the modules {', '.join(lacking)}"
+    if _PTRACE_SCOPE.exists() and int(_PTRACE_SCOPE.read_text()) > (1 if os.geteuid() else 2):
+        return "user-mode-linux needs ptrace(2), which kernel.yama.ptrace_scope forbids"
+    return ""
 
 
 def run(argv: Sequence[str]) -> int:
@@ -44,7 +62,7 @@ def run(argv: Sequence[str]) -> int:
             return descriptor
 
         folder = stack.enter_context(scratch.folder("swarmnet-uml-"))
-        _write_job(folder, argv)
+        guest.write_job(folder, argv, "uml", _RELEASES, MODULES)
         libraries = stack.enter_context(uml_registers.preloaded(folder))
         ours, theirs = (stack.enter_context(each) for each in socket.socketpair())
         Thread(target=port_forwarding.Machine(ours).run, daemon=True).start()
@@ -53,9 +71,9 @@ def run(argv: Sequence[str]) -> int:
         env = os.environ | {"TMPDIR": _path(memory), "LD_PRELOAD": " ".join(map(_path, libraries))}
         passed = (files, stderr, theirs.fileno())
         ended = _boot(_command(folder, *passed), env, (*passed, memory, *libraries), folder)
-        if not (folder / "status").exists():
-            raise _failure(ended, (folder / "console").read_text(errors="replace").strip())
-        return int((folder / "status").read_text())
+        if (status := guest.status(folder)) is None:
+            raise _failure(ended, guest.console(folder))
+        return status
 
 
 def _path(descriptor: int) -> str:
@@ -77,7 +95,8 @@ def memory_directory(candidates: Sequence[Path]) -> Path:
             return path
     raise NotSupportedHere(
         f"user-mode-linux has no place for its memory: {'; '.join(reasons)}",
-        hint=f"Set TMPDIR to a directory with {_MEMORY_BYTES >> 30} GiB free that is not mounted noexec.",
+        hint=f"Use --kernel qemu, or set TMPDIR to a directory with {_MEMORY_BYTES >> 30} GiB free "
+        "that is not mounted noexec.",
     )
 
 
@@ -85,7 +104,7 @@ def _failure(status: int, console: str) -> Exception:
     if re.search("ptrace.*(not permitted|not implemented|denied)", console):
         return NotSupportedHere(
             "user-mode-linux cannot start, because this process may not use ptrace(2)",
-            hint="In a container, add the capability SYS_PTRACE. On a host, check kernel.yama.ptrace_scope.",
+            hint="Use --kernel qemu (make: KERNEL=qemu), or give a container the capability SYS_PTRACE.",
         )
     return Internal(
         f"user-mode-linux exited with status {status} before the command finished: {console}",
@@ -103,7 +122,11 @@ def _boot(command: Sequence[str], env: Mapping[str, str], passed: Sequence[int],
 
     Powering off can hang (about once in a few hundred runs). All data is on disk by then.
     """
-    with (folder / "console").open("w") as console, _watchdog() as watch_this_group, reserve_cpu() as cpu:
+    with (
+        (folder / "console").open("w") as console,
+        guest.watchdog() as watch_this_group,
+        reserve_cpu() as cpu,
+    ):
 
         def prepare() -> None:
             watch_this_group()
@@ -124,20 +147,6 @@ def _boot(command: Sequence[str], env: Mapping[str, str], passed: Sequence[int],
         with contextlib.suppress(subprocess.TimeoutExpired):
             return boot.wait(_SWITCH_OFF_S)
     return boot.wait()
-
-
-@contextlib.contextmanager
-def _watchdog() -> Generator[Callable[[], object]]:
-    """Yield a function by which a child has its process group killed when this block or process ends.
-
-    Each guest process is a host process in the kernel's group, and would survive the kernel.
-    """
-    with subprocess.Popen(
-        ["/bin/sh", "-c", _WATCHDOG], stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
-    ) as watchdog:
-        assert watchdog.stdin is not None
-        pipe = watchdog.stdin.fileno()
-        yield lambda: os.write(pipe, b"%d\n" % os.getpid())
 
 
 @contextlib.contextmanager
@@ -175,26 +184,10 @@ def _boost_autogroup(pid: int) -> None:
         Path(f"/proc/{pid}/autogroup").write_text(str(_NICENESS))
 
 
-def _write_job(folder: Path, argv: Sequence[str]) -> None:
-    size = shutil.get_terminal_size()
-    (folder / "tmp").mkdir()
-    guest_env = {"COLUMNS": str(size.columns), "LINES": str(size.lines), "TMPDIR": str(folder / "tmp")}
-    job = {
-        "argv": list(argv),
-        "env": os.environ | guest_env,
-        "cwd": str(Path.cwd()),
-        "size": [size.lines, size.columns],
-        "interactive": os.isatty(0) and os.isatty(1),
-    }
-    (folder / "job.json").write_text(json.dumps(job))
-    init = shlex.join([sys.executable, "-m", "swarmnet.cli.lab.uml_init", str(folder)])
-    (folder / "init").write_text(f"exec {init}\n")
-
-
 def _command(folder: Path, files: int, stderr: int, browsers: int) -> list[str]:
     return [
         UML, f"mem={_MEMORY_BYTES >> 20}M", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "rw",
         f"uml_dir={_path(files)}", "con=null", "con0=fd:0,fd:1", f"con1=null,fd:{stderr}", "con2=null,fd:2",
-        f"con{port_forwarding.CONSOLE}=fd:{browsers}", "console=tty2", "quiet", "loglevel=1",
+        f"con3=fd:{browsers}", "console=tty2", "quiet", "loglevel=1",
         "init=/bin/sh", "--", f'"{folder}/init"',
     ]  # fmt: skip

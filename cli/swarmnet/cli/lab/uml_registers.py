@@ -13,9 +13,14 @@ from pathlib import Path
 from typing import Final
 
 from swarmnet.core.errors import NotSupportedHere
+from swarmnet.host.system import distribution
 
 _SOURCE: Final = Path(__file__).with_suffix(".c")
 _PROCESSORS: Final = Path("/proc/cpuinfo")
+
+
+def is_needed() -> bool:
+    return "amx_tile" in _PROCESSORS.read_text().split()
 
 
 @contextmanager
@@ -24,7 +29,7 @@ def preloaded(folder: Path) -> Iterator[tuple[int, ...]]:
 
     Yield an empty tuple if the processor has no AMX.
     """
-    if "amx_tile" not in _PROCESSORS.read_text().split():
+    if not is_needed():
         yield ()
         return
     with _compiled(folder).open("rb") as library:
@@ -46,5 +51,5 @@ def _compiled(folder: Path) -> Path:
 def _not_compiled(why: str) -> NotSupportedHere:
     return NotSupportedHere(
         f"cannot compile the library that user-mode-linux needs on processors with AMX: {why}",
-        hint="apt-get install gcc libc6-dev",
+        hint=distribution.install_command("cc"),
     )

@@ -10,15 +10,15 @@ import click
 
 from swarmnet.cli.doctor import programs
 from swarmnet.cli.lab import kernel as kernels
-from swarmnet.cli.lab import runner, uml
+from swarmnet.cli.lab import runner
+from swarmnet.cli.lab.commands import KERNEL_OPTION
 from swarmnet.cli.lab.demo.attacks import ATTACKER, OUTSIDER
 
 _RUN_STEPS = (sys.executable, "-m", "swarmnet.cli.lab.demo.main")
 
 
 @click.command()
-@click.option("--kernel", type=click.Choice(["auto", "host", "uml"]), default="auto", show_default=True,
-              help="auto: user-mode-linux if ESP or privileges are missing.")  # fmt: skip
+@KERNEL_OPTION
 @click.option("--logs", type=click.Path(file_okay=False, path_type=Path), metavar="DIR",
               help="Keep the daemons' logs here (default: a new directory, kept on failure).")  # fmt: skip
 def demo(kernel: str, logs: Path | None) -> None:
@@ -35,7 +35,7 @@ def demo(kernel: str, logs: Path | None) -> None:
     programs.require("nft")
 
     def start(folder: Path) -> int:
-        if chosen == "uml":
+        if chosen != "host":
             command = [
                 str(Path(sys.executable).with_name("swarmnet")),
                 "demo",
@@ -44,7 +44,7 @@ def demo(kernel: str, logs: Path | None) -> None:
                 "--logs",
                 str(folder),
             ]
-            return uml.run(command)
+            return kernels.BOOT[chosen](command)
         wanted = runner.LabConfig(3, 3, (ATTACKER, OUTSIDER), join=False, logs=folder)
         return runner.run(wanted, _RUN_STEPS, lambda text: click.echo(f"lab: {text}"))
 
