@@ -5,7 +5,7 @@ SHELL := /bin/bash
 
 BIN := .venv/bin
 # Packages for `make package`: the compiler is for the compiled wheel.
-BUILD_PACKAGES := ca-certificates python3 $(if $(HATCH_BUILD_NO_HOOKS),,gcc libc6-dev python3-dev)
+BUILD_NEEDS := binutils ca-certificates find rpmbuild tar zstd $(if $(HATCH_BUILD_NO_HOOKS),,cc Python.h)
 # What a lab needs on any kernel, and what `make test` adds. host/swarmnet/host/system/distribution.py names the packages.
 LAB_NEEDS := ca-certificates ip iptables libseccomp modprobe mount nft nsenter ping ps python3 tc unshare zstd
 TEST_NEEDS := cmp find hostname openssl setpriv tini-static
@@ -42,7 +42,7 @@ define HELP
 Use (KERNEL=host|uml|qemu selects the kernel for encrypted labs, in any target):
   demo                    Show an encrypted network in a lab on this machine
   product                 Install swarmnet in .venv, with a lab's packages
-  package                 Build the wheels and Debian package in dist/
+  package                 Build the wheels, the .deb and the .rpm in dist/ [ARCH="amd64 arm64"]
 
 Develop (ARGS="-k NAME" selects tests):
   check                   Run the linters and mypy (no root)
@@ -79,8 +79,8 @@ Test:
   test-docker-tools       Test three Docker clients, the SDK, Traefik and Ansible
   fresh                   Run the demo on a fresh Debian [RELEASE=trixie RUN_AS=container|user WITHOUT=user-mode-linux TARGETS="demo test"]
   try-guides              Run the commands of the tutorial and the policy walkthrough
-  try-package             Test the packages in dist/, and start their systemd units (installs 1 GiB)
-  try-fresh               Install the packages from dist/ on fresh Debian 12 and 13 (needs micromamba)
+  try-package             Test the packages in dist/ under systemd (installs 1 GiB) [FROM_DEB=OLDER_FILE ARCH=arm64]
+  try-fresh               Install the packages from dist/ on fresh Debian 12 and 13
   try-lowest              Test the lowest allowed library versions
   try-pythons             Test Python 3.11 to 3.14 (needs micromamba)
 
@@ -335,7 +335,7 @@ out/vm/%/image/root.img: out/vm/root.tar tests/vm/build-image tests/vm/fetch-ker
 # Each release has its own log, so that both can run at once.
 test-vm: setup out/vm/$(or $(RELEASE),bookworm)/image/root.img
 	@$(INSTALL) qemu-system-x86
-	[ -n "$(DEB)" ] || packaging/build
+	[ -n "$(DEB)" ] || $(MAKE) --no-print-directory package ARCH=amd64 PYTHONS=
 	$(PYTEST) -v -s -x --durations=0 -m vm tests/vm $(ARGS) 2>&1 | tee out/test-vm$(RELEASE:%=-%).txt
 
 out/applications/built: tests/applications/build-images
@@ -455,16 +455,17 @@ fresh:
 	WITHOUT='$(WITHOUT)' packaging/fresh $(or $(RELEASE),bookworm) $(or $(RUN_AS),root) $(TARGETS)
 
 package: .venv/.uv
-	@$(INSTALL) $(BUILD_PACKAGES)
+	@$$(command -v $(BIN)/python || echo python3) packaging/install-needs $(BUILD_NEEDS)
 	packaging/build
 
 try-package: setup
 	@command -v systemd-analyze >/dev/null || $(INSTALL) systemd
+	$(INSTALL) rpm
 	packaging/try-package
 
 try-fresh: setup
 	@$(INSTALL) debootstrap
-	packaging/try-fresh $(or $(RELEASE),bookworm trixie trixie:3.12 trixie:3.14)
+	packaging/try-fresh $(or $(RELEASE),bookworm trixie)
 
 try-lowest: setup
 	@packaging/try-lowest

@@ -29,6 +29,8 @@ _PACKAGES: Final = {
     "ping": ("iputils-ping", "iputils"),
     "ps": ("procps", "procps-ng"),
     "setpriv": ("util-linux", "util-linux"),
+    "Python.h": ("python3-dev", "python3-devel"),
+    "rpmbuild": ("rpm", "rpm-build"),
     "tc": ("iproute2", "iproute-tc"),
     "unshare": ("util-linux", "util-linux"),
     "xz": ("xz-utils", "xz"),
