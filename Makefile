@@ -226,6 +226,20 @@ $(UML): packaging/linux.uml | .venv/.packages
 	fi
 	rm -r $$folder
 
+# Debian 11 is the last release with Consul.
+.venv/bin/consul:
+	@folder=$$(mktemp -d)
+	packaging/from-debian bullseye $$folder consul
+	install -D $$folder/usr/bin/consul $@
+	rm -r $$folder
+
+# Firewalls and networkd for lab hosts. Installing them would start them on this machine.
+.venv/host-programs:
+	@rm -rf $@.new
+	mkdir -p $@.new
+	packaging/from-debian --with-dependencies bookworm $(CURDIR)/$@.new firewalld ufw dbus-daemon systemd dash coreutils grep
+	mv $@.new $@
+
 # Compose v2 is available from Debian 13.
 .venv/bin/docker-compose-v2: .venv/.packages
 	$(call from-debian-13,docker-compose,usr/libexec/docker/cli-plugins/docker-compose)
@@ -304,9 +318,9 @@ test-extended: setup
 	@$(MAKE) --no-print-directory check-extended
 	$(SUITE)
 
-test-nightly: setup
+test-nightly: setup .venv/bin/consul .venv/host-programs
 	@$(MAKE) --no-print-directory test-wheel ARGS=
-	$(SUITE)
+	CONSUL=$(CURDIR)/$(BIN)/consul $(SUITE)
 
 test-bench: setup
 	@$(SUITE)
@@ -315,7 +329,7 @@ test-wheel: setup compiled
 	@$(PACKAGED)/bin/python -m tests.suites $@ $(ARGS)
 
 ON_HOST := not kernel and not compose and not vm and not applications and not runtimes
-test-host: setup
+test-host: setup .venv/host-programs
 	@temporary=$$(mktemp -d /tmp/tests-XXXXXX)   # not shared with another run; kept when a test failed
 	$(PYTEST) -m "$(ON_HOST)" --basetemp=$$temporary/t $(ARGS)
 	rm -rf $$temporary

@@ -139,6 +139,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("nightly-esp", _NIGHTLY_ESP, "kernel"),
             *_BENCH,
             Part("nightly-e2e", _NIGHTLY_E2E),
+            Part("nightly-consul", "kv", options="-k consul"),  # the real one; test-extended has a double
             Part("nightly-faults", _NIGHTLY_FAULTS),
             Part("nightly-sim", _NIGHTLY_SIM, labs=0, niceness=4),
         ]

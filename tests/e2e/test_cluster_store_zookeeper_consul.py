@@ -1,4 +1,4 @@
-"""Hosts without managers that share networks through a real ZooKeeper or a fake Consul."""
+"""Hosts without managers that share networks through ZooKeeper or Consul."""
 
 from __future__ import annotations
 

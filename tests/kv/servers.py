@@ -1,7 +1,7 @@
 """Local key-value store servers that run for the duration of a test or benchmark.
 
 With `tls`, a directory from `write_certificates`, a server requires TLS and a client certificate. Set CONSUL
-in the environment to use a real Consul binary; by default a fake is used, because Debian has none.
+in the environment to use a real Consul binary, as `make test-nightly` does; by default a fake is used.
 """
 
 from __future__ import annotations
