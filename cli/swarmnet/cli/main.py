@@ -16,7 +16,7 @@ import click
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import echo, print_error
 from swarmnet.cli.parsing.groups import CommandGroup
-from swarmnet.core.errors import Internal, InvalidArgument, SwarmnetError
+from swarmnet.core.errors import Internal, InvalidArgument, NotSupportedHere, SwarmnetError
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -104,6 +104,8 @@ _SECTIONS: Final[Mapping[str, Mapping[str, _Lazy]]] = {
     },
 }
 _COMMANDS: Final = {name: lazy for section in _SECTIONS.values() for name, lazy in section.items()}
+_NEED_UNIX: Final = ("attach", "dashboard", "demo", "docker-api", "doctor", "exec", "lab", "systemd-units")
+_UNAVAILABLE: Final = _NEED_UNIX if sys.platform == "win32" else ()
 
 
 _VERBS: Final = frozenset({"create", "ls", "rm", "update"})
@@ -119,6 +121,10 @@ class LazyGroup(CommandGroup):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if (lazy := _COMMANDS.get(cmd_name)) is None:
             return None
+        if cmd_name in _UNAVAILABLE:
+            raise NotSupportedHere(
+                f"{cmd_name} is not available on Windows", hint="Run the command in WSL or on a Linux host."
+            )
         module, name = lazy.target.split(":")
         command = getattr(import_module(module), name)
         assert isinstance(command, click.Command)
@@ -127,7 +133,7 @@ class LazyGroup(CommandGroup):
     def suggest(self, ctx: click.Context, typed: str) -> list[str]:
         if typed not in _VERBS:
             return super().suggest(ctx, typed)
-        nouns = {name: self.get_command(ctx, name) for name in _COMMANDS}
+        nouns = {name: self.get_command(ctx, name) for name in _COMMANDS if name not in _UNAVAILABLE}
         groups = {name: noun for name, noun in nouns.items() if isinstance(noun, click.Group)}
         return [f"{name} {typed}" for name, group in groups.items() if typed in group.list_commands(ctx)]
 

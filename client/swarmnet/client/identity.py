@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,6 +11,7 @@ from pathlib import Path
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.saved_text import unindented
+from swarmnet.host.system.folder_lock import try_lock
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,11 +52,5 @@ class Identity:
         if not self.files:
             yield True
             return
-        descriptor = os.open(os.path.dirname(self.files[1]), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            yield True
-        except BlockingIOError:
-            yield False
-        finally:
-            os.close(descriptor)
+        with try_lock(os.path.dirname(self.files[1])) as is_locked:
+            yield is_locked

@@ -61,6 +61,8 @@ class Unary(Protocol[_Request_contra, _Response_co]):
 
 def connect_error(endpoint: Endpoint) -> str:
     """Try to connect to the endpoint. Return the error text, or an empty string on success."""
+    if endpoint.path and not hasattr(socket, "AF_UNIX"):
+        return "this system has no Unix sockets; name a manager with -H HOST:2377"
     try:
         if endpoint.path:
             with socket.socket(socket.AF_UNIX) as sock:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 
@@ -11,5 +12,9 @@ def ensure_utf8_mode() -> None:
 
     Otherwise arguments, environment variables, output and file names would use that encoding.
     """
-    if sys.getfilesystemencoding() != "utf-8":
+    if sys.platform == "win32":  # only redirected streams use the locale there
+        for stream in (sys.stdin, sys.stdout, sys.stderr):
+            if isinstance(stream, io.TextIOWrapper):
+                stream.reconfigure(encoding="utf-8", errors=stream.errors)
+    elif sys.getfilesystemencoding() != "utf-8":
         os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])  # noqa: S606  no shell wanted

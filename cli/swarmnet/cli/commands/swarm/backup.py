@@ -173,7 +173,8 @@ def _write_new(path: str, pieces: Iterable[bytes]) -> int:
             os.fsync(file.fileno())
             size = file.tell()
         os.link(unfinished, path)  # unlike rename, link never overwrites a file
-        _sync_directory(os.path.dirname(os.path.abspath(path)))
+        if sys.platform != "win32":  # which cannot open a directory
+            _sync_directory(os.path.dirname(os.path.abspath(path)))
     except OSError as error:
         raise InvalidArgument(
             f"cannot write {path}: {error.strerror}",
