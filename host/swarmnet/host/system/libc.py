@@ -31,6 +31,7 @@ _MFD_CLOEXEC = 1
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
 _SYS_CLONE3 = 435
+_SYS_CLOSE_RANGE = 436
 """System call numbers, equal on all architectures. glibc wraps only some of them, and only since 2.36."""
 _CLONE_PARENT = 0x8000
 _CLONE_ARGUMENTS = 8
@@ -122,6 +123,12 @@ def power_off() -> None:
 def memfd_create(name: str) -> int:
     """Create an anonymous in-memory file and return its close-on-exec descriptor."""
     return check(libc.memfd_create(os.fsencode(name), _MFD_CLOEXEC), "memfd_create")
+
+
+def close_from(first: int) -> None:
+    """Close all descriptors from `first` on. A Python built for an old glibc would try every number."""
+    if libc.syscall(_SYS_CLOSE_RANGE, first, 0x7FFFFFFF, 0) < 0:  # before Linux 5.9
+        os.closerange(first, os.sysconf("SC_OPEN_MAX"))
 
 
 def pidfd_open(pid: int) -> int:

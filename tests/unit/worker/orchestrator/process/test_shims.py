@@ -98,7 +98,8 @@ async def test_forked_shim_matches_directly_started_shim(bench: Bench) -> None:
 async def test_fork_server_keeps_no_descriptors(bench: Bench) -> None:
     await _run(bench)
     (server,) = _children_running("fork_server")
-    await until(lambda: _descriptors(server).keys() == {"0", "1", "2", str(SOCKET_FD)})
+    own = {"0", "1", "2", str(SOCKET_FD)}
+    await until(lambda: {name for name, file in _descriptors(server).items() if "libffi" not in file} == own)
     assert os.readlink(f"/proc/{server}/cwd") == "/"
 
 
@@ -115,6 +116,27 @@ async def test_task_does_not_inherit_the_workers_descriptors(bench: Bench, forke
     finally:
         os.close(left)
         os.close(high)
+
+
+@pytest.mark.parametrize(("forked", "count"), [(True, 1), (True, 5), (False, 1)])
+async def test_descriptors_that_the_interpreter_leaves_open_do_no_harm(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, forked: bool, count: int
+) -> None:
+    """Importing ctypes can leave libffi open, at the lowest free number."""
+    original = shims.program
+
+    def leaking(module: str) -> list[str]:
+        *interpreter, code = original(module)
+        leak = "os.set_inheritable(os.open('/dev/zero', 0), True); "
+        return [*interpreter, f"import os; {leak * count}{code}"]
+
+    monkeypatch.setattr(shims, "program", leaking)
+    if not forked:
+        bench.executor._starter.close()
+    for _ in range(2):
+        (command,) = _children(*_children(*_children(await _run(bench))))
+        assert _descriptors(command).keys() == {"0", "1", "2"}
+        assert len(_children_running("fork_server")) == forked
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])

@@ -50,12 +50,24 @@ def run() -> NoReturn:
     for name in _CALLS.split():
         getattr(libc.libc, name)
     worker = _socket.socket(fileno=SOCKET_FD)
-    while command := worker.recvmsg(end - begin, _socket.CMSG_SPACE(_DESCRIPTORS * _INT_BYTES))[0]:
+    while (request := worker.recvmsg(end - begin, _socket.CMSG_SPACE(_DESCRIPTORS * _INT_BYTES)))[0]:
+        command, ((_, _, numbers),), _, _ = request
+        received = memoryview(numbers).cast("i").tolist()
         if libc.fork_sibling() == 0:
             worker.close()
+            _renumber(received)
             _become_shim(command, begin, end)
-        os.closerange(READY_FD, SOCKET_FD)
+        for each in received:
+            os.close(each)
     os._exit(0)
+
+
+def _renumber(received: list[int]) -> None:
+    """Move the descriptors to READY_FD and the following numbers, which a library may have taken."""
+    # The kernel assigns ascending numbers, so no move overwrites a descriptor that has yet to move.
+    for wanted, actual in enumerate(received, READY_FD):
+        os.dup2(actual, wanted)
+    shim.close_above(READY_FD + len(received) - 1)
 
 
 def _command_line() -> tuple[int, int]:

@@ -32,6 +32,7 @@ from swarmnet.host.system.libc import (
     CLONE_NEWNS,
     CLONE_NEWPID,
     CLONE_NEWUTS,
+    close_from,
     die_with_parent,
     numbers,
 )
@@ -450,6 +451,7 @@ def execute(spec: Spec, arguments: list[str], errors: int, init: int = -1) -> No
     """
     program = arguments[0]
     try:
+        _close_others(errors, init)
         for number, soft, hard in spec.ulimits:
             _set_rlimit(number, soft, hard)
         restrict(spec.capabilities, spec.calls, may_gain=spec.may_gain)
@@ -468,6 +470,16 @@ def execute(spec: Spec, arguments: list[str], errors: int, init: int = -1) -> No
     except OSError as error:
         os.write(errors, f"{program}: {error.strerror}\n".encode())
     os._exit(127)
+
+
+def _close_others(*kept: int) -> None:
+    """Close all but the standard streams and `kept`. libffi may hold a host file without close-on-exec."""
+    last = 2
+    for each in sorted(kept):
+        if each > last:
+            os.closerange(last + 1, each)
+            last = each
+    close_above(last)
 
 
 def _change_directory(folder: str) -> None:
@@ -529,9 +541,10 @@ def exit_code(status: int) -> int:
 
 def close_above(last: int) -> None:
     """Close all descriptors above `last`, so that tasks do not inherit those leaked to the worker."""
-    os.closerange(last + 1, os.sysconf("SC_OPEN_MAX"))
+    close_from(last + 1)
 
 
 def run() -> NoReturn:
-    close_above(FILES_FD)
-    main(sys.argv[1], *(int(each) for each in sys.argv[2:]))
+    ready, lock = map(int, sys.argv[2:])
+    _close_others(ready, lock, FILES_FD)
+    main(sys.argv[1], ready, lock)
