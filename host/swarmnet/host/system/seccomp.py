@@ -25,6 +25,8 @@ _OPTIMIZE: Final = 8
 _BINARY_TREE: Final = 2
 _COMPAT_ARCHITECTURE: Final = {0xC000003E: 0x40000003, 0xC00000B7: 0x40000028}
 """x86-64 runs programs for i386, and aarch64 those for arm."""
+_ARM_PRIVATE: Final = range(0xF0001, 0xF0007)
+"""32-bit ARM's calls outside its table, from breakpoint to get_tls. Every C library starts with set_tls."""
 NOT_EQUAL, EQUAL, MASKED_EQUAL = 1, 4, 7
 
 
@@ -47,11 +49,11 @@ class Rule(NamedTuple):
 
 
 def calls(newest: int) -> set[str]:
-    """Return the names of the system calls that libseccomp knows, up to number `newest`."""
+    """Return the names of the system calls that libseccomp knows, up to `newest` and ARM's private ones."""
     library = _load()
     names = set()
     for architecture in _architectures(library):
-        for number in range(newest + 1):
+        for number in (*range(newest + 1), *_ARM_PRIVATE):
             if name := library.seccomp_syscall_resolve_num_arch(architecture, number):
                 names.add(ctypes.string_at(name).decode())
                 libc.free(ctypes.c_void_p(name))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import ctypes
+import errno
+import struct
 from typing import Final
 
 import pytest
 
 from swarmnet.host.system import bpf, libc, seccomp
-from swarmnet.worker.orchestrator.sandbox import restrictions, rootfs
+from swarmnet.worker.orchestrator.sandbox import restrictions, rootfs, syscalls
 
 _ARCHITECTURES: Final = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 """AUDIT_ARCH_ of linux/audit.h."""
@@ -22,12 +24,44 @@ def test_system_call_numbers_match_libseccomp(machine: str) -> None:
         "pivot_root": rootfs._SYS_PIVOT_ROOT[machine],
         "mount_setattr": rootfs._SYS_MOUNT_SETATTR,
         "clone3": libc._SYS_CLONE3,
+        "close_range": libc._SYS_CLOSE_RANGE,
         "pidfd_open": libc._SYS_PIDFD_OPEN,
         "pidfd_send_signal": libc._SYS_PIDFD_SEND_SIGNAL,
     }
     resolve = seccomp._load().seccomp_syscall_resolve_name_arch
     theirs = {each: resolve(ctypes.c_uint32(_ARCHITECTURES[machine]), each.encode()) for each in ours}
     assert ours == theirs
+
+
+def _verdict(program: bytes, architecture: int, number: int) -> int:
+    """Evaluate a classic BPF filter for a call whose arguments are zero."""
+    instructions, position, value = list(struct.iter_unpack("HBBI", program)), 0, 0
+    while True:
+        code, if_true, if_false, constant = instructions[position]
+        position += 1
+        if code == 0x06:
+            return constant
+        if code == 0x20:
+            value = {0: number, 4: architecture}.get(constant, 0)
+        elif code == 0x05:
+            position += constant
+        else:
+            holds = {0x15: value == constant, 0x25: value > constant, 0x35: value >= constant}[code]
+            position += if_true if holds else if_false
+
+
+def test_filter_allows_the_private_calls_of_32_bit_arm(monkeypatch: pytest.MonkeyPatch) -> None:
+    arm, allow, fail = 0x40000028, 0x7FFF0000, 0x50000
+    native = seccomp._load().seccomp_arch_native()
+    monkeypatch.setitem(seccomp._COMPAT_ARCHITECTURE, native, arm)
+    program = syscalls.filter_for.__wrapped__(())
+    expected = {
+        **dict.fromkeys((0xF0001, 0xF0002, 0xF0005, 0xF0006), allow),  # breakpoint, cacheflush, TLS
+        **dict.fromkeys((270, 341), allow),  # ARM's own fadvise64_64 and sync_file_range
+        **dict.fromkeys((21, 0xF0003, 0xF0004), fail | errno.EPERM),  # mount, usr26, usr32
+        0xF0007: fail | errno.ENOSYS,
+    }
+    assert {number: _verdict(program, arm, number) for number in expected} == expected
 
 
 def test_filters_cover_32_bit_programs_on_both_architectures() -> None:

@@ -40,7 +40,8 @@ _HOST_CALLS: Final = (
 """
 _PROCESS_CALLS: Final = "kcmp pidfd_getfd process_madvise"
 _RISKY: Final = (
-    "io_uring_setup io_uring_enter io_uring_register userfaultfd vm86 vm86old uselib ustat sysfs _sysctl"
+    "io_uring_setup io_uring_enter io_uring_register userfaultfd vm86 vm86old uselib ustat sysfs _sysctl "
+    "usr26 usr32"
 )
 _REFUSED: Final = frozenset(" ".join((_SANDBOX_CALLS, _HOST_CALLS, _PROCESS_CALLS, _RISKY)).split())
 _SYS_CHROOT, _SYS_PACCT, _SYS_NICE = 18, 20, 23
