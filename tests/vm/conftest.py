@@ -19,10 +19,11 @@ ROOT = Path(__file__).parents[2]
 OUT = ROOT / "out/vm" / (os.environ.get("RELEASE") or "bookworm")
 IMAGE, RUN = OUT / "image", OUT / "run"
 GUEST_PYTHON = "python3.11"
+"""The VMs' own Python, on which releases up to 0.5.0 run."""
 
 
 def repack(package: Path, folder: Path, *, version_suffix: str = "", slim: bool) -> None:
-    """Copy a package into a new folder. `slim` omits the libraries for the Pythons that the VMs lack."""
+    """Copy a package into a new folder. `slim` omits the libraries for Pythons that never run in the VMs."""
     folder.mkdir(parents=True)
     copy, tree = folder / "swarmnet_test.deb", folder / "tree"
     if not (slim or version_suffix):
@@ -31,7 +32,8 @@ def repack(package: Path, folder: Path, *, version_suffix: str = "", slim: bool)
     subprocess.run(["dpkg-deb", "-R", package, tree], check=True)
     subprocess.run(["sed", "-i", f"/^Version:/s/$/{version_suffix}/", tree / "DEBIAN/control"], check=True)
     for each in tree.glob("opt/swarmnet/lib/python3.*"):
-        if slim and each.name != GUEST_PYTHON:
+        is_bundled = (each / "os.py").exists()
+        if slim and each.name != GUEST_PYTHON and not is_bundled:
             shutil.rmtree(each)
     subprocess.run(["dpkg-deb", "-Zzstd", "-z3", "-b", tree, copy], check=True)
     shutil.rmtree(tree)
@@ -43,7 +45,7 @@ def prepare_packages(folder: Path, *, slim: bool) -> None:
     These are FROM_DEB and this checkout's package, or else this checkout's and a copy with a later version.
     DEB replaces this checkout's package.
     """
-    (built,) = [Path(deb)] if (deb := os.environ.get("DEB")) else (ROOT / "dist").glob("swarmnet_*.deb")
+    (built,) = [Path(deb)] if (deb := os.environ.get("DEB")) else ROOT.glob("dist/swarmnet_*_amd64.deb")
     previous = os.environ.get("FROM_DEB")
     repack(Path(previous or built), folder / "dist", slim=slim)
     repack(built, folder / "next", version_suffix="" if previous else "+1", slim=slim)
